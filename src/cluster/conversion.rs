@@ -64,7 +64,7 @@ pub(crate) fn convert_to_cluster(options: NodeOptions, node_id: NodeId, cluster:
     check_same_ids(&log_dir, &image, node_id, cluster)?;
     log_dir.write_meta_properties(&cluster.id, node_id, directory_id)?;
     NodeState::create_converted(&log_dir, directory_id, &image)?;
-    trace::info(&directory, || format!("converted the log to node {node_id} of cluster {}", cluster.id));
+    trace::info!(directory, node = node_id, "converted the log to node {node_id} of cluster {}", cluster.id);
     Ok(())
 }
 

@@ -57,11 +57,9 @@ impl GroupSubscription {
         let known = node.local_topics().snapshot();
         let subscribed = &self.settings.details.subscription.topics;
         for topic in subscribed.iter().filter(|topic| !known.contains_key(topic.as_str())) {
-            trace::warn(node.directory(), || {
-                let names = known.keys().map(|name| &**name).filter(|name| !is_internal(name));
+            let names = known.keys().map(|name| &**name).filter(|name| !is_internal(name));
                 let hint = closest_name(topic, names).map(|name| format!("; the closest name is {name:?}"));
-                format!("group {group:?} waits for the unknown topic {topic:?}{}", hint.unwrap_or_default())
-            });
+                trace::warn!(node.env(), group = group, topic = topic, "group {group:?} waits for the unknown topic {topic:?}{}", hint.unwrap_or_default());
         }
     }
 }

@@ -154,6 +154,16 @@ impl LagAlert {
         }
     }
 
+    /// Returns the group that the alert concerns, if any.
+    pub(super) fn group(&self) -> Option<&str> {
+        match self {
+            Self::NearRetentionLimit { group, .. } | Self::UnreadRecordsDeleted { group, .. } | Self::InvalidOffset { group, .. } | Self::HoldExceeded { group, .. } => Some(group),
+            Self::HotPartition { .. } => None,
+            #[cfg(feature = "tiering")]
+            Self::UploadLag { .. } | Self::UploadFailed { .. } => None,
+        }
+    }
+
     /// Returns the value of the `kind` metric label.
     pub(super) const fn kind(&self) -> &'static str {
         match self {

@@ -15,6 +15,7 @@ use super::check::{CheckCache, LagCheck, MonitorState};
 use super::sampler::{RateSampler, Throughput};
 use super::settings::MonitorSettings;
 use super::{LagAlert, Rate, RetentionMargin};
+use crate::log::runtime::background_errors::report_error;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
 use crate::log::manager::retention_loss::RetentionLossQueue;
@@ -279,7 +280,7 @@ impl MonitorTask {
         };
         check.publish_metrics(&mut self.state.lock().gauges);
         for alert in &alerts {
-            trace::warn(self.node.directory(), || alert.to_string());
+            trace::warn!(self.node.env(), group = alert.group(), partition = alert.partition(), "{alert}");
             metrics::ALERTS.increment(&[alert.kind()], 1);
             self.invoke_callback(alert);
         }
@@ -294,7 +295,7 @@ impl MonitorTask {
         let has_panicked = catch_unwind(AssertUnwindSafe(|| callback(alert))).is_err();
         if has_panicked {
             let error = Error::Internal { reason: "lag monitor callback panicked and will not be called again" };
-            self.node.env().background_errors().report("deliver an alert", &error);
+            report_error!(self.node.env(), &error, "failed to deliver an alert");
             *guard = None;
         }
     }

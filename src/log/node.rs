@@ -343,11 +343,11 @@ impl Node {
         // Wait for any running admin operation. Later ones fail because the node is marked as closed.
         let result = self.controller.exclusively(&|| self.log_manager.close(reason));
         if let Err(error) = &result {
-            trace::warn(self.env.directory(), || format!("failed to shut down cleanly: {error}"));
+            trace::warn!(self.env, error = &error, "failed to shut down cleanly");
         }
         let delivered = self.unseen_failures.check_empty();
         if let Err(error) = &delivered {
-            trace::warn(self.env.directory(), || format!("the log was closed, but {error}"));
+            trace::warn!(self.env, error = &error, "the log was closed with an unreported failure");
         }
         result.and(delivered)
     }

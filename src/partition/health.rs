@@ -151,9 +151,7 @@ impl Health {
         drop(first_cause);
         // Every attempt to reopen the partition fails for as long as a shortage lasts.
         if self.status() == Status::Open || !cause.is_shortage() {
-            trace::error(&self.dir.path, || {
-                format!("partition poisoned, rejecting writes until it is reopened: {cause}")
-            });
+            trace::error!(self.dir, error = &cause, "partition poisoned, rejecting writes until it is reopened");
         }
         let error = Error::Poisoned { path: self.dir.path.clone(), cause };
         self.flush.group_commit().fail(&error);

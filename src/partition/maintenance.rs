@@ -338,11 +338,11 @@ impl PartitionMaintenance<'_> {
     fn update_retention_stall(&self, now: Timestamp) {
         let inner = self.inner;
         if let Some((base_offset, timestamp)) = TieredLog::new(inner).oldest_remote_timestamp() {
-            inner.retention_stall.update_remote(&inner.dir.path, base_offset, timestamp, now);
+            inner.retention_stall.update_remote(&inner.dir, base_offset, timestamp, now);
             return;
         }
         let oldest = inner.published.view().segments.first().cloned();
-        inner.retention_stall.update(&inner.dir.path, oldest.as_deref(), now);
+        inner.retention_stall.update(&inner.dir, oldest.as_deref(), now);
     }
 
     /// Checkpoints the recovery point and the high watermark, without blocking appends. If that fails, the inventory

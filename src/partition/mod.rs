@@ -319,6 +319,9 @@ impl Partition {
     }
 }
 
+impl trace::Subject for Partition {
+fn event_fields(&self) -> trace::Fields<'_> { self.dir().event_fields() } }
+
 // The rest of the crate calls the component that owns the state in question. Work that spans several components has a
 // type of its own, which borrows them and holds no state.
 impl Partition {
@@ -547,7 +550,7 @@ impl Components {
         writer.shut_down()?;
         timestamp_cache::save(&self.dir, &self.published.view().segments);
         if let Err(error) = self.dir.tier.save_tiered_offset() {
-            trace::warn(&self.dir.path, || format!("failed to store the tiered offset: {error}"));
+            trace::warn!(self.dir, error = &error, "failed to store the tiered offset");
         }
         Ok(())
     }
@@ -593,7 +596,7 @@ impl Components {
         }
         self.dir.unlock();
         if let Err(error) = &result {
-            trace::warn(&self.dir.path, || format!("failed to close the partition cleanly: {error}"));
+            trace::warn!(self.dir, error = &error, "failed to close the partition cleanly");
         }
         result
     }

@@ -21,7 +21,7 @@ use crate::error::Error;
 use crate::error::Result;
 use crate::segment::SegmentConfig;
 use crate::storage::{FileStorage, Storage};
-use crate::types::TopicId;
+use crate::types::{NodeId, TopicId};
 use crate::util::collections::SortedSet;
 use crate::util::sync::ProcessLocal;
 
@@ -62,6 +62,8 @@ pub(crate) struct LogContext {
     /// Schedules a flush for appends that no caller waits on.
     pub(crate) flush_listener: Option<Arc<dyn FlushListener>>,
     pub(crate) kind: PartitionKind,
+    /// The cluster node that the partition's events name.
+    pub(crate) node_id: Option<NodeId>,
 }
 
 /// What a log uses a partition for.
@@ -177,7 +179,7 @@ impl PartitionBuilder {
                     PartitionKind::Replica => CorruptionHandling::Repair,
                     PartitionKind::Metadata => CorruptionHandling::Fail,
                 };
-                let dir = PartitionDir::open_in_log(storage, &self.directory, log.checkpoints, handling)?;
+                let dir = PartitionDir::open_in_log(storage, &self.directory, log.checkpoints, handling, log.node_id)?;
                 dir.ensure_topic_id(log.topic_id)?;
                 (dir, log.flush_listener)
             }

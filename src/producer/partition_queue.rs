@@ -489,8 +489,7 @@ impl PartitionQueue {
 
     /// Logs a batch failure, because there may be no caller left to observe it.
     pub(super) fn log_failure(&self, error: &Error) {
-        let path = std::path::Path::new(&*self.topic);
-        trace::warn(path, || format!("failed to append a producer batch to partition {}: {error}", self.index));
+        trace::warn!(self.context.node.env(), topic = &self.topic, index = self.index, error = error, "failed to append a producer batch");
     }
 }
 
@@ -660,7 +659,7 @@ impl BatchCompletion {
         for callback in callbacks {
             let outcome = catch_unwind(AssertUnwindSafe(callback));
             if outcome.is_err() {
-                trace::warn(self.queue.context.node.directory(), || "a delivery callback panicked");
+                trace::warn!(self.queue.context.node.env(), topic = &self.queue.topic, index = self.queue.index, "a delivery callback panicked");
             }
         }
     }

@@ -699,8 +699,8 @@ impl Drop for Transaction<'_> {
             return;
         }
         if let Err(error) = self.producer.abort_dropped() {
-            let path = std::path::Path::new(&self.producer.txn_manager.id);
-            trace::warn(path, || format!("failed to abort a dropped transaction: {error}"));
+            let id = &self.producer.txn_manager.id;
+            trace::warn!(self.producer.producer.context.node.env(), error = &error, "failed to abort a dropped transaction of {id}");
         }
     }
 }

@@ -1,81 +1,128 @@
 //! Operator-facing events, emitted through `tracing` if that feature is enabled.
 //!
-//! Use these for recovery, truncation, corruption, failed syncs and alerts, never per record. A message is formatted
-//! only if a subscriber is interested in it. The field `source` is the caller's location, by which a subscriber can
-//! recognize the same event for many partitions.
+//! Use these for recovery, truncation, corruption, failed syncs and alerts, never per record.
+//!
+//! ```text
+//! trace::warn!(self.env, topic = name, error = &error, "failed to delete {count} partitions");
+//! ```
+//!
+//! The first argument is the event's [`Subject`], which supplies the fields that it knows. Each `name = value` after it
+//! calls a setter of [`Fields`]. The rest is the message, which is formatted only if a subscriber is interested in it.
+//! The event's target is the caller's module.
 
-use std::fmt::{self, Display};
-use std::panic::Location;
+use std::fmt::Display;
 use std::path::Path;
 
+use crate::types::{NodeId, TopicPartition};
+
 /// Logs that records are lost or unavailable, or that the node or its disk has failed.
-#[track_caller]
-pub(crate) fn error<M: Display>(path: &Path, message: impl Fn() -> M) {
-    emit(Level::Error, Location::caller(), path, &|f| message().fmt(f));
+macro_rules! error_event {
+    ($($event:tt)+) => { $crate::util::trace::event!(ERROR, $($event)+) };
 }
 
 /// Logs corruption or a failed operation.
-#[track_caller]
-pub(crate) fn warn<M: Display>(path: &Path, message: impl Fn() -> M) {
-    emit(Level::Warn, Location::caller(), path, &|f| message().fmt(f));
+macro_rules! warn_event {
+    ($($event:tt)+) => { $crate::util::trace::event!(WARN, $($event)+) };
 }
 
 /// Logs a notable event, such as a recovery or a truncation.
-#[track_caller]
-pub(crate) fn info<M: Display>(path: &Path, message: impl Fn() -> M) {
-    emit(Level::Info, Location::caller(), path, &|f| message().fmt(f));
+macro_rules! info_event {
+    ($($event:tt)+) => { $crate::util::trace::event!(INFO, $($event)+) };
 }
 
 /// Logs routine work, which a healthy log does all the time.
-#[track_caller]
-pub(crate) fn debug<M: Display>(path: &Path, message: impl Fn() -> M) {
-    emit(Level::Debug, Location::caller(), path, &|f| message().fmt(f));
+macro_rules! debug_event {
+    ($($event:tt)+) => { $crate::util::trace::event!(DEBUG, $($event)+) };
 }
 
-#[derive(Clone, Copy)]
-enum Level {
-    Debug,
-    Info,
-    Warn,
-    Error,
+macro_rules! event {
+    ($level:ident, $subject:expr, $($setter:ident = $value:expr,)* $message:literal $($arguments:tt)*) => {{
+        #[allow(unused_imports, reason = "the caller may have imported the trait")]
+        use $crate::util::trace::Subject as _;
+        // Unlike `let`, `match` keeps the temporaries alive that the fields borrow.
+        match $subject.event_fields()$(.$setter($value))* {
+            #[cfg(feature = "tracing")]
+            fields => tracing::event!(
+                tracing::Level::$level,
+                error = fields.error.map(tracing::field::display),
+                node = fields.node,
+                topic = fields.topic,
+                partition = fields.index,
+                group = fields.group,
+                path = fields.path.map(std::path::Path::display).map(tracing::field::display),
+                $message $($arguments)*
+            ),
+            #[cfg(not(feature = "tracing"))]
+            _ => {
+                // The arguments count as used, but are not evaluated.
+                let _ = || format!($message $($arguments)*);
+            }
+        }
+    }};
 }
 
-/// Emits an event. The macros of `tracing` expand to much code, so all messages share this function.
-#[cfg_attr(
-    not(feature = "tracing"),
-    expect(unused_variables, reason = "only used when the `tracing` feature is enabled")
-)]
-fn emit(
-    level: Level,
-    source: &Location<'_>,
-    path: &Path,
-    write_message: &dyn Fn(&mut fmt::Formatter<'_>) -> fmt::Result,
-) {
-    #[cfg(feature = "tracing")]
-    match level {
-        Level::Debug => tracing::debug!(path = %path.display(), %source, "{}", fmt::from_fn(write_message)),
-        Level::Info => tracing::info!(path = %path.display(), %source, "{}", fmt::from_fn(write_message)),
-        Level::Warn => tracing::warn!(path = %path.display(), %source, "{}", fmt::from_fn(write_message)),
-        Level::Error => tracing::error!(path = %path.display(), %source, "{}", fmt::from_fn(write_message)),
+// A macro that is defined as `warn` cannot be imported, because the built-in attribute has the same name.
+pub(crate) use {debug_event as debug, error_event as error, event, info_event as info, warn_event as warn};
+
+/// What an event is about, such as a node, a partition or a file.
+pub(crate) trait Subject {
+    fn event_fields(&self) -> Fields<'_>;
+}
+
+impl Subject for Path { fn event_fields(&self) -> Fields<'_> { Fields::default().path(self) } }
+
+impl Subject for NodeId { fn event_fields(&self) -> Fields<'_> { Fields::default().node(*self) } }
+
+impl Subject for Fields<'_> { fn event_fields(&self) -> Fields<'_> { *self } }
+
+/// The fields of an event. Those that are `None` are omitted.
+#[derive(Clone, Copy, Default)]
+#[cfg_attr(not(feature = "tracing"), allow(dead_code, reason = "only read when the `tracing` feature is enabled"))]
+pub(crate) struct Fields<'a> {
+    pub(crate) error: Option<&'a dyn Display>,
+    /// The node that emits the event.
+    pub(crate) node: Option<u32>,
+    pub(crate) topic: Option<&'a str>,
+    /// The index of the partition.
+    pub(crate) index: Option<u32>,
+    pub(crate) group: Option<&'a str>,
+    pub(crate) path: Option<&'a Path>,
+}
+
+impl<'a> Fields<'a> {
+    /// Returns the fields of a file in a partition's directory, for code that knows only the file's path.
+    pub(crate) fn of_partition_file(path: &'a Path) -> Self {
+        let fields = match path.parent() {
+            Some(directory) => Self::default().partition_dir(directory),
+            None => Self::default(),
+        };
+        fields.path(path)
     }
+
+pub(crate) fn error(self, error: &'a dyn Display) -> Self { Self { error: Some(error), ..self } }
+
+pub(crate) fn node(self, node: impl Into<Option<NodeId>>) -> Self { Self { node: node.into().map(|node| node.0), ..self } }
+
+pub(crate) fn topic(self, topic: &'a str) -> Self { Self { topic: Some(topic), ..self } }
+
+pub(crate) fn index(self, index: u32) -> Self { Self { index: Some(index), ..self } }
+
+/// Sets the topic and the index.
+pub(crate) fn partition(self, name: &'a TopicPartition) -> Self { self.topic(&name.topic).index(name.partition) }
+
+/// Sets the path. Also sets the topic and the index if the directory has a name such as `orders-0`.
+pub(crate) fn partition_dir(self, directory: &'a Path) -> Self {
+    let name = directory.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+    if let Some((topic, index)) = name.rsplit_once('-') && let Ok(index) = index.parse() {
+        return self.path(directory).topic(topic).index(index);
+    }
+    self.path(directory)
 }
 
-/// Logs that a connection of `node` has failed with `error`, or has been established if there is no error. `subject`
-/// describes the connection.
-#[cfg_attr(
-    not(feature = "tracing"),
-    expect(unused_variables, reason = "only used when the `tracing` feature is enabled")
-)]
-#[track_caller]
-pub(crate) fn connection<M: Display>(node: crate::types::NodeId, error: Option<&str>, subject: impl FnOnce() -> M) {
-    #[cfg(feature = "tracing")]
-    let source = Location::caller();
-    #[cfg(feature = "tracing")]
-    if let Some(error) = error {
-        tracing::warn!(%node, %source, "{} failed: {error}", subject());
-    } else {
-        tracing::info!(%node, %source, "{} established", subject());
-    }
+pub(crate) fn group(self, group: impl Into<Option<&'a str>>) -> Self { Self { group: group.into(), ..self } }
+
+pub(crate) fn path(self, path: &'a Path) -> Self { Self { path: Some(path), ..self } }
+
 }
 
 /// Events about the requests of Kafka clients. They have their own target, and the caller limits their rate.

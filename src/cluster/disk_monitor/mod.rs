@@ -32,7 +32,7 @@ use crate::log::metadata::state_machine::{DiskSpeed, DiskVerdict};
 use crate::log::runtime::executor::{Executor, Task, race};
 use crate::storage::Storage;
 use crate::storage::directory::probe_directory;
-use crate::types::TopicPartition;
+use crate::types::{NodeId, TopicPartition};
 use crate::util::collections::SortedMap;
 use crate::util::sync::{Mutex, Notify};
 use crate::util::trace;
@@ -50,7 +50,7 @@ const TESTS_TO_CLEAR_DISK: u32 = 4;
 
 pub(crate) struct DiskMonitor {
     storage: Arc<dyn Storage>,
-    directory: PathBuf,
+    directory: PathBuf, node_id: NodeId,
     activity: Arc<Activity>,
     /// Held while an error is checked.
     check_lock: Mutex<()>,
@@ -64,11 +64,11 @@ pub(crate) struct DiskMonitor {
 }
 
 impl DiskMonitor {
-    pub(crate) fn new(inner: Arc<dyn Storage>, directory: &Path) -> Arc<Self> {
+    pub(crate) fn new(inner: Arc<dyn Storage>, directory: &Path, node_id: NodeId) -> Arc<Self> {
         let activity = Arc::new(Activity::new(directory));
         Arc::new(Self {
             storage: Arc::new(MonitoredStorage { inner, activity: Arc::clone(&activity) }),
-            directory: directory.to_owned(),
+            directory: directory.to_owned(), node_id,
             activity,
             check_lock: Mutex::new(()),
             probe_lock: Mutex::new(()),
@@ -139,12 +139,9 @@ impl DiskMonitor {
             return;
         }
         if verdict == DiskVerdict::Slow {
-            trace::error(
-                &self.directory,
-                || "the disk keeps stalling, so this node leaves each ISR that is large enough without it; check the disk",
-            );
+            trace::error!(self, "the disk keeps stalling, so this node leaves each ISR that is large enough without it; check the disk");
         } else if previous == DiskVerdict::Slow {
-            trace::info(&self.directory, || "the disk no longer counts as slow");
+            trace::info!(self, "the disk no longer counts as slow");
         }
         self.changed.notify();
     }
@@ -178,9 +175,7 @@ impl DiskMonitor {
             return;
         }
         if let Err(error) = self.probe() {
-            trace::error(&self.directory, || {
-                format!("the disk has failed, so this node leads and follows no partitions until it works: {error}")
-            });
+            trace::error!(self, error = &error, "the disk has failed, so this node leads and follows no partitions until it works");
             self.set(&self.is_broken, true);
         }
     }
@@ -227,7 +222,7 @@ impl DiskMonitor {
                 }
                 executor.sleep(PROBE_INTERVAL).await;
             }
-            trace::info(&self.directory, || "the disk works again");
+            trace::info!(self, "the disk works again");
             backoff.on_recovery(executor.now());
             self.set(&self.is_broken, false);
         }
@@ -242,9 +237,7 @@ impl DiskMonitor {
             while blocked_for < max_stall {
                 blocked_for = detector.next_sample().await;
             }
-            trace::error(&self.directory, || {
-                format!("asking to be fenced because a thread has been blocked for {max_stall:?}; check the disk")
-            });
+            trace::error!(self, "asking to be fenced because a thread has been blocked for {max_stall:?}; check the disk");
             self.set(&self.is_stalled, true);
             while blocked_for >= max_stall {
                 blocked_for = detector.next_sample().await;
@@ -253,12 +246,15 @@ impl DiskMonitor {
             while executor.now() < rejoin_at {
                 detector.next_sample().await;
             }
-            trace::info(&self.directory, || "the node is no longer blocked");
+            trace::info!(self, "the node is no longer blocked");
             backoff.on_recovery(executor.now());
             self.set(&self.is_stalled, false);
         }
     }
 }
+
+impl trace::Subject for DiskMonitor {
+fn event_fields(&self) -> trace::Fields<'_> { self.directory.event_fields().node(self.node_id) } }
 
 /// The result of [`DiskMonitor::condition`].
 #[derive(PartialEq, Eq)]
@@ -348,9 +344,7 @@ impl StallDetector {
         drop(hangs);
         for (name, disk) in &after {
             if *disk == ReplicaDisk::Hung && before.get(name) != Some(disk) {
-                trace::error(&self.monitor.directory, || {
-                    format!("a file operation of {name} hangs, so its replica leaves the ISR if it can")
-                });
+                trace::error!(self.monitor, partition = name, "a file operation of {name} hangs, so its replica leaves the ISR if it can");
             }
         }
         if before != after {

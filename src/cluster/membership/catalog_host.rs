@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::quorum_host::QuorumHost;
+use crate::log::runtime::background_errors::report_error;
 use crate::error::Result;
 use crate::log::manager::store_checks::no_store_error;
 use crate::log::metadata::feed::MetadataFeed;
@@ -62,7 +63,7 @@ impl CatalogHost {
             let find_topic = || self.image().remote_topics().next().map(|topic| topic.name.clone());
             let topic = self.changed().until(find_topic).await;
             let error = no_store_error(env.directory(), &topic);
-            env.background_errors().report("update the topics in the object store", &error);
+            report_error!(env, &error, topic = &topic, "failed to update the topics in the object store");
             self.scheduler.executor().sleep(REPORT_INTERVAL).await;
         }
     }

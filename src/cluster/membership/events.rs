@@ -8,7 +8,7 @@ use crate::log::metadata::state_machine::{MetadataImage, NodeStatus, PartitionIm
 use crate::log::runtime::environment::Environment;
 use crate::types::NodeId;
 use crate::util::metrics::{self, Metric};
-use crate::util::trace;
+use crate::util::trace::{self, Subject as _};
 
 /// Reports the state of `image`, and its differences from the `previous` image that this node applied.
 pub(super) fn report_changes(env: &Environment, previous: &MetadataImage, image: &MetadataImage) {
@@ -44,7 +44,6 @@ impl Reporter<'_> {
         if previous.version() == 0 {
             return;
         }
-        let directory = self.env.directory();
         for node in image.nodes() {
             let id = node.registration.id;
             let old = match previous.node(id) {
@@ -55,14 +54,12 @@ impl Reporter<'_> {
                 continue;
             }
             match (old, node.status) {
-                (_, NodeStatus::Active) => trace::info(directory, || format!("node {id} is active")),
+                (_, NodeStatus::Active) => trace::info!(self.env, "node {id} is active"),
                 (_, NodeStatus::ShutDown) => {
-                    trace::info(directory, || format!("node {id} began a controlled shutdown"));
+                    trace::info!(self.env, "node {id} began a controlled shutdown");
                 }
                 (NodeStatus::Active, NodeStatus::Fenced) => {
-                    trace::warn(directory, || {
-                        format!("node {id} was fenced, because it missed heartbeats or restarted")
-                    });
+                    trace::warn!(self.env, "node {id} was fenced, because it missed heartbeats or restarted");
                 }
                 (_, NodeStatus::Fenced) => continue,
             }
@@ -81,7 +78,7 @@ impl Reporter<'_> {
                     _ => continue,
                 }
             };
-            trace::info(self.env.directory(), || format!("node {id} was {change}"));
+            trace::info!(self.env, "node {id} was {change}");
         }
     }
 
@@ -92,52 +89,46 @@ impl Reporter<'_> {
             return;
         }
         let Some((epoch, report)) = loss else { return };
-        trace::error(self.env.directory(), || {
-            let offsets = match (report.first_offset, report.end_offset) {
+        let offsets = match (report.first_offset, report.end_offset) {
                 (Some(first), Some(end)) => format!("at offsets {first}..{end}"),
                 (Some(first), None) => format!("from offset {first}"),
                 (None, _) => "at the end of its log".to_owned(),
             };
-            format!("{}-{index} may have lost committed records {offsets} before leader epoch {epoch}", topic.name)
-        });
+            trace::error!(self.env, topic = &topic.name, index = index, "{}-{index} may have lost committed records {offsets} before leader epoch {epoch}", topic.name);
     }
 
     fn report_partition(&self, topic: &TopicImage, index: u32, old: &PartitionImage, new: &PartitionImage) {
         let name = &topic.name;
-        let directory = self.env.directory();
+        let subject = self.env.event_fields().topic(name).index(index);
         let before = &old.state;
         let after = &new.state;
         if before.leader.is_some() && after.leader.is_none() {
-            trace::error(directory, || {
-                format!("{name}-{index} is offline; its eligible leaders are {:?}", ids(&after.eligible_leaders))
-            });
+            trace::error!(subject, "{name}-{index} is offline; its eligible leaders are {:?}", ids(&after.eligible_leaders));
         }
         if after.leader != Some(self.env.node_id()) || before == after {
             return;
         }
         if new.reassignment.is_some() && old.reassignment != new.reassignment {
-            trace::info(directory, || format!("reassigning {name}-{index} to {:?}", ids(new.target_replicas())));
+            trace::info!(subject, "reassigning {name}-{index} to {:?}", ids(new.target_replicas()));
         } else if old.reassignment != new.reassignment || before.replicas != after.replicas {
-            trace::info(directory, || {
-                format!("the reassignment of {name}-{index} ended with the replicas {:?}", ids(&after.replicas))
-            });
+            trace::info!(subject, "the reassignment of {name}-{index} ended with the replicas {:?}", ids(&after.replicas));
         }
         let is_unclean = old.unclean_leader_epoch != new.unclean_leader_epoch;
         let election = || format!("became the leader of {name}-{index} in epoch {}", after.leader_epoch);
         if is_unclean {
-            trace::warn(directory, || format!("{}, in an unclean election", election()));
+            trace::warn!(subject, "{}, in an unclean election", election());
             self.count(&metrics::CLUSTER_ELECTIONS, "unclean", 1);
         } else if before.leader != after.leader {
-            trace::info(directory, election);
+            trace::info!(subject, "{}", election());
             self.count(&metrics::CLUSTER_ELECTIONS, "clean", 1);
         }
         if before.isr != after.isr {
             let change =
                 || format!("the ISR of {name}-{index} changed from {:?} to {:?}", ids(&before.isr), ids(&after.isr));
             if topic.is_under_min_isr(new) {
-                trace::warn(directory, || format!("{}, which is too small to commit records", change()));
+                trace::warn!(subject, "{}, which is too small to commit records", change());
             } else {
-                trace::info(directory, change);
+                trace::info!(subject, "{}", change());
             }
             let has_shrunk = before.isr.iter().any(|id| !after.isr.contains(id));
             let has_expanded = after.isr.iter().any(|id| !before.isr.contains(id));

@@ -51,7 +51,7 @@ impl MetadataFetcher {
             }
             if !is_unavailable(&error) {
                 let directory = self.connection.env().directory();
-                trace::warn(directory, || format!("failed to fetch metadata, will retry: {error}"));
+                trace::warn!(directory, error = &error, "failed to fetch metadata, will retry");
             }
             let retry_at = executor.now().after(self.connection.config().retry_backoff);
             executor.timeout_at(retry_at, locator.until_replaced(controller)).await;

@@ -33,7 +33,7 @@ impl LeaderBalancer {
             }
             let command = Command::ElectPreferredLeaders { partitions: Some(partitions) };
             if let Err(error) = member.execute(command, member.env.request_deadline()).await {
-                trace::warn(member.env.directory(), || format!("failed to elect the preferred leaders: {error}"));
+                trace::warn!(member.env, error = &error, "failed to elect the preferred leaders");
             }
         }
     }

@@ -76,7 +76,7 @@ impl Lifecycle {
                 Ok(node_epoch) => node_epoch,
                 Err(error) => return error,
             };
-            trace::info(self.env.directory(), || format!("registered with node epoch {node_epoch}"));
+            trace::info!(self.env, "registered with node epoch {node_epoch}");
             *self.node_epoch.lock() = Some(node_epoch);
             self.log_manager.log_dir().set_node_epoch(Some(node_epoch));
             self.send_heartbeats(node_epoch).await;
@@ -109,12 +109,8 @@ impl Lifecycle {
                 // process with this node id. Retry for two session timeouts, so that the old session can expire.
                 Err(error @ Error::Other(OtherError::DuplicateNodeId { .. })) => {
                     if waited.is_zero() {
-                        trace::warn(self.env.directory(), || {
-                            format!(
-                                "waiting for the session of another process with node id {} to expire",
-                                request.broker_id
-                            )
-                        });
+                        trace::warn!(self.env, "waiting for the session of another process with node id {} to expire",
+                                request.broker_id);
                     }
                     // Count only the backoffs. The rest of the time may be a pause of this process or of the
                     // controller, in which the old session does not expire.
@@ -183,9 +179,9 @@ impl Lifecycle {
             match &result {
                 Err(Error::Other(OtherError::StaleNodeEpoch { .. })) => return,
                 Err(error) if was_reachable => {
-                    trace::warn(self.env.directory(), || format!("heartbeat failed: {error}"));
+                    trace::warn!(self.env, error = &error, "heartbeat failed");
                 }
-                Ok(_) if !was_reachable => trace::info(self.env.directory(), || "heartbeats succeed again"),
+                Ok(_) if !was_reachable => trace::info!(self.env, "heartbeats succeed again"),
                 _ => {}
             }
             was_reachable = result.is_ok();

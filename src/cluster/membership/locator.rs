@@ -16,6 +16,7 @@ use std::time::Duration;
 use super::MemberContext;
 use super::address_book::AddressBook;
 use super::node_state::NodeState;
+use crate::log::runtime::background_errors::report_error;
 use crate::clock::MonotonicTime;
 use crate::cluster::rpc::router::Router;
 use crate::config::ClusterConfig;
@@ -316,21 +317,15 @@ impl ControllerLocator {
         self.changed.notify();
         let has_same_controller = after.is_active && after.controller == before.controller;
         if before.is_active && !has_same_controller {
-            trace::warn(self.router.env().directory(), || {
-                format!("lost the controller: node {} has stepped down or does not respond", before.controller)
-            });
+            trace::warn!(self.router.env(), "lost the controller: node {} has stepped down or does not respond", before.controller);
         }
         if after.is_active {
-            trace::info(self.router.env().directory(), || {
-                let controller = after.controller;
+            let controller = after.controller;
                 let epoch = after.epoch;
                 let voters: Vec<_> = after.voters.iter().map(|voter| voter.node_id.0).collect();
                 let learners: Vec<_> = after.learners.iter().map(|learner| learner.node_id.0).collect();
-                format!(
-                    "node {controller} is the active controller in epoch {epoch}, with voters {voters:?} and \
-                     learners {learners:?}"
-                )
-            });
+                trace::info!(self.router.env(), "node {controller} is the active controller in epoch {epoch}, with voters {voters:?} and \
+                     learners {learners:?}");
         }
         self.report_metrics();
     }
@@ -390,12 +385,12 @@ impl ControllerLocator {
         if self.log_id().is_none() {
             self.fail(error);
         } else {
-            self.router.env().background_errors().report("find the controller", &error);
+            report_error!(self.router.env(), &error, "failed to find the controller");
         }
     }
 
     fn fail(&self, error: Error) {
-        trace::error(self.router.env().directory(), || format!("this node cannot be part of the cluster: {error}"));
+        trace::error!(self.router.env(), error = &error, "this node cannot be part of the cluster");
         self.router.env().fail(error);
     }
 
@@ -429,13 +424,9 @@ impl ControllerLocator {
             let voters = self.voters();
             // Warn once, when the search has taken longer than a normal election.
             if round == 3 {
-                trace::warn(self.router.env().directory(), || {
-                    let voters: Vec<_> = voters.iter().map(|id| id.0).collect();
-                    format!(
-                        "cannot find an active controller: a majority of the voters {voters:?} must be reachable, \
-                         and in a new cluster all of them must be formatted and running"
-                    )
-                });
+                let voters: Vec<_> = voters.iter().map(|id| id.0).collect();
+                    trace::warn!(self.router.env(), "cannot find an active controller: a majority of the voters {voters:?} must be reachable, \
+                         and in a new cluster all of them must be formatted and running");
             }
             let ask_repeatedly = |node: NodeId, interval: Duration| async move {
                 loop {

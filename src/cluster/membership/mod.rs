@@ -250,7 +250,7 @@ impl ClusterMember {
         if retirement.is_required() {
             retirement.retire().await;
         }
-        trace::error(self.env.directory(), || format!("this node cannot be part of the cluster: {error}"));
+        trace::error!(self.env, error = &error, "this node cannot be part of the cluster");
         self.env.fail(error);
     }
 
@@ -508,7 +508,7 @@ impl Membership for ClusterMember {
         let leave = shutdown::hand_over(self.env.node_id(), &self.connection, &self.lifecycle, &self.service);
         let result = self.scheduler.block_on(leave).flatten();
         if let Err(error) = result {
-            trace::info(self.env.directory(), || format!("shutting down without a complete handover: {error}"));
+            trace::info!(self.env, error = &error, "shutting down without a complete handover");
         }
     }
 

@@ -16,6 +16,7 @@ use super::MemberContext;
 use super::address_book::registered_addresses;
 use super::connection::ControllerConnection;
 use super::replica_loader::{RETRY_INTERVAL, ReplicaLoader};
+use crate::log::runtime::background_errors::report_error;
 use crate::clock::MonotonicTime;
 use crate::cluster::disk_monitor::DiskMonitor;
 use crate::cluster::replica::WorkQueue;
@@ -243,7 +244,7 @@ impl MetadataPublisher {
             return Remaining::default();
         }
         if let Err(error) = loader.record_metadata_log(image, self.connection.locator().voters()) {
-            self.connection.env().background_errors().report("apply metadata", &error);
+            report_error!(self.connection.env(), &error, "failed to apply metadata");
             return Remaining { reports: Vec::new(), next_round_in: Some(RETRY_INTERVAL) };
         }
         loader.apply(&self.cache, image, self.node_epoch(image), recorded);

@@ -305,7 +305,7 @@ impl QuorumHost {
     fn stop_node(&self, reason: LogDirProblem) {
         *self.state.lock() = HostState::default();
         let error = self.log_manager.log_dir().error(reason);
-        trace::error(self.connection.env().directory(), || format!("this node cannot be part of the cluster: {error}"));
+        trace::error!(self.connection.env(), error = &error, "this node cannot be part of the cluster");
         self.connection.env().fail(error);
     }
 
@@ -348,7 +348,7 @@ impl QuorumHost {
         let wall = self.connection.env().clock().wall();
         let now = ClockReading { wall, monotonic: self.connection.executor().running_time() };
         let outbound = controller.process(now, inputs);
-        controller.report_snapshot_error(self.connection.env().background_errors());
+        controller.report_snapshot_error(self.connection.env());
         // Publish a new epoch before sending a vote in it. Otherwise, this node could still report the old epoch to the
         // old leader's `confirm_leadership` after helping to elect a new leader.
         self.publish_state(controller);

@@ -27,6 +27,7 @@ use super::address_book::registered_addresses;
 use super::events::report_changes;
 use super::node_state::NodeState;
 use super::replica_jobs::ReplicaJobs;
+use crate::log::runtime::background_errors::report_error;
 use crate::clock::MonotonicTime;
 use crate::cluster::replica::WorkQueue;
 use crate::cluster::replica_manager::ReplicaManager;
@@ -420,7 +421,7 @@ impl ReplicaLoader {
         };
         self.close_withheld(CloseReason::ReplicaRemoved, |id| is_unassigned(*id));
         for (_, path) in self.close_replicas(&|id, _| is_unassigned(id)) {
-            trace::info(&path, || "deleting the replica, because it was moved off this node");
+            trace::info!(self.scheduler.env(), partition_dir = &path, "deleting the replica, because it was moved off this node");
         }
     }
 
@@ -428,7 +429,7 @@ impl ReplicaLoader {
     fn close_replicas_without_files(&mut self) {
         let has_lost_files = |replica: &Replica| matches!(replica.cluster(), Some(replica) if replica.has_lost_files());
         for (id, path) in self.close_replicas(&|_, replica| has_lost_files(replica)) {
-            trace::warn(&path, || "opening the replica again, because its files were removed");
+            trace::warn!(self.scheduler.env(), partition_dir = &path, "opening the replica again, because its files were removed");
             self.set_offline(id);
         }
     }
@@ -580,7 +581,7 @@ impl ReplicaLoader {
         }
         let result = self.state.update(self.log_manager.log_dir(), |state| state.incomplete.extend(&suspect));
         if let Err(error) = result {
-            self.scheduler.env().background_errors().report("record lost replicas", &error);
+            report_error!(self.scheduler.env(), &error, "failed to record lost replicas");
             // The suspect replicas stay closed until their loss can be stored.
             requests.retain(|request| !suspect.contains(&request.id()));
             for id in suspect {
@@ -641,7 +642,7 @@ impl ReplicaLoader {
             match result.and_then(|opened| self.withhold_opened(&request, opened)) {
                 Ok(()) => self.poll_backoff.reset(),
                 Err(error) => {
-                    self.scheduler.env().background_errors().report(&format!("open {}", request.name()), &error);
+                    report_error!(self.scheduler.env(), &error, partition = &request.name(), "failed to open {}", request.name());
                     let is_new = error.is_shortage() && was_created;
                     self.withheld.entry(id).or_insert(Withheld { opened: None, needs_report: true, is_new });
                 }
@@ -810,7 +811,7 @@ impl ReplicaLoader {
             // The replica has been removed meanwhile.
             Ok(()) | Err(Error::Closed { .. }) => {}
             Err(error) => {
-                self.scheduler.env().background_errors().report("reconfigure a partition", &error);
+                report_error!(self.scheduler.env(), &error, "failed to reconfigure a partition");
                 self.stale_configs.insert(id.topic_id);
             }
         }
@@ -839,7 +840,7 @@ impl ReplicaLoader {
     /// Adds a failure to the log's background errors.
     fn report_if_failed(&self, action: &str, result: Result<()>) {
         if let Err(error) = result {
-            self.scheduler.env().background_errors().report(action, &error);
+            report_error!(self.scheduler.env(), &error, "failed to {action}");
         }
     }
 }

@@ -5,6 +5,7 @@
 
 use super::connection::{ControllerConnection, is_unavailable};
 use super::publisher::MetadataPublisher;
+use crate::log::runtime::background_errors::report_error;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::cluster::rpc::admin_messages::AdminRequest;
 use crate::config::TopicConfig;
@@ -98,7 +99,7 @@ impl TopicAdmin<'_> {
         if let Some(topic) = self.publisher.image().topic(name)
             && let Err(error) = check_default_factor(name, &topic.config)
         {
-            self.connection.env().background_errors().report("replicate a topic to three nodes", &error);
+            report_error!(self.connection.env(), &error, topic = name, "failed to replicate a topic to three nodes");
         }
     }
 

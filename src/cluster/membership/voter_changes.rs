@@ -55,10 +55,10 @@ pub(super) async fn replace_lost_identity(env: &Environment, connection: &Contro
     };
     loop {
         connection.locator().until(&is_lost).await;
-        trace::info(env.directory(), || "this voter has lost its metadata log, and rejoins the quorum as a learner");
+        trace::info!(env, "this voter has lost its metadata log, and rejoins the quorum as a learner");
         let change = ChangeVotersRequest { node_id, is_removal: false, only_if_member: true };
         if let Err(error) = request(connection, &change, connection.request_deadline()).await {
-            trace::warn(env.directory(), || format!("failed to rejoin the quorum, will retry: {error}"));
+            trace::warn!(env, error = &error, "failed to rejoin the quorum, will retry");
         }
         connection.executor().sleep(connection.config().election_timeout).await;
     }

@@ -503,7 +503,7 @@ impl ClusterReplica {
             && let Some(cause) = self.partition.poison_cause()
         {
             if !matches!(state.role, Role::Failed) {
-                state.log.writes.on_failure(self.partition.path(), /* bytes */ 0, &cause, now);
+                state.log.writes.on_failure(&self.partition, /* bytes */ 0, &cause, now);
             }
             self.fail(state, &cause);
         }
@@ -511,7 +511,7 @@ impl ClusterReplica {
 
     fn fail(&self, state: &mut State, cause: &Error) {
         if !matches!(state.role, Role::Failed) {
-            trace::warn(self.partition.path(), || format!("taking the replica offline to recover it: {cause}"));
+            trace::warn!(self.partition, error = &cause, "taking the replica offline to recover it");
             let is_trusted = state.assignment.as_ref().is_some_and(|own| own.state.is_trusted(own.node_id));
             state.interrupted_at = (is_trusted && cause.is_shortage()).then(|| self.partition.log_end_offset());
             self.controller.failures.push(self.id);
@@ -592,7 +592,7 @@ impl ClusterReplica {
     /// on it, also queues a request to leave the ISR, once per partition epoch.
     fn handle_failed_writes(&self, state: &mut State, now: MonotonicTime) {
         if let Some(failed) = self.partition.health().take_failed_write() {
-            state.log.writes.on_failure(self.partition.path(), failed.bytes, &failed.cause, now);
+            state.log.writes.on_failure(&self.partition, failed.bytes, &failed.cause, now);
         }
         if let Some(cause) = state.log.writes.lost_files().cloned() {
             self.fail(state, &cause);
@@ -623,7 +623,7 @@ impl ClusterReplica {
 
     fn record_failed_write(&self, error: &Error) {
         let mut state = self.state.lock();
-        state.log.writes.on_failure(self.partition.path(), /* bytes */ 0, error, self.executor.running_time());
+        state.log.writes.on_failure(&self.partition, /* bytes */ 0, error, self.executor.running_time());
     }
 
     /// Returns `true` if this is a follower that would have no reason to give up the leadership.
@@ -636,7 +636,7 @@ impl ClusterReplica {
     pub(crate) fn probe_writes(&self) {
         let Some(bytes) = self.state.lock().log.writes.probe_bytes() else { return };
         let result = self.partition.replication().probe_write(bytes);
-        self.state.lock().log.writes.finish_probe(self.partition.path(), &result, self.executor.running_time());
+        self.state.lock().log.writes.finish_probe(&self.partition, &result, self.executor.running_time());
         self.wake();
     }
 
@@ -654,7 +654,7 @@ impl ClusterReplica {
         let mut candidates = metadata.isr.iter().chain(&metadata.eligible_leaders);
         let has_successor = candidates.any(|node| Some(*node) != metadata.leader && active_nodes.contains(*node));
         if matches!(state.role, Role::Leader(_)) && has_successor && !state.has_given_up_leadership {
-            trace::warn(self.partition.path(), || "giving up the leadership because the replica is corrupt");
+            trace::warn!(self.partition, "giving up the leadership because the replica is corrupt");
             state.has_given_up_leadership = true;
             self.controller.corrupt_leaders.push(self.id);
         }

@@ -394,7 +394,7 @@ impl Follower {
     /// Handles an error of this replica, rather than of the leader. `bytes` is the size of the records to append.
     fn on_local_error(&mut self, log: &mut ReplicatedLog, bytes: u64, error: &Error, now: MonotonicTime) {
         if matches!(error, Error::Io { .. }) {
-            log.writes.on_failure(log.partition.path(), bytes, error, now);
+            log.writes.on_failure(&log.partition, bytes, error, now);
             self.back_off(log.id, now);
         } else {
             self.on_error(log, error, now);
@@ -409,7 +409,7 @@ impl Follower {
         let is_routine = error.is_transient() && !needs_attention;
         if !is_routine && !self.has_logged_error {
             self.has_logged_error = true;
-            trace::warn(log.partition.path(), || format!("failed to replicate from the leader, retrying: {error}"));
+            trace::warn!(log.partition, error = &error, "failed to replicate from the leader, retrying");
         }
         self.back_off(log.id, now);
     }

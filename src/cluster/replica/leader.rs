@@ -122,7 +122,7 @@ impl LeaderReplica {
             // This state is about to be replaced.
             Some(Err(Error::NotLeader { .. })) => {}
             Some(Err(error)) => {
-                log.writes.on_failure(log.partition.path(), /* bytes */ 0, &error, now);
+                log.writes.on_failure(&log.partition, /* bytes */ 0, &error, now);
                 retry.due_at = now.after(CATCH_UP_RETRY_INTERVAL);
             }
         }
@@ -315,7 +315,7 @@ impl LeaderReplica {
         let output = log.replication.poll(&view(&offsets), now);
         let rejected_change = if let Some(violation) = self.find_violation(&output, &offsets) {
             if self.violation.is_none() {
-                trace::warn(log.partition.path(), || &violation);
+                trace::warn!(log.partition, error = &violation, "the replication protocol returned an invalid result");
             }
             self.violation = Some(violation);
             output.isr_change

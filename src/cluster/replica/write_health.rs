@@ -8,9 +8,8 @@
 //! The failure ends when a *probe*, a test write of the size that failed, succeeds. Catching up is not proof enough: if
 //! all replicas are full, there is nothing to copy, and the former leader would rejoin and be elected again.
 
-use std::path::Path;
-
 use super::assignment::Assignment;
+use crate::partition::Partition;
 use crate::clock::MonotonicTime;
 use crate::cluster::disk_monitor::ReplicaDisk;
 use crate::cluster::rejoin_backoff::{PROBE_INTERVAL, RejoinBackoff};
@@ -47,8 +46,8 @@ impl WriteHealth {
         self.is_disk_slow = assignment.disk != ReplicaDisk::Normal;
     }
 
-    /// Records that the replica in the directory `path` failed to write `bytes` of records.
-    pub(super) fn on_failure(&mut self, path: &Path, bytes: u64, cause: &Error, now: MonotonicTime) {
+    /// Records that the replica of `partition` failed to write `bytes` of records.
+    pub(super) fn on_failure(&mut self, partition: &Partition, bytes: u64, cause: &Error, now: MonotonicTime) {
         if cause.is_not_found() {
             self.lost_files = Some(cause.clone());
         }
@@ -56,7 +55,7 @@ impl WriteHealth {
             failure.missing_bytes = bytes;
             return;
         }
-        trace::warn(path, || format!("the replica leaves the ISR if it can, until its writes succeed again: {cause}"));
+        trace::warn!(partition, error = &cause, "the replica leaves the ISR if it can, until its writes succeed again");
         self.failure = Some(Failure { missing_bytes: bytes, next_probe: Some(self.backoff.on_failure(now)) });
     }
 
@@ -88,9 +87,9 @@ impl WriteHealth {
         self.failure.as_ref().map(|failure| failure.missing_bytes)
     }
 
-    pub(super) fn finish_probe(&mut self, path: &Path, result: &Result<()>, now: MonotonicTime) {
+    pub(super) fn finish_probe(&mut self, partition: &Partition, result: &Result<()>, now: MonotonicTime) {
         if result.is_ok() {
-            trace::info(path, || "the replica accepts writes again");
+            trace::info!(partition, "the replica accepts writes again");
             self.failure = None;
             self.backoff.on_recovery(now);
         } else if let Some(failure) = &mut self.failure {

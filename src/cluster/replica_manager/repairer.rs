@@ -21,6 +21,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::registry::Registry;
+use crate::log::runtime::background_errors::report_error;
 use crate::clock::MonotonicTime;
 use crate::cluster::replica::{Assignment, ClusterReplica, ControllerQueues};
 use crate::cluster::rpc::router::Router;
@@ -130,15 +131,13 @@ impl Repairer {
                     stalled.insert(base, wanted);
                 }
                 Err(error) => {
-                    trace::warn(partition.path(), || {
-                        format!("failed to repair the segment at offset {base}, retrying: {error}")
-                    });
+                    trace::warn!(partition, error = &error, "failed to repair the segment at offset {base}, retrying");
                 }
             }
         }
         if should_replay {
             if let Err(error) = self.fetch_producers(replica).await {
-                trace::debug(partition.path(), || format!("failed to ask for the deleted batches, retrying: {error}"));
+                trace::debug!(partition, error = &error, "failed to ask for the deleted batches, retrying");
                 self.queues.repairs.push(replica.id());
             }
             if partition.corruption().needs_repair() {
@@ -229,13 +228,8 @@ impl Repairer {
             }
         }
         self.executor.run_blocking(move || repair.install()).await?;
-        trace::info(replica.partition().path(), || {
-            if restored_bytes == 0 {
-                format!("rewrote the segment at offset {base} from this replica's readable batches")
-            } else {
-                format!("repaired the segment at offset {base} with {restored_bytes} bytes from other replicas")
-            }
-        });
+        if restored_bytes == 0 { trace::info!(replica.partition(), "rewrote the segment at offset {base} from this replica's readable batches"); } else {
+trace::info!(replica.partition(), "repaired the segment at offset {base} with {restored_bytes} bytes from other replicas"); }
         metrics::REPAIRED_SEGMENTS.increment(&[topic], 1);
         metrics::REPAIRED_BYTES.increment(&[topic], restored_bytes);
         Ok(SegmentOutcome::Intact)
@@ -351,7 +345,7 @@ impl Repairer {
             let partition = replica.partition();
             let version = partition.corruption().version();
             if let Err(error) = remote.read_copy(partition, |local| local.downloader().download_if_possible()).await {
-                remote.env().background_errors().report("repair a replica", &error);
+                report_error!(remote.env(), &error, partition = partition.name(), "failed to repair a replica");
             }
             if partition.corruption().version() != version {
                 let replayed = Arc::clone(&replica);
@@ -383,12 +377,8 @@ fn report_loss(partition: &Partition, base: Offset, lost: Range<Offset>) -> Sear
     let Range { start, end } = lost;
     let is_newly_marked = partition.repair().mark_unrepairable(base);
     if is_newly_marked {
-        trace::error(partition.path(), || {
-            format!(
-                "no replica has the offsets {start}..{end}; restore the segment from a backup, or acknowledge the \
-                 corruption"
-            )
-        });
+        trace::error!(partition, "no replica has the offsets {start}..{end}; restore the segment from a backup, or acknowledge the \
+                 corruption");
     }
     if partition.corruption().is_loss_acknowledged(base) { Search::Discard(end) } else { Search::NotFound }
 }
@@ -479,7 +469,7 @@ impl SourceScrubber {
             match cursor.scrub(partition, STEP_BYTES) {
                 Some(ScrubStep { error: Some(error), .. }) => {
                     // The range that the other replica needs may still be readable.
-                    trace::warn(partition.path(), || format!("failed to verify the replica for a repair: {error}"));
+                    trace::warn!(partition, error = &error, "failed to verify the replica for a repair");
                     break false;
                 }
                 Some(step) => cursor = step.cursor,

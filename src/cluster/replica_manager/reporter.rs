@@ -185,7 +185,7 @@ impl Reporter {
             let mut recovered = Vec::new();
             for id in std::mem::take(&mut offline) {
                 let Some(replica) = self.registry.get(id) else { continue };
-                let path = replica.partition().path().to_owned();
+                let partition = replica.partition().clone();
                 match self.executor.run_blocking(move || replica.recover()).await {
                     Ok(condition) => {
                         recovered.push(ReplicaReport { topic_id: id.topic_id, partition: id.index, condition });
@@ -193,7 +193,7 @@ impl Reporter {
                     Err(error) => {
                         // Log only the first attempt after each failure.
                         if failed.contains(&id) {
-                            trace::warn(&path, || format!("failed to recover the replica, retrying: {error}"));
+                            trace::warn!(partition, error = &error, "failed to recover the replica, retrying");
                         }
                         offline.insert(id);
                     }

@@ -9,6 +9,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::log::runtime::background_errors::report_error;
 use crate::clock::{MonotonicTime, SteppedClock};
 use crate::cluster::transport::{Frame, Transport};
 use crate::config::invalid_setting;
@@ -69,7 +70,7 @@ impl MonitoredTransport {
                  not block, so connect and write on another thread, and drop the frames that do not fit its queue",
                 self.name
             );
-            self.env.background_errors().report("use the transport", &invalid_setting("transport", reason));
+            report_error!(self.env, &invalid_setting("transport", reason), "failed to use the transport");
         }
     }
 }

@@ -142,9 +142,7 @@ impl ClusterTransactions {
             }
             Err(error) => return Err(error),
         }
-        trace::warn(partition.path(), || {
-            format!("ended the hanging transaction of producer {} with result {result:?}", producer_id.0)
-        });
+        trace::warn!(partition, "ended the hanging transaction of producer {} with result {result:?}", producer_id.0);
         Ok(())
     }
 

@@ -205,7 +205,7 @@ impl TransactionMode for ClusterTransactions {
             if let Err(error) = channel.send(marker, partitions).await {
                 // `send` fails only if a newer coordinator has fenced this one. Leave the markers pending, so that this
                 // coordinator neither completes the transaction nor sends them again.
-                trace::warn(env.directory(), || format!("leaving transaction {id} to a newer coordinator: {error}"));
+                trace::warn!(env, error = &error, "leaving transaction {id} to a newer coordinator");
                 return;
             }
             task_is_committed.store(true, Ordering::Release);

@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use super::shard_driver::{Input, PendingWrite, Responder, ShardDriver, check_can_commit};
 use super::shard_loader::load_shard;
+use crate::log::runtime::background_errors::report_error;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::{ClusterConfig, CorruptionPolicy};
 use crate::error::{Error, OtherError, Result};
@@ -342,11 +343,11 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
                 Ok(replica) if replica.is_standalone() => Some(Arc::clone(replica)),
                 _ => None,
             };
-            let errors = Arc::clone(self.env.background_errors());
+            let env = Arc::clone(&self.env);
             let clock = Arc::clone(self.env.clock());
             let cleaner = Arc::clone(&self.cleaner);
             let driver =
-                ShardDriver::new((K::TOPIC, index).into(), standalone, clock, errors, cleaner, self.corruption_policy);
+                ShardDriver::new((K::TOPIC, index).into(), standalone, clock, env, cleaner, self.corruption_policy);
             Mutex::new(K::new(CoordinatorContext { driver, pending_writes: Vec::new() }))
         };
         self.contexts.get_or_init(|| (0..topic.partition_count()).map(new_context).collect())
@@ -413,7 +414,7 @@ impl<K: CoordinatorKind> ShardTask<K> {
                     self.complete_writes_until_unloaded(replica, &unloaded).await;
                 }
                 Err(error) => {
-                    self.runtime.env.background_errors().report("load coordinator state", &error);
+                    report_error!(self.runtime.env, &error, partition = replica.partition().name(), "failed to load coordinator state");
                     self.unload(&error);
                 }
             }

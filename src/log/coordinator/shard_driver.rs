@@ -30,12 +30,13 @@ use super::shard_append::{AppendOutcome, ShardAppend};
 use super::shard_loader::{LoadedShard, load_shard};
 use super::state_machine_runner::{EventBatch, StateMachineRunner};
 use super::txn_marker::{MarkerResponder, TxnMarkerEntry};
+use crate::log::runtime::background_errors::report_error;
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::config::CorruptionPolicy;
 use crate::error::{Error, OtherError, Result};
 use crate::log::manager::log_cleaner::LogCleaner;
 use crate::log::replica::Replica;
-use crate::log::runtime::background_errors::BackgroundErrors;
+use crate::log::runtime::environment::Environment;
 use crate::log::runtime::completion::Completion;
 use crate::log::runtime::job_queue::Job;
 use crate::log::state_machine::{CoordinatorRecord, CoordinatorShard, ProducerIdentity};
@@ -86,7 +87,7 @@ pub(crate) struct PendingWrite {
 pub(crate) struct ShardDriver<M: CoordinatorShard<Reply = Result<R>>, R> {
     source: ShardSource,
     clock: Arc<dyn Clock>,
-    errors: Arc<BackgroundErrors>,
+    env: Arc<Environment>,
     cleaner: Arc<LogCleaner>,
     corruption_policy: CorruptionPolicy,
     active: Option<ActiveShard<M, R>>,
@@ -149,7 +150,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         name: TopicPartition,
         standalone: Option<Arc<Replica>>,
         clock: Arc<dyn Clock>,
-        errors: Arc<BackgroundErrors>,
+        env: Arc<Environment>,
         cleaner: Arc<LogCleaner>,
         corruption_policy: CorruptionPolicy,
     ) -> Self {
@@ -163,7 +164,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         Self {
             source,
             clock,
-            errors,
+            env,
             cleaner,
             corruption_policy,
             active: None,
@@ -330,7 +331,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
                 if let Err(error) = result
                     && self.is_standalone()
                 {
-                    self.errors.report("load coordinator state", &error);
+                    report_error!(self.env, &error, "failed to load coordinator state");
                 }
             }
             Input::WriteDone(id, result) if id.load_count == self.load_count => match result {
@@ -394,7 +395,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
     ) -> Option<PendingWrite> {
         let LoadedShard { shard, end_offset, load_errors, repair_version, .. } = loaded;
         for error in &load_errors {
-            trace::warn(replica.partition().path(), || error.to_string());
+            trace::warn!(replica.partition(), error = error, "loaded incomplete coordinator state");
         }
         let ticket = replica.partition().log_end_ticket();
         self.active = Some(ActiveShard {

@@ -176,9 +176,9 @@ impl DiskReserve {
         let was_complete = previous_bytes >= self.full_bytes;
         metrics::DISK_RESERVE_BYTES.set(&[], metrics::to_f64(bytes));
         if was_complete && !self.is_complete() {
-            trace::warn(&self.directory, || "the disk reserve is in use; free disk space to resume appends");
+            trace::warn!(self.directory, "the disk reserve is in use; free disk space to resume appends");
         } else if !was_complete && self.is_complete() {
-            trace::info(&self.directory, || "restored the disk reserve");
+            trace::info!(self.directory, "restored the disk reserve");
         }
     }
 

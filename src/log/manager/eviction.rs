@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::local_topics::{LocalTopics, Topics};
+use crate::log::runtime::background_errors::report_error;
 use crate::error::Error;
 use crate::log::runtime::environment::Environment;
 use crate::partition::{DiskFullHandler, Partition, QuotaUsage};
-use crate::types::{Offset, Timestamp};
+use crate::types::{TopicPartition, Offset, Timestamp};
 use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 
@@ -110,18 +111,18 @@ impl Evictor {
         let mut has_evicted = false;
         let outage = plan.evictions.first().and_then(|(first, _)| first.downloader().find_outage());
         if let Some(error) = &outage {
-            self.env.background_errors().report("verify uploaded segments before their urgent eviction", error);
+            report_error!(self.env, error, "failed to verify uploaded segments before their urgent eviction");
         }
         for &(partition, end) in &plan.evictions {
             let previous_start = partition.local_log_start_offset();
             if outage.is_none()
                 && let Err(error) = partition.downloader().verify_uploaded(end)
             {
-                self.report(&error);
+                self.report(partition.name(), &error);
                 continue;
             }
             if let Err(error) = partition.retention().evict(end) {
-                self.report(&error);
+                self.report(partition.name(), &error);
             }
             has_evicted |= partition.local_log_start_offset() > previous_start;
         }
@@ -147,7 +148,7 @@ impl Evictor {
         for (index, partition) in partitions.iter().enumerate() {
             match partition.retention().eviction_candidates(now) {
                 Ok(segments) => candidates.extend(segments.into_iter().map(|(time, segment)| (time, index, segment))),
-                Err(error) => self.report(&error),
+                Err(error) => self.report(partition.name(), &error),
             }
         }
         // The sort is stable, so the segments of each partition stay in order.
@@ -166,9 +167,9 @@ impl Evictor {
         }
     }
 
-    fn report(&self, error: &Error) {
+    fn report(&self, name: &TopicPartition, error: &Error) {
         if !matches!(error, Error::Closed { .. }) {
-            self.env.background_errors().report("remove uploaded segments from the disk", error);
+            report_error!(self.env, error, partition = name, "failed to remove uploaded segments from the disk");
         }
     }
 
@@ -177,7 +178,7 @@ impl Evictor {
         for partition in self.topics.snapshot().values().flat_map(|topic| topic.local_partitions()) {
             match partition.upload_source().roll_for_eviction(MIN_ROLL_BYTES) {
                 Ok(()) | Err(Error::Closed { .. }) => {}
-                Err(error) => self.env.background_errors().report("seal a segment to free its space", &error),
+                Err(error) => report_error!(self.env, &error, partition = partition.name(), "failed to seal a segment to free its space"),
             }
         }
     }

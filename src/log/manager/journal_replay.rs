@@ -61,7 +61,7 @@ pub(crate) fn replay_journal(
         }
         result
     })?;
-    trace::info(directory, || format!("replayed the journal into {} partitions", stamps.len()));
+    trace::info!(directory, "replayed the journal into {} partitions", stamps.len());
     remove_files(storage, directory)
 }
 

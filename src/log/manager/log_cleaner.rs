@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use super::local_topics::{LocalTopics, Topic, Topics};
 use super::metrics::report_compaction_metrics;
+use crate::log::runtime::background_errors::report_error;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::CleanerConfig;
 use crate::error::{Error, Result};
@@ -105,7 +106,7 @@ impl LogCleaner {
             }
             match partition.roll() {
                 Ok(()) | Err(Error::Closed { .. }) => {}
-                Err(error) => self.env.background_errors().report("roll a segment for compaction", &error),
+                Err(error) => report_error!(self.env, &error, partition = partition.name(), "failed to roll a segment for compaction"),
             }
         }
     }
@@ -223,9 +224,7 @@ impl Worker for LogCleaner {
             // The next partition is selected without delay.
             Ok(CompactionStatus::Finished(report)) => report_compaction_metrics(&topic.name, &report),
             Ok(CompactionStatus::Idle) | Err(Error::Poisoned { .. } | Error::Closed { .. }) => {}
-            Err(error) => trace::warn(self.env.directory(), || {
-                format!("failed to compact partition {index} of topic {}: {error}", topic.name)
-            }),
+            Err(error) => trace::warn!(self.env, topic = &topic.name, index = index, error = &error, "failed to compact partition {index} of topic {}", topic.name),
         }
     }
 }

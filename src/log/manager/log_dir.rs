@@ -220,9 +220,7 @@ impl LogDir {
     /// unnecessary recovery.
     pub(crate) fn restore_clean_shutdown_file(&self, was_clean: bool) {
         if was_clean && let Err(error) = self.write_clean_shutdown_file() {
-            trace::warn(&self.directory, || {
-                format!("failed to restore the clean-shutdown file, the next open will run recovery: {error}")
-            });
+            trace::warn!(self.directory, error = &error, "failed to restore the clean-shutdown file, the next open will run recovery");
         }
     }
 
@@ -366,7 +364,7 @@ impl LogDir {
         };
         let differing_bytes = found.iter().zip(&expected).filter(|(found, expected)| found != expected).count();
         if found.len() == expected.len() && differing_bytes == 1 {
-            trace::warn(&path, || "restoring the corrupt file from the cluster metadata");
+            trace::warn!(path, partition = name, "restoring the corrupt file from the cluster metadata");
             write_atomically(&*self.storage, &path, &expected)?;
         }
         Ok(())
@@ -378,7 +376,7 @@ impl LogDir {
         let path = self.path(&name.to_string()).join(partition_metadata::NAME);
         match partition_metadata::read(&*self.storage, &path) {
             Err(Error::CorruptFile { .. }) => {
-                trace::warn(&path, || "restoring the corrupt file from the cluster metadata");
+                trace::warn!(path, "restoring the corrupt file from the cluster metadata");
                 write_atomically(&*self.storage, &path, partition_metadata::render(id).as_bytes())
             }
             Err(error) => Err(error),
@@ -501,7 +499,7 @@ impl LogDir {
     pub(crate) fn remove_dangling_link(&self, name: &TopicPartition) -> Result<()> {
         let path = self.path(&name.to_string());
         match self.storage.remove(&path) {
-            Ok(()) => trace::warn(&path, || "removed the deleted partition's link, but could not reach its files"),
+            Ok(()) => trace::warn!(path, partition = name, "removed the deleted partition's link, but could not reach its files"),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(Error::io("remove", path, error)),
         }

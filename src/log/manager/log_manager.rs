@@ -23,6 +23,7 @@ use super::metrics::LogMetrics;
 use super::removal_queue::{Removal, RemovalQueue};
 use super::space_reclaimer::SpaceReclaimer;
 use super::writeback::Writeback;
+use crate::log::runtime::background_errors::report_error;
 use crate::config::{CleanerConfig, CorruptionPolicy, DiskQuota, JournalConfig, PartitionConfig};
 use crate::error::{CloseReason, Error, LogDirProblem, Result};
 use crate::ids::PartitionId;
@@ -249,12 +250,11 @@ impl LogManager {
 
     /// Adds the reasons why the partitions cannot use the journal to the background errors.
     pub(crate) fn report_journal_errors(&self) {
-        let errors = self.env.background_errors();
         if let Some(error) = self.replay_error.get() {
-            errors.report("replay the journal, which stays disabled until the log is opened again", error);
+            report_error!(self.env, error, "failed to replay the journal, which stays disabled until the log is opened again");
         }
         if let Some(error) = self.journal.take_error() {
-            errors.report("write the journal", &error);
+            report_error!(self.env, &error, "failed to write the journal");
         }
     }
 
@@ -305,7 +305,7 @@ impl LogManager {
             if is_internal(&topic.name) {
                 return Err(error);
             }
-            self.env.background_errors().report(&format!("open topic {}", topic.name), &error);
+            report_error!(self.env, &error, topic = &topic.name, "failed to open topic {}", topic.name);
             self.topics.mark_unavailable(&topic.name, topic.id, error);
             self.set_needs_recovery(true);
         }
@@ -393,7 +393,7 @@ impl LogManager {
         if let Err(error) = result
             && self.env.cluster().is_some()
         {
-            self.env.background_errors().report("delete a replica", &error);
+            report_error!(self.env, &error, "failed to delete a replica");
         }
         ControlFlow::Continue(())
     }
@@ -612,7 +612,7 @@ impl LogManager {
     /// Moves a partition to a `*-stray` directory that is named after `id`, and logs the reason.
     fn set_aside(&self, name: &TopicPartition, id: TopicId, reason: &str) -> Result<()> {
         let target = self.log_dir.set_aside(name, id)?;
-        trace::warn(&self.log_dir.directory, || format!("{reason}; moved {name} to {}", target.display()));
+        trace::warn!(self.env, partition = name, "{reason}; moved {name} to {}", target.display());
         Ok(())
     }
 
@@ -803,7 +803,7 @@ impl LogManager {
         }
         // A checkpoint entry shows that the directory must exist. If it cannot be written now, maintenance writes it.
         if let Err(error) = self.checkpoints.add_partitions(opened.values().flatten().map(Partition::name)) {
-            trace::warn(&self.log_dir.directory, || format!("failed to checkpoint new partitions: {error}"));
+            trace::warn!(self.env, error = &error, "failed to checkpoint new partitions");
         }
         opened
     }
@@ -847,6 +847,7 @@ impl LogManager {
             topic_id: request.metadata.id,
             flush_listener: Some(Arc::clone(&flusher) as _),
             kind: if self.env.has_failover() { PartitionKind::Replica } else { PartitionKind::Standalone },
+node_id: self.env.cluster_node_id(),
         };
         // The coordinators decide for themselves which corrupt records they can skip.
         let policy = if is_internal(&name.topic) { CorruptionPolicy::Tolerate } else { self.corruption_policy };

@@ -14,6 +14,7 @@ use super::log_manager::LogManager;
 use super::retention::RetentionManager;
 use super::retention_holds::HeldGroupOffsets;
 use super::scrubber::{ScrubOptions, Scrubber};
+use crate::log::runtime::background_errors::report_error;
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
 use crate::log::metadata::controller_client::ControllerClient;
@@ -145,7 +146,6 @@ impl Maintenance {
 
     /// Runs the work that is repeated at every [`MAINTENANCE_INTERVAL`].
     fn maintain(&self, now: ClockReading) {
-        let errors = self.env.background_errors();
         // Apply pending configuration changes before retention deletes anything.
         self.controller.reconcile();
         let reserve = self.log_manager.reserve();
@@ -156,17 +156,17 @@ impl Maintenance {
         if !reserve.is_complete()
             && let Err(error) = self.run_if_open(|| reserve.refill())
         {
-            errors.report("refill the disk reserve", &error);
+            report_error!(self.env, &error, "failed to refill the disk reserve");
         }
         if let Some(partition) = self.log_manager.metadata_partition()
             && let Err(error) = partition.maintenance().run_at(now)
         {
-            errors.report("maintain the metadata log", &error);
+            report_error!(self.env, &error, "failed to maintain the metadata log");
         }
         self.log_manager.report_journal_errors();
         for topic in self.log_manager.topics().snapshot().values() {
             if let Err(error) = check_default_factor(&topic.name, &topic.config) {
-                errors.report("replicate a topic to three nodes", &error);
+                report_error!(self.env, &error, topic = &topic.name, "failed to replicate a topic to three nodes");
             }
         }
         let job = self.retention.threads().begin(DiskJob::Scrub);
@@ -175,7 +175,7 @@ impl Maintenance {
         if let Some(progress) = progress
             && let Err(error) = self.run_if_open(|| self.scrubber.save(&progress))
         {
-            errors.report("save the progress of scrubbing", &error);
+            report_error!(self.env, &error, "failed to save the progress of scrubbing");
         }
     }
 
@@ -235,7 +235,6 @@ impl Worker for Maintenance {
         let is_checkpoint_due = timers.checkpoint.restart_if_due(now.monotonic);
         let are_metrics_due = timers.metrics.restart_if_due(now.monotonic);
         drop(timers);
-        let errors = self.env.background_errors();
         if is_maintenance_due {
             self.maintain(now);
         }
@@ -243,10 +242,10 @@ impl Worker for Maintenance {
             self.log_manager.metrics().report_topics();
         }
         if is_checkpoint_due && let Err(error) = self.run_if_open(|| self.log_manager.save_checkpoints()) {
-            errors.report("write checkpoints", &error);
+            report_error!(self.env, &error, "failed to write checkpoints");
         }
         if is_maintenance_due {
-            errors.remove_expired(now.monotonic);
+            self.env.background_errors().remove_expired(now.monotonic);
             self.report_error_count();
         }
     }

@@ -97,6 +97,7 @@ impl NewLog {
             topic_id,
             flush_listener: None,
             kind: PartitionKind::Standalone,
+node_id: None,
         };
         Partition::builder(self.dir.path(&name.to_string()))
             .config(config)
@@ -143,7 +144,7 @@ impl<'a> TargetListing<'a> {
     /// Only logs a failure, because the refusal is the more useful error, and `marker_file` still protects the rest.
     pub(crate) fn undo_restore(&self, marker_file: &str) {
         if let Err(error) = self.remove_added(marker_file) {
-            trace::warn(self.directory, || format!("failed to remove the files of a refused restore: {error}"));
+            trace::warn!(self.directory, error = &error, "failed to remove the files of a refused restore");
         }
     }
 

@@ -8,6 +8,7 @@ use super::metrics::report_retention_metrics;
 use super::retention_holds::{HeldGroupOffsets, HoldingGroups};
 use super::retention_loss::RetentionLossQueue;
 use super::space_reclaimer::SpaceReclaimer;
+use crate::log::runtime::background_errors::report_error;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::QuotaPolicy;
 use crate::error::Error;
@@ -155,10 +156,9 @@ impl Pass<'_> {
     fn maintain_partition(&self, topic: &Topic, partition: &Partition, age_limit: AgeLimit) {
         let job = DiskJob::Maintain(PartitionId::new(topic.id, partition.name().partition));
         let Some(_job) = self.manager.threads.begin_unless_blocked(job) else { return };
-        let errors = self.manager.env.background_errors();
         // Report a failed producer snapshot first, because the maintenance below retries it and clears the error.
         if let Some(error) = partition.maintenance().snapshot_error() {
-            errors.report("store a producer snapshot", &error);
+            report_error!(self.manager.env, &error, partition = partition.name(), "failed to store a producer snapshot");
         }
         let progress = self.group_offsets.min_committed(topic, partition.name());
         match partition.maintenance().run_with_group_progress(self.now, progress, age_limit) {
@@ -167,10 +167,10 @@ impl Pass<'_> {
                 self.report_losses(topic, partition, &report.deleted_segments);
             }
             Err(Error::Closed { .. }) => {}
-            Err(error) => errors.report("maintain a partition", &error),
+            Err(error) => report_error!(self.manager.env, &error, partition = partition.name(), "failed to maintain a partition"),
         }
         for error in partition.maintenance().cleanup_errors() {
-            errors.report("free the space of a partition", &error);
+            report_error!(self.manager.env, &error, partition = partition.name(), "failed to free the space of a partition");
         }
         // Called only for its side effect: it updates the partition's count of appended bytes. New bytes must be
         // counted before compaction or retention removes them.
@@ -197,16 +197,14 @@ impl Pass<'_> {
             match partition.retention().delete_for_quota(segment.end_offset) {
                 Ok(deleted) => {
                     let start = partition.log_start_offset();
-                    trace::warn(partition.path(), || {
-                        format!("disk quota exceeded, deleted the records below offset {start}")
-                    });
+                    trace::warn!(partition, "disk quota exceeded, deleted the records below offset {start}");
                     freed_bytes += deleted.iter().map(|segment| segment.bytes).sum::<u64>();
                     report_retention_metrics(topic, &deleted);
                     if topic.route(partition.name().partition).is_ok_and(is_leader) {
                         self.report_losses(topic, partition, &deleted);
                     }
                 }
-                Err(error) => self.manager.env.background_errors().report("enforce the disk quota", &error),
+                Err(error) => report_error!(self.manager.env, &error, partition = partition.name(), "failed to enforce the disk quota"),
             }
         }
         freed_bytes
@@ -224,7 +222,7 @@ impl Pass<'_> {
                 let segments = match partition.retention().quota_candidates(bytes, self.now.wall) {
                     Ok(segments) => segments,
                     Err(error) => {
-                        self.manager.env.background_errors().report("enforce the disk quota", &error);
+                        report_error!(self.manager.env, &error, partition = partition.name(), "failed to enforce the disk quota");
                         continue;
                     }
                 };

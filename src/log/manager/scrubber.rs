@@ -15,6 +15,7 @@ use std::time::Duration;
 use std::{mem, ptr};
 
 use super::local_topics::{LocalTopics, Topics};
+use crate::log::runtime::background_errors::report_error;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::log::runtime::environment::Environment;
@@ -115,7 +116,7 @@ impl Scrubber {
         if state.runs == first_run
             && let Err(reason) = self.load(state)
         {
-            trace::warn(self.env.directory(), || format!("ignoring {FILE_NAME}: {reason}"));
+            trace::warn!(self.env, error = &reason, "ignoring {FILE_NAME}");
         }
         state.spent_bytes = state.spent_bytes.saturating_sub(self.options.bytes_per_second);
 
@@ -127,7 +128,7 @@ impl Scrubber {
         }
         state.errors.retain(|(segment, _)| segment.upgrade().is_some_and(|segment| !segment.is_deleted()));
         for (_, error) in &state.errors {
-            self.env.background_errors().report("verify a segment", error);
+            report_error!(self.env, error, "failed to verify a segment");
         }
         let is_finished = matches!(state.progress, Progress::FinishedAt(_));
         let should_save = has_work && (is_finished || state.runs.is_multiple_of(RUNS_PER_SAVE));
@@ -139,7 +140,7 @@ impl Scrubber {
         let mut pass = if let Progress::Running(pass) = progress {
             pass
         } else {
-            trace::debug(self.env.directory(), || "started to scrub the local partitions");
+            trace::debug!(self.env, "started to scrub the local partitions");
             state.must_repeat = false;
             Pass { topic: String::new(), partition: 0, cursor: ScrubCursor::START }
         };
@@ -165,7 +166,7 @@ impl Scrubber {
         state.progress = Progress::FinishedAt(now);
         self.passes.fetch_add(1, Ordering::Relaxed);
         metrics::SCRUB_PASSES.increment(&[], 1);
-        trace::debug(self.env.directory(), || "finished scrubbing the local partitions");
+        trace::debug!(self.env, "finished scrubbing the local partitions");
     }
 
     /// Breaks if the next run must continue with this partition.
@@ -196,7 +197,7 @@ impl Scrubber {
                 state.errors.retain(|(listed, _)| !ptr::eq(listed.as_ptr(), Arc::as_ptr(&segment)));
             }
             if let Some(error) = error {
-                self.env.background_errors().report("verify a segment", &error);
+                report_error!(self.env, &error, partition = partition.name(), "failed to verify a segment");
                 if state.errors.len() < MAX_LISTED_ERRORS {
                     state.errors.push((Arc::downgrade(&segment), error));
                 }

@@ -35,6 +35,7 @@ use super::eviction::Evictor;
 use super::local_topics::LocalTopics;
 use super::metrics::report_compaction_metrics;
 use super::removal_queue::RemovalQueue;
+use crate::log::runtime::background_errors::report_error;
 use crate::clock::ClockReading;
 use crate::error::{Error, Result};
 use crate::log::metadata::state_machine::is_internal;
@@ -271,11 +272,11 @@ impl SpaceReclaimer {
                     Ok(()) => {
                         rolled.insert(partition.name().clone(), dirty_bytes);
                     }
-                    Err(error) => self.report(&error),
+                    Err(error) => self.report(partition.name(), &error),
                 }
             }
             if let Err(error) = self.compact(&partition, now, scope, &mut budget) {
-                self.report(&error);
+                self.report(partition.name(), &error);
             }
         }
         rolled
@@ -305,9 +306,9 @@ impl SpaceReclaimer {
         Ok(())
     }
 
-    fn report(&self, error: &Error) {
+    fn report(&self, name: &TopicPartition, error: &Error) {
         if !matches!(error, Error::Closed { .. }) {
-            self.env.background_errors().report("free space by compaction", error);
+            report_error!(self.env, error, partition = name, "failed to free space by compaction");
         }
     }
 }

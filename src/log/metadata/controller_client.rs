@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::standalone_controller::StandaloneController;
+use crate::log::runtime::background_errors::report_error;
 use crate::clock::MonotonicTime;
 use crate::config::TopicConfig;
 use crate::error::{CloseReason, Error, Result};
@@ -139,7 +140,7 @@ impl ControllerClient {
         {
             controller.recover_from_shortage();
             for (topic, error) in admin.reconcile() {
-                self.env.background_errors().report(&format!("update the partitions of topic {topic}"), &error);
+                report_error!(self.env, &error, topic = &topic, "failed to update the partitions of topic {topic}");
             }
             controller.report_snapshot_error();
         }

@@ -70,6 +70,7 @@ impl MetadataLog {
             topic_id: METADATA_TOPIC_ID,
             flush_listener: None,
             kind: PartitionKind::Metadata,
+node_id: None,
         };
         let config = PartitionConfig::new()
             .durability(Durability::Sync)
@@ -283,7 +284,7 @@ impl MetadataLog {
             Ok(has_changed) => has_changed,
             // Some volumes have fixed permissions. A voter must store the quorum's entries nevertheless.
             Err(error) => {
-                trace::warn(&self.path, || format!("other users may be able to read password hashes: {error}"));
+                trace::warn!(self.path, error = &error, "other users may be able to read password hashes");
                 false
             }
         }

@@ -92,7 +92,7 @@ impl StandaloneController {
 
     /// Adds the failure of the latest metadata snapshot, if any, to the background errors.
     pub(crate) fn report_snapshot_error(&self) {
-        self.controller.lock().report_snapshot_error(self.env.background_errors());
+        self.controller.lock().report_snapshot_error(&self.env);
     }
 
     /// Reopens the metadata log if a shortage has poisoned it.
@@ -156,7 +156,7 @@ impl StandaloneController {
             if !can_create_later {
                 return Err(error);
             }
-            trace::warn(self.env.directory(), || format!("failed to create topic {topic}, will retry: {error}"));
+            trace::warn!(self.env, topic = &topic, error = &error, "failed to create topic {topic}, will retry");
             // The journal may have records of the topic, so it must not pass for deleted.
             self.log_manager.topics().mark_unavailable(&topic, metadata.id, error);
             // Until the topic's partitions are open, closing the log must not mark the shutdown as clean.
@@ -206,11 +206,9 @@ impl StandaloneController {
     /// all records until it is configured.
     fn import_topic(&self, import: TopicImport) -> Result<()> {
         let TopicImport { topic: name, id, partitions, absent } = import;
-        trace::warn(self.env.directory(), || {
-            format!("importing topic {name} with {partitions} partitions, because the metadata lacks its directories")
-        });
+        trace::warn!(self.env, topic = name, "importing topic {name} with {partitions} partitions, because the metadata lacks its directories");
         if !absent.is_empty() {
-            trace::warn(self.env.directory(), || format!("partitions {absent:?} of {name} are absent and start empty"));
+            trace::warn!(self.env, topic = name, "partitions {absent:?} of {name} are absent and start empty");
             self.absent_partitions.lock().extend(absent.into_iter().map(|index| TopicPartition::from((&*name, index))));
         }
         let exists = self.metadata.image().topic(&name).is_some();
@@ -264,9 +262,7 @@ impl StandaloneController {
             let Some(Action::DeleteTopicDirs { name, id, partitions }) = next else { break };
             attempted.insert(id);
             if let Err(error) = self.continue_deletion(&name, id, partitions) {
-                trace::warn(self.env.directory(), || {
-                    format!("failed to finish deleting topic {name}, will retry: {error}")
-                });
+                trace::warn!(self.env, topic = name, error = &error, "failed to finish deleting topic {name}, will retry");
                 failures.insert(name, error);
             }
         }

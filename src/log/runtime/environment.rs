@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use super::background_errors::BackgroundErrors;
+use crate::util::trace;
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::config::ClusterConfig;
 use crate::error::{CloseReason, Error, Result};
@@ -28,7 +29,7 @@ pub(crate) struct Environment {
     failure: OnceLock<Error>,
     /// Fires when `closed` or `failure` is set.
     stopped: Notify,
-    background_errors: Arc<BackgroundErrors>,
+    background_errors: BackgroundErrors,
 }
 
 impl Environment {
@@ -41,7 +42,7 @@ impl Environment {
         seed: u64,
     ) -> Self {
         let clock_monitor = Arc::new(ClockMonitor::new(&directory, clock.now()));
-        let background_errors = Arc::new(BackgroundErrors::new(&directory, Arc::clone(&clock)));
+        let background_errors = BackgroundErrors::new(Arc::clone(&clock));
         Self {
             node_id,
             cluster,
@@ -59,6 +60,11 @@ impl Environment {
 
     pub(crate) const fn node_id(&self) -> NodeId {
         self.node_id
+    }
+
+    /// Returns the id of this node, or `None` if the log is standalone.
+    pub(crate) fn cluster_node_id(&self) -> Option<NodeId> {
+        self.cluster.is_some().then_some(self.node_id)
     }
 
     /// Returns the cluster configuration, or `None` if the log is standalone.
@@ -159,7 +165,7 @@ impl Environment {
         self.stopped.until(|| self.failure()).await;
     }
 
-    pub(crate) const fn background_errors(&self) -> &Arc<BackgroundErrors> {
+    pub(crate) const fn background_errors(&self) -> &BackgroundErrors {
         &self.background_errors
     }
 
@@ -199,6 +205,9 @@ impl Environment {
         &self.stopped
     }
 }
+
+impl trace::Subject for Environment {
+fn event_fields(&self) -> trace::Fields<'_> { self.directory.event_fields().node(self.cluster_node_id()) } }
 
 /// Derives a different seed for each value of `counter`.
 pub(crate) const fn mix_seed(seed: u64, counter: u64) -> u64 {

@@ -12,6 +12,7 @@ use super::completion::Completion;
 use super::executor::BlockingJob;
 use super::scheduled_task::ScheduledTask;
 use super::scheduler::Scheduler;
+use super::background_errors::report_error;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::Error;
 use crate::util::sync::{Condvar, Mutex, wait_for};
@@ -147,7 +148,7 @@ impl RequestPool {
             state.retry_spawn_at = Some(now.after(SPAWN_RETRY_DELAY));
             drop(state);
             let error = Error::io("start a thread for", env.directory(), error);
-            env.background_errors().report("send a request to the object store", &error);
+            report_error!(env, &error, "failed to send a request to the object store");
             self.scheduler.wake();
             return;
         }

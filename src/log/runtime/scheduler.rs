@@ -47,6 +47,7 @@ use super::scheduled_task::ScheduledTask;
 use super::thread_group::ThreadGroup;
 use super::thread_wait::ThreadWait;
 use super::worker_pool::{WorkerHost, WorkerLoop};
+use super::background_errors::report_error;
 use crate::clock::{Clock, ClockReading, MonotonicTime, Tick};
 use crate::error::{Error, Result};
 use crate::log::manager::flush_queue::FlushQueue;
@@ -243,7 +244,7 @@ impl Scheduler {
     /// Fails the node, and releases everything that waits for its background work. The caller must hold no locks.
     fn fail_after_panic(&self) {
         let error = Error::Internal { reason: PANICKED };
-        trace::error(self.env.directory(), || PANICKED);
+        trace::error!(self.env, "{PANICKED}");
         self.env.fail(error.clone());
         self.notify_listeners();
         // The cause of the panic may persist. Ignore a further panic, which the panic hook has already reported, so
@@ -743,7 +744,7 @@ impl Scheduler {
             // monitor's thread would then deadlock, so skip it. The thread exits after the callback returns.
             let Some(_wait) = ThreadWait::begin(handle.thread().id()) else { continue };
             if handle.join().is_err() {
-                trace::error(self.env.directory(), || "a background thread panicked");
+                trace::error!(self.env, "a background thread panicked");
             }
         }
     }
@@ -769,7 +770,7 @@ impl WorkerHost for Scheduler {
     }
 
     fn report_failed_spawn(&self, error: &Error) {
-        self.env.background_errors().report("add a worker thread", error);
+        report_error!(self.env, error, "failed to add a worker thread");
     }
 }
 

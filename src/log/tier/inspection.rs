@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::catalog_gate::CatalogGate;
+use crate::log::runtime::background_errors::report_error;
 use crate::error::Error;
 use crate::partition::{Destruction, Partition};
 use crate::tiering::bucket::{Bucket, StoreBackoff, is_fault};
@@ -45,7 +46,7 @@ impl Inspection {
             if is_fault(&error) {
                 self.partition.tiered_log().update_faults(self.prefix.tier, |faults| faults.add_seen(Fault::Manifest));
             } else {
-                self.gate.remote.env().background_errors().report("check the uploaded records", &error);
+                report_error!(self.gate.remote.env(), &error, partition = self.partition.name(), "failed to check the uploaded records");
                 self.gate.remote.executor().sleep(RETRY_DELAY).await;
             }
         }
@@ -72,7 +73,7 @@ impl Inspection {
         let partition = self.partition.clone();
         match remote.executor().run_blocking(move || partition.retention().evict(end)).await {
             Ok(()) | Err(Error::Closed { .. }) => {}
-            Err(error) => remote.env().background_errors().report("remove uploaded segments from the disk", &error),
+            Err(error) => report_error!(remote.env(), &error, partition = self.partition.name(), "failed to remove uploaded segments from the disk"),
         }
     }
 

@@ -13,6 +13,7 @@ use super::upload::output_barrier::RoundRunner;
 use super::upload::resources::CopyResources;
 use super::upload::uploader::Uploader;
 use super::{attach, startup};
+use crate::log::runtime::background_errors::report_error;
 use crate::clock::MonotonicTime;
 use crate::config::BucketAccess;
 use crate::error::{Error, ErrorKind, Result, TierProblem};
@@ -182,7 +183,7 @@ impl UploadManager {
             let key = conflicts.keys().find(|key| *key == CATALOG_KEY || PartitionPrefix::of_key(key) == Some(*prefix));
             partition.tier().set_conflict(key.map(|key| remote.bucket.location(key)));
             if let Err(error) = partition.tiered_log().check_no_conflict() {
-                remote.env().background_errors().report(&format!("continue {}", partition.name()), &error);
+                report_error!(remote.env(), &error, partition = partition.name(), "failed to continue {}", partition.name());
             }
             if is_log_in_conflict {
                 partition.tiered_log().update_faults(prefix.tier, |faults| faults.add_seen(Fault::Manifest));
@@ -198,7 +199,7 @@ impl UploadManager {
             if image.topics().all(|topic| topic.tier != Some(prefix.tier)) {
                 let detail = "these objects contradicted their topic, so only an operator may delete them";
                 let error = remote.bucket.raise(&tier_prefix(prefix.tier), TierProblem::Diverged, detail);
-                remote.env().background_errors().report("remove a deleted topic from the object store", &error);
+                report_error!(remote.env(), &error, "failed to remove a deleted topic from the object store");
             }
         }
     }

@@ -8,6 +8,7 @@ use super::trigger::Trigger;
 use super::trust::conflicts::Conflicts;
 use super::trust::fault_router::FaultRouter;
 use super::trust::sequence_files::SequenceFiles;
+use crate::log::runtime::background_errors::report_error;
 use crate::config::TieringConfig;
 use crate::error::{Error, Result, TierProblem};
 use crate::log::metadata::cache::MetadataCache;
@@ -143,7 +144,7 @@ impl Remote {
 
     /// Adds `error` to the background errors, and waits until the next attempt. `action` completes "failed to".
     pub(crate) async fn back_off(&self, action: &str, error: &Error, backoff: &mut StoreBackoff) {
-        self.env().background_errors().report(action, error);
+        report_error!(self.env(), error, "failed to {action}");
         self.executor().sleep(backoff.next_delay(self.env().next_seed())).await;
     }
 }

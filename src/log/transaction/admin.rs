@@ -105,7 +105,7 @@ impl TransactionAdmin<'_> {
                 write.committed().await?;
             }
         }
-        trace::warn(partition.path(), || format!("aborted the transaction of producer {} on request", producer.id.0));
+        trace::warn!(partition, "aborted the transaction of producer {} on request", producer.id.0);
         Ok(())
     }
 }

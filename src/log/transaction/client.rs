@@ -231,7 +231,7 @@ impl TransactionClient {
             if let Err(error) = result
                 && !is_rejection(&error)
             {
-                trace::warn(this.env.directory(), || format!("failed to abort a dropped transaction of {id}: {error}"));
+                trace::warn!(this.env, error = &error, "failed to abort a dropped transaction of {id}");
             }
             this.pending_aborts.fetch_sub(1, Ordering::AcqRel);
             this.abort_finished.notify();

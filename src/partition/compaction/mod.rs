@@ -351,10 +351,8 @@ impl Cleaner {
         while self.can_compact() {
             let Some(round) = &mut state.round else { return };
             if budget.is_spent() {
-                trace::warn(&self.dir.path, || {
-                    "compaction did not finish while closing; if every run is short, call `Log::compact` or \
-                     `Partition::compact_all`"
-                });
+                trace::warn!(self.dir, "compaction did not finish while closing; if every run is short, call `Log::compact` or \
+                     `Partition::compact_all`");
                 return;
             }
             if let Phase::Map(map_pass) = &mut round.phase {
@@ -490,7 +488,7 @@ impl Cleaner {
     fn select(&self, planner: &Planner, state: &CleanerState, wall: WallBounds) -> Result<Option<CleanableRange>> {
         let selected = planner.select(&state.timestamp_cache, wall.earliest)?;
         let next = selected.and_then(|selection| planner.next_delayed_segment(selection));
-        self.stall_tracker.update(&self.dir.path, next, wall.latest);
+        self.stall_tracker.update(&self.dir, next, wall.latest);
         Ok(selected)
     }
 
@@ -709,7 +707,7 @@ impl Cleaner {
 
     /// Logs the report of a finished round, and returns it as a status.
     fn report_finished(&self, report: CompactionReport) -> CompactionStatus {
-        trace::debug(&self.dir.path, || format!("compaction finished: {report}"));
+        trace::debug!(self.dir, "compaction finished: {report}");
         CompactionStatus::Finished(Box::new(report))
     }
 
@@ -750,11 +748,11 @@ impl Cleaner {
         let attempts = if error.is_shortage() { earlier_attempts.max(1) } else { earlier_attempts + 1 };
         let is_permanent = !error.is_transient() || attempts >= MAX_CONSECUTIVE_FAILURES;
         if is_permanent {
-            trace::warn(&self.dir.path, || format!("compaction disabled until the partition is reopened: {error}"));
+            trace::warn!(self.dir, error = &error, "compaction disabled until the partition is reopened");
         } else {
             let backoff = state.config.backoff.saturating_mul(attempts);
             state.retry_at = Some(now.monotonic.after(backoff));
-            trace::warn(&self.dir.path, || format!("compaction failed, retrying in {backoff:?}: {error}"));
+            trace::warn!(self.dir, error = &error, "compaction failed, retrying in {backoff:?}");
         }
         *failure = Some(CleanerFailure { error: error.clone(), attempts, is_permanent });
     }

@@ -177,7 +177,7 @@ impl CorruptionTracker {
     pub(crate) fn add(&self, range: &CorruptRange) -> bool {
         let is_new = self.with_state(|state| state.findings.add(range.clone()));
         if is_new {
-            trace::warn(&range.path, || range.to_error());
+            trace::warn!(trace::Fields::of_partition_file(&range.path), error = &range.to_error(), "found corruption");
             metrics::CORRUPT_RANGES.increment(&[&self.topic], 1);
         }
         is_new

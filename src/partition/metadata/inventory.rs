@@ -360,11 +360,11 @@ impl InventoryWriter {
             match self.replace_atomically(&inventory) {
                 Ok(()) => return,
                 // Overwriting the file works even on a full disk.
-                Err(error) => trace::warn(&self.path(), || format!("overwriting the list of segments: {error}")),
+                Err(error) => trace::warn!(trace::Fields::of_partition_file(&self.path()), error = &error, "overwriting the list of segments"),
             }
         }
         if let Err(error) = self.write(&inventory) {
-            trace::warn(&self.path(), || format!("failed to record the list of segments: {error}"));
+            trace::warn!(trace::Fields::of_partition_file(&self.path()), error = &error, "failed to record the list of segments");
         }
     }
 

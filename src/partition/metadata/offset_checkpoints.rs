@@ -61,11 +61,11 @@ impl CheckpointKind {
     fn ignore_if_invalid<T>(self, path: &Path, result: Result<Option<T>>) -> Result<Option<T>> {
         match result {
             Err(Error::CorruptFile { path, reason }) => {
-                trace::warn(&path, || format!("ignoring corrupt checkpoint: {reason}"));
+                trace::warn!(path, error = &reason, "ignoring corrupt checkpoint");
                 Ok(None)
             }
             Err(error @ Error::Other(OtherError::UnsupportedVersion { .. })) if self == Self::Cleaner => {
-                trace::warn(path, || format!("ignoring checkpoint: {error}"));
+                trace::warn!(path, error = &error, "ignoring checkpoint");
                 Ok(None)
             }
             other => other,

@@ -89,7 +89,7 @@ use crate::storage::directory::{
     sync_ancestors, sync_directory,
 };
 use crate::storage::{DirEntry, LockMode, Storage, StorageLock};
-use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
+use crate::types::{NodeId, LeaderEpoch, Offset, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 use crate::util::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -271,6 +271,8 @@ pub(crate) struct PartitionDir {
     pub(crate) storage: Arc<dyn Storage>,
     pub(crate) path: PathBuf,
     pub(crate) name: TopicPartition,
+    /// The cluster node that has this replica, for events.
+    node_id: Option<NodeId>,
     store: CheckpointStore,
     /// Released on close or drop.
     locks: Mutex<Vec<Box<dyn StorageLock>>>,
@@ -347,7 +349,7 @@ impl PartitionDir {
             storage,
             path: directory.to_owned(),
             name,
-            store: CheckpointStore::Unmanaged,
+node_id: None, store: CheckpointStore::Unmanaged,
             locks: Mutex::new(locks),
             had_lock_file,
             initial_entries: Mutex::new(Some(entries)),
@@ -364,8 +366,7 @@ impl PartitionDir {
         storage: Arc<dyn Storage>,
         directory: &Path,
         checkpoints: Arc<OffsetCheckpoints>,
-        handling: CorruptionHandling,
-    ) -> Result<Self> {
+handling: CorruptionHandling, node_id: Option<NodeId>) -> Result<Self> {
         let file_name = directory.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let name = TopicPartition::from_directory_name(file_name)?;
         let entries = list_or_create_unsynced(&*storage, directory)?;
@@ -394,7 +395,7 @@ impl PartitionDir {
             storage,
             path: directory.to_owned(),
             name,
-            store,
+node_id, store,
             locks: Mutex::new(locks),
             had_lock_file,
             has_deferred_epochs: AtomicBool::new(false),
@@ -455,7 +456,7 @@ impl PartitionDir {
         let (stored, mut findings) = match self.read_stored_findings(is_required) {
             Ok(findings) => (FindingsFile::of(&findings), findings),
             Err(Error::CorruptFile { path, reason }) => {
-                trace::warn(&path, || format!("verifying the whole log: {reason}"));
+                trace::warn!(self, path = &path, error = &reason, "verifying the whole log");
                 let ranges = vec![Findings::stand_in(path, &reason)];
                 let findings = Findings { ranges, replay_from: Some(Offset::ZERO), ..Findings::default() };
                 (FindingsFile::Unknown, findings)
@@ -541,7 +542,7 @@ impl PartitionDir {
     pub(crate) fn sync_inventory(&self) {
         let Some(inventory) = &self.inventory else { return };
         if let Err(error) = inventory.sync() {
-            trace::warn(&self.path, || format!("failed to sync {}: {error}", inventory::FILE_NAME));
+            trace::warn!(self, error = &error, "failed to sync {}", inventory::FILE_NAME);
         }
     }
 
@@ -685,7 +686,7 @@ impl PartitionDir {
         if let Err(error) = self.storage.create(&self.join(SYNC_FAILED_FILE), 0)
             && error.kind() != io::ErrorKind::AlreadyExists
         {
-            trace::warn(&self.path, || format!("failed to create the sync failure marker: {error}"));
+            trace::warn!(self, error = &error, "failed to create the sync failure marker");
         }
     }
 
@@ -872,7 +873,7 @@ impl PartitionDir {
         let path = self.join(EPOCH_CHECKPOINT_FILE);
         match checkpoint::read_epochs(&*self.storage, &path) {
             Err(Error::CorruptFile { path, reason }) => {
-                trace::warn(&path, || format!("rebuilding corrupt leader epoch checkpoint from the log: {reason}"));
+                trace::warn!(self, path = &path, error = &reason, "rebuilding corrupt leader epoch checkpoint from the log");
                 Ok(None)
             }
             other => other,
@@ -950,7 +951,7 @@ impl PartitionDir {
             // A replica does not restore a corrupt id, because its directory may be left over from a deleted topic with
             // the same name. The node checks for such a directory before it opens the replica.
             Err(error @ Error::CorruptFile { .. }) if !self.is_replica() => {
-                trace::warn(&self.path, || format!("restoring the topic id from the metadata: {error}"));
+                trace::warn!(self, error = &error, "restoring the topic id from the metadata");
                 None
             }
             result => result?,
@@ -959,7 +960,7 @@ impl PartitionDir {
             None => self.write_topic_id(id),
             Some(found) if found == id => Ok(()),
             Some(found) if partition_metadata::is_corrupted_id(found, id) => {
-                trace::warn(&self.path, || "restoring the corrupt topic id from the metadata");
+                trace::warn!(self, "restoring the corrupt topic id from the metadata");
                 self.write_topic_id(id)
             }
             Some(found) => Err(Error::Other(OtherError::InconsistentTopicId {
@@ -978,6 +979,9 @@ impl PartitionDir {
         enclosing_log(&self.path).map(|parent| parent.join(name))
     }
 }
+
+impl trace::Subject for PartitionDir {
+fn event_fields(&self) -> trace::Fields<'_> { self.path.event_fields().node(self.node_id).partition(&self.name) } }
 
 /// Returns whether an entry of a partition's directory shows that the partition is tiered.
 pub(crate) fn is_tier_file(entry: &DirEntry) -> bool {

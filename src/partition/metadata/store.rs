@@ -97,7 +97,7 @@ impl MetadataStore {
         if let Err(error) = self.update_flags(PartitionFlags { has_unsynced_rolls: false, ..self.flags() }) {
             // The file may have been replaced nevertheless, so the next unsynced roll must write it again.
             self.current.flags.has_unsynced_rolls = false;
-            trace::warn(&self.dir.path, || format!("failed to record that the sealed segments are synced: {error}"));
+            trace::warn!(self.dir, error = &error, "failed to record that the sealed segments are synced");
         }
     }
 

@@ -38,7 +38,7 @@ pub(in crate::partition) fn load(dir: &PartitionDir, segments: &SegmentList) {
         return;
     }
     if let Err(error) = read(dir, segments) {
-        trace::warn(&dir.path, || format!("ignoring the cached timestamps: {error}"));
+        trace::warn!(dir, error = &error, "ignoring the cached timestamps");
     }
 }
 
@@ -48,7 +48,7 @@ pub(in crate::partition) fn save(dir: &PartitionDir, segments: &SegmentList) {
         return;
     }
     if let Err(error) = write(dir, segments) {
-        trace::warn(&dir.path, || format!("failed to cache the timestamps: {error}"));
+        trace::warn!(dir, error = &error, "failed to cache the timestamps");
     }
 }
 

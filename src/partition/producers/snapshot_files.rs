@@ -123,7 +123,7 @@ impl SnapshotFiles {
             Err(Error::CorruptFile { reason, .. }) => reason,
             Err(error) => return Err(error),
         };
-        trace::warn(&path, || format!("discarding corrupt producer snapshot and replaying the log: {corruption}"));
+        trace::warn!(dir, path = &path, error = &corruption, "discarding corrupt producer snapshot and replaying the log");
         dir.remove(&file_name(offset))?;
         self.untrack(offset);
         Ok(None)
@@ -250,7 +250,7 @@ impl SnapshotFiles {
         match dir.remove(&file_name(offset)) {
             Ok(()) => self.untrack(offset),
             Err(error) => {
-                trace::warn(&file_path(dir, offset), || format!("failed to delete producer snapshot: {error}"));
+                trace::warn!(dir, path = &file_path(dir, offset), error = &error, "failed to delete producer snapshot");
             }
         }
     }
@@ -270,7 +270,7 @@ fn is_sealed_base_offset(segments: &SegmentList, offset: Offset) -> bool {
 
 /// Logs a failure to write or sync a snapshot, and keeps it for maintenance, which reports it and writes another one.
 pub(crate) fn record_failure(dir: &PartitionDir, error: &Error) {
-    trace::warn(&dir.path, || format!("failed to store a producer snapshot: {error}"));
+    trace::warn!(dir, error = &error, "failed to store a producer snapshot");
     *dir.snapshot_error.lock() = Some(Box::new(error.clone()));
 }
 

@@ -80,7 +80,7 @@ impl TxnIndexChecksums {
     pub(crate) fn read(dir: &PartitionDir) -> Result<Self> {
         match Self::read_file(&*dir.storage, &dir.path) {
             Err(Error::CorruptFile { path, reason }) => {
-                trace::warn(&path, || format!("ignoring corrupt transaction index checksums: {reason}"));
+                trace::warn!(dir, path = &path, error = &reason, "ignoring corrupt transaction index checksums");
                 Ok(Self { is_dirty: true, ..Self::default() })
             }
             result => result,
@@ -221,7 +221,7 @@ impl TxnIndexChecksums {
         match checkpoint::write_and_rename(&*dir.storage, &path, &framed::frame(VERSION, &self.encode())) {
             Ok(()) => self.is_dirty = false,
             Err(error) => {
-                trace::warn(&path, || format!("failed to write transaction index checksums: {error}"));
+                trace::warn!(dir, path = &path, error = &error, "failed to write transaction index checksums");
             }
         }
     }

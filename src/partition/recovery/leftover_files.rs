@@ -269,7 +269,7 @@ impl<'a> SwapFiles<'a> {
         if self.has_corruption(dir)? {
             for (base, _) in files_with_suffix(entries, ".log") {
                 if is_old(base) {
-                    trace::warn(&dir.path, || format!("setting aside segment {base}, whose replacement is corrupt"));
+                    trace::warn!(dir, "setting aside segment {base}, whose replacement is corrupt");
                     dir.quarantine(base, &mut Vec::new())?;
                 }
             }

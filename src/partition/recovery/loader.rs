@@ -181,7 +181,7 @@ impl LogLoader<'_> {
         integrity.save_findings(&state)?;
         integrity.retract_lost_data(&state)?;
         if let Some(lost) = &state.report.lost_offsets {
-            trace::error(&self.dir.path, || format!("lost synced records at offsets {}..{}", lost.start, lost.end));
+            trace::error!(self.dir, "lost synced records at offsets {}..{}", lost.start, lost.end);
         }
 
         // Make the recovered log durable.
@@ -319,7 +319,7 @@ impl LogLoader<'_> {
             reason: Corruption::Missing,
             saved_to: None,
         };
-        trace::warn(&tail.path, || "cutting the later segments, because this one has lost unsynced writes");
+        trace::warn!(self.dir, path = &tail.path, "cutting the later segments, because this one has lost unsynced writes");
         for &(base, len) in files[torn_index + 1..].iter().rev() {
             self.replaced.insert(base);
             tail.saved_to = Some(state.saved_tails.move_segment(self.dir, base, torn_base)?);
@@ -396,7 +396,7 @@ impl LogLoader<'_> {
     fn set_aside_stale_segments(&self, stale: &[Offset], new_paths: &mut Vec<PathBuf>) -> Result<()> {
         // The first segment can be the only evidence that the later ones are stale, so it goes last.
         for &base in stale.iter().rev() {
-            trace::warn(&self.dir.path, || format!("setting aside segment {base}, which remains of an older copy"));
+            trace::warn!(self.dir, "setting aside segment {base}, which remains of an older copy");
             self.dir.remove(&SegmentFileName::new(base, ".snapshot").to_string())?;
             self.dir.quarantine(base, new_paths)?;
             self.dir.sync_directory()?;
@@ -541,9 +541,7 @@ impl LogLoader<'_> {
     fn read_valid_epochs(&self) -> Result<LeaderEpochCache> {
         let epochs = LeaderEpochCache::from_entries(self.dir.read_epochs()?.unwrap_or_default());
         if let Err(reason) = &epochs {
-            trace::warn(&self.dir.path, || {
-                format!("rebuilding invalid leader epoch checkpoint from the log: {reason}")
-            });
+            trace::warn!(self.dir, error = &reason, "rebuilding invalid leader epoch checkpoint from the log");
         }
         Ok(epochs.unwrap_or_default())
     }
@@ -552,7 +550,7 @@ impl LogLoader<'_> {
     fn read_flags_file(&self) -> Result<Option<FlagsFile>> {
         match FlagsFile::read(&*self.dir.storage, &self.dir.path) {
             Err(Error::CorruptFile { path, reason }) => {
-                trace::warn(&path, || format!("resetting corrupt partition flags: {reason}"));
+                trace::warn!(self.dir, path = &path, error = &reason, "resetting corrupt partition flags");
                 self.dir.write_flags(PartitionFlags::UNKNOWN)?;
                 Ok(Some(FlagsFile {
                     flags: PartitionFlags::UNKNOWN,
@@ -597,7 +595,7 @@ impl LogLoader<'_> {
                 state.rebuild_producers(self.dir, end)?;
                 return Ok(LogPosition { segment: last, byte: state.segments[last].size() });
             }
-            trace::warn(&self.dir.path, || "active segment changed after a clean shutdown, running recovery");
+            trace::warn!(self.dir, "active segment changed after a clean shutdown, running recovery");
         }
         let active = &state.segments[last];
         if state.report.clean_shutdown && active.size() > 0 {
@@ -694,7 +692,7 @@ impl LogLoader<'_> {
         };
         let bytes_in_later_segments = state.report.truncated_tail.as_ref().map_or(0, |later| later.bytes);
         let bytes = segment.size().saturating_sub(position) + bytes_in_later_segments;
-        trace::warn(&path, || format!("truncating {bytes} bytes at position {position}: {reason}"));
+        trace::warn!(self.dir, path = &path, error = &reason, "truncating {bytes} bytes at position {position}");
         state.report.truncated_tail = Some(TruncatedTail { path, position, bytes, reason, saved_to });
         state.report.clean_shutdown = false;
         segment.truncate_bytes(position)
@@ -758,9 +756,7 @@ impl LogLoader<'_> {
             self.delete_below_log_start(obsolete)?;
             return Ok(end);
         }
-        trace::warn(&self.dir.path, || {
-            format!("log end offset {end} is below log start offset {}, restarting with an empty log", state.log_start)
-        });
+        trace::warn!(self.dir, "log end offset {end} is below log start offset {}, restarting with an empty log", state.log_start);
         for segment in state.segments.drain(..).rev() {
             if segment.size() > 0 {
                 self.dir.quarantine(segment.base_offset(), &mut state.report.quarantined)?;
@@ -774,7 +770,7 @@ impl LogLoader<'_> {
             self.dir.sync_directory()?;
         }
         for path in &state.report.quarantined {
-            trace::warn(path, || "quarantined file because the log ends below its start offset");
+            trace::warn!(self.dir, path = path, "quarantined file because the log ends below its start offset");
         }
         // An older snapshot would bring back transactions whose markers were lost.
         state.snapshots.remove_all(self.dir)?;
@@ -863,9 +859,7 @@ impl LogLoader<'_> {
         if cleaned <= end {
             return Ok(Some(cleaned));
         }
-        trace::warn(&self.dir.path, || {
-            format!("resetting cleaner checkpoint {cleaned}, which is beyond log end offset {end}")
-        });
+        trace::warn!(self.dir, "resetting cleaner checkpoint {cleaned}, which is beyond log end offset {end}");
         self.dir.write_checkpoint(CheckpointKind::Cleaner, log_start)?;
         Ok(Some(log_start))
     }
@@ -962,11 +956,9 @@ impl LogLoader<'_> {
         let offsets = LogOffsets { log_end, high_watermark, last_stable };
         let epoch = epochs.latest().max(flags.highest_epoch).unwrap_or_default();
         if !report.clean_shutdown && log_start < log_end {
-            trace::info(&self.dir.path, || {
-                format!("recovered offsets {log_start}..{log_end} after an unclean shutdown")
-            });
+            trace::info!(self.dir, "recovered offsets {log_start}..{log_end} after an unclean shutdown");
         }
-        trace::debug(&self.dir.path, || format!("opened partition with offsets {log_start}..{log_end}: {report:?}"));
+        trace::debug!(self.dir, "opened partition with offsets {log_start}..{log_end}: {report:?}");
         Ok(LoadedLog {
             view,
             offsets,

@@ -217,11 +217,11 @@ pub(crate) fn replace_sources(
         let path = dir.join(&name);
         match action {
             SourceAction::Delete => {
-                trace::info(&path, || format!("deleting a segment that was merged into segment {base}"));
+                trace::info!(dir, path = &path, "deleting a segment that was merged into segment {base}");
                 dir.remove(&name)?;
             }
             SourceAction::SetAside => {
-                trace::warn(&path, || format!("setting aside a segment that was compacted into segment {base}"));
+                trace::warn!(dir, path = &path, "setting aside a segment that was compacted into segment {base}");
                 set_aside(source)?;
             }
             SourceAction::Keep => continue,

@@ -41,7 +41,7 @@ pub(super) fn add_missing_epochs(
     if newer_batches < MIN_NEWER_BATCHES {
         return Ok(false);
     }
-    trace::warn(&dir.path, || format!("taking the leader epochs after {latest} from the log"));
+    trace::warn!(dir, "taking the leader epochs after {latest} from the log");
     for (epoch, start) in missing {
         epochs.assign(epoch, start);
     }

@@ -312,7 +312,7 @@ impl RecoveryState {
             }
             let aborted = replay.apply_segment(&mut producers, index, snapshot_offset..end)?;
             if self.flags.has_transactions && !is_indexed(reader, &aborted)? {
-                trace::warn(&reader.path(), || "rebuilding transaction index from the log");
+                trace::warn!(dir, path = &reader.path(), "rebuilding transaction index from the log");
                 // The replay has not seen the aborts before the snapshot, so keep their entries.
                 let mut entries = indexed_aborts_below(reader, snapshot_offset)?;
                 entries.extend(aborted);

@@ -79,7 +79,7 @@ impl SavedTails {
     pub(crate) fn expire(&mut self, dir: &PartitionDir, is_deleted: impl Fn(Offset) -> bool) {
         for (_, name) in self.files.extract_if(.., |(base, _)| is_deleted(*base)) {
             if let Err(error) = dir.remove(&name) {
-                trace::warn(&dir.path, || error.to_string());
+                trace::warn!(dir, error = &error, "failed to delete the expired file {name}");
             }
         }
     }

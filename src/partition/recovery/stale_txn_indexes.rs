@@ -50,7 +50,7 @@ pub(super) fn remove_stale_txn_indexes(dir: &PartitionDir, contents: &DirectoryC
             Verdict::Confirmed => are_checksums_current |= checksums.contains(base),
             Verdict::Unknown => {}
             Verdict::Stale => {
-                trace::warn(&dir.path, || format!("removing {name}, because its segment has no aborted transaction"));
+                trace::warn!(dir, "removing {name}, because its segment has no aborted transaction");
                 checksums.forget(dir, base);
                 dir.remove(&name)?;
                 dir.sync_directory()?;

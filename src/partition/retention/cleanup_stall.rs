@@ -1,8 +1,8 @@
 //! Reports retention and compaction that cannot make progress.
 
 use std::fmt;
-use std::path::Path;
 
+use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::segment::SegmentReader;
 use crate::types::{Offset, Timestamp};
 use crate::util::sync::Mutex;
@@ -91,25 +91,25 @@ impl StallTracker {
 
     /// Records whether `next` has a future timestamp. `next` is the segment that must become old enough before the task
     /// can continue.
-    pub(crate) fn update(&self, directory: &Path, next: Option<&SegmentReader>, now: Timestamp) {
+    pub(crate) fn update(&self, dir: &PartitionDir, next: Option<&SegmentReader>, now: Timestamp) {
         let current = next.and_then(|segment| BlockingSegment::detect(segment, now));
-        self.set(directory, current);
+        self.set(dir, current);
     }
 
     /// Like [`Self::update`], for records that are only in the object store.
-    pub(crate) fn update_remote(&self, directory: &Path, base_offset: Offset, largest: Timestamp, now: Timestamp) {
-        self.set(directory, BlockingSegment::if_in_future(base_offset, largest, now));
+    pub(crate) fn update_remote(&self, dir: &PartitionDir, base_offset: Offset, largest: Timestamp, now: Timestamp) {
+        self.set(dir, BlockingSegment::if_in_future(base_offset, largest, now));
     }
 
     pub(crate) fn clear(&self) {
         *self.segment.lock() = None;
     }
 
-    fn set(&self, directory: &Path, current: Option<BlockingSegment>) {
+    fn set(&self, dir: &PartitionDir, current: Option<BlockingSegment>) {
         let previous = std::mem::replace(&mut *self.segment.lock(), current);
         let is_new = previous.map(|segment| segment.base_offset) != current.map(|segment| segment.base_offset);
         if is_new && let Some(stall) = self.stall() {
-            trace::warn(directory, || format!("{} is stalled: {stall}", self.task));
+            trace::warn!(dir, "{} is stalled: {stall}", self.task);
         }
     }
 }

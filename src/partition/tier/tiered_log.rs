@@ -63,7 +63,7 @@ impl<'a> TieredLog<'a> {
             return;
         }
         if let Err(error) = self.dir.tier.save_faults() {
-            trace::warn(&self.dir.path, || format!("failed to record a damaged object: {error}"));
+            trace::warn!(self.dir, error = &error, "failed to record a damaged object");
         }
     }
 

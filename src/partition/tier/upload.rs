@@ -135,7 +135,7 @@ impl UploadSource<'_> {
         inner.lock_writer()?.tier().record_sync(end);
         // A failing disk must not hold back the upload. The next maintenance tries again.
         if let Err(error) = inner.dir.tier.save_tiered_offset() {
-            trace::warn(&inner.dir.path, || format!("failed to store the synced offset: {error}"));
+            trace::warn!(inner.dir, error = &error, "failed to store the synced offset");
         }
         Ok(())
     }

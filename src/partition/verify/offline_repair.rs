@@ -47,6 +47,7 @@ pub(crate) fn repair_partition(
             path,
             Arc::clone(&log.checkpoints),
             CorruptionHandling::Report(policy),
+            log.node_id,
         )?,
         None => PartitionDir::open_unmanaged(Arc::clone(storage), path, policy)?,
     };

@@ -225,7 +225,7 @@ impl LocalLog {
         self.files.active = next;
         self.index_unloaded = false;
         self.published.update_view(|view| view.segments.push(reader));
-        trace::debug(&self.dir.path, || format!("rolled new segment at offset {base}"));
+        trace::debug!(self.dir, "rolled new segment at offset {base}");
     }
 
     /// Deletes the empty active segment so that one with a different base offset can replace it.
@@ -377,7 +377,7 @@ impl LocalLog {
         self.remove_from_unsynced(&deleted);
         for segment in deleted {
             if let Err(error) = self.mark_segments_deleted(std::slice::from_ref(&segment), Deletion::Recorded) {
-                trace::warn(&self.dir.path, || format!("failed to rename deleted segment, will retry: {error}"));
+                trace::warn!(self.dir, error = &error, "failed to rename deleted segment, will retry");
                 self.failed_deletes.push(segment);
             }
         }
@@ -420,7 +420,7 @@ impl LocalLog {
             self.pending_deletes.add(segment, now);
             self.rename_count += 1;
             let base = segment.base_offset();
-            trace::debug(&self.dir.path, || format!("deleting segment at offset {base}"));
+            trace::debug!(self.dir, "deleting segment at offset {base}");
             // The tails of quarantined segments precede the whole log.
             self.files.saved_tails.expire(&self.dir, |other| other == base || Some(other) < first_base);
             if let Err(error) = segment.mark_deleted(self.rename_count, deletion) {

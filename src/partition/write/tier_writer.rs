@@ -56,7 +56,7 @@ impl TierWriter<'_> {
         }
         truncation.start_empty_log(start)?;
         truncation.writer.producers.prune_snapshots();
-        trace::info(&truncation.writer.dir.path, || format!("restarted at the tiered offset {start}"));
+        trace::info!(truncation.writer.dir, "restarted at the tiered offset {start}");
         Ok(())
     }
 

@@ -210,7 +210,7 @@ impl<'w> Truncation<'w> {
         let config = SegmentConfig::from(self.writer.config());
         let split = BatchSplit::prepare(&self.writer.dir, &self.view, offset, &bounds, &config)?;
         self.truncate(offset, Some(split)).map_err(|error| self.writer.health.poison(error))?;
-        trace::info(&self.writer.dir.path, || format!("truncated log from offset {end} to {offset}, inside a batch"));
+        trace::info!(self.writer.dir, "truncated log from offset {end} to {offset}, inside a batch");
         Ok(())
     }
 
@@ -228,7 +228,7 @@ impl<'w> Truncation<'w> {
             self.check_allowed(new_end, mode)?;
             self.truncate(new_end, None).map_err(|error| self.writer.health.poison(error))?;
         }
-        trace::info(&self.writer.dir.path, || format!("truncated log from offset {end} to {new_end}"));
+        trace::info!(self.writer.dir, "truncated log from offset {end} to {new_end}");
         Ok(())
     }
 
@@ -241,7 +241,7 @@ impl<'w> Truncation<'w> {
         }
         let mut truncation = Truncation::new(writer);
         truncation.restart(start, producers).map_err(|error| truncation.writer.health.poison(error))?;
-        trace::info(&truncation.writer.dir.path, || format!("truncated the whole log and restarted at offset {start}"));
+        trace::info!(truncation.writer.dir, "truncated the whole log and restarted at offset {start}");
         Ok(())
     }
 

@@ -412,7 +412,7 @@ impl Writer {
         if self.dir.is_replica()
             && let Err(error) = self.dir.save_staged_checkpoint(CheckpointKind::LogStart)
         {
-            trace::warn(&self.dir.path, || format!("failed to record the list of segments: {error}"));
+            trace::warn!(self.dir, error = &error, "failed to record the list of segments");
             return;
         }
         let view = self.published.view();

@@ -64,7 +64,7 @@ pub(crate) fn read_correcting(
     };
     let may_be_correctable = matches!(error, ParseError::Malformed(_)) && bytes.len() <= MAX_CORRECTABLE_BYTES;
     if may_be_correctable && let Some(content) = correct_flipped_bit(&bytes, supported_version) {
-        trace::warn(path, || "corrected a flipped bit");
+        trace::warn!(path, "corrected a flipped bit");
         return Ok(Some(content));
     }
     Err(error.with_path(path))

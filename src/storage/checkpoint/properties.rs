@@ -60,7 +60,7 @@ pub(crate) fn read_if_intact(storage: &dyn Storage, path: &Path) -> Result<Optio
         Ok(Some(bytes)) => bytes,
         Ok(None) => return Ok(None),
         Err(error @ Error::CorruptFile { .. }) => {
-            trace::warn(path, || format!("ignoring the file: {error}"));
+            trace::warn!(path, error = &error, "ignoring the file");
             return Ok(None);
         }
         Err(error) => return Err(error),
@@ -70,7 +70,7 @@ pub(crate) fn read_if_intact(storage: &dyn Storage, path: &Path) -> Result<Optio
         Ok(properties) => Ok(Some(properties)),
         Err(error @ super::ParseError::UnsupportedVersion { .. }) => Err(error.with_path(path)),
         Err(super::ParseError::Malformed(_)) => {
-            trace::warn(path, || "ignoring the corrupt file");
+            trace::warn!(path, "ignoring the corrupt file");
             Ok(None)
         }
     }

@@ -137,9 +137,9 @@ pub(crate) fn backup(
     let mut backup = Backup { log, node, previous, staging: Staging::new(&dir, options), copies: SortedMap::new() };
     let result = backup.copy_and_commit(cluster_id, now);
     match &result {
-        Ok(report) => trace::info(target, || format!("completed a backup of {} bytes", report.size_bytes)),
+        Ok(report) => trace::info!(target, "completed a backup of {} bytes", report.size_bytes),
         Err(error) => {
-            trace::warn(target, || format!("the backup failed: {error}"));
+            trace::warn!(target, error = &error, "the backup failed");
             // Free the space of the staged files. If that fails too, the next backup or restore does it.
             let _ = match error {
                 Error::InvalidLogDir { reason: LogDirProblem::OtherHistory, .. } => dir.cancel(),

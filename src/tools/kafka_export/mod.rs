@@ -181,9 +181,7 @@ impl<'a> KafkaExport<'a> {
         let replicas = options.replicas(target.node_id)?;
         let export = Export::plan(&source, options, replicas, options.clock.now())?;
         let report = export.write(&options.source, &target, on_progress)?;
-        trace::info(&options.source, || {
-            format!("exported {} topics to {}", report.topics.len(), target.directory.display())
-        });
+        trace::info!(options.source, "exported {} topics to {}", report.topics.len(), target.directory.display());
         Ok(report)
     }
 }

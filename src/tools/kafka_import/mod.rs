@@ -162,11 +162,9 @@ impl<'a> KafkaImport<'a> {
         source.check_unchanged()?;
         import.target.finish()?;
         report.copied_bytes = total_bytes;
-        trace::info(&options.target, || {
-            let topics = report.topics.len();
+        let topics = report.topics.len();
             let absent = report.absent_partitions.len();
-            format!("imported {topics} topics from {}, with {absent} absent partitions", source.directory.display())
-        });
+            trace::info!(options.target, "imported {topics} topics from {}, with {absent} absent partitions", source.directory.display());
         Ok(report)
     }
 }

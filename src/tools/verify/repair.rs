@@ -91,10 +91,10 @@ pub(crate) fn repair(
 
     plan.verify_result(&**storage, root)?;
     for problem in &plan.report.repaired {
-        trace::warn(path, || format!("repaired {problem}"));
+        trace::warn!(path, "repaired {problem}");
     }
     for lost in &plan.report.lost_settings {
-        trace::warn(path, || lost.to_string());
+        trace::warn!(path, "{lost}");
     }
     Ok(plan.report)
 }
@@ -243,6 +243,7 @@ impl Plan {
                 topic_id: partition.topic_id.unwrap_or_else(|| derive_topic_id(&partition.summary.partition.topic)),
                 flush_listener: None,
                 kind: PartitionKind::Standalone,
+node_id: None,
             };
             let discarded = repair_partition(storage, partition, Some(context))?;
             if let Some(planned) = self.report.discarded_offsets.get_mut(&partition.summary.partition) {

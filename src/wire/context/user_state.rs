@@ -64,7 +64,7 @@ impl UserState {
             drop(account);
             let reason = format!("the {} of user {user:?} would exceed their limit of {limit} bytes", kind.name());
             if is_measured {
-                trace::warn(node.directory(), || format!("{reason}; delete some, or raise `max_state_bytes`"));
+                trace::warn!(node.env(), "{reason}; delete some, or raise `max_state_bytes`");
             }
             return Err(codes::with_message(&kind.error(), reason));
         }

@@ -38,7 +38,7 @@ impl LoggingArguments {
     pub(super) fn start(&self, out: Output) -> Result<Logger> {
         let limit = RepeatLimit::default();
         let queue = Queue::start(limit.clone())?;
-        let format = tracing_subscriber::fmt::layer().with_target(false).with_writer(Arc::clone(&queue));
+        let format = tracing_subscriber::fmt::layer().with_target(out.json).with_writer(Arc::clone(&queue));
         let format = if out.json {
             format.json().flatten_event(true).boxed()
         } else {
@@ -81,7 +81,6 @@ fn write_field(writer: &mut Writer<'_>, field: &Field, value: &dyn fmt::Debug) -
     let value = escape(format!("{value:?}").as_bytes());
     match field.name() {
         "message" => writer.write_str(&value),
-        "source" => Ok(()),
         name => write!(writer, " {name}={value}"),
     }
 }

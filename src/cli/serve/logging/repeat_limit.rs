@@ -17,7 +17,7 @@ const MAX_EVENTS_PER_INTERVAL: u64 = 20;
 
 /// The events of the current interval, by their level and the place in the code that emitted them.
 #[derive(Clone, Default)]
-pub(super) struct RepeatLimit(Arc<Mutex<BTreeMap<(Level, String), Repeats>>>);
+pub(super) struct RepeatLimit(Arc<Mutex<BTreeMap<(Level, &'static str), Repeats>>>);
 
 #[derive(Default)]
 struct Repeats {
@@ -53,16 +53,15 @@ impl<S: Subscriber> Layer<S> for RepeatLimit {
         if is_summary || is_audit {
             return true;
         }
-        // An event's name is the location of its macro. The library's events share their macros, and have a `source`.
-        let mut source = metadata.name().to_owned();
         let mut message = String::new();
         event.record(&mut |field: &Field, value: &dyn fmt::Debug| match field.name() {
-            "source" => source = format!("{value:?}"),
             "message" => message = format!("{value:?}"),
+"error" => message = format!("{message}: {value:?}"),
             _ => {}
         });
         let mut kinds = self.0.lock();
-        let repeats = kinds.entry((*metadata.level(), source)).or_default();
+        // An event's name is its file and line.
+        let repeats = kinds.entry((*metadata.level(), metadata.name())).or_default();
         repeats.count += 1;
         repeats.last_message = message;
         repeats.count <= MAX_EVENTS_PER_INTERVAL

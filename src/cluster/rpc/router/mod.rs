@@ -49,6 +49,7 @@ use self::fragments::Reassembly;
 use self::inbound::{Action, Inbound, Permit};
 use self::outbound::{Outbound, Outcome};
 use self::typed::EncodeResponse;
+use crate::log::runtime::background_errors::report_error;
 use crate::clock::MonotonicTime;
 use crate::cluster::transport::{ClusterIdentity, Frame, Transport};
 use crate::error::{Error, LogDirProblem, OtherError, Result};
@@ -337,7 +338,7 @@ impl Router {
             Outcome::Rejected { version } => {
                 // Most callers are background tasks that retry without reporting anything.
                 let error = unsupported_version(to, version);
-                self.env.background_errors().report("reach another node", &error);
+                report_error!(self.env, &error, "failed to reach another node");
                 Err(error)
             }
         }

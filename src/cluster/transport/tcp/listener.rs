@@ -174,8 +174,7 @@ impl Shared {
                 let reason = error.to_string();
                 let was_current = self.peers.detach(from, priority, connection_id, &reason);
                 if was_current {
-                    let subject = || format!("{priority:?} connection from node {from} at {source}");
-                    trace::connection(self.settings.node, Some(&reason), subject);
+                    trace::warn!(self.settings.node, error = &reason, "{priority:?} connection from node {from} at {source} failed");
                 }
             }
             Err(_) if self.is_closed.load(Ordering::Acquire) => {}
@@ -234,7 +233,7 @@ impl Shared {
         if now >= rejections.next_log_at {
             rejections.next_log_at = now.after(REJECTION_LOG_INTERVAL);
             drop(rejections);
-            trace::connection(self.settings.node, Some(reason), || "Incoming connection");
+            trace::warn!(self.settings.node, error = &reason, "rejected an incoming connection");
         }
     }
 }

@@ -143,7 +143,7 @@ impl Peers {
     }
 
     fn log_failure(&self, node: NodeId, error: &io::Error) {
-        trace::connection(self.settings.node, Some(&error.to_string()), || format!("Connection to node {node}"));
+        trace::warn!(self.settings.node, error = error, "failed to connect to node {node}");
     }
 
     fn start_links(&self, cluster: Option<&ClusterIdentity>, node: NodeId, addresses: &[String]) -> [Link; 2] {

@@ -25,6 +25,7 @@ use bytes::Bytes;
 
 use super::feed::{MetadataFeed, encode_entry};
 use super::metadata_log::MetadataLog;
+use crate::log::runtime::background_errors::report_error;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, OtherError, Result};
 use crate::log::metadata::quorum::record::RaftRecord;
@@ -33,7 +34,7 @@ use crate::log::metadata::quorum::{
     VoterChangeError, VoterSet,
 };
 use crate::log::metadata::state_machine::{Command, MetadataImage, Reply};
-use crate::log::runtime::background_errors::BackgroundErrors;
+use crate::log::runtime::environment::Environment;
 use crate::log::runtime::completion::Completion;
 use crate::log::runtime::next_deadline::earlier;
 use crate::log::state_machine::{Decision, EventContext, StateMachine};
@@ -298,7 +299,7 @@ impl QuorumController {
             && now >= self.next_warning
         {
             self.next_warning = now.after(WARNING_INTERVAL);
-            trace::warn(self.metadata_log.path(), || error.to_string());
+            trace::warn!(self.node_id, path = self.metadata_log.path(), error = &error, "rejected a quorum message from node {from}");
         }
     }
 
@@ -385,7 +386,7 @@ impl QuorumController {
 
     /// Stops the quorum until [`Self::recover`] is called.
     fn fail(&mut self, error: Error) {
-        trace::warn(self.metadata_log.path(), || format!("the controller stopped, and will reload its log: {error}"));
+        trace::warn!(self.node_id, path = self.metadata_log.path(), error = &error, "the controller stopped, and will reload its log");
         self.step_down_with(&error);
         self.quorum.on_storage_error(error.clone());
         self.unsynced = None;
@@ -517,10 +518,10 @@ impl QuorumController {
         }
     }
 
-    /// Adds the failure of the latest snapshot, if any, to `errors`.
-    pub(crate) fn report_snapshot_error(&self, errors: &BackgroundErrors) {
+    /// Adds the failure of the latest snapshot, if any, to the background errors.
+    pub(crate) fn report_snapshot_error(&self, env: &Environment) {
         if let Some(error) = &self.snapshot_error {
-            errors.report("write a metadata snapshot", error);
+            report_error!(env, error, "failed to write a metadata snapshot");
         }
     }
 

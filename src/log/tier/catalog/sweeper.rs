@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use super::CatalogClient;
+use crate::log::runtime::background_errors::report_error;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Result, TierProblem};
 use crate::log::tier::remote::Remote;
@@ -106,7 +107,7 @@ impl Sweeper<'_> {
         for prefix in &unknown {
             let detail = "this log does not know these objects, and leaves them alone";
             let error = remote.bucket.raise(prefix, TierProblem::OtherLog, detail);
-            remote.env().background_errors().report("account for all objects", &error);
+            report_error!(remote.env(), &error, "failed to account for all objects");
         }
         self.has_listed_prefixes = true;
         Ok(())

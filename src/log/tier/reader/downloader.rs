@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::objects::{ChunkQuery, ObjectReader};
 use super::queue::{DownloadQueue, Job, Read};
 use super::retry::{Retry, Runner};
+use crate::log::runtime::background_errors::report_error;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::Result;
 use crate::log::runtime::executor::BoxFuture;
@@ -65,7 +66,7 @@ impl Downloader {
             self.submit(job);
         }
         for error in &effects.errors {
-            self.scheduler.env().background_errors().report("download records", error);
+            report_error!(self.scheduler.env(), error, "failed to download records");
         }
         for partition in effects.partitions_to_wake.iter().filter_map(WeakPartition::upgrade) {
             partition.remote().wake_readers();
@@ -129,7 +130,7 @@ impl Downloader {
             if decision.should_report {
                 return Err(error);
             }
-            self.scheduler.env().background_errors().report("look up a timestamp", &error);
+            report_error!(self.scheduler.env(), &error, "failed to look up a timestamp");
             executor.sleep(decision.delay).await;
         }
     }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{check_topics, is_followed};
+use crate::log::runtime::background_errors::report_error;
 use crate::clock::MonotonicTime;
 use crate::config::BucketAccess;
 use crate::error::{Result, TierProblem};
@@ -75,7 +76,7 @@ impl BucketFollower {
         loop {
             let mut interval = MAX_POLL_INTERVAL;
             if let Err(error) = self.follow_catalog().await {
-                self.remote.env().background_errors().report("follow the topics in the object store", &error);
+                report_error!(self.remote.env(), &error, "failed to follow the topics in the object store");
                 interval = RETRY_INTERVAL;
             }
             schedule = self.follow_manifests(&schedule).await;
@@ -152,7 +153,7 @@ impl BucketFollower {
         let results = join_all(polls).await;
         for (tier, result) in polled_tiers.iter().zip(results) {
             let Err(error) = result else { continue };
-            self.remote.env().background_errors().report("follow a partition in the object store", &error);
+            report_error!(self.remote.env(), &error, "failed to follow a partition in the object store");
             if let Some(due) = next.get_mut(tier) {
                 *due = now.after(RETRY_INTERVAL).min(*due);
             }

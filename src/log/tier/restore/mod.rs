@@ -72,7 +72,7 @@ pub(super) fn restore(options: &NodeOptions, mode: RestoreMode, on_damage: OnDam
     let scheduler = Scheduler::new(Arc::clone(&env), options.background_threads);
     let source = Source { bucket: Bucket::new(store).retrying(), scheduler: &scheduler };
     let report = Restore { options, mode, on_damage, source }.run()?;
-    trace::info(directory, || format!("restored {} partitions in mode {mode:?}", report.partitions.len()));
+    trace::info!(directory, "restored {} partitions in mode {mode:?}", report.partitions.len());
     Ok(report)
 }
 
@@ -149,7 +149,7 @@ impl Restore<'_> {
             NewLog::begin(storage, clock, directory, RESTORE_MARKER_FILE, LogDirProblem::InvalidRestoreTarget)?;
         // It is unknown who may read the store. A volume with fixed permissions must not prevent a recovery.
         if let Err(error) = make_private(&**storage, directory) {
-            trace::warn(directory, || format!("other users may be able to read the restored log: {error}"));
+            trace::warn!(directory, error = &error, "other users may be able to read the restored log");
         }
         Ok(target)
     }

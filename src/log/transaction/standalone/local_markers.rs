@@ -11,6 +11,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::log::runtime::background_errors::report_error;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::Error;
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
@@ -101,7 +102,7 @@ impl LocalMarkers {
     }
 
     fn on_append_failure(&mut self, name: TopicPartition, error: &Error) {
-        self.targets.env.background_errors().report("write a transaction marker", error);
+        report_error!(self.targets.env, error, partition = &name, "failed to write a transaction marker");
         self.unsent.push(name);
     }
 

@@ -219,7 +219,7 @@ impl<'a> Rewrite<'a> {
         inner.dir.corruption.advance_version();
         inner.dir.forget_suspected(&self.offsets);
         inner.cleaner.clear_failure();
-        trace::info(&inner.dir.path, || format!("rewrote the offsets {start}..{end} from the object store"));
+        trace::info!(inner.dir, "rewrote the offsets {start}..{end} from the object store");
         metrics::REPAIRED_SEGMENTS.increment(&[&inner.dir.name.topic], self.originals.len() as u64);
         metrics::REPAIRED_BYTES.increment(&[&inner.dir.name.topic], segments.iter().map(Segment::size).sum());
         inner.dir.save_findings()
