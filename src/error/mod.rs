@@ -423,7 +423,7 @@ pub enum Error {
     },
     /// A segment contains corrupt data. Reading can resume at `offsets.end`.
     #[error(
-        "{} is corrupt at byte {position} (offsets {}..{}): {reason}",
+        "{} is corrupt at byte {position} (offsets {}..{}): {reason}; run `taffrail verify` for details",
         path.display(), offsets.start, offsets.end
     )]
     #[non_exhaustive]

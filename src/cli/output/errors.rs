@@ -68,7 +68,7 @@ pub(crate) fn describe_error(error: &(dyn std::error::Error + 'static)) -> Strin
         Error::InvalidConfig { setting: "max_message_bytes", reason, .. } => {
             format!("invalid setting max.message.bytes: {reason}")
         }
-        Error::Corrupt { .. } | Error::CorruptFile { .. } => format!("{error}; run `taffrail verify` for details"),
+        Error::CorruptFile { .. } => format!("{error}; run `taffrail verify` for details"),
         _ => error.to_string(),
     }
 }
