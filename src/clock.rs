@@ -256,11 +256,19 @@ impl From<Timestamp> for SystemTime {
 /// clock.advance(Duration::from_millis(5));
 /// assert_eq!(clock.wall(), Timestamp(1_005));
 /// ```
-#[derive(Debug)]
 pub struct ManualClock {
     wall: AtomicI64,
     monotonic: AtomicU64,
     users: AssertUnwindSafe<StaticMutex<ClockUsers>>,
+}
+
+impl fmt::Debug for ManualClock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ManualClock")
+            .field("wall", &self.wall())
+            .field("monotonic", &self.monotonic())
+            .finish_non_exhaustive()
+    }
 }
 
 #[derive(Debug)]

@@ -27,7 +27,7 @@ pub(crate) fn open_member(
     member: MemberOptions,
     transport: NamedTransport,
 ) -> Result<Arc<Node>> {
-    let disk = DiskMonitor::new(Arc::clone(&options.storage), &options.directory, node_id);
+    let disk = DiskMonitor::new(Arc::clone(&options.storage), &options.directory, member.node_id);
     options.storage = disk.storage();
     let reserve = options.install_disk_reserve();
     let node_id = member.node_id;

@@ -58,8 +58,14 @@ impl GroupSubscription {
         let subscribed = &self.settings.details.subscription.topics;
         for topic in subscribed.iter().filter(|topic| !known.contains_key(topic.as_str())) {
             let names = known.keys().map(|name| &**name).filter(|name| !is_internal(name));
-                let hint = closest_name(topic, names).map(|name| format!("; the closest name is {name:?}"));
-                trace::warn!(node.env(), group = group, topic = topic, "group {group:?} waits for the unknown topic {topic:?}{}", hint.unwrap_or_default());
+            let hint = closest_name(topic, names).map(|name| format!("; the closest name is {name:?}"));
+            trace::warn!(
+                node.env(),
+                group = group,
+                topic = topic,
+                "group {group:?} waits for the unknown topic {topic:?}{}",
+                hint.unwrap_or_default()
+            );
         }
     }
 }

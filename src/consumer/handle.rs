@@ -745,7 +745,7 @@ impl fmt::Debug for Consumer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Consumer")
             .field("group", &self.core.session.group())
-            .field("assignment", self.core.fetcher.assignment())
+            .field("assigned_partitions", &self.core.fetcher.assignment().len())
             .finish_non_exhaustive()
     }
 }

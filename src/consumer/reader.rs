@@ -445,7 +445,7 @@ impl Reader {
 
 impl fmt::Debug for Reader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Reader").field("assignment", self.fetcher.assignment()).finish_non_exhaustive()
+        f.debug_struct("Reader").field("assigned_partitions", &self.fetcher.assignment().len()).finish_non_exhaustive()
     }
 }
 

@@ -157,7 +157,10 @@ impl LagAlert {
     /// Returns the group that the alert concerns, if any.
     pub(super) fn group(&self) -> Option<&str> {
         match self {
-            Self::NearRetentionLimit { group, .. } | Self::UnreadRecordsDeleted { group, .. } | Self::InvalidOffset { group, .. } | Self::HoldExceeded { group, .. } => Some(group),
+            Self::NearRetentionLimit { group, .. }
+            | Self::UnreadRecordsDeleted { group, .. }
+            | Self::InvalidOffset { group, .. }
+            | Self::HoldExceeded { group, .. } => Some(group),
             Self::HotPartition { .. } => None,
             #[cfg(feature = "tiering")]
             Self::UploadLag { .. } | Self::UploadFailed { .. } => None,

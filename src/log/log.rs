@@ -61,9 +61,18 @@ use super::admin::topics::{self, EnsureTopicResult, PartitionsAdded, TopicDescri
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[cfg_attr(not(feature = "cluster"), doc = "", doc = "[crate::guide::clusters]: crate#cargo-features")]
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Log {
     inner: Arc<ProcessLocal<LogInner>>,
+}
+
+impl fmt::Debug for Log {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Log")
+            .field("directory", &self.inner.node.directory())
+            .field("node_id", &self.inner.node.env().cluster_node_id())
+            .finish_non_exhaustive()
+    }
 }
 
 /// State shared by all clones of a [`Log`]. Dropping it closes the node.

@@ -320,7 +320,10 @@ impl Partition {
 }
 
 impl trace::Subject for Partition {
-fn event_fields(&self) -> trace::Fields<'_> { self.dir().event_fields() } }
+    fn event_fields(&self) -> trace::Fields<'_> {
+        self.dir().event_fields()
+    }
+}
 
 // The rest of the crate calls the component that owns the state in question. Work that spans several components has a
 // type of its own, which borrows them and holds no state.

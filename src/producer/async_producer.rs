@@ -58,10 +58,16 @@ impl ProducerBuilder {
 /// # })?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct AsyncProducer {
     producer: Producer,
     thread: ClientThread<()>,
+}
+
+impl fmt::Debug for AsyncProducer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AsyncProducer").field("producer", &self.producer).finish_non_exhaustive()
+    }
 }
 
 impl AsyncProducer {

@@ -4,6 +4,7 @@
 //! [`TransactionalProducer`] and runs its blocking calls, such as `begin` and `commit`, in order. A transaction
 //! therefore always ends before the next one begins, even if the futures of those calls are dropped.
 
+use std::fmt;
 use std::mem::ManuallyDrop;
 use std::sync::Arc;
 
@@ -68,11 +69,16 @@ impl TransactionalProducerBuilder {
 /// # })?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Debug)]
 pub struct AsyncTransactionalProducer {
     producer: AsyncProducer,
     txn_manager: Arc<TransactionManager>,
     thread: ClientThread<TransactionalProducer>,
+}
+
+impl fmt::Debug for AsyncTransactionalProducer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AsyncTransactionalProducer").field("id", &self.txn_manager.id).finish_non_exhaustive()
+    }
 }
 
 impl AsyncTransactionalProducer {

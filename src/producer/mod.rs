@@ -527,6 +527,9 @@ impl Drop for CloseGuard {
 
 impl fmt::Debug for Producer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Producer").field("config", &self.context.config).finish_non_exhaustive()
+        f.debug_struct("Producer")
+            .field("directory", &self.context.node.directory())
+            .field("acks", &self.context.config.acks)
+            .finish_non_exhaustive()
     }
 }

@@ -489,7 +489,13 @@ impl PartitionQueue {
 
     /// Logs a batch failure, because there may be no caller left to observe it.
     pub(super) fn log_failure(&self, error: &Error) {
-        trace::warn!(self.context.node.env(), topic = &self.topic, index = self.index, error = error, "failed to append a producer batch");
+        trace::warn!(
+            self.context.node.env(),
+            topic = &self.topic,
+            index = self.index,
+            error = error,
+            "failed to append a producer batch"
+        );
     }
 }
 
@@ -659,7 +665,12 @@ impl BatchCompletion {
         for callback in callbacks {
             let outcome = catch_unwind(AssertUnwindSafe(callback));
             if outcome.is_err() {
-                trace::warn!(self.queue.context.node.env(), topic = &self.queue.topic, index = self.queue.index, "a delivery callback panicked");
+                trace::warn!(
+                    self.queue.context.node.env(),
+                    topic = &self.queue.topic,
+                    index = self.queue.index,
+                    "a delivery callback panicked"
+                );
             }
         }
     }

@@ -121,12 +121,19 @@ impl Partitioner for DefaultPartitioner {
 /// let other = PartitionerContext::new("orders", Some(b"21"), 10);
 /// assert_eq!(spread.partition(&other), spread.partition(&other));
 /// ```
-#[derive(Debug)]
 pub struct KeySpreadPartitioner {
     partitions_per_key: u32,
     /// The keys to spread, or `None` for all keys.
     keys: Option<SortedSet<Box<[u8]>>>,
     counters: Box<[AtomicU32]>,
+}
+
+impl fmt::Debug for KeySpreadPartitioner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("KeySpreadPartitioner")
+            .field("partitions_per_key", &self.partitions_per_key)
+            .finish_non_exhaustive()
+    }
 }
 
 /// The number of round-robin counters. Must be a power of two.

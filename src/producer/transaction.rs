@@ -531,10 +531,7 @@ impl TransactionalProducer {
 
 impl fmt::Debug for TransactionalProducer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TransactionalProducer")
-            .field("txn_manager", &self.txn_manager)
-            .field("state", &self.state)
-            .finish_non_exhaustive()
+        f.debug_struct("TransactionalProducer").field("id", &self.txn_manager.id).finish_non_exhaustive()
     }
 }
 
@@ -700,7 +697,11 @@ impl Drop for Transaction<'_> {
         }
         if let Err(error) = self.producer.abort_dropped() {
             let id = &self.producer.txn_manager.id;
-            trace::warn!(self.producer.producer.context.node.env(), error = &error, "failed to abort a dropped transaction of {id}");
+            trace::warn!(
+                self.producer.producer.context.node.env(),
+                error = &error,
+                "failed to abort a dropped transaction of {id}"
+            );
         }
     }
 }

@@ -277,11 +277,17 @@ impl<'a> IntoIterator for &'a Batches {
 }
 
 /// An iterator over the batches in a [`Batches`].
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[must_use = "iterators are lazy and do nothing unless consumed"]
 pub struct BatchIter<'a> {
     bytes: &'a Bytes,
     entries: slice::Iter<'a, BatchEntry>,
+}
+
+impl fmt::Debug for BatchIter<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BatchIter").field("remaining", &self.entries.len()).finish_non_exhaustive()
+    }
 }
 
 impl<'a> Iterator for BatchIter<'a> {

@@ -186,7 +186,7 @@ fn max_header_size(header: &RecordHeader<'_>) -> u64 {
 /// builder.clear();
 /// # Ok::<(), taffrail::Error>(())
 /// ```
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct BatchBuilder {
     encoder: BatchEncoder,
     compression: Compression,
@@ -195,6 +195,16 @@ pub struct BatchBuilder {
     batch: BatchState,
     /// The log append time in the sealed header. Only meaningful while the encoder is sealed.
     append_time: Option<Timestamp>,
+}
+
+impl fmt::Debug for BatchBuilder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BatchBuilder")
+            .field("len", &self.len())
+            .field("size_bytes", &self.size_bytes())
+            .field("compression", &self.compression)
+            .finish_non_exhaustive()
+    }
 }
 
 /// Per-batch state, reset by [`BatchBuilder::clear`].

@@ -6,6 +6,7 @@
 //!
 //! `src/guide/design/durability_and_recovery.md` explains the design.
 
+use std::fmt;
 use std::io;
 use std::ops::Range;
 
@@ -48,7 +49,6 @@ const CHUNK_BYTES: u64 = 512 << 10;
 /// }
 /// # Ok::<(), std::io::Error>(())
 /// ```
-#[derive(Debug)]
 pub struct FileScan<'a> {
     cursor: BatchCursor<'a>,
     validator: BatchValidator<'a>,
@@ -62,6 +62,12 @@ pub struct FileScan<'a> {
     synced_offset: Offset,
     /// Whether bytes were skipped since the last valid batch, so that `expected` is only a lower bound.
     follows_corruption: bool,
+}
+
+impl fmt::Debug for FileScan<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FileScan").field("remaining", &self.remaining).finish_non_exhaustive()
+    }
 }
 
 /// A part of a `.log` file, returned by [`FileScan::next_region`].

@@ -489,7 +489,11 @@ impl Drop for SegmentFiles {
         for kind in FileKind::ALL {
             let path = self.path(kind);
             if let Err(e) = ignore_not_found(self.storage.remove(&path)) {
-                trace::warn!(trace::Fields::of_partition_file(&path), error = &e, "cannot remove file, will retry on the next open");
+                trace::warn!(
+                    trace::Fields::of_partition_file(&path),
+                    error = &e,
+                    "cannot remove file, will retry on the next open"
+                );
             }
         }
     }

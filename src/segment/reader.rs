@@ -1,5 +1,6 @@
 //! The read side of a segment, which combines its `.log` file and its indexes.
 
+use std::fmt;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -31,13 +32,22 @@ use crate::types::{LeaderEpoch, Offset, Timestamp};
 /// The read side of a [`Segment`](super::Segment), shared through an `Arc`.
 ///
 /// Any number of threads can read while the segment is being appended to.
-#[derive(Debug)]
 pub struct SegmentReader {
     pub(super) log: LogFile,
     pub(super) indexes: IndexCache,
     pub(super) txn_cache: TxnIndexCache,
     /// Whether batches are missing from the end of the file.
     is_incomplete: AtomicBool,
+}
+
+impl fmt::Debug for SegmentReader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SegmentReader")
+            .field("path", &self.path())
+            .field("base_offset", &self.base_offset())
+            .field("size", &self.size())
+            .finish_non_exhaustive()
+    }
 }
 
 impl SegmentReader {

@@ -1,6 +1,7 @@
 //! Iterates over the records of a segment.
 
 use std::collections::VecDeque;
+use std::fmt;
 use std::iter::FusedIterator;
 use std::sync::Arc;
 
@@ -16,13 +17,18 @@ const READ_BYTES: usize = 64 << 10;
 /// An iterator over the records of a segment, returned by [`Segment::read`](super::Segment::read).
 ///
 /// It ends at the end of the segment, or after it has returned one of the errors of [`SegmentReader::read`].
-#[derive(Debug)]
 #[must_use = "iterators are lazy and do nothing unless consumed"]
 pub struct SegmentRecords {
     reader: Arc<SegmentReader>,
     /// The offset of the next read, or `None` after the last one.
     next_offset: Option<Offset>,
     buffered: VecDeque<OwnedRecord>,
+}
+
+impl fmt::Debug for SegmentRecords {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SegmentRecords").field("path", &self.reader.path()).finish_non_exhaustive()
+    }
 }
 
 impl SegmentRecords {

@@ -13,6 +13,7 @@
 //! the zeros. Until then, the file length does not indicate the size of the data. The storage may also preallocate for
 //! unsynced appends, if that makes them cheaper.
 
+use std::fmt;
 use std::io::{self, IoSlice};
 use std::ops::Range;
 use std::path::Path;
@@ -71,7 +72,6 @@ const MAX_SEGMENT_BYTES: u64 = i32::MAX.unsigned_abs() as u64;
 /// }
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Debug)]
 pub struct Segment {
     reader: Arc<SegmentReader>,
     config: SegmentConfig,
@@ -86,6 +86,16 @@ pub struct Segment {
     last_append: LastAppend,
     /// Held by a writable segment that does not belong to a partition.
     pub(super) directory_locks: Vec<Box<dyn StorageLock>>,
+}
+
+impl fmt::Debug for Segment {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Segment")
+            .field("path", &self.reader.path())
+            .field("base_offset", &self.base_offset())
+            .field("size", &self.size())
+            .finish_non_exhaustive()
+    }
 }
 
 /// The outcome of the last public append. A partition tracks its offsets and failures itself, and uses only the

@@ -28,6 +28,7 @@
 //! [`ReadMode`](super::ReadMode) documents this, and `ReadMode::Buffered` avoids maps entirely.
 #![allow(unsafe_code)] // required for slicing memory maps and for `madvise`
 
+use std::fmt;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
@@ -43,7 +44,6 @@ use super::residency::Residency;
 use crate::util::sync::{ProcessLocal, StaticMutex};
 
 /// A file mapped for reading.
-#[derive(Debug)]
 pub(super) struct FileMap {
     raw: MmapRaw,
     #[cfg(target_os = "linux")]
@@ -51,6 +51,12 @@ pub(super) struct FileMap {
     _reservation: ProcessLocal<MapReservation>,
     created: ForkMark,
     _claim_holder: Option<Box<dyn Send + Sync>>,
+}
+
+impl fmt::Debug for FileMap {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FileMap").finish_non_exhaustive()
+    }
 }
 
 impl FileMap {

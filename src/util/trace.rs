@@ -69,11 +69,23 @@ pub(crate) trait Subject {
     fn event_fields(&self) -> Fields<'_>;
 }
 
-impl Subject for Path { fn event_fields(&self) -> Fields<'_> { Fields::default().path(self) } }
+impl Subject for Path {
+    fn event_fields(&self) -> Fields<'_> {
+        Fields::default().path(self)
+    }
+}
 
-impl Subject for NodeId { fn event_fields(&self) -> Fields<'_> { Fields::default().node(*self) } }
+impl Subject for NodeId {
+    fn event_fields(&self) -> Fields<'_> {
+        Fields::default().node(*self)
+    }
+}
 
-impl Subject for Fields<'_> { fn event_fields(&self) -> Fields<'_> { *self } }
+impl Subject for Fields<'_> {
+    fn event_fields(&self) -> Fields<'_> {
+        *self
+    }
+}
 
 /// The fields of an event. Those that are `None` are omitted.
 #[derive(Clone, Copy, Default)]
@@ -99,30 +111,45 @@ impl<'a> Fields<'a> {
         fields.path(path)
     }
 
-pub(crate) fn error(self, error: &'a dyn Display) -> Self { Self { error: Some(error), ..self } }
-
-pub(crate) fn node(self, node: impl Into<Option<NodeId>>) -> Self { Self { node: node.into().map(|node| node.0), ..self } }
-
-pub(crate) fn topic(self, topic: &'a str) -> Self { Self { topic: Some(topic), ..self } }
-
-pub(crate) fn index(self, index: u32) -> Self { Self { index: Some(index), ..self } }
-
-/// Sets the topic and the index.
-pub(crate) fn partition(self, name: &'a TopicPartition) -> Self { self.topic(&name.topic).index(name.partition) }
-
-/// Sets the path. Also sets the topic and the index if the directory has a name such as `orders-0`.
-pub(crate) fn partition_dir(self, directory: &'a Path) -> Self {
-    let name = directory.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-    if let Some((topic, index)) = name.rsplit_once('-') && let Ok(index) = index.parse() {
-        return self.path(directory).topic(topic).index(index);
+    pub(crate) fn error(self, error: &'a dyn Display) -> Self {
+        Self { error: Some(error), ..self }
     }
-    self.path(directory)
-}
 
-pub(crate) fn group(self, group: impl Into<Option<&'a str>>) -> Self { Self { group: group.into(), ..self } }
+    pub(crate) fn node(self, node: impl Into<Option<NodeId>>) -> Self {
+        Self { node: node.into().map(|node| node.0), ..self }
+    }
 
-pub(crate) fn path(self, path: &'a Path) -> Self { Self { path: Some(path), ..self } }
+    pub(crate) fn topic(self, topic: &'a str) -> Self {
+        Self { topic: Some(topic), ..self }
+    }
 
+    pub(crate) fn index(self, index: u32) -> Self {
+        Self { index: Some(index), ..self }
+    }
+
+    /// Sets the topic and the index.
+    pub(crate) fn partition(self, name: &'a TopicPartition) -> Self {
+        self.topic(&name.topic).index(name.partition)
+    }
+
+    /// Sets the path. Also sets the topic and the index if the directory has a name such as `orders-0`.
+    pub(crate) fn partition_dir(self, directory: &'a Path) -> Self {
+        let name = directory.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        if let Some((topic, index)) = name.rsplit_once('-')
+            && let Ok(index) = index.parse()
+        {
+            return self.path(directory).topic(topic).index(index);
+        }
+        self.path(directory)
+    }
+
+    pub(crate) fn group(self, group: impl Into<Option<&'a str>>) -> Self {
+        Self { group: group.into(), ..self }
+    }
+
+    pub(crate) fn path(self, path: &'a Path) -> Self {
+        Self { path: Some(path), ..self }
+    }
 }
 
 /// Events about the requests of Kafka clients. They have their own target, and the caller limits their rate.

@@ -50,7 +50,8 @@ const TESTS_TO_CLEAR_DISK: u32 = 4;
 
 pub(crate) struct DiskMonitor {
     storage: Arc<dyn Storage>,
-    directory: PathBuf, node_id: NodeId,
+    directory: PathBuf,
+    node_id: NodeId,
     activity: Arc<Activity>,
     /// Held while an error is checked.
     check_lock: Mutex<()>,
@@ -68,7 +69,8 @@ impl DiskMonitor {
         let activity = Arc::new(Activity::new(directory));
         Arc::new(Self {
             storage: Arc::new(MonitoredStorage { inner, activity: Arc::clone(&activity) }),
-            directory: directory.to_owned(), node_id,
+            directory: directory.to_owned(),
+            node_id,
             activity,
             check_lock: Mutex::new(()),
             probe_lock: Mutex::new(()),
@@ -139,7 +141,10 @@ impl DiskMonitor {
             return;
         }
         if verdict == DiskVerdict::Slow {
-            trace::error!(self, "the disk keeps stalling, so this node leaves each ISR that is large enough without it; check the disk");
+            trace::error!(
+                self,
+                "the disk keeps stalling, so this node leaves each ISR that is large enough without it; check the disk"
+            );
         } else if previous == DiskVerdict::Slow {
             trace::info!(self, "the disk no longer counts as slow");
         }
@@ -175,7 +180,11 @@ impl DiskMonitor {
             return;
         }
         if let Err(error) = self.probe() {
-            trace::error!(self, error = &error, "the disk has failed, so this node leads and follows no partitions until it works");
+            trace::error!(
+                self,
+                error = &error,
+                "the disk has failed, so this node leads and follows no partitions until it works"
+            );
             self.set(&self.is_broken, true);
         }
     }
@@ -237,7 +246,10 @@ impl DiskMonitor {
             while blocked_for < max_stall {
                 blocked_for = detector.next_sample().await;
             }
-            trace::error!(self, "asking to be fenced because a thread has been blocked for {max_stall:?}; check the disk");
+            trace::error!(
+                self,
+                "asking to be fenced because a thread has been blocked for {max_stall:?}; check the disk"
+            );
             self.set(&self.is_stalled, true);
             while blocked_for >= max_stall {
                 blocked_for = detector.next_sample().await;
@@ -254,7 +266,10 @@ impl DiskMonitor {
 }
 
 impl trace::Subject for DiskMonitor {
-fn event_fields(&self) -> trace::Fields<'_> { self.directory.event_fields().node(self.node_id) } }
+    fn event_fields(&self) -> trace::Fields<'_> {
+        self.directory.event_fields().node(self.node_id)
+    }
+}
 
 /// The result of [`DiskMonitor::condition`].
 #[derive(PartialEq, Eq)]
@@ -344,7 +359,11 @@ impl StallDetector {
         drop(hangs);
         for (name, disk) in &after {
             if *disk == ReplicaDisk::Hung && before.get(name) != Some(disk) {
-                trace::error!(self.monitor, partition = name, "a file operation of {name} hangs, so its replica leaves the ISR if it can");
+                trace::error!(
+                    self.monitor,
+                    partition = name,
+                    "a file operation of {name} hangs, so its replica leaves the ISR if it can"
+                );
             }
         }
         if before != after {

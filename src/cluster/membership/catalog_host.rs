@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::quorum_host::QuorumHost;
-use crate::log::runtime::background_errors::report_error;
 use crate::error::Result;
 use crate::log::manager::store_checks::no_store_error;
 use crate::log::metadata::feed::MetadataFeed;
 use crate::log::metadata::state_machine::{Command, MetadataImage, Reply};
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::executor::{BoxFuture, race};
 use crate::log::runtime::scheduler::Scheduler;
 use crate::log::tier::catalog::{self, CatalogController};

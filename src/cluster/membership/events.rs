@@ -90,11 +90,17 @@ impl Reporter<'_> {
         }
         let Some((epoch, report)) = loss else { return };
         let offsets = match (report.first_offset, report.end_offset) {
-                (Some(first), Some(end)) => format!("at offsets {first}..{end}"),
-                (Some(first), None) => format!("from offset {first}"),
-                (None, _) => "at the end of its log".to_owned(),
-            };
-            trace::error!(self.env, topic = &topic.name, index = index, "{}-{index} may have lost committed records {offsets} before leader epoch {epoch}", topic.name);
+            (Some(first), Some(end)) => format!("at offsets {first}..{end}"),
+            (Some(first), None) => format!("from offset {first}"),
+            (None, _) => "at the end of its log".to_owned(),
+        };
+        trace::error!(
+            self.env,
+            topic = &topic.name,
+            index = index,
+            "{}-{index} may have lost committed records {offsets} before leader epoch {epoch}",
+            topic.name
+        );
     }
 
     fn report_partition(&self, topic: &TopicImage, index: u32, old: &PartitionImage, new: &PartitionImage) {
@@ -103,7 +109,11 @@ impl Reporter<'_> {
         let before = &old.state;
         let after = &new.state;
         if before.leader.is_some() && after.leader.is_none() {
-            trace::error!(subject, "{name}-{index} is offline; its eligible leaders are {:?}", ids(&after.eligible_leaders));
+            trace::error!(
+                subject,
+                "{name}-{index} is offline; its eligible leaders are {:?}",
+                ids(&after.eligible_leaders)
+            );
         }
         if after.leader != Some(self.env.node_id()) || before == after {
             return;
@@ -111,7 +121,11 @@ impl Reporter<'_> {
         if new.reassignment.is_some() && old.reassignment != new.reassignment {
             trace::info!(subject, "reassigning {name}-{index} to {:?}", ids(new.target_replicas()));
         } else if old.reassignment != new.reassignment || before.replicas != after.replicas {
-            trace::info!(subject, "the reassignment of {name}-{index} ended with the replicas {:?}", ids(&after.replicas));
+            trace::info!(
+                subject,
+                "the reassignment of {name}-{index} ended with the replicas {:?}",
+                ids(&after.replicas)
+            );
         }
         let is_unclean = old.unclean_leader_epoch != new.unclean_leader_epoch;
         let election = || format!("became the leader of {name}-{index} in epoch {}", after.leader_epoch);

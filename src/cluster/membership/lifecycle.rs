@@ -109,8 +109,11 @@ impl Lifecycle {
                 // process with this node id. Retry for two session timeouts, so that the old session can expire.
                 Err(error @ Error::Other(OtherError::DuplicateNodeId { .. })) => {
                     if waited.is_zero() {
-                        trace::warn!(self.env, "waiting for the session of another process with node id {} to expire",
-                                request.broker_id);
+                        trace::warn!(
+                            self.env,
+                            "waiting for the session of another process with node id {} to expire",
+                            request.broker_id
+                        );
                     }
                     // Count only the backoffs. The rest of the time may be a pause of this process or of the
                     // controller, in which the old session does not expire.

@@ -16,7 +16,6 @@ use std::time::Duration;
 use super::MemberContext;
 use super::address_book::AddressBook;
 use super::node_state::NodeState;
-use crate::log::runtime::background_errors::report_error;
 use crate::clock::MonotonicTime;
 use crate::cluster::rpc::router::Router;
 use crate::config::ClusterConfig;
@@ -24,6 +23,7 @@ use crate::error::{Error, OtherError, Result};
 use crate::ids::{DirectoryId, MetadataLogId};
 use crate::log::metadata::feed::MetadataFeed;
 use crate::log::metadata::quorum::MAX_VOTERS;
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::executor::{BoxFuture, join_all, race};
 use crate::protocol::{FindControllerRequest, FindControllerResponse, QuorumReplica, QuorumState};
 use crate::types::{LeaderEpoch, NodeId, Offset};
@@ -317,15 +317,22 @@ impl ControllerLocator {
         self.changed.notify();
         let has_same_controller = after.is_active && after.controller == before.controller;
         if before.is_active && !has_same_controller {
-            trace::warn!(self.router.env(), "lost the controller: node {} has stepped down or does not respond", before.controller);
+            trace::warn!(
+                self.router.env(),
+                "lost the controller: node {} has stepped down or does not respond",
+                before.controller
+            );
         }
         if after.is_active {
             let controller = after.controller;
-                let epoch = after.epoch;
-                let voters: Vec<_> = after.voters.iter().map(|voter| voter.node_id.0).collect();
-                let learners: Vec<_> = after.learners.iter().map(|learner| learner.node_id.0).collect();
-                trace::info!(self.router.env(), "node {controller} is the active controller in epoch {epoch}, with voters {voters:?} and \
-                     learners {learners:?}");
+            let epoch = after.epoch;
+            let voters: Vec<_> = after.voters.iter().map(|voter| voter.node_id.0).collect();
+            let learners: Vec<_> = after.learners.iter().map(|learner| learner.node_id.0).collect();
+            trace::info!(
+                self.router.env(),
+                "node {controller} is the active controller in epoch {epoch}, with voters {voters:?} and \
+                 learners {learners:?}"
+            );
         }
         self.report_metrics();
     }
@@ -425,8 +432,11 @@ impl ControllerLocator {
             // Warn once, when the search has taken longer than a normal election.
             if round == 3 {
                 let voters: Vec<_> = voters.iter().map(|id| id.0).collect();
-                    trace::warn!(self.router.env(), "cannot find an active controller: a majority of the voters {voters:?} must be reachable, \
-                         and in a new cluster all of them must be formatted and running");
+                trace::warn!(
+                    self.router.env(),
+                    "cannot find an active controller: a majority of the voters {voters:?} must be reachable, \
+                     and in a new cluster all of them must be formatted and running"
+                );
             }
             let ask_repeatedly = |node: NodeId, interval: Duration| async move {
                 loop {

@@ -27,7 +27,6 @@ use super::address_book::registered_addresses;
 use super::events::report_changes;
 use super::node_state::NodeState;
 use super::replica_jobs::ReplicaJobs;
-use crate::log::runtime::background_errors::report_error;
 use crate::clock::MonotonicTime;
 use crate::cluster::replica::WorkQueue;
 use crate::cluster::replica_manager::ReplicaManager;
@@ -40,6 +39,7 @@ use crate::log::metadata::state_machine::{
     MetadataImage, PartitionImage, PartitionOrigin, ReplicaCondition, ReplicaReport, TopicImage,
 };
 use crate::log::replica::Replica;
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::partition::Partition;
 use crate::types::{NodeId, Offset, TopicId, TopicPartition};
@@ -421,7 +421,11 @@ impl ReplicaLoader {
         };
         self.close_withheld(CloseReason::ReplicaRemoved, |id| is_unassigned(*id));
         for (_, path) in self.close_replicas(&|id, _| is_unassigned(id)) {
-            trace::info!(self.scheduler.env(), partition_dir = &path, "deleting the replica, because it was moved off this node");
+            trace::info!(
+                self.scheduler.env(),
+                partition_dir = &path,
+                "deleting the replica, because it was moved off this node"
+            );
         }
     }
 
@@ -429,7 +433,11 @@ impl ReplicaLoader {
     fn close_replicas_without_files(&mut self) {
         let has_lost_files = |replica: &Replica| matches!(replica.cluster(), Some(replica) if replica.has_lost_files());
         for (id, path) in self.close_replicas(&|_, replica| has_lost_files(replica)) {
-            trace::warn!(self.scheduler.env(), partition_dir = &path, "opening the replica again, because its files were removed");
+            trace::warn!(
+                self.scheduler.env(),
+                partition_dir = &path,
+                "opening the replica again, because its files were removed"
+            );
             self.set_offline(id);
         }
     }
@@ -642,7 +650,13 @@ impl ReplicaLoader {
             match result.and_then(|opened| self.withhold_opened(&request, opened)) {
                 Ok(()) => self.poll_backoff.reset(),
                 Err(error) => {
-                    report_error!(self.scheduler.env(), &error, partition = &request.name(), "failed to open {}", request.name());
+                    report_error!(
+                        self.scheduler.env(),
+                        &error,
+                        partition = &request.name(),
+                        "failed to open {}",
+                        request.name()
+                    );
                     let is_new = error.is_shortage() && was_created;
                     self.withheld.entry(id).or_insert(Withheld { opened: None, needs_report: true, is_new });
                 }

@@ -83,6 +83,10 @@ pub(super) fn is_superseded(log_dir: &LogDir) -> Result<bool> {
 
 fn mark_superseded(log_dir: &LogDir) {
     if let Err(error) = write_atomically(&*log_dir.storage, &log_dir.path(SUPERSEDED_FILE), &[]) {
-        trace::warn!(log_dir.directory, error = &error, "failed to mark the directory as superseded; do not start this node again");
+        trace::warn!(
+            log_dir.directory,
+            error = &error,
+            "failed to mark the directory as superseded; do not start this node again"
+        );
     }
 }

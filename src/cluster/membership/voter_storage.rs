@@ -216,8 +216,12 @@ impl VoterStorage {
         let storage = &*log_dir.storage;
         let source = log_dir.path(METADATA_DIR);
         let target = log_dir.path(&format!("{METADATA_DIR}.{}-stray", TopicId(self.random.uuid())));
-        trace::warn!(source, error = &cause, "moving the metadata log to {}, and copying it from the other voters again",
-                target.display());
+        trace::warn!(
+            source,
+            error = &cause,
+            "moving the metadata log to {}, and copying it from the other voters again",
+            target.display()
+        );
         list_or_create(storage, &target)?;
         restrict_access(storage, &target, &source)?;
         // Ignore errors, because the identity file is saved only for diagnosis, and may be missing.

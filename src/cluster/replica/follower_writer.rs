@@ -242,9 +242,12 @@ impl FollowerWriter {
         if !matches!(self.refusal, Refusal::None) {
             return;
         }
-        trace::error!(partition, "stopping this replica, because the leader of epoch {} lacks the committed offsets {offsets:?}; this \
-                 may be their last copy, so elect this replica or acknowledge the loss",
-                self.epoch);
+        trace::error!(
+            partition,
+            "stopping this replica, because the leader of epoch {} lacks the committed offsets {offsets:?}; this \
+             may be their last copy, so elect this replica or acknowledge the loss",
+            self.epoch
+        );
         self.refusal = Refusal::Unreported(Divergence { leader_epoch: self.epoch, offsets });
     }
 }
@@ -371,7 +374,10 @@ fn remove_unreadable_tail(partition: &Partition, start: Offset) -> Result<()> {
 /// earlier has therefore lost data, for example because it was restored from an old copy. It cannot be kept, because it
 /// may have records whose tombstones or transaction markers the leader no longer has.
 fn discard_outdated_log(partition: &Partition, end: Offset, horizon: Offset) -> Result<()> {
-    trace::warn!(partition, "copying the log again, because the leader may have removed tombstones at offsets {end}..{horizon}");
+    trace::warn!(
+        partition,
+        "copying the log again, because the leader may have removed tombstones at offsets {end}..{horizon}"
+    );
     partition.repair().discard_log()?;
     partition.replication().raise_tombstone_horizon(horizon)
 }

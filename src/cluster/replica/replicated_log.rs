@@ -156,9 +156,12 @@ impl PartitionResponse {
 /// Saves the segments that have records at or after `offset`, before the leader of `epoch` replaces those records.
 pub(super) fn keep_records(partition: &Partition, offset: Offset, epoch: LeaderEpoch) -> Result<()> {
     partition.replication().keep_segments_from(offset, epoch)?;
-    trace::warn!(partition, "removing the offsets {offset}..{}, which may have been committed, to match the leader's log; their \
-             segments are kept as *.epoch-{epoch}.kept",
-            partition.log_end_offset());
+    trace::warn!(
+        partition,
+        "removing the offsets {offset}..{}, which may have been committed, to match the leader's log; their \
+         segments are kept as *.epoch-{epoch}.kept",
+        partition.log_end_offset()
+    );
     Ok(())
 }
 

@@ -9,11 +9,11 @@
 //! all replicas are full, there is nothing to copy, and the former leader would rejoin and be elected again.
 
 use super::assignment::Assignment;
-use crate::partition::Partition;
 use crate::clock::MonotonicTime;
 use crate::cluster::disk_monitor::ReplicaDisk;
 use crate::cluster::rejoin_backoff::{PROBE_INTERVAL, RejoinBackoff};
 use crate::error::{Error, Result};
+use crate::partition::Partition;
 use crate::util::trace;
 
 #[derive(Debug, Default)]

@@ -21,12 +21,12 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::registry::Registry;
-use crate::log::runtime::background_errors::report_error;
 use crate::clock::MonotonicTime;
 use crate::cluster::replica::{Assignment, ClusterReplica, ControllerQueues};
 use crate::cluster::rpc::router::Router;
 use crate::error::{Error, OtherError, Result};
 use crate::ids::PartitionId;
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::executor::{Executor, Task};
 use crate::partition::{Partition, Patch, RepairStep, ScrubCursor, ScrubStep, SegmentRepair, WantedRange};
 use crate::protocol::{
@@ -228,8 +228,17 @@ impl Repairer {
             }
         }
         self.executor.run_blocking(move || repair.install()).await?;
-        if restored_bytes == 0 { trace::info!(replica.partition(), "rewrote the segment at offset {base} from this replica's readable batches"); } else {
-trace::info!(replica.partition(), "repaired the segment at offset {base} with {restored_bytes} bytes from other replicas"); }
+        if restored_bytes == 0 {
+            trace::info!(
+                replica.partition(),
+                "rewrote the segment at offset {base} from this replica's readable batches"
+            );
+        } else {
+            trace::info!(
+                replica.partition(),
+                "repaired the segment at offset {base} with {restored_bytes} bytes from other replicas"
+            );
+        }
         metrics::REPAIRED_SEGMENTS.increment(&[topic], 1);
         metrics::REPAIRED_BYTES.increment(&[topic], restored_bytes);
         Ok(SegmentOutcome::Intact)
@@ -377,8 +386,11 @@ fn report_loss(partition: &Partition, base: Offset, lost: Range<Offset>) -> Sear
     let Range { start, end } = lost;
     let is_newly_marked = partition.repair().mark_unrepairable(base);
     if is_newly_marked {
-        trace::error!(partition, "no replica has the offsets {start}..{end}; restore the segment from a backup, or acknowledge the \
-                 corruption");
+        trace::error!(
+            partition,
+            "no replica has the offsets {start}..{end}; restore the segment from a backup, or acknowledge the \
+             corruption"
+        );
     }
     if partition.corruption().is_loss_acknowledged(base) { Search::Discard(end) } else { Search::NotFound }
 }

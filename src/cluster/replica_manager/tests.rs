@@ -66,7 +66,7 @@ impl Fixture {
                 topic_id: TOPIC,
                 flush_listener: None,
                 kind: PartitionKind::Replica,
-node_id: None,
+                node_id: None,
             };
             let builder = Partition::builder(format!("/log/orders-{index}")).storage(Arc::clone(&storage));
             let partition = builder.in_log(context).open().unwrap();

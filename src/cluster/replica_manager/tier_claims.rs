@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use super::registry::Registry;
 use super::reporter::ControllerChannel;
-use crate::log::runtime::background_errors::report_error;
 use crate::cluster::replica::{ClusterReplica, ControllerQueues, TierClaim};
 use crate::error::Result;
 use crate::log::manager::local_topics::LocalTopics;
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::executor::race;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::log::tier::restart;
@@ -53,7 +53,12 @@ impl TierClaims {
             match self.adopt_uploads(replica, claim).await {
                 Ok(Some(offset)) => break offset,
                 Ok(None) => return,
-                Err(error) => report_error!(env, &error, partition = replica.partition().name(), "failed to lead after an unclean election"),
+                Err(error) => report_error!(
+                    env,
+                    &error,
+                    partition = replica.partition().name(),
+                    "failed to lead after an unclean election"
+                ),
             }
             executor.sleep(backoff.next_delay(env.next_seed())).await;
         };

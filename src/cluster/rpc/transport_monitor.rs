@@ -9,10 +9,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::log::runtime::background_errors::report_error;
 use crate::clock::{MonotonicTime, SteppedClock};
 use crate::cluster::transport::{Frame, Transport};
 use crate::config::invalid_setting;
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Watchdog;
 use crate::types::NodeId;

@@ -69,7 +69,12 @@ impl MarkerChannel {
                     Err(error) if has_warned || is_routing_error(&error) => {}
                     Err(error) => {
                         has_warned = true;
-                        trace::warn!(self.router.env(), partition = &name, error = &error, "failed to write transaction marker to {name}, will retry");
+                        trace::warn!(
+                            self.router.env(),
+                            partition = &name,
+                            error = &error,
+                            "failed to write transaction marker to {name}, will retry"
+                        );
                     }
                 }
             }

@@ -1,5 +1,6 @@
 //! A transport for nodes that run in the same process.
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,9 +31,15 @@ const MAX_QUEUED_BYTES: usize = 2 * MAX_FRAME_BYTES;
 /// let (from, frame) = second.recv(Duration::ZERO).expect("the frame is queued");
 /// assert_eq!((from, frame.len()), (NodeId(1), 3));
 /// ```
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 pub struct InProcessNetwork {
     members: Arc<RwLock<Members>>,
+}
+
+impl fmt::Debug for InProcessNetwork {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("InProcessNetwork").finish_non_exhaustive()
+    }
 }
 
 impl InProcessNetwork {
@@ -67,11 +74,16 @@ impl InProcessNetwork {
 }
 
 /// One node's connection to an [`InProcessNetwork`]. The node leaves the network when this is closed or dropped.
-#[derive(Debug)]
 pub struct InProcessTransport {
     network: ProcessLocal<InProcessNetwork>,
     node: NodeId,
     inbox: ProcessLocal<Arc<Inbox>>,
+}
+
+impl fmt::Debug for InProcessTransport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("InProcessTransport").field("node", &self.node).finish_non_exhaustive()
+    }
 }
 
 impl InProcessTransport {

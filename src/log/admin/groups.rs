@@ -189,7 +189,12 @@ pub(crate) fn reset_offsets(
         };
         let offset = u64::try_from(wanted.max(0)).map_or(end, Offset).clamp(start, end);
         if i128::from(offset.0) != wanted {
-            trace::warn!(node.env(), group = name, partition = &partition, "offset {wanted} is outside {partition}, so the reset of group {name:?} uses {offset}");
+            trace::warn!(
+                node.env(),
+                group = name,
+                partition = &partition,
+                "offset {wanted} is outside {partition}, so the reset of group {name:?} uses {offset}"
+            );
         }
         new_offsets.push((partition, offset));
     }

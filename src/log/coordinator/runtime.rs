@@ -25,7 +25,6 @@ use std::time::Duration;
 
 use super::shard_driver::{Input, PendingWrite, Responder, ShardDriver, check_can_commit};
 use super::shard_loader::load_shard;
-use crate::log::runtime::background_errors::report_error;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::{ClusterConfig, CorruptionPolicy};
 use crate::error::{Error, OtherError, Result};
@@ -35,6 +34,7 @@ use crate::log::manager::log_cleaner::LogCleaner;
 use crate::log::metadata::controller_client::ControllerClient;
 use crate::log::metadata::internal_topics::internal_topic_config;
 use crate::log::replica::Replica;
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::completion::Completion;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::race;
@@ -414,7 +414,12 @@ impl<K: CoordinatorKind> ShardTask<K> {
                     self.complete_writes_until_unloaded(replica, &unloaded).await;
                 }
                 Err(error) => {
-                    report_error!(self.runtime.env, &error, partition = replica.partition().name(), "failed to load coordinator state");
+                    report_error!(
+                        self.runtime.env,
+                        &error,
+                        partition = replica.partition().name(),
+                        "failed to load coordinator state"
+                    );
                     self.unload(&error);
                 }
             }

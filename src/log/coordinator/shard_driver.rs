@@ -30,14 +30,14 @@ use super::shard_append::{AppendOutcome, ShardAppend};
 use super::shard_loader::{LoadedShard, load_shard};
 use super::state_machine_runner::{EventBatch, StateMachineRunner};
 use super::txn_marker::{MarkerResponder, TxnMarkerEntry};
-use crate::log::runtime::background_errors::report_error;
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::config::CorruptionPolicy;
 use crate::error::{Error, OtherError, Result};
 use crate::log::manager::log_cleaner::LogCleaner;
 use crate::log::replica::Replica;
-use crate::log::runtime::environment::Environment;
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::completion::Completion;
+use crate::log::runtime::environment::Environment;
 use crate::log::runtime::job_queue::Job;
 use crate::log::state_machine::{CoordinatorRecord, CoordinatorShard, ProducerIdentity};
 use crate::partition::{AppendTicket, BatchLimits, Partition};
@@ -395,7 +395,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
     ) -> Option<PendingWrite> {
         let LoadedShard { shard, end_offset, load_errors, repair_version, .. } = loaded;
         for error in &load_errors {
-            trace::warn!(replica.partition(), error = error, "loaded incomplete coordinator state");
+            trace::warn!(replica.partition(), error = error, "skipped corrupt coordinator state");
         }
         let ticket = replica.partition().log_end_ticket();
         self.active = Some(ActiveShard {

@@ -134,6 +134,7 @@ impl BackupFile {
 }
 
 /// The point in a partition's history at which its backup ends.
+#[derive(Debug)]
 pub(crate) struct PartitionEnd {
     pub(crate) name: TopicPartition,
     pub(crate) topic_id: TopicId,

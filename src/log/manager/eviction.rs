@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::local_topics::{LocalTopics, Topics};
-use crate::log::runtime::background_errors::report_error;
 use crate::error::Error;
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::environment::Environment;
 use crate::partition::{DiskFullHandler, Partition, QuotaUsage};
-use crate::types::{TopicPartition, Offset, Timestamp};
+use crate::types::{Offset, Timestamp, TopicPartition};
 use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 
@@ -178,7 +178,12 @@ impl Evictor {
         for partition in self.topics.snapshot().values().flat_map(|topic| topic.local_partitions()) {
             match partition.upload_source().roll_for_eviction(MIN_ROLL_BYTES) {
                 Ok(()) | Err(Error::Closed { .. }) => {}
-                Err(error) => report_error!(self.env, &error, partition = partition.name(), "failed to seal a segment to free its space"),
+                Err(error) => report_error!(
+                    self.env,
+                    &error,
+                    partition = partition.name(),
+                    "failed to seal a segment to free its space"
+                ),
             }
         }
     }

@@ -16,12 +16,12 @@ use std::time::Duration;
 
 use super::local_topics::{LocalTopics, Topic, Topics};
 use super::metrics::report_compaction_metrics;
-use crate::log::runtime::background_errors::report_error;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::CleanerConfig;
 use crate::error::{Error, Result};
 use crate::ids::PartitionId;
 use crate::log::metadata::state_machine::is_internal;
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Worker;
 use crate::log::runtime::throttle::transfer_time;
@@ -106,7 +106,12 @@ impl LogCleaner {
             }
             match partition.roll() {
                 Ok(()) | Err(Error::Closed { .. }) => {}
-                Err(error) => report_error!(self.env, &error, partition = partition.name(), "failed to roll a segment for compaction"),
+                Err(error) => report_error!(
+                    self.env,
+                    &error,
+                    partition = partition.name(),
+                    "failed to roll a segment for compaction"
+                ),
             }
         }
     }
@@ -224,7 +229,14 @@ impl Worker for LogCleaner {
             // The next partition is selected without delay.
             Ok(CompactionStatus::Finished(report)) => report_compaction_metrics(&topic.name, &report),
             Ok(CompactionStatus::Idle) | Err(Error::Poisoned { .. } | Error::Closed { .. }) => {}
-            Err(error) => trace::warn!(self.env, topic = &topic.name, index = index, error = &error, "failed to compact partition {index} of topic {}", topic.name),
+            Err(error) => trace::warn!(
+                self.env,
+                topic = &topic.name,
+                index = index,
+                error = &error,
+                "failed to compact partition {index} of topic {}",
+                topic.name
+            ),
         }
     }
 }

@@ -220,7 +220,11 @@ impl LogDir {
     /// unnecessary recovery.
     pub(crate) fn restore_clean_shutdown_file(&self, was_clean: bool) {
         if was_clean && let Err(error) = self.write_clean_shutdown_file() {
-            trace::warn!(self.directory, error = &error, "failed to restore the clean-shutdown file, the next open will run recovery");
+            trace::warn!(
+                self.directory,
+                error = &error,
+                "failed to restore the clean-shutdown file, the next open will run recovery"
+            );
         }
     }
 
@@ -499,7 +503,11 @@ impl LogDir {
     pub(crate) fn remove_dangling_link(&self, name: &TopicPartition) -> Result<()> {
         let path = self.path(&name.to_string());
         match self.storage.remove(&path) {
-            Ok(()) => trace::warn!(path, partition = name, "removed the deleted partition's link, but could not reach its files"),
+            Ok(()) => trace::warn!(
+                path,
+                partition = name,
+                "removed the deleted partition's link, but could not reach its files"
+            ),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(Error::io("remove", path, error)),
         }

@@ -23,11 +23,11 @@ use super::metrics::LogMetrics;
 use super::removal_queue::{Removal, RemovalQueue};
 use super::space_reclaimer::SpaceReclaimer;
 use super::writeback::Writeback;
-use crate::log::runtime::background_errors::report_error;
 use crate::config::{CleanerConfig, CorruptionPolicy, DiskQuota, JournalConfig, PartitionConfig};
 use crate::error::{CloseReason, Error, LogDirProblem, Result};
 use crate::ids::PartitionId;
 use crate::log::metadata::state_machine::{MetadataImage, PartitionImage, TopicImage, is_internal};
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::log::tier::node_tier::NodeTier;
@@ -251,7 +251,11 @@ impl LogManager {
     /// Adds the reasons why the partitions cannot use the journal to the background errors.
     pub(crate) fn report_journal_errors(&self) {
         if let Some(error) = self.replay_error.get() {
-            report_error!(self.env, error, "failed to replay the journal, which stays disabled until the log is opened again");
+            report_error!(
+                self.env,
+                error,
+                "failed to replay the journal, which stays disabled until the log is opened again"
+            );
         }
         if let Some(error) = self.journal.take_error() {
             report_error!(self.env, &error, "failed to write the journal");
@@ -847,7 +851,7 @@ impl LogManager {
             topic_id: request.metadata.id,
             flush_listener: Some(Arc::clone(&flusher) as _),
             kind: if self.env.has_failover() { PartitionKind::Replica } else { PartitionKind::Standalone },
-node_id: self.env.cluster_node_id(),
+            node_id: self.env.cluster_node_id(),
         };
         // The coordinators decide for themselves which corrupt records they can skip.
         let policy = if is_internal(&name.topic) { CorruptionPolicy::Tolerate } else { self.corruption_policy };

@@ -97,7 +97,7 @@ impl NewLog {
             topic_id,
             flush_listener: None,
             kind: PartitionKind::Standalone,
-node_id: None,
+            node_id: None,
         };
         Partition::builder(self.dir.path(&name.to_string()))
             .config(config)

@@ -8,11 +8,11 @@ use super::metrics::report_retention_metrics;
 use super::retention_holds::{HeldGroupOffsets, HoldingGroups};
 use super::retention_loss::RetentionLossQueue;
 use super::space_reclaimer::SpaceReclaimer;
-use crate::log::runtime::background_errors::report_error;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::QuotaPolicy;
 use crate::error::Error;
 use crate::ids::PartitionId;
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::thread_group::{DiskJob, ThreadGroup};
 use crate::partition::{AgeLimit, DeletedSegment, Partition, SegmentSummary};
@@ -158,7 +158,12 @@ impl Pass<'_> {
         let Some(_job) = self.manager.threads.begin_unless_blocked(job) else { return };
         // Report a failed producer snapshot first, because the maintenance below retries it and clears the error.
         if let Some(error) = partition.maintenance().snapshot_error() {
-            report_error!(self.manager.env, &error, partition = partition.name(), "failed to store a producer snapshot");
+            report_error!(
+                self.manager.env,
+                &error,
+                partition = partition.name(),
+                "failed to store a producer snapshot"
+            );
         }
         let progress = self.group_offsets.min_committed(topic, partition.name());
         match partition.maintenance().run_with_group_progress(self.now, progress, age_limit) {
@@ -167,10 +172,17 @@ impl Pass<'_> {
                 self.report_losses(topic, partition, &report.deleted_segments);
             }
             Err(Error::Closed { .. }) => {}
-            Err(error) => report_error!(self.manager.env, &error, partition = partition.name(), "failed to maintain a partition"),
+            Err(error) => {
+                report_error!(self.manager.env, &error, partition = partition.name(), "failed to maintain a partition");
+            }
         }
         for error in partition.maintenance().cleanup_errors() {
-            report_error!(self.manager.env, &error, partition = partition.name(), "failed to free the space of a partition");
+            report_error!(
+                self.manager.env,
+                &error,
+                partition = partition.name(),
+                "failed to free the space of a partition"
+            );
         }
         // Called only for its side effect: it updates the partition's count of appended bytes. New bytes must be
         // counted before compaction or retention removes them.
@@ -204,7 +216,12 @@ impl Pass<'_> {
                         self.report_losses(topic, partition, &deleted);
                     }
                 }
-                Err(error) => report_error!(self.manager.env, &error, partition = partition.name(), "failed to enforce the disk quota"),
+                Err(error) => report_error!(
+                    self.manager.env,
+                    &error,
+                    partition = partition.name(),
+                    "failed to enforce the disk quota"
+                ),
             }
         }
         freed_bytes
@@ -222,7 +239,12 @@ impl Pass<'_> {
                 let segments = match partition.retention().quota_candidates(bytes, self.now.wall) {
                     Ok(segments) => segments,
                     Err(error) => {
-                        report_error!(self.manager.env, &error, partition = partition.name(), "failed to enforce the disk quota");
+                        report_error!(
+                            self.manager.env,
+                            &error,
+                            partition = partition.name(),
+                            "failed to enforce the disk quota"
+                        );
                         continue;
                     }
                 };

@@ -15,9 +15,9 @@ use std::time::Duration;
 use std::{mem, ptr};
 
 use super::local_topics::{LocalTopics, Topics};
-use crate::log::runtime::background_errors::report_error;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::environment::Environment;
 use crate::partition::{Partition, ScrubCursor, ScrubStep};
 use crate::segment::{IndexEntry, SegmentReader};

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::standalone_controller::StandaloneController;
-use crate::log::runtime::background_errors::report_error;
 use crate::clock::MonotonicTime;
 use crate::config::TopicConfig;
 use crate::error::{CloseReason, Error, Result};
 use crate::log::metadata::state_machine::{Command, Reply};
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{BoxFuture, Executor, race};
 

@@ -70,7 +70,7 @@ impl MetadataLog {
             topic_id: METADATA_TOPIC_ID,
             flush_listener: None,
             kind: PartitionKind::Metadata,
-node_id: None,
+            node_id: None,
         };
         let config = PartitionConfig::new()
             .durability(Durability::Sync)

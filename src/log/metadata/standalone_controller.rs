@@ -206,9 +206,13 @@ impl StandaloneController {
     /// all records until it is configured.
     fn import_topic(&self, import: TopicImport) -> Result<()> {
         let TopicImport { topic: name, id, partitions, absent } = import;
-        trace::warn!(self.env, topic = name, "importing topic {name} with {partitions} partitions, because the metadata lacks its directories");
+        trace::warn!(
+            self.env,
+            topic = &name,
+            "importing topic {name} with {partitions} partitions, because the metadata lacks its directories"
+        );
         if !absent.is_empty() {
-            trace::warn!(self.env, topic = name, "partitions {absent:?} of {name} are absent and start empty");
+            trace::warn!(self.env, topic = &name, "partitions {absent:?} of {name} are absent and start empty");
             self.absent_partitions.lock().extend(absent.into_iter().map(|index| TopicPartition::from((&*name, index))));
         }
         let exists = self.metadata.image().topic(&name).is_some();
@@ -262,7 +266,12 @@ impl StandaloneController {
             let Some(Action::DeleteTopicDirs { name, id, partitions }) = next else { break };
             attempted.insert(id);
             if let Err(error) = self.continue_deletion(&name, id, partitions) {
-                trace::warn!(self.env, topic = name, error = &error, "failed to finish deleting topic {name}, will retry");
+                trace::warn!(
+                    self.env,
+                    topic = &name,
+                    error = &error,
+                    "failed to finish deleting topic {name}, will retry"
+                );
                 failures.insert(name, error);
             }
         }

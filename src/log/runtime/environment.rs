@@ -1,10 +1,10 @@
 //! The clock, the random number generator, the closed flag and the errors that all components of a node share.
 
+use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use super::background_errors::BackgroundErrors;
-use crate::util::trace;
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::config::ClusterConfig;
 use crate::error::{CloseReason, Error, Result};
@@ -14,6 +14,7 @@ use crate::types::{NodeId, TopicId};
 use crate::util::backoff::Backoff;
 use crate::util::random::Random;
 use crate::util::sync::{Mutex, Notify};
+use crate::util::trace;
 
 /// Provides the time and random numbers, and tracks whether the node is open.
 pub(crate) struct Environment {
@@ -206,8 +207,17 @@ impl Environment {
     }
 }
 
+impl fmt::Debug for Environment {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Environment").field("directory", &self.directory).finish_non_exhaustive()
+    }
+}
+
 impl trace::Subject for Environment {
-fn event_fields(&self) -> trace::Fields<'_> { self.directory.event_fields().node(self.cluster_node_id()) } }
+    fn event_fields(&self) -> trace::Fields<'_> {
+        self.directory.event_fields().node(self.cluster_node_id())
+    }
+}
 
 /// Derives a different seed for each value of `counter`.
 pub(crate) const fn mix_seed(seed: u64, counter: u64) -> u64 {

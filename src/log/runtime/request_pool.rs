@@ -8,11 +8,11 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use super::background_errors::report_error;
 use super::completion::Completion;
 use super::executor::BlockingJob;
 use super::scheduled_task::ScheduledTask;
 use super::scheduler::Scheduler;
-use super::background_errors::report_error;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::Error;
 use crate::util::sync::{Condvar, Mutex, wait_for};

@@ -35,6 +35,7 @@ use std::task::{Context, Poll, Waker, ready};
 use std::thread::{JoinHandle, ThreadId};
 use std::time::Duration;
 
+use super::background_errors::report_error;
 use super::client_tasks::ClientTasks;
 use super::clock_driver::ClockDriver;
 use super::completion::Completion;
@@ -47,7 +48,6 @@ use super::scheduled_task::ScheduledTask;
 use super::thread_group::ThreadGroup;
 use super::thread_wait::ThreadWait;
 use super::worker_pool::{WorkerHost, WorkerLoop};
-use super::background_errors::report_error;
 use crate::clock::{Clock, ClockReading, MonotonicTime, Tick};
 use crate::error::{Error, Result};
 use crate::log::manager::flush_queue::FlushQueue;

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::catalog_gate::CatalogGate;
-use crate::log::runtime::background_errors::report_error;
 use crate::error::Error;
+use crate::log::runtime::background_errors::report_error;
 use crate::partition::{Destruction, Partition};
 use crate::tiering::bucket::{Bucket, StoreBackoff, is_fault};
 use crate::tiering::format::PartitionPrefix;
@@ -46,7 +46,12 @@ impl Inspection {
             if is_fault(&error) {
                 self.partition.tiered_log().update_faults(self.prefix.tier, |faults| faults.add_seen(Fault::Manifest));
             } else {
-                report_error!(self.gate.remote.env(), &error, partition = self.partition.name(), "failed to check the uploaded records");
+                report_error!(
+                    self.gate.remote.env(),
+                    &error,
+                    partition = self.partition.name(),
+                    "failed to check the uploaded records"
+                );
                 self.gate.remote.executor().sleep(RETRY_DELAY).await;
             }
         }
@@ -73,7 +78,12 @@ impl Inspection {
         let partition = self.partition.clone();
         match remote.executor().run_blocking(move || partition.retention().evict(end)).await {
             Ok(()) | Err(Error::Closed { .. }) => {}
-            Err(error) => report_error!(remote.env(), &error, partition = self.partition.name(), "failed to remove uploaded segments from the disk"),
+            Err(error) => report_error!(
+                remote.env(),
+                &error,
+                partition = self.partition.name(),
+                "failed to remove uploaded segments from the disk"
+            ),
         }
     }
 

@@ -13,7 +13,6 @@ use super::upload::output_barrier::RoundRunner;
 use super::upload::resources::CopyResources;
 use super::upload::uploader::Uploader;
 use super::{attach, startup};
-use crate::log::runtime::background_errors::report_error;
 use crate::clock::MonotonicTime;
 use crate::config::BucketAccess;
 use crate::error::{Error, ErrorKind, Result, TierProblem};
@@ -21,6 +20,7 @@ use crate::log::fetch::partition_client::PartitionClient;
 use crate::log::manager::local_topics::{LocalTopics, Route, Target, Topic};
 use crate::log::metadata::controller_client::ControllerClient;
 use crate::log::replica::Replica;
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::executor::{Task, race};
 use crate::partition::Partition;
 use crate::tiering::bucket::StoreBackoff;
@@ -183,7 +183,13 @@ impl UploadManager {
             let key = conflicts.keys().find(|key| *key == CATALOG_KEY || PartitionPrefix::of_key(key) == Some(*prefix));
             partition.tier().set_conflict(key.map(|key| remote.bucket.location(key)));
             if let Err(error) = partition.tiered_log().check_no_conflict() {
-                report_error!(remote.env(), &error, partition = partition.name(), "failed to continue {}", partition.name());
+                report_error!(
+                    remote.env(),
+                    &error,
+                    partition = partition.name(),
+                    "failed to continue {}",
+                    partition.name()
+                );
             }
             if is_log_in_conflict {
                 partition.tiered_log().update_faults(prefix.tier, |faults| faults.add_seen(Fault::Manifest));

@@ -351,8 +351,11 @@ impl Cleaner {
         while self.can_compact() {
             let Some(round) = &mut state.round else { return };
             if budget.is_spent() {
-                trace::warn!(self.dir, "compaction did not finish while closing; if every run is short, call `Log::compact` or \
-                     `Partition::compact_all`");
+                trace::warn!(
+                    self.dir,
+                    "compaction did not finish while closing; if every run is short, call `Log::compact` or \
+                     `Partition::compact_all`"
+                );
                 return;
             }
             if let Phase::Map(map_pass) = &mut round.phase {

@@ -244,7 +244,12 @@ impl Repair<'_> {
             match repair.advance()? {
                 RepairStep::Copied => {}
                 RepairStep::Unreadable(WantedRange { offsets, .. }) => {
-                    trace::warn!(self.partition, "discarding the unreadable offsets {}..{}", offsets.start, offsets.end);
+                    trace::warn!(
+                        self.partition,
+                        "discarding the unreadable offsets {}..{}",
+                        offsets.start,
+                        offsets.end
+                    );
                     repair.skip_to(offsets.end);
                 }
                 RepairStep::Complete => return repair.install(),

@@ -303,7 +303,7 @@ impl Inventory {
 }
 
 /// How far the log is known to be synced. A retraction resets both offsets.
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct SyncedOffsets {
     /// The highest one that was reported. The file lacks it if a write has failed.
     latest: Offset,
@@ -360,11 +360,19 @@ impl InventoryWriter {
             match self.replace_atomically(&inventory) {
                 Ok(()) => return,
                 // Overwriting the file works even on a full disk.
-                Err(error) => trace::warn!(trace::Fields::of_partition_file(&self.path()), error = &error, "overwriting the list of segments"),
+                Err(error) => trace::warn!(
+                    trace::Fields::of_partition_file(&self.path()),
+                    error = &error,
+                    "overwriting the list of segments"
+                ),
             }
         }
         if let Err(error) = self.write(&inventory) {
-            trace::warn!(trace::Fields::of_partition_file(&self.path()), error = &error, "failed to record the list of segments");
+            trace::warn!(
+                trace::Fields::of_partition_file(&self.path()),
+                error = &error,
+                "failed to record the list of segments"
+            );
         }
     }
 

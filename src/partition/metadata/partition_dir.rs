@@ -89,7 +89,7 @@ use crate::storage::directory::{
     sync_ancestors, sync_directory,
 };
 use crate::storage::{DirEntry, LockMode, Storage, StorageLock};
-use crate::types::{NodeId, LeaderEpoch, Offset, TopicId, TopicPartition};
+use crate::types::{LeaderEpoch, NodeId, Offset, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 use crate::util::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -349,7 +349,8 @@ impl PartitionDir {
             storage,
             path: directory.to_owned(),
             name,
-node_id: None, store: CheckpointStore::Unmanaged,
+            node_id: None,
+            store: CheckpointStore::Unmanaged,
             locks: Mutex::new(locks),
             had_lock_file,
             initial_entries: Mutex::new(Some(entries)),
@@ -366,7 +367,9 @@ node_id: None, store: CheckpointStore::Unmanaged,
         storage: Arc<dyn Storage>,
         directory: &Path,
         checkpoints: Arc<OffsetCheckpoints>,
-handling: CorruptionHandling, node_id: Option<NodeId>) -> Result<Self> {
+        handling: CorruptionHandling,
+        node_id: Option<NodeId>,
+    ) -> Result<Self> {
         let file_name = directory.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let name = TopicPartition::from_directory_name(file_name)?;
         let entries = list_or_create_unsynced(&*storage, directory)?;
@@ -395,7 +398,8 @@ handling: CorruptionHandling, node_id: Option<NodeId>) -> Result<Self> {
             storage,
             path: directory.to_owned(),
             name,
-node_id, store,
+            node_id,
+            store,
             locks: Mutex::new(locks),
             had_lock_file,
             has_deferred_epochs: AtomicBool::new(false),
@@ -873,7 +877,12 @@ node_id, store,
         let path = self.join(EPOCH_CHECKPOINT_FILE);
         match checkpoint::read_epochs(&*self.storage, &path) {
             Err(Error::CorruptFile { path, reason }) => {
-                trace::warn!(self, path = &path, error = &reason, "rebuilding corrupt leader epoch checkpoint from the log");
+                trace::warn!(
+                    self,
+                    path = &path,
+                    error = &reason,
+                    "rebuilding corrupt leader epoch checkpoint from the log"
+                );
                 Ok(None)
             }
             other => other,
@@ -981,7 +990,10 @@ node_id, store,
 }
 
 impl trace::Subject for PartitionDir {
-fn event_fields(&self) -> trace::Fields<'_> { self.path.event_fields().node(self.node_id).partition(&self.name) } }
+    fn event_fields(&self) -> trace::Fields<'_> {
+        self.path.event_fields().node(self.node_id).partition(&self.name)
+    }
+}
 
 /// Returns whether an entry of a partition's directory shows that the partition is tiered.
 pub(crate) fn is_tier_file(entry: &DirEntry) -> bool {

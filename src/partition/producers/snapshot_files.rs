@@ -123,7 +123,12 @@ impl SnapshotFiles {
             Err(Error::CorruptFile { reason, .. }) => reason,
             Err(error) => return Err(error),
         };
-        trace::warn!(dir, path = &path, error = &corruption, "discarding corrupt producer snapshot and replaying the log");
+        trace::warn!(
+            dir,
+            path = &path,
+            error = &corruption,
+            "discarding corrupt producer snapshot and replaying the log"
+        );
         dir.remove(&file_name(offset))?;
         self.untrack(offset);
         Ok(None)

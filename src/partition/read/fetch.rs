@@ -3,6 +3,7 @@
 //! A read takes no writer lock. It works on a view of the segments. A read returns whole batches from one segment,
 //! without copying them, after validating their framing and checksums. The returned bytes never change.
 
+use std::fmt;
 use std::iter::FusedIterator;
 use std::sync::Arc;
 use std::time::Duration;
@@ -123,7 +124,7 @@ pub struct OffsetAndTimestamp {
 ///
 /// The batches are already validated, so iteration cannot fail. Their bytes remain valid and unchanged even if the log
 /// is truncated, compacted or closed.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 pub struct FetchData {
     fetch_offset: Offset,
     next_offset: Offset,
@@ -136,6 +137,17 @@ pub struct FetchData {
     aborted: Vec<bool>,
     /// Keeps the segment's files from being unlinked.
     segment: Option<Arc<SegmentReader>>,
+}
+
+impl fmt::Debug for FetchData {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FetchData")
+            .field("fetch_offset", &self.fetch_offset)
+            .field("next_offset", &self.next_offset)
+            .field("high_watermark", &self.high_watermark)
+            .field("batches", &self.batches.len())
+            .finish_non_exhaustive()
+    }
 }
 
 impl FetchData {
@@ -256,12 +268,18 @@ impl IntoIterator for FetchData {
 }
 
 /// An owning iterator over the records of a [`FetchData`].
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[must_use = "iterators are lazy and do nothing unless consumed"]
 pub struct IntoFetchedRecords {
     fetched: FetchData,
     next_batch: usize,
     current: Option<OwnedRecords>,
+}
+
+impl fmt::Debug for IntoFetchedRecords {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("IntoFetchedRecords").field("fetched", &self.fetched).finish_non_exhaustive()
+    }
 }
 
 impl Iterator for IntoFetchedRecords {
@@ -379,12 +397,18 @@ impl<'a> VisibleBatches<'a> {
 }
 
 /// An iterator over the records of a [`FetchData`].
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[must_use = "iterators are lazy and do nothing unless consumed"]
 pub struct FetchedRecords<'a> {
     visible: VisibleBatches<'a>,
     current: Records<'a>,
     fetch_offset: Offset,
+}
+
+impl fmt::Debug for FetchedRecords<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FetchedRecords").field("fetch_offset", &self.fetch_offset).finish_non_exhaustive()
+    }
 }
 
 impl FetchedRecords<'_> {

@@ -15,6 +15,7 @@ mod tail;
 #[cfg(feature = "tiering")]
 mod tiered;
 
+use std::fmt;
 use std::ops::{ControlFlow, Range};
 use std::time::Duration;
 
@@ -49,7 +50,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Reads one partition of a [`ReadOnlyLog`](crate::tools::ReadOnlyLog) from a position that advances with each read.
 ///
 /// Reuse the reader: the first call may scan the active segment, and later calls scan only new batches.
-#[derive(Debug)]
 pub struct ReadOnlyPartition {
     source: PartitionSource,
     max_decompressed_bytes: usize,
@@ -57,6 +57,15 @@ pub struct ReadOnlyPartition {
     tail: Tail,
     appended_bytes: u64,
     cursor: Cursor,
+}
+
+impl fmt::Debug for ReadOnlyPartition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReadOnlyPartition")
+            .field("name", &self.name())
+            .field("position", &self.position())
+            .finish_non_exhaustive()
+    }
 }
 
 /// The offsets and size of a partition, returned by [`ReadOnlyPartition::status`].

@@ -183,7 +183,10 @@ fn is_lost_active_segment(storage: &dyn Storage, directory: &Path, base: Offset)
 /// Durably saves the batches of `entries` in a `.kept` file beside their segment.
 fn set_aside(storage: &dyn Storage, stamp: &JournalStamp, segment: &Path, entries: &[Entry]) -> Result<()> {
     let path = segment.with_extension(format!("journal-{:016x}.kept", stamp.id));
-    trace::warn!(trace::Fields::of_partition_file(&path), "setting aside journal entries whose segment is missing, or is another copy");
+    trace::warn!(
+        trace::Fields::of_partition_file(&path),
+        "setting aside journal entries whose segment is missing, or is another copy"
+    );
     let batches: Vec<&[u8]> = entries.iter().map(|entry| entry.data.as_ref()).collect();
     write_and_rename(storage, &path, &batches.concat())?;
     sync_directory(storage, &stamp.directory)

@@ -319,7 +319,11 @@ impl LogLoader<'_> {
             reason: Corruption::Missing,
             saved_to: None,
         };
-        trace::warn!(self.dir, path = &tail.path, "cutting the later segments, because this one has lost unsynced writes");
+        trace::warn!(
+            self.dir,
+            path = &tail.path,
+            "cutting the later segments, because this one has lost unsynced writes"
+        );
         for &(base, len) in files[torn_index + 1..].iter().rev() {
             self.replaced.insert(base);
             tail.saved_to = Some(state.saved_tails.move_segment(self.dir, base, torn_base)?);
@@ -756,7 +760,11 @@ impl LogLoader<'_> {
             self.delete_below_log_start(obsolete)?;
             return Ok(end);
         }
-        trace::warn!(self.dir, "log end offset {end} is below log start offset {}, restarting with an empty log", state.log_start);
+        trace::warn!(
+            self.dir,
+            "log end offset {end} is below log start offset {}, restarting with an empty log",
+            state.log_start
+        );
         for segment in state.segments.drain(..).rev() {
             if segment.size() > 0 {
                 self.dir.quarantine(segment.base_offset(), &mut state.report.quarantined)?;

@@ -40,7 +40,12 @@ impl SegmentSplit {
     /// Copies each part to a `.log.swap` file. The next cleanup of the directory completes the swap.
     pub(crate) fn commit(self, dir: &PartitionDir, snapshots: &mut SnapshotFiles) -> Result<()> {
         let Self { segment, size, parts } = self;
-        trace::info!(dir, path = &segment.reader().path(), "splitting into {} segments: its offsets overflow", parts.len());
+        trace::info!(
+            dir,
+            path = &segment.reader().path(),
+            "splitting into {} segments: its offsets overflow",
+            parts.len()
+        );
         // Delete later producer snapshots, so that recovery replays the parts and rebuilds their transaction indexes.
         snapshots.remove_above(dir, segment.base_offset())?;
         // Remove the recorded segment sizes, or the first part would look like a segment that has lost data.

@@ -34,7 +34,10 @@ impl ClockMonitor {
         self.latest.store(bounds.latest.0, Ordering::Relaxed);
         drop(detector);
         match (previous_jump, jump) {
-            (None, Some(millis)) => trace::warn!(self.directory, "the wall clock jumped by {millis} ms; retention will follow it if the jump lasts for an hour"),
+            (None, Some(millis)) => trace::warn!(
+                self.directory,
+                "the wall clock jumped by {millis} ms; retention will follow it if the jump lasts for an hour"
+            ),
             (Some(_), None) => trace::info!(self.directory, "retention follows the wall clock again"),
             _ => {}
         }

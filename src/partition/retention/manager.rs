@@ -187,7 +187,10 @@ impl PartitionRetention {
     pub(super) fn warn_if_unread(&self, deleted: &[DeletedSegment]) {
         for segment in deleted.iter().filter(|segment| segment.is_unread()) {
             let DeletedSegment { base_offset, end_offset, bytes, .. } = segment;
-            trace::warn!(self.dir, "group hold limit exceeded, deleted unread offsets {base_offset}..{end_offset} ({bytes} bytes)");
+            trace::warn!(
+                self.dir,
+                "group hold limit exceeded, deleted unread offsets {base_offset}..{end_offset} ({bytes} bytes)"
+            );
         }
     }
 

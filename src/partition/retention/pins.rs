@@ -1,5 +1,6 @@
 //! Retention pins, which protect records from deletion and compaction.
 
+use std::fmt;
 use std::sync::Arc;
 
 use crate::types::Offset;
@@ -9,12 +10,17 @@ use crate::util::sync::{Mutex, ProcessLocal};
 /// Protects the records at and after an offset from deletion and compaction until the pin is dropped.
 ///
 /// Created by [`Partition::pin`](crate::Partition::pin). A pin does not prevent truncation.
-#[derive(Debug)]
 #[must_use = "dropping the pin releases it"]
 pub struct RetentionPin {
     id: u64,
     offset: Offset,
     registry: ProcessLocal<Arc<PinRegistry>>,
+}
+
+impl fmt::Debug for RetentionPin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RetentionPin").field("offset", &self.offset).finish_non_exhaustive()
+    }
 }
 
 impl RetentionPin {

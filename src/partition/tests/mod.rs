@@ -43,7 +43,13 @@ fn open_with_manual_watermark(storage: &MemoryStorage, config: PartitionConfig) 
 fn context(storage: &MemoryStorage, clean_shutdown: bool) -> LogContext {
     crate::storage::directory::list_or_create(&*storage.shared(), Path::new("data/t-0")).unwrap();
     let checkpoints = Arc::new(OffsetCheckpoints::open(storage.shared(), Path::new("data"), clean_shutdown).unwrap());
-    LogContext { checkpoints, topic_id: TopicId([7; 16]), flush_listener: None, kind: PartitionKind::Replica, node_id: None }
+    LogContext {
+        checkpoints,
+        topic_id: TopicId([7; 16]),
+        flush_listener: None,
+        kind: PartitionKind::Replica,
+        node_id: None,
+    }
 }
 
 fn open_replica(storage: &MemoryStorage, config: PartitionConfig) -> Partition {

@@ -1,5 +1,7 @@
 //! An appender for `async` code.
 
+use std::fmt;
+
 use super::{Appender, AppenderBuilder, max_batch_size};
 use crate::error::{Error, Result};
 use crate::producer::Producer;
@@ -30,10 +32,15 @@ impl AppenderBuilder {
 
 /// An [`Appender`] that returns futures, created by [`AppenderBuilder::open_async`]. Like an [`AsyncProducer`], it
 /// works on any executor, and does its I/O on one thread of its own.
-#[derive(Debug)]
 pub struct AsyncAppender {
     appender: Appender,
     producer: AsyncProducer,
+}
+
+impl fmt::Debug for AsyncAppender {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AsyncAppender").field("appender", &self.appender).finish_non_exhaustive()
+    }
 }
 
 impl AsyncAppender {

@@ -11,6 +11,7 @@
 //! verified on use, and an invalid index is rebuilt from the `.log`. Kafka can write one entry for several batches that
 //! were appended together, using the last offset of the last batch.
 
+use std::fmt;
 use std::path::Path;
 
 use super::sparse_index::{RelativeEntry, SparseIndex, absolute_offset, relative_offset};
@@ -71,8 +72,16 @@ impl IndexEntry {
 /// assert_eq!(parsed.entries(), index.entries());
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Debug)]
 pub struct OffsetIndex(pub(crate) SparseIndex<RawEntry, 1>);
+
+impl fmt::Debug for OffsetIndex {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("OffsetIndex")
+            .field("base_offset", &self.0.base_offset())
+            .field("len", &self.len())
+            .finish_non_exhaustive()
+    }
+}
 
 /// The on-disk form of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

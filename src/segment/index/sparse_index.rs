@@ -216,7 +216,11 @@ impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
     /// Logs a failed write. This is not an error: the entries stay in memory, and the file is rebuilt later.
     fn warn_write_failed(&self, error: &io::Error) {
         if let Some(path) = self.table.path() {
-            trace::warn!(trace::Fields::of_partition_file(&path), error = &error, "cannot write index, will rebuild it on the next open");
+            trace::warn!(
+                trace::Fields::of_partition_file(&path),
+                error = &error,
+                "cannot write index, will rebuild it on the next open"
+            );
         }
     }
 }

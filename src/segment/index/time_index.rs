@@ -11,6 +11,7 @@
 //! and offsets never decrease. The last entry of a sealed segment holds its largest timestamp. Like the offset index,
 //! the file is only a hint and can be rebuilt.
 
+use std::fmt;
 use std::path::Path;
 
 use super::sparse_index::{RelativeEntry, SparseIndex, absolute_offset, relative_offset};
@@ -50,8 +51,16 @@ impl TimeIndexEntry {
 /// assert_eq!(index.lookup(Timestamp(49)), None);
 /// # Ok::<(), taffrail::Error>(())
 /// ```
-#[derive(Debug)]
 pub struct TimeIndex(pub(crate) SparseIndex<RawEntry, 2>);
+
+impl fmt::Debug for TimeIndex {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TimeIndex")
+            .field("base_offset", &self.0.base_offset())
+            .field("len", &self.len())
+            .finish_non_exhaustive()
+    }
+}
 
 /// The on-disk form of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

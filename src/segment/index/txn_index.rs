@@ -16,6 +16,7 @@
 //! Kafka's format has no checksum. The partition stores a checksum separately (`TxnIndexChecksums`) when the segment is
 //! sealed or closed.
 
+use std::fmt;
 use std::path::Path;
 
 use super::append_only_vec::AppendOnlyVec;
@@ -88,10 +89,18 @@ impl AbortedTransaction {
 }
 
 /// The aborted transactions of a segment, ordered by marker offset (Kafka: `TransactionIndex`).
-#[derive(Debug)]
 pub struct TxnIndex {
     base_offset: Offset,
     entries: AppendOnlyVec<4>,
+}
+
+impl fmt::Debug for TxnIndex {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TxnIndex")
+            .field("base_offset", &self.base_offset)
+            .field("len", &self.len())
+            .finish_non_exhaustive()
+    }
 }
 
 impl TxnIndex {

@@ -14,6 +14,7 @@ mod pool;
 mod resolver;
 mod system;
 
+use std::fmt;
 use std::fs;
 use std::io::{self, IoSlice};
 use std::path::Path;
@@ -106,7 +107,6 @@ named_variants!(ReadMode { Mapped = "mapped", Buffered = "buffered" });
 /// assert_eq!(&file.read(6..100)?[..], b"world");
 /// # Ok::<(), std::io::Error>(())
 /// ```
-#[derive(Debug)]
 pub struct FileStorage {
     read_mode: ReadMode,
     mapped_writes: bool,
@@ -116,6 +116,15 @@ pub struct FileStorage {
     /// The file systems that have been used, by device id.
     file_systems: Mutex<SortedMap<u64, FileSystem>>,
     fork_detector: Arc<ForkDetector>,
+}
+
+impl fmt::Debug for FileStorage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FileStorage")
+            .field("read_mode", &self.read_mode)
+            .field("mapped_writes", &self.mapped_writes)
+            .finish_non_exhaustive()
+    }
 }
 
 impl Default for FileStorage {

@@ -163,8 +163,12 @@ impl<'a> KafkaImport<'a> {
         import.target.finish()?;
         report.copied_bytes = total_bytes;
         let topics = report.topics.len();
-            let absent = report.absent_partitions.len();
-            trace::info!(options.target, "imported {topics} topics from {}, with {absent} absent partitions", source.directory.display());
+        let absent = report.absent_partitions.len();
+        trace::info!(
+            options.target,
+            "imported {topics} topics from {}, with {absent} absent partitions",
+            source.directory.display()
+        );
         Ok(report)
     }
 }

@@ -1,5 +1,6 @@
 //! [`ReadOnlyLog`], which reads a log directory that another process may have open.
 
+use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -69,11 +70,16 @@ use crate::util::sync::Mutex;
 /// }
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Debug)]
 pub struct ReadOnlyLog {
     log: StoredLog,
     clock: Arc<dyn Clock>,
     lag: Mutex<StoredLag>,
+}
+
+impl fmt::Debug for ReadOnlyLog {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReadOnlyLog").field("directory", &self.log.source.directory).finish_non_exhaustive()
+    }
 }
 
 impl Log {

@@ -243,7 +243,7 @@ impl Plan {
                 topic_id: partition.topic_id.unwrap_or_else(|| derive_topic_id(&partition.summary.partition.topic)),
                 flush_listener: None,
                 kind: PartitionKind::Standalone,
-node_id: None,
+                node_id: None,
             };
             let discarded = repair_partition(storage, partition, Some(context))?;
             if let Some(planned) = self.report.discarded_offsets.get_mut(&partition.summary.partition) {

@@ -1,6 +1,7 @@
 //! Responses that are ready to be sent.
 
 use std::collections::VecDeque;
+use std::fmt;
 use std::io::{self, IoSlice, Write};
 
 use bytes::{Buf, Bytes};
@@ -12,11 +13,17 @@ const MAX_CHUNKS_PER_WRITE: usize = 64;
 ///
 /// Fetched records are slices of the log's files, so the bytes are not contiguous. Use [`write_to`](Self::write_to), or
 /// the [`Buf`] implementation, for example with Tokio's `write_all_buf`.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct Output {
     /// No chunk is empty.
     chunks: VecDeque<Bytes>,
     remaining: usize,
+}
+
+impl fmt::Debug for Output {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Output").field("remaining", &self.remaining).finish_non_exhaustive()
+    }
 }
 
 impl Output {

@@ -6,6 +6,8 @@ mod certificates;
 mod cli;
 mod cloud;
 mod cluster_metrics;
+mod debug_output;
+mod events;
 mod examples;
 mod failing_voters;
 mod first_start;

@@ -56,7 +56,7 @@ impl<S: Subscriber> Layer<S> for RepeatLimit {
         let mut message = String::new();
         event.record(&mut |field: &Field, value: &dyn fmt::Debug| match field.name() {
             "message" => message = format!("{value:?}"),
-"error" => message = format!("{message}: {value:?}"),
+            "error" => message = format!("{message}: {value:?}"),
             _ => {}
         });
         let mut kinds = self.0.lock();

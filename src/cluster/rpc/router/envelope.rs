@@ -165,6 +165,7 @@ pub(super) fn response_len(response: &RawResponse) -> usize {
 }
 
 /// A part of a frame that is too large for some transports.
+#[derive(Debug)]
 pub(super) struct Fragment {
     pub(super) index: usize,
     pub(super) count: usize,

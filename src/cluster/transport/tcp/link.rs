@@ -327,9 +327,13 @@ impl Shared {
         self.changed.notify_all();
         if should_log {
             let Self { to, addresses, priority, .. } = self;
-            let node = self.settings.node; let addresses = addresses.join(" or ");
-if let Some(error) = error { trace::warn!(node, error = &error, "{priority:?} connection to node {to} at {addresses} failed"); } else {
-trace::info!(node, "{priority:?} connection to node {to} at {addresses} established"); }
+            let node = self.settings.node;
+            let addresses = addresses.join(" or ");
+            if let Some(error) = error {
+                trace::warn!(node, error = &error, "{priority:?} connection to node {to} at {addresses} failed");
+            } else {
+                trace::info!(node, "{priority:?} connection to node {to} at {addresses} established");
+            }
         }
     }
 

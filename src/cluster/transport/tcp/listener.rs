@@ -174,7 +174,11 @@ impl Shared {
                 let reason = error.to_string();
                 let was_current = self.peers.detach(from, priority, connection_id, &reason);
                 if was_current {
-                    trace::warn!(self.settings.node, error = &reason, "{priority:?} connection from node {from} at {source} failed");
+                    trace::warn!(
+                        self.settings.node,
+                        error = &reason,
+                        "{priority:?} connection from node {from} at {source} failed"
+                    );
                 }
             }
             Err(_) if self.is_closed.load(Ordering::Acquire) => {}

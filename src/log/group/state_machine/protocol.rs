@@ -190,7 +190,7 @@ pub(crate) struct MemberIdentity {
 ///
 /// Created by [`Consumer::transaction_offsets`](crate::Consumer::transaction_offsets). Corresponds to the arguments of
 /// Kafka's `sendOffsetsToTransaction` (KIP-447).
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[must_use = "the offsets are not committed unless they are sent to a transaction"]
 pub struct TransactionOffsets {
     pub(crate) group: String,
@@ -209,6 +209,15 @@ pub struct TransactionOffsets {
     /// A partition that was revoked or lost before the offsets consumed from it were committed.
     pub(crate) revoked_before_commit: Option<TopicPartition>,
     pub(crate) status: TxnOffsetsStatus,
+}
+
+impl fmt::Debug for TransactionOffsets {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TransactionOffsets")
+            .field("group", &self.group)
+            .field("partitions", &self.offsets.len())
+            .finish_non_exhaustive()
+    }
 }
 
 /// The group member from which [`TransactionOffsets`] were taken.

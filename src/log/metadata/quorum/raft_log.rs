@@ -25,12 +25,14 @@
 //!   all entries from its index onwards. The new entry's epoch may be the lower one, because a new leader also
 //!   replicates the entries of earlier leaders.
 
+use std::fmt;
+
 use super::record::RaftRecord;
 use super::{Entry, EntryId, HardState, Persist, VoterSet};
 use crate::types::Offset;
 
 /// The state that a quorum is restored from: the hard state, the id of the latest snapshot, and the entries after it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub struct RaftLog {
     hard_state: HardState,
     snapshot: Option<EntryId>,
@@ -38,6 +40,17 @@ pub struct RaftLog {
     /// The index of the first entry, or of the next entry if there are none.
     start_index: Offset,
     entries: Vec<Entry>,
+}
+
+impl fmt::Debug for RaftLog {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RaftLog")
+            .field("hard_state", &self.hard_state)
+            .field("snapshot", &self.snapshot)
+            .field("start_index", &self.start_index)
+            .field("end_index", &self.end_index())
+            .finish_non_exhaustive()
+    }
 }
 
 impl RaftLog {

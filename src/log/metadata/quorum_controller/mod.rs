@@ -25,7 +25,6 @@ use bytes::Bytes;
 
 use super::feed::{MetadataFeed, encode_entry};
 use super::metadata_log::MetadataLog;
-use crate::log::runtime::background_errors::report_error;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, OtherError, Result};
 use crate::log::metadata::quorum::record::RaftRecord;
@@ -34,8 +33,9 @@ use crate::log::metadata::quorum::{
     VoterChangeError, VoterSet,
 };
 use crate::log::metadata::state_machine::{Command, MetadataImage, Reply};
-use crate::log::runtime::environment::Environment;
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::completion::Completion;
+use crate::log::runtime::environment::Environment;
 use crate::log::runtime::next_deadline::earlier;
 use crate::log::state_machine::{Decision, EventContext, StateMachine};
 use crate::partition::{AppendTicket, Partition};
@@ -299,7 +299,12 @@ impl QuorumController {
             && now >= self.next_warning
         {
             self.next_warning = now.after(WARNING_INTERVAL);
-            trace::warn!(self.node_id, path = self.metadata_log.path(), error = &error, "rejected a quorum message from node {from}");
+            trace::warn!(
+                self.node_id,
+                path = self.metadata_log.path(),
+                error = &error,
+                "rejected a quorum message from node {from}"
+            );
         }
     }
 
@@ -386,7 +391,12 @@ impl QuorumController {
 
     /// Stops the quorum until [`Self::recover`] is called.
     fn fail(&mut self, error: Error) {
-        trace::warn!(self.node_id, path = self.metadata_log.path(), error = &error, "the controller stopped, and will reload its log");
+        trace::warn!(
+            self.node_id,
+            path = self.metadata_log.path(),
+            error = &error,
+            "the controller stopped, and will reload its log"
+        );
         self.step_down_with(&error);
         self.quorum.on_storage_error(error.clone());
         self.unsynced = None;

@@ -6,9 +6,9 @@
 use std::time::Duration;
 
 use super::CatalogClient;
-use crate::log::runtime::background_errors::report_error;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Result, TierProblem};
+use crate::log::runtime::background_errors::report_error;
 use crate::log::tier::remote::Remote;
 use crate::log::tier::trigger::Trigger;
 use crate::tiering::bucket::{Replacement, StoreBackoff, Stored};

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{check_topics, is_followed};
-use crate::log::runtime::background_errors::report_error;
 use crate::clock::MonotonicTime;
 use crate::config::BucketAccess;
 use crate::error::{Result, TierProblem};
@@ -18,6 +17,7 @@ use crate::log::manager::log_manager::LogManager;
 use crate::log::metadata::cache::MetadataCache;
 use crate::log::metadata::controller_client::{ControllerClient, ControllerMode};
 use crate::log::metadata::state_machine::{BucketIdentity, Command};
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::executor::{BoxFuture, join_all};
 use crate::log::tier::remote::Remote;
 use crate::partition::Partition;

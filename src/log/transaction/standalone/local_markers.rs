@@ -11,13 +11,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::log::runtime::background_errors::report_error;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::Error;
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
 use crate::log::group::coordinator::GroupCoordinator;
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::replica::Replica;
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::COMPLETION_POLL_INTERVAL;
 use crate::log::transaction::context::PendingMarkers;

@@ -53,7 +53,12 @@ impl StartupCheck {
             return;
         }
         if let Err(error) = runtime.ensure_contexts() {
-            trace::warn!(self.targets.env, topic = OFFSETS_TOPIC, error = &error, "failed to abort the transactions in {OFFSETS_TOPIC}");
+            trace::warn!(
+                self.targets.env,
+                topic = OFFSETS_TOPIC,
+                error = &error,
+                "failed to abort the transactions in {OFFSETS_TOPIC}"
+            );
         }
     }
 
@@ -122,7 +127,12 @@ impl StartupCheck {
         producer: ProducerIdentity,
         result: TransactionResult,
     ) {
-        trace::warn!(self.targets.env, partition = &name, "ending hanging transaction of producer {} in {name} with result {result:?}", producer.id.0);
+        trace::warn!(
+            self.targets.env,
+            partition = &name,
+            "ending hanging transaction of producer {} in {name} with result {result:?}",
+            producer.id.0
+        );
         // The marker bumps the epoch (KIP-890). At the maximum epoch it cannot, so it uses the older protocol.
         let version = if producer.epoch.0 < i16::MAX { TransactionVersion::V2 } else { TransactionVersion::V1 };
         let producer = ProducerIdentity { epoch: ProducerEpoch(producer.epoch.0.saturating_add(1)), ..producer };

@@ -13,6 +13,7 @@
 //! Invariant: `high_watermark <= synced_end <= next_index`.
 
 use std::collections::VecDeque;
+use std::fmt;
 use std::mem;
 
 use bytes::Bytes;
@@ -47,7 +48,6 @@ use crate::types::{LeaderEpoch, NodeId, Offset};
 /// assert_eq!(quorum.poll(), Some(Output::committed(index..Offset(1))));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Debug)]
 pub struct SingleNodeQuorum {
     node_id: NodeId,
     quorum_id: Option<QuorumId>,
@@ -65,6 +65,16 @@ pub struct SingleNodeQuorum {
     synced_end: Offset,
     /// The index after the last entry emitted as committed.
     high_watermark: Offset,
+}
+
+impl fmt::Debug for SingleNodeQuorum {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SingleNodeQuorum")
+            .field("node_id", &self.node_id)
+            .field("epoch", &self.epoch)
+            .field("high_watermark", &self.high_watermark)
+            .finish_non_exhaustive()
+    }
 }
 
 /// The node's progress towards leadership.
