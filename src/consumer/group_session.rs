@@ -16,7 +16,6 @@ use crate::log::group::state_machine::{
 use crate::log::metadata::state_machine::is_internal;
 use crate::log::node::Node;
 use crate::types::TopicPartition;
-use crate::util::sort::sort_by;
 use crate::util::trace;
 
 /// The group that a consumer commits to, and its membership if it subscribes to topics.
@@ -58,11 +57,15 @@ impl GroupSubscription {
         let known = node.local_topics().snapshot();
         let subscribed = &self.settings.details.subscription.topics;
         for topic in subscribed.iter().filter(|topic| !known.contains_key(topic.as_str())) {
-            trace::warn(node.directory(), || {
-                let names = known.keys().map(|name| &**name).filter(|name| !is_internal(name));
-                let hint = closest_name(topic, names).map(|name| format!("; the closest name is {name:?}"));
-                format!("group {group:?} waits for the unknown topic {topic:?}{}", hint.unwrap_or_default())
-            });
+            let names = known.keys().map(|name| &**name).filter(|name| !is_internal(name));
+            let hint = closest_name(topic, names).map(|name| format!("; the closest name is {name:?}"));
+            trace::warn!(
+                node.env(),
+                group = group,
+                topic = topic,
+                "group {group:?} waits for the unknown topic {topic:?}{}",
+                hint.unwrap_or_default()
+            );
         }
     }
 }
@@ -244,7 +247,7 @@ impl GroupSession {
                 }
             }
         }
-        sort_by(&mut assigned, Ord::cmp);
+        assigned.sort();
         assigned
     }
 

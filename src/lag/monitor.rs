@@ -19,6 +19,7 @@ use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
 use crate::log::manager::retention_loss::RetentionLossQueue;
 use crate::log::node::Node;
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::executor::BoxFuture;
 use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::log::runtime::scheduler::Scheduler;
@@ -279,7 +280,7 @@ impl MonitorTask {
         };
         check.publish_metrics(&mut self.state.lock().gauges);
         for alert in &alerts {
-            trace::warn(self.node.directory(), || alert.to_string());
+            trace::warn!(self.node.env(), group = alert.group(), partition = alert.partition(), "{alert}");
             metrics::ALERTS.increment(&[alert.kind()], 1);
             self.invoke_callback(alert);
         }
@@ -294,7 +295,7 @@ impl MonitorTask {
         let has_panicked = catch_unwind(AssertUnwindSafe(|| callback(alert))).is_err();
         if has_panicked {
             let error = Error::Internal { reason: "lag monitor callback panicked and will not be called again" };
-            self.node.env().background_errors().report("deliver an alert", &error);
+            report_error!(self.node.env(), &error, "failed to deliver an alert");
             *guard = None;
         }
     }

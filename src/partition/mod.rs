@@ -319,6 +319,12 @@ impl Partition {
     }
 }
 
+impl trace::Subject for Partition {
+    fn event_fields(&self) -> trace::Fields<'_> {
+        self.dir().event_fields()
+    }
+}
+
 // The rest of the crate calls the component that owns the state in question. Work that spans several components has a
 // type of its own, which borrows them and holds no state.
 impl Partition {
@@ -547,7 +553,7 @@ impl Components {
         writer.shut_down()?;
         timestamp_cache::save(&self.dir, &self.published.view().segments);
         if let Err(error) = self.dir.tier.save_tiered_offset() {
-            trace::warn(&self.dir.path, || format!("failed to store the tiered offset: {error}"));
+            trace::warn!(self.dir, error = &error, "failed to store the tiered offset");
         }
         Ok(())
     }
@@ -593,7 +599,7 @@ impl Components {
         }
         self.dir.unlock();
         if let Err(error) = &result {
-            trace::warn(&self.dir.path, || format!("failed to close the partition cleanly: {error}"));
+            trace::warn!(self.dir, error = &error, "failed to close the partition cleanly");
         }
         result
     }
@@ -612,6 +618,12 @@ impl Drop for Components {
             // There is no caller to return an error to, and `close` logs a failed shutdown.
             let _ = self.close(CloseReason::PartitionClosed);
         }
+    }
+}
+
+impl fmt::Debug for Components {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Components").field("directory", &self.dir.path).finish_non_exhaustive()
     }
 }
 

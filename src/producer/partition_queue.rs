@@ -21,6 +21,7 @@
 
 use std::any::Any;
 use std::collections::VecDeque;
+use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -494,8 +495,19 @@ impl PartitionQueue {
 
     /// Logs a batch failure, because there may be no caller left to observe it.
     pub(super) fn log_failure(&self, error: &Error) {
-        let path = std::path::Path::new(&*self.topic);
-        trace::warn(path, || format!("failed to append a producer batch to partition {}: {error}", self.index));
+        trace::warn!(
+            self.context.node.env(),
+            topic = &self.topic,
+            index = self.index,
+            error = error,
+            "failed to append a producer batch"
+        );
+    }
+}
+
+impl fmt::Debug for PartitionQueue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PartitionQueue").field("topic", &self.topic).field("index", &self.index).finish_non_exhaustive()
     }
 }
 
@@ -659,7 +671,12 @@ impl BatchCompletion {
         for callback in callbacks {
             let outcome = catch_unwind(AssertUnwindSafe(callback));
             if outcome.is_err() {
-                trace::warn(self.queue.context.node.directory(), || "a delivery callback panicked");
+                trace::warn!(
+                    self.queue.context.node.env(),
+                    topic = &self.queue.topic,
+                    index = self.queue.index,
+                    "a delivery callback panicked"
+                );
             }
         }
     }

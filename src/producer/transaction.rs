@@ -531,10 +531,7 @@ impl TransactionalProducer {
 
 impl fmt::Debug for TransactionalProducer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TransactionalProducer")
-            .field("txn_manager", &self.txn_manager)
-            .field("state", &self.state)
-            .finish_non_exhaustive()
+        f.debug_struct("TransactionalProducer").field("id", &self.txn_manager.id).finish_non_exhaustive()
     }
 }
 
@@ -699,8 +696,12 @@ impl Drop for Transaction<'_> {
             return;
         }
         if let Err(error) = self.producer.abort_dropped() {
-            let path = std::path::Path::new(&self.producer.txn_manager.id);
-            trace::warn(path, || format!("failed to abort a dropped transaction: {error}"));
+            let id = &self.producer.txn_manager.id;
+            trace::warn!(
+                self.producer.producer.context.node.env(),
+                error = &error,
+                "failed to abort a dropped transaction of {id}"
+            );
         }
     }
 }

@@ -5,4 +5,6 @@
 mod support;
 
 mod cluster_metrics;
+mod debug_output;
+mod events;
 mod warnings;

@@ -137,6 +137,7 @@ fn print_summary(summary: &Summary, out: Output) -> io::Result<()> {
 }
 
 /// An item found in a partition directory.
+#[derive(Debug)]
 enum Event<'a> {
     /// The directory listing and metadata files.
     Directory(&'a PartitionFiles),

@@ -25,6 +25,7 @@ use crate::ids::{IncarnationId, NodeEpoch};
 use crate::log::metadata::cache::MetadataCache;
 use crate::log::metadata::feed::MetadataFeed;
 use crate::log::metadata::state_machine::{MetadataImage, ReplicaCondition, ReplicaReport};
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::executor::{race, yield_now};
 use crate::protocol::{FetchMetadataRequest, QuorumState, ReportReplicasRequest, ReportedReplica};
 use crate::types::TopicId;
@@ -243,7 +244,7 @@ impl MetadataPublisher {
             return Remaining::default();
         }
         if let Err(error) = loader.record_metadata_log(image, self.connection.locator().voters()) {
-            self.connection.env().background_errors().report("apply metadata", &error);
+            report_error!(self.connection.env(), &error, "failed to apply metadata");
             return Remaining { reports: Vec::new(), next_round_in: Some(RETRY_INTERVAL) };
         }
         loader.apply(&self.cache, image, self.node_epoch(image), recorded);

@@ -10,6 +10,7 @@ use crate::cluster::rpc::admin_messages::AdminRequest;
 use crate::config::TopicConfig;
 use crate::error::{Error, OtherError, Result};
 use crate::log::metadata::state_machine::{Command, MetadataImage, NodeImage, Reply, check_default_factor};
+use crate::log::runtime::background_errors::report_error;
 use crate::log::state_machine::StateMachine;
 use crate::types::{NodeId, TopicId};
 
@@ -98,7 +99,7 @@ impl TopicAdmin<'_> {
         if let Some(topic) = self.publisher.image().topic(name)
             && let Err(error) = check_default_factor(name, &topic.config)
         {
-            self.connection.env().background_errors().report("replicate a topic to three nodes", &error);
+            report_error!(self.connection.env(), &error, topic = name, "failed to replicate a topic to three nodes");
         }
     }
 

@@ -26,6 +26,7 @@ use crate::cluster::replica::{Assignment, ClusterReplica, ControllerQueues};
 use crate::cluster::rpc::router::Router;
 use crate::error::{Error, OtherError, Result};
 use crate::ids::PartitionId;
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::executor::{Executor, Task};
 use crate::partition::{Partition, Patch, RepairStep, ScrubCursor, ScrubStep, SegmentRepair, WantedRange};
 use crate::protocol::{
@@ -33,7 +34,6 @@ use crate::protocol::{
 };
 use crate::types::{NodeId, Offset};
 use crate::util::collections::{SortedMap, SortedSet};
-use crate::util::sort::sort_by_key;
 use crate::util::sync::Mutex;
 use crate::util::{metrics, trace};
 
@@ -131,15 +131,13 @@ impl Repairer {
                     stalled.insert(base, wanted);
                 }
                 Err(error) => {
-                    trace::warn(partition.path(), || {
-                        format!("failed to repair the segment at offset {base}, retrying: {error}")
-                    });
+                    trace::warn!(partition, error = &error, "failed to repair the segment at offset {base}, retrying");
                 }
             }
         }
         if should_replay {
             if let Err(error) = self.fetch_producers(replica).await {
-                trace::debug(partition.path(), || format!("failed to ask for the deleted batches, retrying: {error}"));
+                trace::debug!(partition, error = &error, "failed to ask for the deleted batches, retrying");
                 self.queues.repairs.push(replica.id());
             }
             if partition.corruption().needs_repair() {
@@ -230,13 +228,17 @@ impl Repairer {
             }
         }
         self.executor.run_blocking(move || repair.install()).await?;
-        trace::info(replica.partition().path(), || {
-            if restored_bytes == 0 {
-                format!("rewrote the segment at offset {base} from this replica's readable batches")
-            } else {
-                format!("repaired the segment at offset {base} with {restored_bytes} bytes from other replicas")
-            }
-        });
+        if restored_bytes == 0 {
+            trace::info!(
+                replica.partition(),
+                "rewrote the segment at offset {base} from this replica's readable batches"
+            );
+        } else {
+            trace::info!(
+                replica.partition(),
+                "repaired the segment at offset {base} with {restored_bytes} bytes from other replicas"
+            );
+        }
         metrics::REPAIRED_SEGMENTS.increment(&[topic], 1);
         metrics::REPAIRED_BYTES.increment(&[topic], restored_bytes);
         Ok(SegmentOutcome::Intact)
@@ -255,7 +257,7 @@ impl Repairer {
     async fn search(&mut self, replica: &ClusterReplica, base: Offset, wanted: &WantedRange) -> Search {
         let Some(assignment) = working_assignment(replica) else { return Search::NotFound };
         let mut sources = assignment.state.replicas;
-        sort_by_key(&mut sources, |node| !assignment.state.isr.contains(node));
+        sources.sort_by_key(|node| !assignment.state.isr.contains(node));
         let log = replica.partition().clone();
         let is_compacted = self.executor.run_blocking(move || log.config().cleanup_policy.compacts()).await;
 
@@ -352,7 +354,7 @@ impl Repairer {
             let partition = replica.partition();
             let version = partition.corruption().version();
             if let Err(error) = remote.read_copy(partition, |local| local.downloader().download_if_possible()).await {
-                remote.env().background_errors().report("repair a replica", &error);
+                report_error!(remote.env(), &error, partition = partition.name(), "failed to repair a replica");
             }
             if partition.corruption().version() != version {
                 let replayed = Arc::clone(&replica);
@@ -384,12 +386,11 @@ fn report_loss(partition: &Partition, base: Offset, lost: Range<Offset>) -> Sear
     let Range { start, end } = lost;
     let is_newly_marked = partition.repair().mark_unrepairable(base);
     if is_newly_marked {
-        trace::error(partition.path(), || {
-            format!(
-                "no replica has the offsets {start}..{end}; restore the segment from a backup, or acknowledge the \
-                 corruption"
-            )
-        });
+        trace::error!(
+            partition,
+            "no replica has the offsets {start}..{end}; restore the segment from a backup, or acknowledge the \
+             corruption"
+        );
     }
     if partition.corruption().is_loss_acknowledged(base) { Search::Discard(end) } else { Search::NotFound }
 }
@@ -480,7 +481,7 @@ impl SourceScrubber {
             match cursor.scrub(partition, STEP_BYTES) {
                 Some(ScrubStep { error: Some(error), .. }) => {
                     // The range that the other replica needs may still be readable.
-                    trace::warn(partition.path(), || format!("failed to verify the replica for a repair: {error}"));
+                    trace::warn!(partition, error = &error, "failed to verify the replica for a repair");
                     break false;
                 }
                 Some(step) => cursor = step.cursor,

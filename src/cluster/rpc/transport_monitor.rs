@@ -12,6 +12,7 @@ use std::time::Duration;
 use crate::clock::{MonotonicTime, SteppedClock};
 use crate::cluster::transport::{Frame, Transport};
 use crate::config::invalid_setting;
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Watchdog;
 use crate::types::NodeId;
@@ -69,7 +70,7 @@ impl MonitoredTransport {
                  not block, so connect and write on another thread, and drop the frames that do not fit its queue",
                 self.name
             );
-            self.env.background_errors().report("use the transport", &invalid_setting("transport", reason));
+            report_error!(self.env, &invalid_setting("transport", reason), "failed to use the transport");
         }
     }
 }

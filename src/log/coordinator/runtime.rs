@@ -34,6 +34,7 @@ use crate::log::manager::log_cleaner::LogCleaner;
 use crate::log::metadata::controller_client::ControllerClient;
 use crate::log::metadata::internal_topics::internal_topic_config;
 use crate::log::replica::Replica;
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::completion::Completion;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::race;
@@ -342,11 +343,11 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
                 Ok(replica) if replica.is_standalone() => Some(Arc::clone(replica)),
                 _ => None,
             };
-            let errors = Arc::clone(self.env.background_errors());
+            let env = Arc::clone(&self.env);
             let clock = Arc::clone(self.env.clock());
             let cleaner = Arc::clone(&self.cleaner);
             let driver =
-                ShardDriver::new((K::TOPIC, index).into(), standalone, clock, errors, cleaner, self.corruption_policy);
+                ShardDriver::new((K::TOPIC, index).into(), standalone, clock, env, cleaner, self.corruption_policy);
             Mutex::new(K::new(CoordinatorContext { driver, pending_writes: Vec::new() }))
         };
         self.contexts.get_or_init(|| (0..topic.partition_count()).map(new_context).collect())
@@ -413,7 +414,12 @@ impl<K: CoordinatorKind> ShardTask<K> {
                     self.complete_writes_until_unloaded(replica, &unloaded).await;
                 }
                 Err(error) => {
-                    self.runtime.env.background_errors().report("load coordinator state", &error);
+                    report_error!(
+                        self.runtime.env,
+                        &error,
+                        partition = replica.partition().name(),
+                        "failed to load coordinator state"
+                    );
                     self.unload(&error);
                 }
             }
@@ -487,6 +493,7 @@ pub(crate) trait CoordinatorKind: Sized + Send + 'static {
 }
 
 /// One coordinator shard and its writes that are not committed yet.
+#[derive(Debug)]
 pub(crate) struct CoordinatorContext<M: CoordinatorShard<Reply = Result<R>>, R> {
     pub(crate) driver: ShardDriver<M, R>,
     pending_writes: Vec<PendingWrite>,

@@ -23,6 +23,7 @@
 //! later commands queue up after it.
 
 use std::collections::VecDeque;
+use std::fmt;
 use std::sync::Arc;
 
 use super::shard_append::{AppendOutcome, ShardAppend};
@@ -34,8 +35,9 @@ use crate::config::CorruptionPolicy;
 use crate::error::{Error, OtherError, Result};
 use crate::log::manager::log_cleaner::LogCleaner;
 use crate::log::replica::Replica;
-use crate::log::runtime::background_errors::BackgroundErrors;
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::completion::Completion;
+use crate::log::runtime::environment::Environment;
 use crate::log::runtime::job_queue::Job;
 use crate::log::state_machine::{CoordinatorRecord, CoordinatorShard, ProducerIdentity};
 use crate::partition::{AppendTicket, BatchLimits, Partition};
@@ -81,10 +83,11 @@ pub(crate) struct PendingWrite {
 
 /// Loads a coordinator shard from its partition, and appends the shard's events to it. `M` is the state machine, and
 /// `R` is its reply to a successful command.
+#[derive(Debug)]
 pub(crate) struct ShardDriver<M: CoordinatorShard<Reply = Result<R>>, R> {
     source: ShardSource,
     clock: Arc<dyn Clock>,
-    errors: Arc<BackgroundErrors>,
+    env: Arc<Environment>,
     cleaner: Arc<LogCleaner>,
     corruption_policy: CorruptionPolicy,
     active: Option<ActiveShard<M, R>>,
@@ -94,6 +97,7 @@ pub(crate) struct ShardDriver<M: CoordinatorShard<Reply = Result<R>>, R> {
 }
 
 /// Determines how a shard is loaded.
+#[derive(Debug)]
 enum ShardSource {
     /// The driver loads it on demand.
     Standalone(Arc<Replica>),
@@ -131,13 +135,22 @@ enum QueuedRequest<C, R> {
     Marker(TxnMarkerEntry, MarkerResponder),
 }
 
+impl<M: CoordinatorShard<Reply = Result<R>>, R> fmt::Debug for ActiveShard<M, R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ActiveShard")
+            .field("epoch", &self.epoch)
+            .field("load_errors", &self.load_errors)
+            .finish_non_exhaustive()
+    }
+}
+
 impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
     /// Creates the driver of partition `name`. `standalone` is its replica, or `None` in a cluster.
     pub(crate) fn new(
         name: TopicPartition,
         standalone: Option<Arc<Replica>>,
         clock: Arc<dyn Clock>,
-        errors: Arc<BackgroundErrors>,
+        env: Arc<Environment>,
         cleaner: Arc<LogCleaner>,
         corruption_policy: CorruptionPolicy,
     ) -> Self {
@@ -151,7 +164,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         Self {
             source,
             clock,
-            errors,
+            env,
             cleaner,
             corruption_policy,
             active: None,
@@ -318,7 +331,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
                 if let Err(error) = result
                     && self.is_standalone()
                 {
-                    self.errors.report("load coordinator state", &error);
+                    report_error!(self.env, &error, "failed to load coordinator state");
                 }
             }
             Input::WriteDone(id, result) if id.load_count == self.load_count => match result {
@@ -382,7 +395,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
     ) -> Option<PendingWrite> {
         let LoadedShard { shard, end_offset, load_errors, repair_version, .. } = loaded;
         for error in &load_errors {
-            trace::warn(replica.partition().path(), || error.to_string());
+            trace::warn!(replica.partition(), error = error, "skipped corrupt coordinator state");
         }
         let ticket = replica.partition().log_end_ticket();
         self.active = Some(ActiveShard {

@@ -12,6 +12,7 @@
 //! keep-alives, and the local coordinator's writes and timers. Requests that have already arrived are therefore
 //! processed before any session or offset expires.
 
+use std::fmt;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -34,7 +35,6 @@ use crate::log::startup::BaseComponents;
 use crate::log::state_machine::ProducerIdentity;
 use crate::types::{Offset, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
-use crate::util::sort::{sort_by, sort_by_key};
 use crate::util::sync::{self, Signal};
 
 const MIN_KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(100);
@@ -283,7 +283,7 @@ impl GroupClient {
         for shard_groups in join_all(shards).await {
             groups.extend(shard_groups?);
         }
-        sort_by(&mut groups, |left, right| left.group.cmp(&right.group));
+        groups.sort_by(|left, right| left.group.cmp(&right.group));
         Ok(groups)
     }
 
@@ -332,7 +332,7 @@ impl GroupClient {
         }
         // A replaced member is one whose instance id a newer member has taken over. Remove those first, so that none of
         // them becomes the owner of the instance id again.
-        sort_by_key(&mut members, |member| !member.is_replaced);
+        members.sort_by_key(|member| !member.is_replaced);
         for member in members {
             let leave = HeartbeatRequest {
                 group: group.to_owned(),
@@ -435,6 +435,12 @@ impl ScheduledTask for GroupClient {
     }
 }
 
+impl fmt::Debug for GroupClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("GroupClient").finish_non_exhaustive()
+    }
+}
+
 /// Delivers requests to the coordinators of their groups.
 pub(crate) trait CoordinatorRoute: Send + Sync {
     /// Returns how requests on this route behave.
@@ -508,6 +514,7 @@ pub(crate) struct StartedRequest {
 }
 
 /// A request that is in flight. In a cluster, dropping it stops the retries.
+#[derive(Debug)]
 pub(crate) struct PendingReply<T> {
     client: Arc<GroupClient>,
     group: String,

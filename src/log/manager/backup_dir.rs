@@ -134,6 +134,7 @@ impl BackupFile {
 }
 
 /// The point in a partition's history at which its backup ends.
+#[derive(Debug)]
 pub(crate) struct PartitionEnd {
     pub(crate) name: TopicPartition,
     pub(crate) topic_id: TopicId,
@@ -161,6 +162,7 @@ impl PartitionEnd {
 }
 
 /// The content of `backup.taffrail` and `backup-pending.taffrail`.
+#[derive(Debug)]
 pub(crate) struct FileList {
     pub(crate) cluster_id: String,
     pub(crate) created: Timestamp,

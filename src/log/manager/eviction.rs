@@ -12,11 +12,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::local_topics::{LocalTopics, Topics};
 use crate::error::Error;
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::environment::Environment;
 use crate::partition::{DiskFullHandler, Partition, QuotaUsage};
-use crate::types::{Offset, Timestamp};
+use crate::types::{Offset, Timestamp, TopicPartition};
 use crate::util::collections::SortedMap;
-use crate::util::sort::sort_by_key;
 use crate::util::sync::Mutex;
 
 /// The number of bytes that one pass tries to free on a full disk.
@@ -131,18 +131,18 @@ impl Evictor {
         // All partitions use the same store, so it is enough for one of them to test it.
         let outage = plan.evictions.first().and_then(|(first, _)| first.downloader().find_outage());
         if let Some(error) = &outage {
-            self.env.background_errors().report("verify uploaded segments before their urgent eviction", error);
+            report_error!(self.env, error, "failed to verify uploaded segments before their urgent eviction");
         }
         for &(partition, end) in &plan.evictions {
             let previous_start = partition.local_log_start_offset();
             if outage.is_none()
                 && let Err(error) = partition.downloader().verify_uploaded(end)
             {
-                self.report(&error);
+                self.report(partition.name(), &error);
                 continue;
             }
             if let Err(error) = partition.retention().evict(end) {
-                self.report(&error);
+                self.report(partition.name(), &error);
             }
             has_evicted |= partition.local_log_start_offset() > previous_start;
         }
@@ -170,11 +170,11 @@ impl Evictor {
         for (index, partition) in partitions.iter().enumerate() {
             match partition.retention().eviction_candidates(now) {
                 Ok(segments) => candidates.extend(segments.into_iter().map(|(time, segment)| (time, index, segment))),
-                Err(error) => self.report(&error),
+                Err(error) => self.report(partition.name(), &error),
             }
         }
         // The sort is stable, so the segments of each partition stay in order.
-        sort_by_key(&mut candidates, |(time, ..)| *time);
+        candidates.sort_by_key(|(time, ..)| *time);
         let mut end_by_partition = SortedMap::new();
         for (_, index, segment) in candidates {
             if bytes == 0 {
@@ -189,9 +189,9 @@ impl Evictor {
         }
     }
 
-    fn report(&self, error: &Error) {
+    fn report(&self, name: &TopicPartition, error: &Error) {
         if !matches!(error, Error::Closed { .. }) {
-            self.env.background_errors().report("remove uploaded segments from the disk", error);
+            report_error!(self.env, error, partition = name, "failed to remove uploaded segments from the disk");
         }
     }
 
@@ -203,7 +203,12 @@ impl Evictor {
         for partition in self.topics.snapshot().values().flat_map(|topic| topic.local_partitions()) {
             match partition.upload_source().roll_for_eviction(MIN_ROLL_BYTES) {
                 Ok(()) | Err(Error::Closed { .. }) => {}
-                Err(error) => self.env.background_errors().report("seal a segment to free its space", &error),
+                Err(error) => report_error!(
+                    self.env,
+                    &error,
+                    partition = partition.name(),
+                    "failed to seal a segment to free its space"
+                ),
             }
         }
     }

@@ -8,6 +8,7 @@
 //! The internal topics are replayed whenever their coordinators load, so they must stay small. The cleaner rolls their
 //! segments long before they are full, and the coordinators' appends end its backoff.
 
+use std::fmt;
 use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,11 +21,11 @@ use crate::config::CleanerConfig;
 use crate::error::{Error, Result};
 use crate::ids::PartitionId;
 use crate::log::metadata::state_machine::is_internal;
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Worker;
 use crate::log::runtime::throttle::transfer_time;
 use crate::partition::{CloseBudget, CompactionReport, CompactionStatus, DirtyRatio, EarlyRemoval, Partition};
-use crate::util::sort::sort_by_key;
 use crate::util::sync::{Mutex, Signal};
 use crate::util::trace;
 
@@ -105,7 +106,12 @@ impl LogCleaner {
             }
             match partition.roll() {
                 Ok(()) | Err(Error::Closed { .. }) => {}
-                Err(error) => self.env.background_errors().report("roll a segment for compaction", &error),
+                Err(error) => report_error!(
+                    self.env,
+                    &error,
+                    partition = partition.name(),
+                    "failed to roll a segment for compaction"
+                ),
             }
         }
     }
@@ -130,7 +136,7 @@ impl LogCleaner {
         let compacted = topics.values().filter(|topic| topic.config.partition.cleanup_policy.compacts());
         let mut partitions: Vec<_> = compacted.flat_map(|topic| topic.local_partitions()).collect();
         // The smallest come first, so that a partition that is too large for any close cannot starve the others.
-        sort_by_key(&mut partitions, |partition| partition.stats().bytes);
+        partitions.sort_by_key(|partition| partition.stats().bytes);
         for partition in partitions {
             if !budget.allows_new_work() {
                 break;
@@ -223,10 +229,21 @@ impl Worker for LogCleaner {
             // The next partition is selected without delay.
             Ok(CompactionStatus::Finished(report)) => report_compaction_metrics(&topic.name, &report),
             Ok(CompactionStatus::Idle) | Err(Error::Poisoned { .. } | Error::Closed { .. }) => {}
-            Err(error) => trace::warn(self.env.directory(), || {
-                format!("failed to compact partition {index} of topic {}: {error}", topic.name)
-            }),
+            Err(error) => trace::warn!(
+                self.env,
+                topic = &topic.name,
+                index = index,
+                error = &error,
+                "failed to compact partition {index} of topic {}",
+                topic.name
+            ),
         }
+    }
+}
+
+impl fmt::Debug for LogCleaner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LogCleaner").field("config", &self.config).finish_non_exhaustive()
     }
 }
 

@@ -67,6 +67,7 @@ pub(crate) const VOTER_FILE: &str = "voter.taffrail";
 pub(crate) const REPAIR_MARKER_FILE: &str = "repair.taffrail";
 
 /// A locked log directory.
+#[derive(Debug)]
 pub(crate) struct LogDir {
     pub(crate) storage: Arc<dyn Storage>,
     pub(crate) directory: PathBuf,
@@ -81,6 +82,7 @@ pub(crate) struct LogDir {
 }
 
 /// The file locks of a log directory, which are released on drop.
+#[derive(Debug)]
 struct Locks {
     /// An exclusive lock on the directory.
     _directory: Box<dyn StorageLock>,
@@ -218,9 +220,11 @@ impl LogDir {
     /// unnecessary recovery.
     pub(crate) fn restore_clean_shutdown_file(&self, was_clean: bool) {
         if was_clean && let Err(error) = self.write_clean_shutdown_file() {
-            trace::warn(&self.directory, || {
-                format!("failed to restore the clean-shutdown file, the next open will run recovery: {error}")
-            });
+            trace::warn!(
+                self.directory,
+                error = &error,
+                "failed to restore the clean-shutdown file, the next open will run recovery"
+            );
         }
     }
 
@@ -364,7 +368,7 @@ impl LogDir {
         };
         let differing_bytes = found.iter().zip(&expected).filter(|(found, expected)| found != expected).count();
         if found.len() == expected.len() && differing_bytes == 1 {
-            trace::warn(&path, || "restoring the corrupt file from the cluster metadata");
+            trace::warn!(path, partition = name, "restoring the corrupt file from the cluster metadata");
             write_atomically(&*self.storage, &path, &expected)?;
         }
         Ok(())
@@ -376,7 +380,7 @@ impl LogDir {
         let path = self.path(&name.to_string()).join(partition_metadata::NAME);
         match partition_metadata::read(&*self.storage, &path) {
             Err(Error::CorruptFile { .. }) => {
-                trace::warn(&path, || "restoring the corrupt file from the cluster metadata");
+                trace::warn!(path, "restoring the corrupt file from the cluster metadata");
                 write_atomically(&*self.storage, &path, partition_metadata::render(id).as_bytes())
             }
             Err(error) => Err(error),
@@ -499,7 +503,11 @@ impl LogDir {
     pub(crate) fn remove_dangling_link(&self, name: &TopicPartition) -> Result<()> {
         let path = self.path(&name.to_string());
         match self.storage.remove(&path) {
-            Ok(()) => trace::warn(&path, || "removed the deleted partition's link, but could not reach its files"),
+            Ok(()) => trace::warn!(
+                path,
+                partition = name,
+                "removed the deleted partition's link, but could not reach its files"
+            ),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(Error::io("remove", path, error)),
         }

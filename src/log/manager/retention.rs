@@ -12,12 +12,12 @@ use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::QuotaPolicy;
 use crate::error::Error;
 use crate::ids::PartitionId;
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::thread_group::{DiskJob, ThreadGroup};
 use crate::partition::{AgeLimit, DeletedSegment, Partition, SegmentSummary};
 use crate::types::Timestamp;
 use crate::util::collections::{SortedMap, SortedSet};
-use crate::util::sort::sort_by_key;
 use crate::util::sync::Mutex;
 use crate::util::trace;
 
@@ -156,10 +156,14 @@ impl Pass<'_> {
     fn maintain_partition(&self, topic: &Topic, partition: &Partition, age_limit: AgeLimit) {
         let job = DiskJob::Maintain(PartitionId::new(topic.id, partition.name().partition));
         let Some(_job) = self.manager.threads.begin_unless_blocked(job) else { return };
-        let errors = self.manager.env.background_errors();
         // Report a failed producer snapshot first, because the maintenance below retries it and clears the error.
         if let Some(error) = partition.maintenance().snapshot_error() {
-            errors.report("store a producer snapshot", &error);
+            report_error!(
+                self.manager.env,
+                &error,
+                partition = partition.name(),
+                "failed to store a producer snapshot"
+            );
         }
         let progress = self.group_offsets.min_committed(topic, partition.name());
         match partition.maintenance().run_with_group_progress(self.now, progress, age_limit) {
@@ -168,10 +172,17 @@ impl Pass<'_> {
                 self.report_losses(topic, partition, &report.deleted_segments);
             }
             Err(Error::Closed { .. }) => {}
-            Err(error) => errors.report("maintain a partition", &error),
+            Err(error) => {
+                report_error!(self.manager.env, &error, partition = partition.name(), "failed to maintain a partition");
+            }
         }
         for error in partition.maintenance().cleanup_errors() {
-            errors.report("free the space of a partition", &error);
+            report_error!(
+                self.manager.env,
+                &error,
+                partition = partition.name(),
+                "failed to free the space of a partition"
+            );
         }
         // Called only for its side effect: it updates the partition's count of appended bytes. New bytes must be
         // counted before compaction or retention removes them.
@@ -198,16 +209,19 @@ impl Pass<'_> {
             match partition.retention().delete_for_quota(segment.end_offset) {
                 Ok(deleted) => {
                     let start = partition.log_start_offset();
-                    trace::warn(partition.path(), || {
-                        format!("disk quota exceeded, deleted the records below offset {start}")
-                    });
+                    trace::warn!(partition, "disk quota exceeded, deleted the records below offset {start}");
                     freed_bytes += deleted.iter().map(|segment| segment.bytes).sum::<u64>();
                     report_retention_metrics(topic, &deleted);
                     if topic.route(partition.name().partition).is_ok_and(is_leader) {
                         self.report_losses(topic, partition, &deleted);
                     }
                 }
-                Err(error) => self.manager.env.background_errors().report("enforce the disk quota", &error),
+                Err(error) => report_error!(
+                    self.manager.env,
+                    &error,
+                    partition = partition.name(),
+                    "failed to enforce the disk quota"
+                ),
             }
         }
         freed_bytes
@@ -225,7 +239,12 @@ impl Pass<'_> {
                 let segments = match partition.retention().quota_candidates(bytes, self.now.wall) {
                     Ok(segments) => segments,
                     Err(error) => {
-                        self.manager.env.background_errors().report("enforce the disk quota", &error);
+                        report_error!(
+                            self.manager.env,
+                            &error,
+                            partition = partition.name(),
+                            "failed to enforce the disk quota"
+                        );
                         continue;
                     }
                 };
@@ -235,7 +254,7 @@ impl Pass<'_> {
             }
         }
         // The sort is stable, so the segments of each partition stay in order.
-        sort_by_key(&mut candidates, |candidate| candidate.newest_timestamp);
+        candidates.sort_by_key(|candidate| candidate.newest_timestamp);
         candidates
     }
 

@@ -38,11 +38,11 @@ use super::removal_queue::RemovalQueue;
 use crate::clock::ClockReading;
 use crate::error::{Error, Result};
 use crate::log::metadata::state_machine::is_internal;
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::environment::Environment;
 use crate::partition::{CompactionBacklog, CompactionStatus, DiskFullHandler, EarlyRemoval, Partition, QuotaUsage};
 use crate::types::TopicPartition;
 use crate::util::collections::SortedMap;
-use crate::util::sort::sort_by_key;
 use crate::util::sync::Mutex;
 
 /// The fewest dirty bytes for which a pass runs on a full disk.
@@ -251,7 +251,7 @@ impl SpaceReclaimer {
                 candidates.push(Candidate { partition, dirty_bytes, needs_roll: backlog.active_bytes > 0 });
             }
         }
-        sort_by_key(&mut candidates, |candidate| Reverse(candidate.dirty_bytes));
+        candidates.sort_by_key(|candidate| Reverse(candidate.dirty_bytes));
         candidates
     }
 
@@ -272,11 +272,11 @@ impl SpaceReclaimer {
                     Ok(()) => {
                         rolled.insert(partition.name().clone(), dirty_bytes);
                     }
-                    Err(error) => self.report(&error),
+                    Err(error) => self.report(partition.name(), &error),
                 }
             }
             if let Err(error) = self.compact(&partition, now, scope, &mut budget) {
-                self.report(&error);
+                self.report(partition.name(), &error);
             }
         }
         rolled
@@ -306,9 +306,9 @@ impl SpaceReclaimer {
         Ok(())
     }
 
-    fn report(&self, error: &Error) {
+    fn report(&self, name: &TopicPartition, error: &Error) {
         if !matches!(error, Error::Closed { .. }) {
-            self.env.background_errors().report("free space by compaction", error);
+            report_error!(self.env, error, partition = name, "failed to free space by compaction");
         }
     }
 }

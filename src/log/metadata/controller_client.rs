@@ -12,6 +12,7 @@ use crate::clock::MonotonicTime;
 use crate::config::TopicConfig;
 use crate::error::{CloseReason, Error, Result};
 use crate::log::metadata::state_machine::{Command, Reply};
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{BoxFuture, Executor, race};
 
@@ -139,7 +140,7 @@ impl ControllerClient {
         {
             controller.recover_from_shortage();
             for (topic, error) in admin.reconcile() {
-                self.env.background_errors().report(&format!("update the partitions of topic {topic}"), &error);
+                report_error!(self.env, &error, topic = &topic, "failed to update the partitions of topic {topic}");
             }
             controller.report_snapshot_error();
         }

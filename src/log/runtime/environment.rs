@@ -1,5 +1,6 @@
 //! The clock, the random number generator, the closed flag and the errors that all components of a node share.
 
+use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
@@ -13,6 +14,7 @@ use crate::types::{NodeId, TopicId};
 use crate::util::backoff::Backoff;
 use crate::util::random::Random;
 use crate::util::sync::{Mutex, Notify};
+use crate::util::trace;
 
 /// Provides the time and random numbers, and tracks whether the node is open.
 pub(crate) struct Environment {
@@ -28,7 +30,7 @@ pub(crate) struct Environment {
     failure: OnceLock<Error>,
     /// Fires when `closed` or `failure` is set.
     stopped: Notify,
-    background_errors: Arc<BackgroundErrors>,
+    background_errors: BackgroundErrors,
 }
 
 impl Environment {
@@ -41,7 +43,7 @@ impl Environment {
         seed: u64,
     ) -> Self {
         let clock_monitor = Arc::new(ClockMonitor::new(&directory, clock.now()));
-        let background_errors = Arc::new(BackgroundErrors::new(&directory, Arc::clone(&clock)));
+        let background_errors = BackgroundErrors::new(Arc::clone(&clock));
         Self {
             node_id,
             cluster,
@@ -59,6 +61,11 @@ impl Environment {
 
     pub(crate) const fn node_id(&self) -> NodeId {
         self.node_id
+    }
+
+    /// Returns the id of this node, or `None` if the log is standalone.
+    pub(crate) fn cluster_node_id(&self) -> Option<NodeId> {
+        self.cluster.is_some().then_some(self.node_id)
     }
 
     /// Returns the cluster configuration, or `None` if the log is standalone.
@@ -159,7 +166,7 @@ impl Environment {
         self.stopped.until(|| self.failure()).await;
     }
 
-    pub(crate) const fn background_errors(&self) -> &Arc<BackgroundErrors> {
+    pub(crate) const fn background_errors(&self) -> &BackgroundErrors {
         &self.background_errors
     }
 
@@ -197,6 +204,18 @@ impl Environment {
     /// Fires when [`Self::check_open`] starts to fail.
     pub(crate) const fn stopped(&self) -> &Notify {
         &self.stopped
+    }
+}
+
+impl fmt::Debug for Environment {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Environment").field("directory", &self.directory).finish_non_exhaustive()
+    }
+}
+
+impl trace::Subject for Environment {
+    fn event_fields(&self) -> trace::Fields<'_> {
+        self.directory.event_fields().node(self.cluster_node_id())
     }
 }
 

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use super::background_errors::report_error;
 use super::completion::Completion;
 use super::executor::BlockingJob;
 use super::scheduled_task::ScheduledTask;
@@ -147,7 +148,7 @@ impl RequestPool {
             state.retry_spawn_at = Some(now.after(SPAWN_RETRY_DELAY));
             drop(state);
             let error = Error::io("start a thread for", env.directory(), error);
-            env.background_errors().report("send a request to the object store", &error);
+            report_error!(env, &error, "failed to send a request to the object store");
             self.scheduler.wake();
             return;
         }

@@ -26,6 +26,7 @@
 //! Tasks hold a strong reference to the scheduler in order to wake it. To avoid a cycle, the scheduler holds only weak
 //! references to tasks. It holds no lock while a task runs.
 
+use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -34,6 +35,7 @@ use std::task::{Context, Poll, Waker, ready};
 use std::thread::{JoinHandle, ThreadId};
 use std::time::Duration;
 
+use super::background_errors::report_error;
 use super::client_tasks::ClientTasks;
 use super::clock_driver::ClockDriver;
 use super::completion::Completion;
@@ -242,7 +244,7 @@ impl Scheduler {
     /// Fails the node, and releases everything that waits for its background work. The caller must hold no locks.
     fn fail_after_panic(&self) {
         let error = Error::Internal { reason: PANICKED };
-        trace::error(self.env.directory(), || PANICKED);
+        trace::error!(self.env, "{PANICKED}");
         self.env.fail(error.clone());
         self.notify_listeners();
         // The cause of the panic may persist. Ignore a further panic, which the panic hook has already reported, so
@@ -742,7 +744,7 @@ impl Scheduler {
             // monitor's thread would then deadlock, so skip it. The thread exits after the callback returns.
             let Some(_wait) = ThreadWait::begin(handle.thread().id()) else { continue };
             if handle.join().is_err() {
-                trace::error(self.env.directory(), || "a background thread panicked");
+                trace::error!(self.env, "a background thread panicked");
             }
         }
     }
@@ -768,7 +770,7 @@ impl WorkerHost for Scheduler {
     }
 
     fn report_failed_spawn(&self, error: &Error) {
-        self.env.background_errors().report("add a worker thread", error);
+        report_error!(self.env, error, "failed to add a worker thread");
     }
 }
 
@@ -778,7 +780,14 @@ impl Tick for Scheduler {
     }
 }
 
+impl fmt::Debug for Scheduler {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Scheduler").finish_non_exhaustive()
+    }
+}
+
 /// Unregisters a signal passed to [`Scheduler::listen`] when dropped.
+#[derive(Debug)]
 pub(crate) struct NodeListenerGuard {
     scheduler: Arc<Scheduler>,
     signal: sync::Arc<Signal>,
@@ -791,6 +800,7 @@ impl Drop for NodeListenerGuard {
 }
 
 /// Wakes the timer thread, without taking a lock if it is already awake.
+#[derive(Debug)]
 struct TimerWaker {
     awake: AtomicBool,
     signal: Signal,

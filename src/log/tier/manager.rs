@@ -20,6 +20,7 @@ use crate::log::fetch::partition_client::PartitionClient;
 use crate::log::manager::local_topics::{LocalTopics, Route, Target, Topic};
 use crate::log::metadata::controller_client::ControllerClient;
 use crate::log::replica::Replica;
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::executor::{Task, race};
 use crate::partition::Partition;
 use crate::tiering::bucket::StoreBackoff;
@@ -27,7 +28,6 @@ use crate::tiering::format::{CATALOG_KEY, PartitionPrefix, tier_prefix};
 use crate::tiering::{AttachMode, AttachReport};
 use crate::types::{Fault, Offset};
 use crate::util::collections::SortedMap;
-use crate::util::sort::sort_by_key;
 use crate::util::sync::Mutex;
 
 /// The interval at which the uploaders look for new records. Appends do not wake them, and so cost nothing extra.
@@ -183,7 +183,13 @@ impl UploadManager {
             let key = conflicts.keys().find(|key| *key == CATALOG_KEY || PartitionPrefix::of_key(key) == Some(*prefix));
             partition.tier().set_conflict(key.map(|key| remote.bucket.location(key)));
             if let Err(error) = partition.tiered_log().check_no_conflict() {
-                remote.env().background_errors().report(&format!("continue {}", partition.name()), &error);
+                report_error!(
+                    remote.env(),
+                    &error,
+                    partition = partition.name(),
+                    "failed to continue {}",
+                    partition.name()
+                );
             }
             if is_log_in_conflict {
                 partition.tiered_log().update_faults(prefix.tier, |faults| faults.add_seen(Fault::Manifest));
@@ -199,7 +205,7 @@ impl UploadManager {
             if image.topics().all(|topic| topic.tier != Some(prefix.tier)) {
                 let detail = "these objects contradicted their topic, so only an operator may delete them";
                 let error = remote.bucket.raise(&tier_prefix(prefix.tier), TierProblem::Diverged, detail);
-                remote.env().background_errors().report("remove a deleted topic from the object store", &error);
+                report_error!(remote.env(), &error, "failed to remove a deleted topic from the object store");
             }
         }
     }
@@ -317,7 +323,7 @@ impl UploadManager {
             requests.push((led, offsets));
         }
         // The committed offsets wait for the other partitions, whose errors name the cause.
-        sort_by_key(&mut requests, |(led, _)| led.stores_group_offsets());
+        requests.sort_by_key(|(led, _)| led.stores_group_offsets());
         for (led, offsets) in requests {
             wait_for_commit(&led, &offsets, started, deadline).await?;
         }

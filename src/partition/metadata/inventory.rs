@@ -303,7 +303,7 @@ impl Inventory {
 }
 
 /// How far the log is known to be synced. A retraction resets both offsets.
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct SyncedOffsets {
     /// The highest one that was reported. The file lacks it if a write has failed.
     latest: Offset,
@@ -312,6 +312,7 @@ struct SyncedOffsets {
 }
 
 /// Keeps `inventory.taffrail` up to date. A failed update only weakens the checks of the next recovery.
+#[derive(Debug)]
 pub(crate) struct InventoryWriter {
     storage: Arc<dyn Storage>,
     directory: PathBuf,
@@ -359,11 +360,19 @@ impl InventoryWriter {
             match self.replace_atomically(&inventory) {
                 Ok(()) => return,
                 // Overwriting the file works even on a full disk.
-                Err(error) => trace::warn(&self.path(), || format!("overwriting the list of segments: {error}")),
+                Err(error) => trace::warn!(
+                    trace::Fields::of_partition_file(&self.path()),
+                    error = &error,
+                    "overwriting the list of segments"
+                ),
             }
         }
         if let Err(error) = self.write(&inventory) {
-            trace::warn(&self.path(), || format!("failed to record the list of segments: {error}"));
+            trace::warn!(
+                trace::Fields::of_partition_file(&self.path()),
+                error = &error,
+                "failed to record the list of segments"
+            );
         }
     }
 

@@ -3,6 +3,7 @@
 //! A read takes no writer lock. It works on a view of the segments. A read returns whole batches from one segment,
 //! without copying them, after validating their framing and checksums. The returned bytes never change.
 
+use std::fmt;
 use std::iter::FusedIterator;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +24,6 @@ use crate::record::decode::{RecordView, Records};
 use crate::record::owned::{OwnedRecord, OwnedRecords};
 use crate::segment::{AbortedRange, AbortedTransaction, Decoding, ReadBounds, SegmentReader};
 use crate::types::{IsolationLevel, LeaderEpoch, Offset, ProducerId, Timestamp, TopicPartition};
-use crate::util::sort::sort_by_key;
 use crate::util::sync;
 
 /// Options for [`Partition::read`].
@@ -124,7 +124,7 @@ pub struct OffsetAndTimestamp {
 ///
 /// The batches are already validated, so iteration cannot fail. Their bytes remain valid and unchanged even if the log
 /// is truncated, compacted or closed.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 pub struct FetchData {
     fetch_offset: Offset,
     next_offset: Offset,
@@ -137,6 +137,17 @@ pub struct FetchData {
     aborted: Vec<bool>,
     /// Keeps the segment's files from being unlinked.
     segment: Option<Arc<SegmentReader>>,
+}
+
+impl fmt::Debug for FetchData {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FetchData")
+            .field("fetch_offset", &self.fetch_offset)
+            .field("next_offset", &self.next_offset)
+            .field("high_watermark", &self.high_watermark)
+            .field("batches", &self.batches.len())
+            .finish_non_exhaustive()
+    }
 }
 
 impl FetchData {
@@ -257,12 +268,18 @@ impl IntoIterator for FetchData {
 }
 
 /// An owning iterator over the records of a [`FetchData`].
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[must_use = "iterators are lazy and do nothing unless consumed"]
 pub struct IntoFetchedRecords {
     fetched: FetchData,
     next_batch: usize,
     current: Option<OwnedRecords>,
+}
+
+impl fmt::Debug for IntoFetchedRecords {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("IntoFetchedRecords").field("fetched", &self.fetched).finish_non_exhaustive()
+    }
 }
 
 impl Iterator for IntoFetchedRecords {
@@ -380,12 +397,18 @@ impl<'a> VisibleBatches<'a> {
 }
 
 /// An iterator over the records of a [`FetchData`].
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[must_use = "iterators are lazy and do nothing unless consumed"]
 pub struct FetchedRecords<'a> {
     visible: VisibleBatches<'a>,
     current: Records<'a>,
     fetch_offset: Offset,
+}
+
+impl fmt::Debug for FetchedRecords<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FetchedRecords").field("fetch_offset", &self.fetch_offset).finish_non_exhaustive()
+    }
 }
 
 impl FetchedRecords<'_> {
@@ -867,7 +890,7 @@ fn is_transactional_data(batch: Batch<'_>) -> bool {
 
 /// Returns, for each fetched batch, whether it belongs to an aborted transaction.
 fn aborted_batches(mut entries: Vec<AbortedRange>, fetched: &FetchData) -> Vec<bool> {
-    sort_by_key(&mut entries, |entry| entry.first_offset);
+    entries.sort_by_key(|entry| entry.first_offset);
     let mut pending = entries.into_iter().peekable();
     let mut open: Vec<AbortedRange> = Vec::new();
     let mut aborted = Vec::with_capacity(fetched.batches.len());

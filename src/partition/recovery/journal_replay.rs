@@ -22,7 +22,6 @@ use crate::storage::unreadable::read_or_zeros;
 use crate::storage::{Storage, StorageFile};
 use crate::types::Offset;
 use crate::util::collections::SortedMap;
-use crate::util::sort::sort_by_key;
 use crate::util::trace;
 
 /// The maximum size of one of the two files: half of the largest configurable journal.
@@ -77,7 +76,7 @@ impl JournalContents {
             }
         }
         for entries in entries.values_mut() {
-            sort_by_key(entries, |entry| (entry.base_offset, entry.position));
+            entries.sort_by_key(|entry| (entry.base_offset, entry.position));
         }
         Ok(Self { entries, is_incomplete })
     }
@@ -184,7 +183,10 @@ fn is_lost_active_segment(storage: &dyn Storage, directory: &Path, base: Offset)
 /// Durably saves the batches of `entries` in a `.kept` file beside their segment.
 fn set_aside(storage: &dyn Storage, stamp: &JournalStamp, segment: &Path, entries: &[Entry]) -> Result<()> {
     let path = segment.with_extension(format!("journal-{:016x}.kept", stamp.id));
-    trace::warn(&path, || "setting aside journal entries whose segment is missing, or is another copy");
+    trace::warn!(
+        trace::Fields::of_partition_file(&path),
+        "setting aside journal entries whose segment is missing, or is another copy"
+    );
     let batches: Vec<&[u8]> = entries.iter().map(|entry| entry.data.as_ref()).collect();
     write_and_rename(storage, &path, &batches.concat())?;
     sync_directory(storage, &stamp.directory)

@@ -38,6 +38,7 @@ use crate::util::trace;
 type OpenSegment<'a> = &'a dyn Fn(Offset, u64) -> Result<Segment>;
 
 /// The files that remain after the cleanup.
+#[derive(Debug)]
 pub(crate) struct DirectoryContents {
     /// Base offset and file size of each segment, in ascending order.
     pub(crate) segment_files: Vec<(Offset, u64)>,
@@ -268,7 +269,7 @@ impl<'a> SwapFiles<'a> {
         if self.has_corruption(dir)? {
             for (base, _) in files_with_suffix(entries, ".log") {
                 if is_old(base) {
-                    trace::warn(&dir.path, || format!("setting aside segment {base}, whose replacement is corrupt"));
+                    trace::warn!(dir, "setting aside segment {base}, whose replacement is corrupt");
                     dir.quarantine(base, &mut Vec::new())?;
                 }
             }

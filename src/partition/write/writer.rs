@@ -412,7 +412,7 @@ impl Writer {
         if self.dir.is_replica()
             && let Err(error) = self.dir.save_staged_checkpoint(CheckpointKind::LogStart)
         {
-            trace::warn(&self.dir.path, || format!("failed to record the list of segments: {error}"));
+            trace::warn!(self.dir, error = &error, "failed to record the list of segments");
             return;
         }
         let view = self.published.view();
@@ -593,7 +593,10 @@ impl Writer {
                 self.producers.ensure_durable_snapshot(offset)?;
             }
         }
-        let start = first_kept.unwrap_or(Offset::ZERO).max(start);
+        let start = match first_kept {
+            Some(base) => base.max(start),
+            None => start,
+        };
         let needs_directory_sync =
             self.log.unsynced_directory_version().is_some() && start >= self.flush.synced_offset();
         Ok(PendingDeletion { count, start, snapshot, needs_directory_sync })

@@ -35,6 +35,7 @@ mod outbound;
 mod tests;
 mod typed;
 
+use std::fmt;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -54,6 +55,7 @@ use crate::error::{Error, LogDirProblem, OtherError, Result};
 use crate::ids::MetadataLogId;
 use crate::log::leader::{Leader, LeaderCall};
 use crate::log::manager::local_topics::LocalTopics;
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::environment::{Environment, mix_seed};
 use crate::log::runtime::executor::{BoxFuture, Executor};
 use crate::log::runtime::scheduler::NetworkPoller;
@@ -336,7 +338,7 @@ impl Router {
             Outcome::Rejected { version } => {
                 // Most callers are background tasks that retry without reporting anything.
                 let error = unsupported_version(to, version);
-                self.env.background_errors().report("reach another node", &error);
+                report_error!(self.env, &error, "failed to reach another node");
                 Err(error)
             }
         }
@@ -585,6 +587,12 @@ impl NetworkPoller for Router {
 
     fn close(&self) {
         self.shut_down();
+    }
+}
+
+impl fmt::Debug for Router {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Router").finish_non_exhaustive()
     }
 }
 

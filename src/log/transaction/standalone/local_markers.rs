@@ -17,6 +17,7 @@ use crate::log::coordinator::txn_marker::TxnMarkerEntry;
 use crate::log::group::coordinator::GroupCoordinator;
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::replica::Replica;
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::COMPLETION_POLL_INTERVAL;
 use crate::log::transaction::context::PendingMarkers;
@@ -101,7 +102,7 @@ impl LocalMarkers {
     }
 
     fn on_append_failure(&mut self, name: TopicPartition, error: &Error) {
-        self.targets.env.background_errors().report("write a transaction marker", error);
+        report_error!(self.targets.env, error, partition = &name, "failed to write a transaction marker");
         self.unsent.push(name);
     }
 
