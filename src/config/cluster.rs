@@ -193,10 +193,12 @@ impl ClusterConfig {
         self
     }
 
-    /// Sets the durability of `__consumer_offsets` and `__transaction_state`. Has no effect once they exist.
+    /// Sets the durability of `__consumer_offsets` and `__transaction_state` when they are created.
     /// Default: [`Durability::Auto`].
     ///
     /// Use [`Durability::Sync`] if committed offsets and transactions must survive a power loss on all nodes at once.
+    /// If the topics already exist without it, the node reports a background error until you change them with
+    /// `Log::set_topic_config`.
     pub const fn internal_topic_durability(mut self, durability: Durability) -> Self {
         self.internal_topic_durability = durability;
         self

@@ -517,3 +517,19 @@ fn synced_offset_commit_survives_a_power_loss_on_all_nodes() {
     cluster.run_for(10 * SECOND);
     assert_eq!(committed(&cluster, 0), Some(7));
 }
+
+#[test]
+fn durability_that_comes_too_late_for_the_offsets_topic_is_reported_until_it_is_set() {
+    let cluster = TestCluster::builder(3).config(|config| config.offsets_topic_partitions(1)).start();
+    cluster.create_topic(TOPIC, topic());
+    commit(&mut manual_consumer(&cluster, 0), 7).unwrap();
+    cluster.try_restart(1, cluster.config().clone().internal_topic_durability(Durability::Sync)).unwrap();
+    cluster.run_for(20 * SECOND);
+    let log = cluster.log(1);
+    let errors = log.background_errors();
+    assert!(errors.iter().any(|error| error.to_string().contains("internal_topic_durability")), "{errors:?}");
+
+    log.set_topic_config("__consumer_offsets", TopicConfig::new().durability(Durability::Sync)).unwrap();
+    cluster.run_for(20 * SECOND);
+    assert!(log.background_errors().is_empty(), "{:?}", log.background_errors());
+}

@@ -118,6 +118,7 @@ fn clients_cannot_break_internal_topics() {
         }
         assert_eq!(set(&mut user, topic, "min.insync.replicas", "1"), 29);
         assert_eq!(set(&mut admin, topic, "min.insync.replicas", "1"), 0);
+        assert_eq!(set(&mut admin, topic, "taffrail.durability", "sync"), 0);
         assert_eq!(admin.call(&Request::new(33, 0).i32(1).i8(2).string(topic).i32(0).i8(0)).skip(8).i16(), 40);
         assert_ne!(topic_error(user.call(&Request::new(20, 1).i32(1).string(topic).i32(1000))), 0);
         assert_ne!(topic_error(user.call(&Request::new(37, 0).i32(1).string(topic).i32(2).i32(-1).i32(1000).i8(0))), 0);

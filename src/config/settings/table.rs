@@ -145,7 +145,8 @@ pub(crate) static SETTINGS: &[Setting] = &[
     Setting::own("taffrail.durability")
         .rust_name("durability")
         .format(|config| format_enum(Durability::NAMES, config.partition.durability))
-        .parse(|config, text| set(&mut config.partition.durability, parse_enum(Durability::NAMES, text))),
+        .parse(|config, text| set(&mut config.partition.durability, parse_enum(Durability::NAMES, text)))
+        .safe_for_internal_topics(),
     Setting::own("taffrail.hold.groups")
         .rust_name("hold_for_groups")
         .format(|config| Some(format_group_list(&config.partition.retention.held_groups)))

@@ -17,6 +17,7 @@ use super::scrubber::{ScrubOptions, Scrubber};
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
 use crate::log::metadata::controller_client::ControllerClient;
+use crate::log::metadata::internal_topics;
 use crate::log::metadata::state_machine::{check_default_factor, is_internal};
 use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::environment::Environment;
@@ -167,6 +168,12 @@ impl Maintenance {
         for topic in self.log_manager.topics().snapshot().values() {
             if let Err(error) = check_default_factor(&topic.name, &topic.config) {
                 report_error!(self.env, &error, topic = &topic.name, "failed to replicate a topic to three nodes");
+            }
+            if let Some(cluster) = self.env.cluster()
+                && is_internal(&topic.name)
+                && let Err(error) = internal_topics::check_durability(&topic.name, &topic.config, cluster)
+            {
+                report_error!(self.env, &error, topic = &topic.name, "failed to apply a setting of the cluster");
             }
         }
         let job = self.retention.threads().begin(DiskJob::Scrub);

@@ -1,7 +1,8 @@
 //! The configuration of the coordinators' state topics, whether this log creates them or imports them from a Kafka
 //! broker.
 
-use crate::config::{CleanupPolicy, TopicConfig};
+use crate::config::{CleanupPolicy, ClusterConfig, Durability, TopicConfig};
+use crate::error::{Error, Result};
 use crate::log::group::state_machine::OFFSETS_TOPIC;
 use crate::log::transaction::state_machine::MAX_STATE_BATCH_BYTES;
 
@@ -23,4 +24,16 @@ pub(crate) fn internal_topic_config(name: &str) -> TopicConfig {
     } else {
         config.max_message_bytes(MAX_STATE_BATCH_BYTES)
     }
+}
+
+/// Fails if `cluster` asks for syncs, but the internal topic `name` was created without them.
+pub(crate) fn check_durability(name: &str, config: &TopicConfig, cluster: &ClusterConfig) -> Result<()> {
+    if cluster.internal_topic_durability != Durability::Sync || config.get_durability() == Durability::Sync {
+        return Ok(());
+    }
+    let reason = format!(
+        "topic {name:?} already exists, and does not wait for syncs; set its taffrail.durability to sync with \
+         `Log::set_topic_config` or kafka-configs.sh"
+    );
+    Err(Error::InvalidConfig { setting: "internal_topic_durability", reason })
 }
