@@ -32,7 +32,9 @@ const PAUSED_UPLOAD_STEPS: u32 = 600;
 pub(crate) fn open_read_only(directory: &Path, store: &Store) -> Result<ReadOnlyLog> {
     let log = store.add_to(Log::builder(directory))?.open_read_only()?;
     if log.is_cluster_node() {
-        note("note: this is one node of a cluster; only its replicas are shown, up to about 10 seconds late");
+        note(
+            "note: this is one node of a cluster; only its replicas are shown, and their last 10 seconds may be missing",
+        );
     }
     note_backup(&log)?;
     Ok(log)
@@ -54,7 +56,7 @@ pub(crate) fn note_backup(log: &ReadOnlyLog) -> Result<()> {
 pub(crate) fn preview(directory: &Path, store: &Store) -> Result<ReadOnlyLog> {
     let log = store.add_to(Log::builder(directory))?.open_read_only()?;
     let reason = if log.is_cluster_node() {
-        "it belongs to a cluster, which only a running node can change; use `taffrail cluster` or Kafka's tools"
+        "it belongs to a cluster, which only a running node can change; use the application's `Log` or Kafka's tools"
     } else if log.backup_info()?.is_some() {
         "it is a backup; make a log from it with `taffrail restore`"
     } else if !directory.join(METADATA_DIR).is_dir() {

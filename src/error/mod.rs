@@ -644,8 +644,8 @@ pub enum Error {
     },
     /// The requested partition count conflicts with the topic's current count, which can only increase.
     #[error(
-        "cannot set the partition count of topic {topic:?} to {requested}: it is {partitions}, and only changes when \
-         partitions are added"
+        "cannot set the partition count of topic {topic:?} to {requested}: it is {partitions}, and can only grow, \
+         through `Log::add_partitions`; to keep it, name the current count"
     )]
     #[non_exhaustive]
     InvalidPartitions {
@@ -657,7 +657,10 @@ pub enum Error {
         requested: u32,
     },
     /// The node does not lead the partition. Nothing was written.
-    #[error("the node is not the leader of {partition}; use a producer or consumer, which finds the leader")]
+    #[error(
+        "the node is not the leader of {partition}; a producer or consumer finds the leader, provided that enough \
+         nodes are running"
+    )]
     #[doc(alias = "NOT_LEADER_OR_FOLLOWER")]
     #[non_exhaustive]
     NotLeader {

@@ -240,7 +240,7 @@ pub enum OtherError {
     UnknownTopicId { id: TopicId },
     /// The node is not the coordinator, or is still loading its state. A request that was in progress may have taken
     /// effect.
-    #[error("the node is not the coordinator for {partition}; retry")]
+    #[error("the node is not the coordinator for {partition}; retry, and check that enough nodes are running")]
     NotCoordinator { partition: TopicPartition },
     /// The node is not the active controller.
     #[error("node {node} is not the active controller; retry")]
