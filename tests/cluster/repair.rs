@@ -198,6 +198,68 @@ fn missing_first_segment_is_detected_without_the_segment_list_file() {
     assert_repaired(&cluster);
 }
 
+/// Writes [`values`] in batches of three, and deletes those before `log_start`. Then stops node 1, which loses its
+/// first segment and its list of segments.
+fn lose_first_segment(log_start: u64) -> TestCluster {
+    let cluster = TestCluster::new(3);
+    cluster.create_topic("t", topic().segment_bytes(200));
+    let producer = cluster.log(0).producer().open().unwrap();
+    for batch in values().chunks(3) {
+        for value in batch {
+            producer.send("t", Record::new(value)).unwrap();
+        }
+        producer.flush().unwrap();
+    }
+    cluster.log(0).delete_records(("t", 0), Offset(log_start)).unwrap();
+    cluster.run_for(SECOND);
+    cluster.stop(1);
+    assert!(cluster.storage(1).contents(segment_path(6)).is_some());
+    Damage::Delete.apply(&cluster.storage(1), segment_path(0));
+    Damage::Delete.apply(&cluster.storage(1), "/log/t-0/inventory.taffrail");
+    cluster
+}
+
+#[track_caller]
+fn assert_repaired_from(cluster: &TestCluster, log_start: u64) {
+    let expected: Vec<_> = (0..).zip(values()).filter(|(offset, _)| *offset >= log_start).collect();
+    cluster.run_until("the replica is complete", || {
+        let records = cluster.log(1).raw_partition("t", 0).and_then(|replica| wal::read_all(&replica));
+        records.is_ok_and(|records| records == expected) && cluster.log(1).recovery_problems().is_empty()
+    });
+    assert_eq!(replica(cluster, 1).log_start_offset(), Offset(log_start));
+}
+
+#[test]
+fn missing_first_segment_is_restored_wherever_the_log_starts() {
+    for log_start in 0..6 {
+        let cluster = lose_first_segment(log_start);
+        for _ in 0..2 {
+            cluster.restart(1);
+            assert_repaired_from(&cluster, log_start);
+            cluster.power_loss(1);
+        }
+    }
+}
+
+#[test]
+fn power_loss_while_a_partly_deleted_batch_is_restored_loses_nothing() {
+    for operations in (0..).step_by(4 * fault_stride()) {
+        let cluster = lose_first_segment(4);
+        cluster.restart(1);
+        let storage = cluster.storage(1);
+        let crash = storage.operation_count() + operations;
+        storage.crash_at(crash);
+        cluster.run_for(SECOND / 2);
+        let has_crashed = storage.operation_count() >= crash;
+        cluster.power_loss(1);
+        cluster.restart(1);
+        assert_repaired_from(&cluster, 4);
+        if !has_crashed {
+            break;
+        }
+    }
+}
+
 #[test]
 fn missing_first_segment_is_detected_after_a_power_loss() {
     for index in sample(0..3) {

@@ -184,6 +184,27 @@ fn replica_that_cannot_be_opened_for_long_goes_offline_until_it_can() {
     assert_isr(&cluster, &[1, 2, 3]);
 }
 
+#[test]
+fn replica_that_is_created_late_is_not_suspected_of_a_loss() {
+    let cluster = start(TestCluster::builder(2));
+    cluster.storage(1).fail_when(|operation| {
+        let frees_name = matches!(operation.kind, OperationKind::Remove | OperationKind::Rename);
+        (frees_name && operation.path.to_string_lossy().contains("/t-")).then_some(Fault::Io)
+    });
+    cluster.log(0).delete_topic("t").unwrap();
+    cluster.log(0).create_topic("t", TopicConfig::new().partitions(3).min_insync_replicas(2)).unwrap();
+    cluster.run_for(22 * SECOND);
+    assert_isr(&cluster, &[2]);
+    cluster.power_loss(2);
+    cluster.storage(1).clear_faults();
+    cluster.run_for(5 * SECOND);
+    cluster.restart(2);
+    cluster.run_for(5 * SECOND);
+    assert_isr(&cluster, &[1, 2]);
+    let losses = cluster.log(0).cluster().unwrap().describe().unwrap().possible_loss;
+    assert!(losses.is_empty(), "{losses:?}");
+}
+
 /// Each request would block another of the threads that serve all clients.
 #[cfg(feature = "wire")]
 #[test]
