@@ -90,7 +90,7 @@ struct Withheld {
     opened: Option<Partition>,
     /// Whether the controller has yet to record the replica's current condition.
     needs_report: bool,
-    /// Whether a shortage has interrupted the creation of this replica, which therefore has no records to lose.
+    /// Whether a shortage or a slow disk has held up the creation of this replica, which has no records to lose.
     is_new: bool,
 }
 
@@ -557,7 +557,8 @@ impl ReplicaLoader {
             let since = waiting_since.get(&request.id()).copied().unwrap_or(now);
             self.waiting_since.insert(request.id(), since);
             if now.since(since) >= max_wait && self.has_complete_replica(request) {
-                self.set_offline(request.id());
+                let is_new = self.creating.contains(&request.id());
+                self.withheld.entry(request.id()).or_insert(Withheld { opened: None, needs_report: true, is_new });
             }
         }
         unopened.retain(|request| busy_directory(request).is_none());
