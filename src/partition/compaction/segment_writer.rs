@@ -54,6 +54,13 @@ impl CleanedSegmentWriter {
         })
     }
 
+    /// Changes the base offset of the first segment. No batch may have been added.
+    pub(in crate::partition) fn restart_at(&mut self, base: Offset) -> Result<()> {
+        self.current = segment_swap::create(&self.dir, base, &self.config, &[self.current.reader().path()])?;
+        self.next_offset = base;
+        Ok(())
+    }
+
     /// Returns the offset after the last batch added, or the base offset if there is none.
     pub(in crate::partition) fn next_offset(&self) -> Offset {
         self.next_offset

@@ -16,6 +16,7 @@ use bytes::Bytes;
 use crate::error::{Error, Result};
 use crate::partition::Partition;
 use crate::partition::compaction::CleanedSegmentWriter;
+use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::published::LogSegments;
 use crate::partition::replica::follower_append::parse_fetched_batches;
 use crate::partition::write::roll::{Roll, RollOutcome};
@@ -163,10 +164,25 @@ impl SegmentRepair {
 
     /// Continues the copy with batches from another replica.
     pub(crate) fn fill(&mut self, patch: &Patch) -> Result<()> {
+        if let Some(first) = patch.headers.first()
+            && self.is_partly_deleted(first)
+        {
+            self.output.restart_at(first.base_offset())?;
+        }
         self.write(&patch.headers, &patch.records)?;
         self.skip_to(patch.next_offset);
         self.is_patched = true;
         Ok(())
+    }
+
+    /// Returns `true` if the copy of the log's first segment must begin with a batch that starts before that segment.
+    ///
+    /// Suppose that the log starts at offset 155, inside the batch 153..160, and that the file with this batch is lost.
+    /// Recovery puts an empty segment at offset 155 in its place, but the copy must start at 153.
+    fn is_partly_deleted(&self, header: &BatchHeader) -> bool {
+        let base = self.original.base_offset();
+        let is_first_segment = self.partition.inner.published.view().segments.index_of(&self.original) == Some(0);
+        is_first_segment && self.output.next_offset() == base && header.base_offset() < base
     }
 
     /// Leaves the remaining offsets below `offset` out of the copy.
@@ -201,6 +217,13 @@ impl SegmentRepair {
             // The copied batches may contain records that compaction had already removed here. Compact this range
             // again. Otherwise, those records would outlive the tombstones that deleted them.
             writer.mark_dirty_from(base)?;
+        }
+        if let Some(first) = copies.first()
+            && first.base_offset() < base
+        {
+            // The name of the first segment will no longer keep the deleted records hidden.
+            inner.dir.write_checkpoint(CheckpointKind::LogStart, inner.published.view().local_log_start)?;
+            writer.producers.copy_first_snapshot(base, first.base_offset())?;
         }
         writer.replace_segments(std::slice::from_ref(&self.original), &copies, has_gaps)?;
         inner.dir.forget_suspected(&(base..self.remaining.end));

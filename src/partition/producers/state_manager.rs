@@ -101,6 +101,15 @@ impl ProducerStateManager {
         Ok(())
     }
 
+    /// Prepares for the first segment to start at `new_base` instead of `base`, which is in the middle of a batch. Only
+    /// a snapshot at the start of a segment is kept.
+    pub(crate) fn copy_first_snapshot(&mut self, base: Offset, new_base: Offset) -> Result<()> {
+        match self.files.snapshots.read_newest(&self.dir, base)? {
+            Some((_, producers)) => self.files.snapshots.replace(&self.dir, new_base, &producers),
+            None => Ok(()),
+        }
+    }
+
     /// Returns the newest snapshot at or below `end` with its offset, or an empty one at offset 0.
     pub(crate) fn read_snapshot(&mut self, end: Offset) -> Result<(Offset, ProducerState)> {
         Ok(self.files.snapshots.read_newest(&self.dir, end)?.unwrap_or_default())
