@@ -520,15 +520,21 @@ fn append_and_sync(accumulator: &RecordAccumulator, metadata: &ProducerMetadata)
     accumulator.append_uncontended(MonotonicTime(u64::MAX), |_, _| ());
     accumulator.flush_open_batches();
     let queues = metadata.queues();
+    // Collect all tickets before the first wait. Other threads keep appending, so each partition would otherwise have
+    // a newer append by the time of its turn, and would cost another sync.
+    let mut pending = Vec::with_capacity(queues.len());
     for queue in &queues {
         // This also waits for appends on other threads. The context records any failure.
         let _ = queue.flush_all();
+        if let Some(sender) = StandaloneSender::of(queue) {
+            pending.push((sender, sender.tickets()));
+        }
     }
     // Wait for every partition, even after an error, and return the first error.
     let parallelism = accumulator.context.node.scheduler().parallelism();
-    parallelism.try_sync_each(queues.len(), &|index| match StandaloneSender::of(&queues[index]) {
-        Some(sender) => sender.wait_all_durable(),
-        None => Ok(()),
+    parallelism.try_sync_each(pending.len(), &|index| {
+        let (sender, tickets) = &pending[index];
+        sender.wait_all_durable(tickets)
     })
 }
 

@@ -311,17 +311,21 @@ impl StandaloneSender {
         Ok(if self.leader.was_recovered(ticket) { SyncOutcome::Durable } else { SyncOutcome::Lost })
     }
 
-    /// Blocks until all appends are durable, if `acks` requires it.
+    /// Returns the tickets that cover all appends so far, unless those are known to be durable.
+    pub(super) fn tickets(&self) -> Vec<AppendTicket> {
+        self.send_state.lock().tickets()
+    }
+
+    /// Blocks until the appends of `tickets` are durable, if `acks` requires it.
     ///
     /// A permanent failure is returned once. After a transient one, such as a full disk, the next call waits for the
     /// same append again.
-    pub(super) fn wait_all_durable(&self) -> Result<()> {
-        let tickets = self.send_state.lock().tickets();
+    pub(super) fn wait_all_durable(&self, tickets: &[AppendTicket]) -> Result<()> {
         if self.context.config.acks != Acks::All {
             return Ok(());
         }
         let mut result = Ok(());
-        for ticket in tickets {
+        for &ticket in tickets {
             let durable = self.wait_durable(ticket);
             // Polling tells the two kinds of failure apart. It returns a permanent failure again, but returns `None` if
             // a later sync could still succeed.

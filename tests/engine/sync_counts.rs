@@ -207,6 +207,27 @@ fn no_journal() -> JournalConfig {
 }
 
 #[test]
+fn flush_does_not_wait_for_records_that_are_sent_during_its_syncs() {
+    let storage = HookedStorage::new(MemoryStorage::new(1).shared());
+    let log = Log::builder("/log").storage(storage.shared()).background_threads(false).open().unwrap();
+    log.create_topic("t", TopicConfig::new().partitions(2)).unwrap();
+    let producer = log.producer().batch_size(1).open().unwrap();
+    let earlier = producer.send("t", Record::new("earlier").partition(0)).unwrap();
+    let other_handler = producer.clone();
+    storage.set_non_reentrant_hook(HookPoint::AfterSync, move |path| {
+        if path.starts_with("/log/t-0") {
+            other_handler.send("t", Record::new("later").partition(1)).unwrap();
+        }
+    });
+    producer.flush().unwrap();
+    storage.clear_hooks();
+    earlier.try_wait().unwrap().unwrap();
+    let other = log.raw_partition("t", 1).unwrap();
+    assert!(other.log_end_offset() > Offset::ZERO);
+    assert_eq!(other.high_watermark(), Offset::ZERO);
+}
+
+#[test]
 fn first_writes_to_new_partitions_overlap_their_syncs() {
     let (storage, log) = start(JournalConfig::new(), TopicConfig::new().flush_interval(NEVER));
     assert_syncs_overlap(&storage, HookPoint::BeforeDirectorySync, || write_everywhere(&log, MANY_PARTITIONS));
