@@ -325,9 +325,10 @@ impl FlushChannel {
         if !state.is_empty() {
             return;
         }
-        match timeout {
-            Some(timeout) => wait_for(&self.has_messages, &mut state, timeout),
-            None => self.has_messages.wait(&mut state),
+        if let Some(timeout) = timeout {
+            wait_for(&self.has_messages, &mut state, timeout);
+        } else {
+            self.has_messages.wait(&mut state);
         }
     }
 

@@ -206,8 +206,12 @@ impl Condvar {
         self.0.wait(&mut guard.inner);
     }
 
-    pub(super) fn wait_for<T>(&self, guard: &mut MutexGuard<'_, T>, timeout: Duration) {
-        self.0.wait_for(&mut guard.inner, timeout);
+    pub(super) fn wait_for<T>(
+        &self,
+        guard: &mut MutexGuard<'_, T>,
+        timeout: Duration,
+    ) -> parking_lot::WaitTimeoutResult {
+        self.0.wait_for(&mut guard.inner, timeout)
     }
 
     pub(crate) fn notify_one(&self) -> bool {

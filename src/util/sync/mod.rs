@@ -52,9 +52,10 @@ mod primitives {
     pub(crate) use std::sync::Arc;
     pub(crate) use std::sync::atomic;
 
-    /// Waits until notified or until `timeout` has passed.
-    pub(crate) fn wait_for<T>(condvar: &Condvar, guard: &mut MutexGuard<'_, T>, timeout: std::time::Duration) {
-        condvar.wait_for(guard, timeout);
+    /// Waits until notified or until `timeout` has passed. Returns `true` if notified.
+    pub(crate) fn wait_for<T>(condvar: &Condvar, guard: &mut MutexGuard<'_, T>, timeout: std::time::Duration) -> bool {
+        let result = condvar.wait_for(guard, timeout);
+        !result.timed_out()
     }
 }
 
@@ -147,8 +148,9 @@ mod primitives {
     }
 
     /// Waits until notified. The timeout is ignored because loom does not model time.
-    pub(crate) fn wait_for<T>(condvar: &Condvar, guard: &mut MutexGuard<'_, T>, _timeout: std::time::Duration) {
+    pub(crate) fn wait_for<T>(condvar: &Condvar, guard: &mut MutexGuard<'_, T>, _timeout: std::time::Duration) -> bool {
         condvar.wait(guard);
+        true
     }
 }
 

@@ -36,20 +36,22 @@ impl Signal {
     }
 
     /// Blocks until the signal is raised or `timeout` passes, and resets it. Returns `true` if the signal was raised.
-    /// It may also return `true` spuriously.
+    /// It may also return `true` spuriously, but `false` always means that the timeout has passed.
     pub(crate) fn wait(&self, timeout: Duration) -> bool {
         let handshakes = self.retry_handshakes();
         let mut raised = self.raised.lock();
+        // `raise` notifies after it has unlocked, so the previous wait may already have reset the flag that it set.
+        let mut was_notified = false;
         if !*raised && !timeout.is_zero() {
             match handshakes {
-                HandshakeProgress::NonePending => wait_for(&self.changed, &mut raised, timeout),
+                HandshakeProgress::NonePending => was_notified = wait_for(&self.changed, &mut raised, timeout),
                 HandshakeProgress::StillPending => back_off(&self.changed, &mut raised, timeout),
                 HandshakeProgress::JustCompleted => {}
             }
         }
         let was_raised = std::mem::take(&mut *raised);
         let may_have_missed_change = handshakes != HandshakeProgress::NonePending;
-        was_raised || may_have_missed_change
+        was_raised || was_notified || may_have_missed_change
     }
 
     /// Returns the listener ids of the events whose state must be checked again, and forgets them.
@@ -120,5 +122,35 @@ pub(super) fn back_off<T>(changed: &Condvar, guard: &mut MutexGuard<'_, T>, time
     {
         let _ = (changed, guard, duration);
         loom::thread::yield_now();
+    }
+}
+
+#[cfg(all(test, loom))]
+mod loom_tests {
+    use std::time::Duration;
+
+    use super::super::Arc;
+    use super::super::atomic::{AtomicU64, Ordering};
+    use super::Signal;
+
+    #[test]
+    fn loom_wait_without_a_timeout_never_times_out() {
+        const RAISES: u64 = 2;
+        loom::model(|| {
+            let shared = Arc::new((Signal::default(), AtomicU64::new(0)));
+            let raiser = Arc::clone(&shared);
+            let thread = loom::thread::spawn(move || {
+                let (signal, count) = &*raiser;
+                for _ in 0..RAISES {
+                    count.fetch_add(1, Ordering::SeqCst);
+                    signal.raise();
+                }
+            });
+            let (signal, count) = &*shared;
+            while count.load(Ordering::SeqCst) < RAISES {
+                assert!(signal.wait(Duration::MAX));
+            }
+            thread.join().unwrap();
+        });
     }
 }
