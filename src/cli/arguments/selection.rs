@@ -101,6 +101,12 @@ fn parse_time(text: &str) -> Option<Timestamp> {
         let age_millis = i64::try_from(age.as_millis()).ok()?;
         return SystemClock.wall().0.checked_sub(age_millis).map(Timestamp);
     }
+    // `humantime` would ignore the time zone in `12:00:00.000+02:00`, and any text after the `Z` in `12:00:00Z`.
+    if let Some(zone_start) = text.find(['+', 'Z'])
+        && !matches!(&text[zone_start..], "Z" | "+00:00")
+    {
+        return None;
+    }
     let time = match humantime::parse_rfc3339_weak(text) {
         Ok(time) => time,
         // A date stands for its midnight.

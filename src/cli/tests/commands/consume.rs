@@ -34,6 +34,10 @@ fn invalid_arguments_are_rejected() {
         ("d orders:1@-1", "the offset"),
         ("d orders --from", "a value is required for '--from"),
         ("d orders --from today", "--from"),
+        ("d orders --from 2024-05-01T12:00:00+02:00", "a UTC time"),
+        ("d orders --from 2024-05-01T12:00:00.000+02:00", "a UTC time"),
+        ("d orders --from 2024-05-01T12:00:00.000-05:00", "a UTC time"),
+        ("d orders --from 2024-05-01T12:00:00Z+0200", "a UTC time"),
         ("d orders --from @1 --from latest", "cannot be used multiple times"),
         ("d orders --tail", "unexpected argument '--tail'"),
     ] {
@@ -64,7 +68,7 @@ fn starts_at_requested_position() {
     assert_eq!(consume("my.orders:1@1"), lines[4..]);
     assert_eq!(consume("my.orders my.orders:0@2"), lines[2..]);
     assert_eq!(consume("my.orders -n 4"), lines[..4]);
-    for from in ["@25", "1970-01-01T00:00:00.025Z", "2"] {
+    for from in ["@25", "1970-01-01T00:00:00.025Z", "1970-01-01T00:00:00.025+00:00", "2"] {
         assert_eq!(consume(&format!("my.orders --from {from}")), [lines[2].clone(), lines[5].clone()], "{from}");
     }
     for from in ["earliest", "@-5", "1970-01-01", "500years"] {
