@@ -22,9 +22,17 @@ impl FromStr for Address {
         const EXPECTED: &str = "expected HOST:PORT or PORT, such as localhost:9092 or 9092";
 
         let (host, port) = text.rsplit_once(':').unwrap_or((DEFAULT_HOST, text));
-        let host = host.trim_matches(['[', ']']);
-        // A URL has slashes, and a list has commas.
-        if host.is_empty() || host.len() > MAX_HOST_BYTES || host.contains(['/', ',']) {
+        // A URL has slashes, and a list has commas or spaces.
+        if host.contains(['/', ',', ' ']) {
+            return Err(EXPECTED);
+        }
+        let host = match host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+            Some(ipv6) => ipv6,
+            // Without brackets, the last group of `fd00::1:2` would be taken for the port.
+            None if host.contains(':') => return Err("expected HOST:PORT or PORT, with an IPv6 host in brackets"),
+            None => host,
+        };
+        if host.is_empty() || host.len() > MAX_HOST_BYTES || host.contains(['[', ']']) {
             return Err(EXPECTED);
         }
         let port = port.parse().map_err(|_| EXPECTED)?;

@@ -290,7 +290,7 @@ fn every_address_can_be_a_port_alone() {
 fn malformed_address_is_an_invalid_argument() {
     let workspace = Workspace::new();
     for option in ["--listen ", "--http ", "--advertise ", "--node-id 1 --peers 1="] {
-        for address in ["localhost", "65536", ":9092", "http://localhost:9092"] {
+        for address in ["localhost", "65536", ":9092", "http://localhost:9092", "::1", "fd00::1:2", "a:1:1", "[a:1"] {
             let run = workspace.run(&format!("serve data {option}{address}"));
             assert!(run.code == Some(2) && run.stderr.contains("expected HOST:PORT or PORT"), "{option}: {run:?}");
         }
