@@ -81,10 +81,18 @@ fn parent(path: &Path) -> PathBuf {
 pub(crate) fn root(path: &Path) -> PathBuf {
     let parent = parent(path);
     match (PathKind::of(path), PathKind::of(&parent)) {
-        (PathKind::Segment | PathKind::OtherFile, PathKind::Partition) => root(&parent),
+        (PathKind::Segment | PathKind::OtherFile, PathKind::Partition) if !holds_loose_segments(&parent) => {
+            root(&parent)
+        }
         (PathKind::OtherFile | PathKind::Partition, kind) if kind.has_partitions() => parent,
         _ => path.to_owned(),
     }
+}
+
+/// Returns `true` if only its segments make `directory` look like a partition, as when a segment was copied to `/tmp`.
+fn holds_loose_segments(directory: &Path) -> bool {
+    let has_partition_files = PARTITION_FILES.iter().any(|name| directory.join(name).exists());
+    !has_partition_files && !PathKind::of(&parent(directory)).has_partitions()
 }
 
 /// Says what to do with a file or a partition, for a command that needs the directory of a log.

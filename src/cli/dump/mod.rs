@@ -56,6 +56,10 @@ fn parse_partition(text: &str) -> Result<String> {
 fn selected_path(arguments: &Arguments) -> Result<PathBuf> {
     let Arguments { path, partition } = arguments;
     if !path.is_file() {
+        if path.exists() && !path.is_dir() {
+            let path = path.display();
+            return Err(format!("{path} is not a regular file; save its contents as a .log file, and dump that").into());
+        }
         // Report a missing or unreadable directory as such.
         path.read_dir().map_err(|error| Error::io("open", path, error))?;
     }

@@ -80,6 +80,12 @@ fn wrong_path_is_reported_and_not_modified() {
     assert!(workspace.snapshot() == before);
 }
 
+#[test]
+#[cfg(unix)]
+fn dump_of_a_pipe_or_device_asks_for_a_regular_file() {
+    Workspace::new().fails("dump /dev/null", "is not a regular file; save its contents");
+}
+
 /// Returns the arguments of the first command that `message` suggests.
 #[track_caller]
 fn suggestion(message: &str) -> &str {
@@ -124,6 +130,17 @@ fn command_that_is_suggested_for_corruption_repairs_it() {
         workspace.ok("repair data --write");
         workspace.ok("verify data");
     }
+}
+
+#[test]
+fn repair_is_not_suggested_for_the_directory_of_a_copied_segment() {
+    let workspace = Workspace::with_orders(4);
+    let copy = "downloads/00000000000000000000.log";
+    fs::create_dir(workspace.path("downloads")).unwrap();
+    fs::copy(workspace.path("data/orders-0/00000000000000000000.log"), workspace.path(copy)).unwrap();
+    workspace.flip_bit(copy, 70);
+    let run = workspace.run(&format!("dump {copy}"));
+    assert!(run.code == Some(1) && run.stdout.contains("that the damaged file belongs to"), "{run:?}");
 }
 
 #[test]
