@@ -271,6 +271,7 @@ impl Ledger {
 pub(crate) mod transport {
     use std::collections::{BTreeMap, VecDeque};
     use std::convert::Infallible;
+    use std::fmt;
     use std::io::{self, ErrorKind, IoSlice};
     use std::net::SocketAddr;
     use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -297,7 +298,6 @@ pub(crate) mod transport {
     const MAX_BACKOFF: Duration = Duration::from_millis(500);
 
     /// One node's connections. Dropping it closes them.
-    #[derive(Debug)]
     pub(crate) struct TokioTransport {
         shared: Arc<Shared>,
         tasks: Mutex<JoinSet<()>>,
@@ -356,6 +356,13 @@ pub(crate) mod transport {
                 outbox.close();
             }
             self.shared.inbox.close();
+        }
+    }
+
+    /// Leaves out the queues, which can hold thousands of frames.
+    impl fmt::Debug for TokioTransport {
+        fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.debug_struct("TokioTransport").field("id", &self.shared.id).finish_non_exhaustive()
         }
     }
 

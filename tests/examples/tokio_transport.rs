@@ -106,3 +106,10 @@ fn close_ends_recv_and_the_connections() {
     });
     keep_alives_until_closed(stream);
 }
+
+#[test]
+fn debug_output_leaves_out_the_queues() {
+    let runtime = Runtime::new().unwrap();
+    let (transport, _) = start_second_node(&runtime);
+    assert_eq!(format!("{transport:?}"), "TokioTransport { id: NodeId(2), .. }");
+}
