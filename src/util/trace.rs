@@ -132,6 +132,13 @@ impl<'a> Fields<'a> {
         self.topic(&name.topic).index(name.partition)
     }
 
+    pub(crate) fn optional_partition(self, name: Option<&'a TopicPartition>) -> Self {
+        match name {
+            Some(name) => self.partition(name),
+            None => self,
+        }
+    }
+
     /// Sets the path. Also sets the topic and the index if the directory has a name such as `orders-0`.
     pub(crate) fn partition_dir(self, directory: &'a Path) -> Self {
         let name = directory.file_name().and_then(|name| name.to_str()).unwrap_or_default();

@@ -269,7 +269,10 @@ impl ReplicaLoader {
             }
         }
         for (id, result) in self.configuring.take_finished() {
-            self.on_configured(id, result);
+            // The result no longer matters if the topic has been deleted.
+            if let Some(metadata) = image.topic_by_id(id.topic_id) {
+                self.on_configured(&metadata.name, id, result);
+            }
         }
         self.stale_configs.extend(self.configuring.pending().map(|(id, _)| id.topic_id));
         self.clear_reported_losses();
@@ -812,7 +815,7 @@ impl ReplicaLoader {
     fn configure(&mut self, metadata: &TopicImage, id: PartitionId, partition: Partition) {
         let config = self.log_manager.partition_config(metadata);
         if !self.scheduler.has_background_threads() {
-            self.on_configured(id, partition.apply_config(config));
+            self.on_configured(&metadata.name, id, partition.apply_config(config));
         } else if self.configuring.contains(id) {
             self.stale_configs.insert(id.topic_id);
         } else {
@@ -821,12 +824,18 @@ impl ReplicaLoader {
         }
     }
 
-    fn on_configured(&mut self, id: PartitionId, result: Result<()>) {
+    fn on_configured(&mut self, topic: &str, id: PartitionId, result: Result<()>) {
         match result {
             // The replica has been removed meanwhile.
             Ok(()) | Err(Error::Closed { .. }) => {}
             Err(error) => {
-                report_error!(self.scheduler.env(), &error, "failed to reconfigure a partition");
+                report_error!(
+                    self.scheduler.env(),
+                    &error,
+                    topic = topic,
+                    index = id.index,
+                    "failed to reconfigure a partition"
+                );
                 self.stale_configs.insert(id.topic_id);
             }
         }

@@ -181,9 +181,10 @@ impl Download {
         let executor = Arc::clone(gate.remote.executor());
         let fetcher = Arc::clone(fetcher);
         let id = log.id;
+        let name = log.partition.name().clone();
         let local = log.partition.local_log_start_offset()..log.partition.log_end_offset();
         let task = executor.spawn(async move {
-            let point = restart::load(&gate, prefix, local, leader_local_start).await;
+            let point = restart::load(&gate, &name, prefix, local, leader_local_start).await;
             fetcher.push(id);
             point
         });

@@ -78,7 +78,7 @@ impl TierClaims {
             // The records that contradicted the manifest are gone.
             gate.remote.conflicts.remove(&prefix.manifest_key());
         }
-        let point = restart::fence_and_load(&gate, prefix, claim.leader_epoch).await;
+        let point = restart::fence_and_load(&gate, replica.partition().name(), prefix, claim.leader_epoch).await;
         let offsets = replica.partition().log_state();
         let matching_end = offsets.matching_end(&point.manifest);
         if matching_end < point.manifest.end {

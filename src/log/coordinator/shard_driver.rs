@@ -329,9 +329,10 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
                 let result = self.ensure_loaded(now, &mut writes);
                 // In a cluster, an unloaded shard is routine. The task that loads it reports its own failures.
                 if let Err(error) = result
-                    && self.is_standalone()
+                    && let ShardSource::Standalone(replica) = &self.source
                 {
-                    report_error!(self.env, &error, "failed to load coordinator state");
+                    let name = replica.partition().name();
+                    report_error!(self.env, &error, partition = name, "failed to load coordinator state");
                 }
             }
             Input::WriteDone(id, result) if id.load_count == self.load_count => match result {

@@ -392,12 +392,13 @@ impl LogManager {
     }
 
     fn remove_next(&self) -> ControlFlow<()> {
-        let Some(result) = self.removals.remove_next(&self.log_dir) else { return ControlFlow::Break(()) };
+        let Some((directory, result)) = self.removals.remove_next(&self.log_dir) else { return ControlFlow::Break(()) };
         // In a standalone log, the last step of the deletion tries again after an error, and reports it.
         if let Err(error) = result
             && self.env.cluster().is_some()
         {
-            report_error!(self.env, &error, "failed to delete a replica");
+            let path = self.env.directory().join(directory);
+            report_error!(self.env, &error, partition_dir = &path, "failed to delete a replica");
         }
         ControlFlow::Continue(())
     }

@@ -75,13 +75,16 @@ impl RemovalQueue {
         }
     }
 
-    /// Works on one directory, and returns `None` if there is none. After an error, the directory leaves the queue.
-    pub(super) fn remove_next(&self, log_dir: &LogDir) -> Option<Result<()>> {
+    /// Works on one directory, and returns its name and the result, or `None` if there is none. After an error, the
+    /// directory leaves the queue.
+    pub(super) fn remove_next(&self, log_dir: &LogDir) -> Option<(String, Result<()>)> {
         let mut state = self.state.lock();
         let next =
             state.needed_names.iter().chain(state.removals.keys()).find(|name| !state.claimed.contains(*name)).cloned();
         state.has_thread = next.is_some();
-        self.remove(state, &next?, log_dir)
+        let directory = next?;
+        let result = self.remove(state, &directory, log_dir)?;
+        Some((directory, result))
     }
 
     /// Removes a topic's directories on the calling thread, and waits for those that other threads are working on.

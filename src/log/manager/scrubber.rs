@@ -22,7 +22,7 @@ use crate::log::runtime::environment::Environment;
 use crate::partition::{Partition, ScrubCursor, ScrubStep};
 use crate::segment::{IndexEntry, SegmentReader};
 use crate::storage::checkpoint::{framed, skip_if_disk_full, write_and_rename};
-use crate::types::{Offset, Timestamp};
+use crate::types::{Offset, Timestamp, TopicPartition};
 use crate::util::field_reader::{FieldReader, put_string};
 use crate::util::sync::Mutex;
 use crate::util::{metrics, trace};
@@ -73,7 +73,7 @@ struct State {
     spent_bytes: u64,
     failed_attempts: u32,
     /// Each error stays listed until its segment is removed or scrubbed again.
-    errors: Vec<(Weak<SegmentReader>, Error)>,
+    errors: Vec<(Weak<SegmentReader>, TopicPartition, Error)>,
 }
 
 #[derive(Default)]
@@ -126,9 +126,9 @@ impl Scrubber {
         if has_work {
             self.continue_pass(state, &topics, now);
         }
-        state.errors.retain(|(segment, _)| segment.upgrade().is_some_and(|segment| !segment.is_deleted()));
-        for (_, error) in &state.errors {
-            report_error!(self.env, error, "failed to verify a segment");
+        state.errors.retain(|(segment, ..)| segment.upgrade().is_some_and(|segment| !segment.is_deleted()));
+        for (_, name, error) in &state.errors {
+            report_error!(self.env, error, partition = name, "failed to verify a segment");
         }
         let is_finished = matches!(state.progress, Progress::FinishedAt(_));
         let should_save = has_work && (is_finished || state.runs.is_multiple_of(RUNS_PER_SAVE));
@@ -194,12 +194,12 @@ impl Scrubber {
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
             metrics::SCRUBBED_BYTES.increment(&[], bytes);
             if cursor.next.position == 0 {
-                state.errors.retain(|(listed, _)| !ptr::eq(listed.as_ptr(), Arc::as_ptr(&segment)));
+                state.errors.retain(|(listed, ..)| !ptr::eq(listed.as_ptr(), Arc::as_ptr(&segment)));
             }
             if let Some(error) = error {
                 report_error!(self.env, &error, partition = partition.name(), "failed to verify a segment");
                 if state.errors.len() < MAX_LISTED_ERRORS {
-                    state.errors.push((Arc::downgrade(&segment), error));
+                    state.errors.push((Arc::downgrade(&segment), partition.name().clone(), error));
                 }
             }
         }

@@ -107,7 +107,8 @@ impl Inspection {
                     faults.confirm(part);
                 });
             }
-            self.gate.remote.back_off("check the uploaded records", &error, &mut backoff).await;
+            let name = self.partition.name();
+            self.gate.remote.back_off("check the uploaded records", Some(name), &error, &mut backoff).await;
         }
     }
 

@@ -154,7 +154,7 @@ impl UploadManager {
         loop {
             remote.conflicts.changed().until_true(|| !remote.conflicts.unsaved_changes().is_empty()).await;
             if let Err(error) = self.controller.save_conflicts().await {
-                remote.back_off("record a conflict with the bucket", &error, &mut backoff).await;
+                remote.back_off("record a conflict with the bucket", /* partition */ None, &error, &mut backoff).await;
             }
         }
     }
@@ -380,7 +380,7 @@ impl UploadManager {
                     Ok(false) => changed.await,
                     Err(error) if error.kind() == ErrorKind::Retriable => {
                         last_error = error;
-                        remote.back_off("read the catalog", &last_error, &mut backoff).await;
+                        remote.back_off("read the catalog", /* partition */ None, &last_error, &mut backoff).await;
                     }
                     Err(error) => return Err(error),
                 }

@@ -20,7 +20,7 @@ use crate::partition::{CopySource, LastWrite, Partition};
 use crate::tiering::bucket::{Bucket, Replacement, StoreBackoff};
 use crate::tiering::format::{Manifest, PartitionPrefix};
 use crate::tiering::store::{ObjectStore, ObjectVersion};
-use crate::types::Offset;
+use crate::types::{Offset, TopicPartition};
 
 /// The options of a node that concern tiered storage.
 #[derive(Clone, Debug, Default)]
@@ -143,8 +143,14 @@ impl Remote {
     }
 
     /// Adds `error` to the background errors, and waits until the next attempt. `action` completes "failed to".
-    pub(crate) async fn back_off(&self, action: &str, error: &Error, backoff: &mut StoreBackoff) {
-        report_error!(self.env(), error, "failed to {action}");
+    pub(crate) async fn back_off(
+        &self,
+        action: &str,
+        partition: Option<&TopicPartition>,
+        error: &Error,
+        backoff: &mut StoreBackoff,
+    ) {
+        report_error!(self.env(), error, optional_partition = partition, "failed to {action}");
         self.executor().sleep(backoff.next_delay(self.env().next_seed())).await;
     }
 }

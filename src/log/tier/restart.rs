@@ -9,7 +9,7 @@ use crate::error::Result;
 use crate::tiering::bucket::{Bucket, RestartPoint, StoreBackoff};
 use crate::tiering::format::{PartitionPrefix, Writer};
 use crate::tiering::manifest_reader::manifest_gone;
-use crate::types::{LeaderEpoch, Offset};
+use crate::types::{LeaderEpoch, Offset, TopicPartition};
 
 /// Returns the current end of a partition's manifest. Reports errors and retries until it succeeds.
 ///
@@ -17,6 +17,7 @@ use crate::types::{LeaderEpoch, Offset};
 /// on, which are deleted at the end of a move. The bucket must therefore have both intact.
 pub(crate) async fn load(
     gate: &CatalogGate,
+    name: &TopicPartition,
     prefix: PartitionPrefix,
     local: Range<Offset>,
     leader_local_start: Offset,
@@ -25,7 +26,9 @@ pub(crate) async fn load(
     loop {
         match try_load(gate, prefix, [local.clone(), leader_local_start..Offset::MAX]).await {
             Ok(point) => return point,
-            Err(error) => gate.remote.back_off("restart a replica from the tier", &error, &mut backoff).await,
+            Err(error) => {
+                gate.remote.back_off("restart a replica from the tier", Some(name), &error, &mut backoff).await;
+            }
         }
     }
 }
@@ -49,12 +52,19 @@ async fn try_load(gate: &CatalogGate, prefix: PartitionPrefix, on_disks: [Range<
 
 /// Claims the manifest, so that no leader of an epoch before `epoch` can extend it, and returns its end. Reports errors
 /// and retries until it succeeds.
-pub(crate) async fn fence_and_load(gate: &CatalogGate, prefix: PartitionPrefix, epoch: LeaderEpoch) -> RestartPoint {
+pub(crate) async fn fence_and_load(
+    gate: &CatalogGate,
+    name: &TopicPartition,
+    prefix: PartitionPrefix,
+    epoch: LeaderEpoch,
+) -> RestartPoint {
     let mut backoff = StoreBackoff::default();
     loop {
         match try_fence_and_load(gate, prefix, epoch).await {
             Ok(point) => return point,
-            Err(error) => gate.remote.back_off("take over after an unclean election", &error, &mut backoff).await,
+            Err(error) => {
+                gate.remote.back_off("take over after an unclean election", Some(name), &error, &mut backoff).await;
+            }
         }
     }
 }

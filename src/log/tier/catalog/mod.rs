@@ -117,7 +117,7 @@ impl CatalogClient<'_> {
     async fn back_off(self, action: &str, error: &Error, backoff: &mut StoreBackoff) {
         let remote = &self.gate.remote;
         if self.controller.is_active().await {
-            remote.back_off(action, error, backoff).await;
+            remote.back_off(action, /* partition */ None, error, backoff).await;
         } else {
             remote.executor().sleep(backoff.next_delay(remote.env().next_seed())).await;
         }

@@ -16,7 +16,7 @@ use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::log::tier::remote::Remote;
 use crate::partition::{ChunkSource, Partition, RemoteChunk, RemoteRange, RemoteReadMode, WeakPartition};
-use crate::types::{Offset, Timestamp};
+use crate::types::{Offset, Timestamp, TopicPartition};
 use crate::util::sync::{self, Mutex, Signal, signal_waker};
 
 /// Manifests, pages and indexes get this fraction of the cache.
@@ -65,8 +65,10 @@ impl Downloader {
         for job in effects.jobs {
             self.submit(job);
         }
-        for error in &effects.errors {
-            report_error!(self.scheduler.env(), error, "failed to download records");
+        for (partition, error) in &effects.errors {
+            let partition = partition.upgrade();
+            let name = partition.as_ref().map(Partition::name);
+            report_error!(self.scheduler.env(), error, optional_partition = name, "failed to download records");
         }
         for partition in effects.partitions_to_wake.iter().filter_map(WeakPartition::upgrade) {
             partition.remote().wake_readers();
@@ -111,7 +113,7 @@ impl Downloader {
     }
 
     /// Returns the first offset of the query's range that is in a matching chunk, or else the end of the range.
-    async fn find_offset(&self, query: ChunkQuery) -> Result<Offset> {
+    async fn find_offset(&self, name: &TopicPartition, query: ChunkQuery) -> Result<Offset> {
         let wanted = query.range.offsets.clone();
         if !self.objects.may_match(&query) {
             return Ok(wanted.end);
@@ -130,7 +132,7 @@ impl Downloader {
             if decision.should_report {
                 return Err(error);
             }
-            report_error!(self.scheduler.env(), &error, "failed to look up a timestamp");
+            report_error!(self.scheduler.env(), &error, partition = name, "failed to look up a timestamp");
             executor.sleep(decision.delay).await;
         }
     }
@@ -159,12 +161,15 @@ impl ChunkSource for Downloader {
         range: &'a RemoteRange,
         timestamp: Timestamp,
     ) -> BoxFuture<'a, Result<Offset>> {
-        Box::pin(self.find_offset(ChunkQuery {
-            partition: partition.downgrade(),
-            range: range.clone(),
-            min_timestamp: timestamp,
-            should_reload_manifest: false,
-        }))
+        Box::pin(self.find_offset(
+            partition.name(),
+            ChunkQuery {
+                partition: partition.downgrade(),
+                range: range.clone(),
+                min_timestamp: timestamp,
+                should_reload_manifest: false,
+            },
+        ))
     }
 
     /// Unlike [`Scheduler::block_on`], this runs no background work other than downloads.

@@ -61,7 +61,7 @@ pub(super) struct DownloadQueue {
 pub(super) struct Effects {
     pub(super) jobs: Vec<Job>,
     pub(super) partitions_to_wake: Vec<WeakPartition>,
-    pub(super) errors: Vec<Error>,
+    pub(super) errors: Vec<(WeakPartition, Error)>,
 }
 
 pub(super) enum Job {
@@ -351,7 +351,7 @@ impl DownloadQueue {
         let decision = request.retry.record_failure(error, now, random);
         if decision.should_report {
             request.error = Some(error.clone());
-            self.effects.errors.push(error.clone());
+            self.effects.errors.push((request.partition.clone(), error.clone()));
             self.effects.partitions_to_wake.push(request.partition.clone());
         }
         self.set_stage(position, Stage::Due(now.after(decision.delay)));

@@ -128,7 +128,7 @@ impl BucketFollower {
         let now = self.remote.executor().now();
         let topics = self.log_manager.topics().snapshot();
         let mut next = Schedule::new();
-        let mut polled_tiers = Vec::new();
+        let mut polled = Vec::new();
         let mut polls: Vec<BoxFuture<'_, Result<()>>> = Vec::new();
         for topic in topics.values() {
             let Some(tier) = topic.tier else { continue };
@@ -141,7 +141,7 @@ impl BucketFollower {
             let interval = tier.settings.upload_interval.clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
             next.insert(tier.id, now.after(interval));
             for partition in topic.local_partitions() {
-                polled_tiers.push(tier.id);
+                polled.push((tier.id, partition.name()));
                 let prefix = PartitionPrefix { tier: tier.id, partition: partition.name().partition };
                 if tier.access == BucketAccess::Rehearsal {
                     polls.push(Box::pin(self.follow_log_start(prefix, partition.clone())));
@@ -151,9 +151,14 @@ impl BucketFollower {
             }
         }
         let results = join_all(polls).await;
-        for (tier, result) in polled_tiers.iter().zip(results) {
+        for ((tier, name), result) in polled.iter().zip(results) {
             let Err(error) = result else { continue };
-            report_error!(self.remote.env(), &error, "failed to follow a partition in the object store");
+            report_error!(
+                self.remote.env(),
+                &error,
+                partition = name,
+                "failed to follow a partition in the object store"
+            );
             if let Some(due) = next.get_mut(tier) {
                 *due = now.after(RETRY_INTERVAL).min(*due);
             }

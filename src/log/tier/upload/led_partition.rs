@@ -199,7 +199,7 @@ impl LedPartition {
         let failure = Failure { error: error.clone(), time: self.remote.executor().now() };
         self.progress.lock().failures.insert(activity, failure);
         self.changed.notify();
-        self.remote.back_off(activity.description(), error, backoff).await;
+        self.remote.back_off(activity.description(), Some(self.partition().name()), error, backoff).await;
     }
 
     /// Explains how to resume the uploads after a corrupt batch, unless the cluster repairs it.

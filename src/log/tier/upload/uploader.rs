@@ -207,7 +207,9 @@ async fn download_when_due(led: Arc<LedPartition>) {
         led.changed.until_true(|| led.partition().downloader().is_download_due()).await;
         match led.remote.read_copy(led.partition(), |local| local.downloader().download_missing()).await {
             Ok(()) => backoff = StoreBackoff::default(),
-            Err(error) => led.remote.back_off("download lost records", &error, &mut backoff).await,
+            Err(error) => {
+                led.remote.back_off("download lost records", Some(led.partition().name()), &error, &mut backoff).await;
+            }
         }
     }
 }
