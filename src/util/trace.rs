@@ -166,13 +166,29 @@ impl<'a> Fields<'a> {
     expect(unused_variables, reason = "only used when the `tracing` feature is enabled")
 )]
 pub(crate) mod audit {
-    pub(crate) fn change(message: &str) {
+    use super::Fields;
+
+    pub(crate) fn change(fields: Fields<'_>, message: &str) {
         #[cfg(feature = "tracing")]
-        tracing::info!(target: "taffrail::audit", "{message}");
+        tracing::info!(
+            target: "taffrail::audit",
+            error = fields.error.map(tracing::field::display),
+            node = fields.node,
+            topic = fields.topic,
+            partition = fields.index,
+            group = fields.group,
+            "{message}"
+        );
     }
 
-    pub(crate) fn denial(message: &str) {
+    pub(crate) fn denial(fields: Fields<'_>, message: &str) {
         #[cfg(feature = "tracing")]
-        tracing::warn!(target: "taffrail::audit", "{message}");
+        tracing::warn!(
+            target: "taffrail::audit",
+            node = fields.node,
+            topic = fields.topic,
+            group = fields.group,
+            "{message}"
+        );
     }
 }

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::codes;
 use super::context::RequestContext;
-use super::context::audit::Change;
+use super::context::audit::{Change, Scope};
 use super::context::user_state::{Item, topic_bytes};
 use super::security::{Operation, Resource};
 use crate::cluster::membership::ClusterMember;
@@ -62,7 +62,8 @@ pub(super) async fn execute(context: &RequestContext, topic: &str, command: Comm
 pub(super) async fn call(context: &RequestContext, topic: &str, command: Command) -> Result<Reply> {
     context.check_deadline()?;
     let growth = reserve_growth(context, topic, &command)?;
-    let change = Change::start(context, describe(topic, &command));
+    let scope = if matches!(command, Command::ChangeSettings { .. }) { Scope::Cluster } else { Scope::Topic(topic) };
+    let change = Change::start(context, scope, describe(topic, &command));
     let result = context.node().admin().execute_async(topic, command, context.deadline()).await;
     if matches!(result, Ok(Reply::Conflict)) {
         change.fail("another request changed the topic first");

@@ -8,7 +8,7 @@ use std::task::Poll;
 
 use super::codes;
 use super::context::RequestContext;
-use super::context::audit::Change;
+use super::context::audit::{Change, Scope};
 use super::security::Operation;
 use crate::error::{Error, OtherError, Result};
 #[cfg(feature = "tiering")]
@@ -315,7 +315,7 @@ pub(super) async fn delete_records(context: RequestContext, request: DeleteRecor
                 context.check_deadline()?;
                 let action =
                     format!("delete the records of {}-{partition_index} before offset {}", wanted.name, query.offset);
-                let change = Change::start(&context, [action]);
+                let change = Change::start(&context, Scope::Partition(&wanted.name, partition_index), [action]);
                 let deleted = delete_before(&wanted.name, partition, query.offset);
                 change.finish(&deleted);
                 deleted

@@ -6,7 +6,7 @@
 use super::admin::Budget;
 use super::configs::topic::ConfigEditor;
 use super::context::RequestContext;
-use super::context::audit::audited;
+use super::context::audit::{Scope, audited};
 use super::security::{Operation, Resource};
 use super::{admin, codes, configs};
 use crate::cluster::membership::ClusterMember;
@@ -421,7 +421,8 @@ impl Elections<'_> {
             && let Some(member) = ClusterMember::of(self.context.node().controller())
         {
             let election = member.elections().elect(PartitionId::new(topic_id, index), self.context.deadline());
-            audited(self.context, format!("elect an unclean leader for {topic}-{index}"), election).await?;
+            let action = format!("elect an unclean leader for {topic}-{index}");
+            audited(self.context, Scope::Partition(topic, index), action, election).await?;
             return Ok(());
         }
         let is_still_needed = self.check_needed(topic, index).is_ok();

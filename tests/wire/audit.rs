@@ -27,6 +27,7 @@ fn omitted_events_are_reported_after_the_interval_and_at_close() {
 
     deny(25);
     broker.log.tick();
+    assert_eq!(logged(r#"denied topic="orders""#), 20);
     assert_eq!(logged("omitted"), 0);
     broker.clock.advance(Duration::from_secs(10));
     broker.log.tick();

@@ -13,7 +13,7 @@ use crate::protocol::{
 use crate::types::{NodeId, Offset};
 use crate::wire::codes;
 use crate::wire::context::RequestContext;
-use crate::wire::context::audit::audited;
+use crate::wire::context::audit::{Scope, audited};
 use crate::wire::security::{Operation, Resource};
 
 /// Kafka's name for the metadata log.
@@ -81,7 +81,7 @@ pub(in crate::wire) async fn add_raft_voter(
 async fn add_voter(context: &RequestContext, request: &AddRaftVoterRequest) -> Result<()> {
     let operations = authorize_change(context, request.cluster_id.as_deref())?;
     let node = request.voter_id;
-    audited(context, format!("add voter {node}"), operations.add_voter(node)).await
+    audited(context, Scope::Cluster, format!("add voter {node}"), operations.add_voter(node)).await
 }
 
 pub(in crate::wire) async fn remove_raft_voter(
@@ -103,7 +103,7 @@ async fn remove_voter(context: &RequestContext, request: &RemoveRaftVoterRequest
         let reason = format!("the quorum has no node {node} with this directory id");
         return Err(codes::with_message(&codes::VOTER_NOT_FOUND, reason));
     }
-    audited(context, format!("remove voter {node}"), operations.remove_voter(node)).await
+    audited(context, Scope::Cluster, format!("remove voter {node}"), operations.remove_voter(node)).await
 }
 
 pub(in crate::wire) async fn unregister_broker(
@@ -120,7 +120,7 @@ async fn unregister(context: &RequestContext, node: NodeId) -> Result<()> {
         return Err(codes::BROKER_ID_NOT_REGISTERED);
     }
     let removal = operations.execute(Command::UnregisterNode { node });
-    match audited(context, format!("unregister node {node}"), removal).await {
+    match audited(context, Scope::Cluster, format!("unregister node {node}"), removal).await {
         Err(Error::Other(OtherError::InvalidReassignment { reason })) => Err(Error::invalid_request(reason)),
         result => result,
     }

@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use super::RequestContext;
 use crate::clock::MonotonicTime;
+use crate::types::NodeId;
 use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
-use crate::util::trace;
+use crate::util::trace::{self, Fields};
 use crate::wire::security::{Operation, Resource};
 
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -21,22 +22,54 @@ const MAX_LIMITS: usize = 100;
 /// The length limit of each part of an event that a client can choose.
 const MAX_CHARACTERS: usize = 500;
 
+/// What a change or a denial applies to. It supplies the fields of the event.
+#[derive(Clone, Copy)]
+pub(in crate::wire) enum Scope<'a> {
+    Cluster,
+    Topic(&'a str),
+    Partition(&'a str, u32),
+    Group(&'a str),
+    Offsets { group: &'a str, topic: &'a str },
+}
+
+impl<'a> Scope<'a> {
+    /// Omits a name that is too long, because a shortened one could be mistaken for another name.
+    fn fields(self) -> Fields<'a> {
+        let empty = Fields::default();
+        let mut fields = match self {
+            Self::Cluster => empty,
+            Self::Topic(topic) => empty.topic(topic),
+            Self::Partition(topic, index) => empty.topic(topic).index(index),
+            Self::Group(group) => empty.group(group),
+            Self::Offsets { group, topic } => empty.group(group).topic(topic),
+        };
+        fields.topic = fields.topic.filter(|name| name.len() <= MAX_CHARACTERS);
+        fields.group = fields.group.filter(|name| name.len() <= MAX_CHARACTERS);
+        fields
+    }
+}
+
 /// A change that a client has requested. It is logged when this is dropped, because it can take effect even if the
 /// client disconnects before its result is known.
 pub(in crate::wire) struct Change<'a> {
     context: &'a RequestContext,
+    scope: Scope<'a>,
     /// Each of these gets its own event.
     actions: Vec<String>,
     result: Option<Result<(), String>>,
 }
 
 impl<'a> Change<'a> {
-    pub(in crate::wire) fn start(context: &'a RequestContext, actions: impl Into<Vec<String>>) -> Self {
-        Self { context, actions: actions.into(), result: None }
+    pub(in crate::wire) fn start(
+        context: &'a RequestContext,
+        scope: Scope<'a>,
+        actions: impl Into<Vec<String>>,
+    ) -> Self {
+        Self { context, scope, actions: actions.into(), result: None }
     }
 
     pub(in crate::wire) fn finish<T>(mut self, result: &Result<T, impl Display>) {
-        self.result = Some(result.as_ref().map(|_| ()).map_err(ToString::to_string));
+        self.result = Some(result.as_ref().map(|_| ()).map_err(|error| shorten(&error.to_string())));
     }
 
     pub(in crate::wire) fn fail(mut self, reason: &str) {
@@ -46,13 +79,14 @@ impl<'a> Change<'a> {
 
 impl Drop for Change<'_> {
     fn drop(&mut self) {
-        let (kind, outcome) = match &self.result {
-            Some(Ok(())) => (Kind::Change, "done".to_owned()),
-            Some(Err(reason)) => (Kind::Failure, format!("failed: {reason}")),
-            None => (Kind::Change, "the request ended before its result was known".to_owned()),
+        let fields = self.scope.fields();
+        let (kind, fields, outcome) = match &self.result {
+            Some(Ok(())) => (Kind::Change, fields, "done"),
+            Some(Err(reason)) => (Kind::Failure, fields.error(reason), "failed"),
+            None => (Kind::Change, fields, "the request ended before its result was known"),
         };
         for action in &self.actions {
-            log(self.context, kind, action, &outcome);
+            log(self.context, kind, fields, action, outcome);
         }
     }
 }
@@ -60,20 +94,26 @@ impl Drop for Change<'_> {
 /// Runs `operation`, and logs it as a [`Change`].
 pub(in crate::wire) async fn audited<T, E: Display>(
     context: &RequestContext,
+    scope: Scope<'_>,
     action: String,
     operation: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {
-    let change = Change::start(context, [action]);
+    let change = Change::start(context, scope, [action]);
     let result = operation.await;
     change.finish(&result);
     result
 }
 
 pub(super) fn log_denial(context: &RequestContext, operation: Operation, resource: Resource<'_>) {
-    log(context, Kind::Denial, &format_args!("{operation:?} on {resource:?}"), "denied");
+    let scope = match resource {
+        Resource::Topic(topic) => Scope::Topic(topic),
+        Resource::Group(group) => Scope::Group(group),
+        Resource::TransactionalId(_) | Resource::Cluster => Scope::Cluster,
+    };
+    log(context, Kind::Denial, scope.fields(), &format_args!("{operation:?} on {resource:?}"), "denied");
 }
 
-fn log(context: &RequestContext, kind: Kind, action: &dyn Display, outcome: &str) {
+fn log(context: &RequestContext, kind: Kind, fields: Fields<'_>, action: &dyn Display, outcome: &str) {
     let now = context.node().clock().monotonic();
     let mut limits = context.config().audit_limits.lock();
     let previous_counts = limits.end_interval_if_due(now);
@@ -81,30 +121,34 @@ fn log(context: &RequestContext, kind: Kind, action: &dyn Display, outcome: &str
     let interval_end = limits.interval_end;
     drop(limits);
 
-    log_omitted(previous_counts);
-    let event = if count <= kind.limit() {
-        format!("{}: {}", shorten(&action.to_string()), shorten(outcome))
+    let node = context.node().env().cluster_node_id();
+    log_omitted(node, previous_counts);
+    let (fields, event) = if count <= kind.limit() {
+        (fields, format!("{}: {outcome}", shorten(&action.to_string())))
     } else if count == kind.limit() + 1 {
         schedule_summary(context, interval_end);
-        format!("omitting further {kind} for up to {INTERVAL:?}")
+        (Fields::default(), format!("omitting further {kind} for up to {INTERVAL:?}"))
     } else {
         return;
     };
-    kind.emit(&format!("{} at {}: {event}", describe_user(context.principal()), context.client_host()));
+    let user = describe_user(context.principal());
+    kind.emit(fields.node(node), &format!("{user} at {}: {event}", context.client_host()));
 }
 
-fn log_omitted(counts: Counts) {
+fn log_omitted(node: Option<NodeId>, counts: Counts) {
+    let fields = Fields::default().node(node);
     for ((user, kind), count) in counts {
         if count > kind.limit() {
             let user = user.as_deref().map_or("other users".to_owned(), describe_user);
-            kind.emit(&format!("{user}: omitted {} of {count} {kind}", count - kind.limit()));
+            kind.emit(fields, &format!("{user}: omitted {} of {count} {kind}", count - kind.limit()));
         }
     }
 }
 
 /// Logs the numbers of omitted events at `interval_end`, or when the log is closed, even if no other event follows.
 fn schedule_summary(context: &RequestContext, interval_end: MonotonicTime) {
-    let summary = PendingSummary { limits: Arc::clone(&context.config().audit_limits), interval_end };
+    let node = context.node().env().cluster_node_id();
+    let summary = PendingSummary { node, limits: Arc::clone(&context.config().audit_limits), interval_end };
     let executor = Arc::clone(context.executor());
     context.executor().spawn_detached(Box::pin(async move {
         executor.sleep_until(interval_end).await;
@@ -114,6 +158,7 @@ fn schedule_summary(context: &RequestContext, interval_end: MonotonicTime) {
 
 /// Ends an interval when it is dropped, unless that has already ended. Closing the log drops all tasks.
 struct PendingSummary {
+    node: Option<NodeId>,
     limits: Arc<Mutex<AuditLimits>>,
     interval_end: MonotonicTime,
 }
@@ -121,7 +166,7 @@ struct PendingSummary {
 impl Drop for PendingSummary {
     fn drop(&mut self) {
         let counts = self.limits.lock().end_interval_if_due(self.interval_end);
-        log_omitted(counts);
+        log_omitted(self.node, counts);
     }
 }
 
@@ -184,10 +229,10 @@ impl Kind {
         }
     }
 
-    fn emit(self, message: &str) {
+    fn emit(self, fields: Fields<'_>, message: &str) {
         match self {
-            Self::Change | Self::Failure => trace::audit::change(message),
-            Self::Denial => trace::audit::denial(message),
+            Self::Change | Self::Failure => trace::audit::change(fields, message),
+            Self::Denial => trace::audit::denial(fields, message),
         }
     }
 }

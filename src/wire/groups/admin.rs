@@ -17,7 +17,7 @@ use crate::util::collections::SortedSet;
 use crate::wire::admin::concurrently;
 use crate::wire::codes;
 use crate::wire::context::RequestContext;
-use crate::wire::context::audit::audited;
+use crate::wire::context::audit::{Scope, audited};
 use crate::wire::security::{Operation, Resource};
 
 /// The `member_type` of a member that uses KIP-848.
@@ -207,7 +207,8 @@ pub(in crate::wire) async fn delete_groups(
         let result = match check_group(&context, Operation::Delete, group_id) {
             Ok(()) => {
                 let deletion = execute(&context, Command::DeleteGroup { group: group_id.clone() });
-                audited(&context, format!("delete group {:?}", group_id.as_str()), deletion).await
+                let action = format!("delete group {:?}", group_id.as_str());
+                audited(&context, Scope::Group(group_id), action, deletion).await
             }
             Err(error) => Err(error),
         };

@@ -23,7 +23,7 @@ use crate::types::{TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::wire::codes;
 use crate::wire::context::RequestContext;
-use crate::wire::context::audit::audited;
+use crate::wire::context::audit::{Scope, audited};
 use crate::wire::context::user_state::Item;
 use crate::wire::outcome::Outcome;
 use crate::wire::security::{Operation, Resource};
@@ -464,7 +464,7 @@ async fn delete(context: &RequestContext, request: OffsetDeleteRequest) -> Resul
         }
         let action = format!("delete {} offsets of topic {:?} from group {group:?}", valid.len(), result.name);
         let deletion = execute(context, Command::DeleteOffsets { group: group.clone(), partitions: valid });
-        match audited(context, action, deletion).await {
+        match audited(context, Scope::Offsets { group: group.as_str(), topic: &result.name }, action, deletion).await {
             Ok(_) | Err(Error::UnknownGroup { .. }) => {}
             Err(
                 error @ Error::Other(

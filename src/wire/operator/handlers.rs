@@ -21,7 +21,7 @@ use crate::log::metadata::state_machine::Command;
 use crate::partition::Partition;
 use crate::types::{NodeId, Offset, TopicPartition};
 use crate::wire::context::RequestContext;
-use crate::wire::context::audit::audited;
+use crate::wire::context::audit::{Scope, audited};
 use crate::wire::security::{Operation, Resource};
 use crate::wire::{admin, codes};
 
@@ -36,7 +36,7 @@ pub(in crate::wire) async fn respond<R: Handle>(context: RequestContext, request
     } else if R::OPERATION == Operation::Describe {
         request.handle(&context).await
     } else {
-        audited(&context, format!("{request:?}"), request.handle(&context)).await
+        audited(&context, Scope::Cluster, format!("{request:?}"), request.handle(&context)).await
     };
     match result {
         Ok(value) => Response { failure: None, value },

@@ -16,7 +16,7 @@ use crate::util::collections::SortedSet;
 use crate::wire::admin::distinct_partitions;
 use crate::wire::codes;
 use crate::wire::context::RequestContext;
-use crate::wire::context::audit::audited;
+use crate::wire::context::audit::{Scope, audited};
 use crate::wire::offsets::with_leader;
 use crate::wire::security::{Operation, Resource};
 
@@ -210,7 +210,7 @@ async fn abort(context: &RequestContext, topic: &Topic, index: u32, producer: Pr
     let admin = context.node().txn_client().admin();
     let abort = admin.abort(context.node().groups().local_coordinator(), replica, producer, context.deadline());
     let action = format!("abort the transaction of producer {} in {}-{index}", producer.id.0, topic.name);
-    let abort = audited(context, action, abort);
+    let abort = audited(context, Scope::Partition(&topic.name, index), action, abort);
     match context.executor().timeout_at(context.deadline(), abort).await {
         Some(Ok(())) => Ok(()),
         Some(Err(Error::ProducerFenced { .. })) => Err(codes::INVALID_PRODUCER_EPOCH),

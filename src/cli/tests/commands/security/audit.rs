@@ -36,16 +36,17 @@ fn changes_and_denials_are_logged_despite_a_flood() {
     for (user, event) in [
         ("eve", "Alter on Cluster: denied"),
         ("bob", "Alter on Cluster: denied"),
-        ("bob", r#"create topic "new": done"#),
+        ("bob", r#"create topic "new": done topic="new""#),
         ("bob", r#"extend topic "new" to 2 partitions: done"#),
         ("bob", r#"configure topic "new" with [("retention.ms", "7")]: done"#),
-        ("bob", "delete the records of orders-0 before offset 1: done"),
-        ("bob", r#"delete group "g": failed"#),
+        ("bob", r#"delete the records of orders-0 before offset 1: done topic="orders" partition=0"#),
+        ("bob", r#"delete group "g": failed error="#),
         ("ann", r#"set "SCRAM-SHA-256/joe": done"#),
         ("ann", "ElectPreferredLeaders: "),
     ] {
         assert!(events.contains(&format!("user \"{user}\" at 127.0.0.1: {event}")), "{event}: {events}");
     }
+    assert!(events.contains(r#" group="g""#), "{events}");
     assert!(events.matches("\"eve\"").count() < 300, "{events}");
     assert!(events.lines().all(|line| line.len() < 2000), "{events}");
     assert!(!events.contains("\"checked\"") && !events.contains("$4096"), "{events}");
