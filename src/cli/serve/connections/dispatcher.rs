@@ -83,7 +83,7 @@ impl Dispatcher {
             }
             let timeout = MAINTENANCE_INTERVAL.saturating_sub(checked_at.elapsed());
             if let Err(error) = poller::wait(&mut poll, &mut events, Some(timeout)) {
-                tracing::warn!("cannot wait for the clients: {error}");
+                tracing::warn!(%error, "cannot wait for the clients");
                 thread::sleep(CHECK_INTERVAL);
             }
             for event in &events {

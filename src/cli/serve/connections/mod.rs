@@ -95,7 +95,7 @@ impl Connections {
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
                 // The process may have run out of file descriptors.
                 Err(error) => {
-                    tracing::warn!("cannot accept a connection: {error}");
+                    tracing::warn!(%error, "cannot accept a connection");
                     thread::sleep(CHECK_INTERVAL);
                 }
             }

@@ -85,7 +85,7 @@ impl<T> Queue<T> {
                 match add_worker() {
                     Ok(()) => state.idle_threads += 1,
                     // This can fail again for every request, so a warning would flood the server's log.
-                    Err(error) => tracing::debug!("cannot start another worker for the clients: {error}"),
+                    Err(error) => tracing::debug!(%error, "cannot start another worker for the clients"),
                 }
             }
             self.publish(state);

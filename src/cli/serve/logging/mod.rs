@@ -103,7 +103,7 @@ pub(super) fn connection_ended(peer: SocketAddr, result: Result<()>) {
     if matches!(error.downcast_ref(), Some(Disconnect::Unauthenticated)) {
         tracing::warn!("authentication failed for the client at {peer}");
     } else if !is_routine(&*error) {
-        tracing::warn!("closed the connection from {peer}: {error}");
+        tracing::warn!(%error, "closed the connection from {peer}");
     }
 }
 

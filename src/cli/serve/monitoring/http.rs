@@ -61,7 +61,7 @@ async fn accept(listener: TcpListener, status: Arc<Status>) {
                 connections.push_back((peer.ip(), task));
             }
             Err(error) => {
-                tracing::warn!("cannot accept an HTTP connection: {error}");
+                tracing::warn!(%error, "cannot accept an HTTP connection");
                 sleep(ACCEPT_BACKOFF).await;
             }
         }
@@ -88,7 +88,7 @@ async fn serve(socket: TcpStream, status: Arc<Status>) {
         http1::Builder::new().keep_alive(false).half_close(true).serve_connection(TokioIo::new(socket), service);
     match timeout(CONNECTION_TIMEOUT, connection).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::debug!("an HTTP connection failed: {error}"),
+        Ok(Err(error)) => tracing::debug!(%error, "an HTTP connection failed"),
         Err(_) => tracing::debug!("an HTTP connection timed out"),
     }
 }

@@ -82,7 +82,7 @@ impl Reloadable {
                 self.validities = validities;
                 tracing::info!("reloaded {}", self.name);
             }
-            Err(error) => tracing::error!("cannot reload {}, so the previous version stays in use: {error}", self.name),
+            Err(error) => tracing::error!(%error, "cannot reload {}, so the previous version stays in use", self.name),
         }
     }
 }

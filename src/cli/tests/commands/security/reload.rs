@@ -41,7 +41,7 @@ fn users_are_reloaded_unless_they_are_invalid() {
     reload(&workspace, &mut server, "reloaded", 1);
     assert!(is_served(&mut ann) && !is_served(&mut eve));
     fs::write(workspace.path("users"), "").unwrap();
-    reload(&workspace, &mut server, "cannot reload", 1);
+    reload(&workspace, &mut server, "stays in use error=", 1);
     assert!(log_in(&address, "bob").is_some() && log_in(&address, "eve").is_none());
 }
 
