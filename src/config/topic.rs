@@ -1,5 +1,6 @@
 //! Topic configuration: topic-wide settings, and the settings applied to each partition.
 
+use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::time::Duration;
 
@@ -33,7 +34,7 @@ pub(crate) type SettingValues = SortedMap<&'static str, String>;
 /// let text = [("retention.ms", "-1".to_owned()), ("compression.type", "lz4".to_owned())];
 /// assert_eq!(config.settings(), text);
 /// ```
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, PartialEq, Eq, Hash)]
 #[must_use]
 pub struct TopicConfig {
     /// The number of partitions.
@@ -65,6 +66,16 @@ pub struct TopicConfig {
     /// its last reader is done.
     pub(super) file_delete_delay_ms: u64,
     pub(crate) tiering: super::TopicTiering,
+}
+
+impl fmt::Debug for TopicConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TopicConfig")
+            .field("partitions", &self.partitions)
+            .field("replication_factor", &self.replication_factor)
+            .field("settings", &self.settings())
+            .finish_non_exhaustive()
+    }
 }
 
 impl Default for TopicConfig {

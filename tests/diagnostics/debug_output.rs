@@ -174,3 +174,10 @@ fn server_prints_no_credentials() {
     let server = builder.build().unwrap();
     assert_summaries(&[&server, &server.accept("127.0.0.1").unwrap()]);
 }
+
+#[test]
+fn topic_config_prints_the_settings_that_differ_from_the_defaults() {
+    let config = TopicConfig::new().partitions(4).set("retention.ms", "7").unwrap();
+    let expected = r#"TopicConfig { partitions: 4, replication_factor: None, settings: [("retention.ms", "7")], .. }"#;
+    assert_eq!(format!("{config:?}"), expected);
+}
