@@ -16,14 +16,21 @@ use taffrail::{BatchBuilder, Log, NodeId, Offset, Partition, ReadOptions, Record
 const SECRET: &str = "hunter2";
 /// Leaves room for the path of a temporary directory.
 const MAX_CHARACTERS: usize = 500;
+/// A builder lists its settings.
+const MAX_BUILDER_CHARACTERS: usize = 1500;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[track_caller]
 fn assert_summaries(handles: &[&dyn Debug]) {
+    assert_short_without_secrets(MAX_CHARACTERS, handles);
+}
+
+#[track_caller]
+fn assert_short_without_secrets(max_characters: usize, handles: &[&dyn Debug]) {
     let secret_as_numbers = format!("{:?}", SECRET.as_bytes()).replace(['[', ']'], "");
     for handle in handles {
         let text = format!("{handle:?}");
-        assert!(text.len() <= MAX_CHARACTERS, "{} characters: {text}", text.len());
+        assert!(text.len() <= max_characters, "{} characters: {text}", text.len());
         assert!(!text.contains(SECRET) && !text.contains(&secret_as_numbers), "{text}");
     }
 }
@@ -180,4 +187,28 @@ fn topic_config_prints_the_settings_that_differ_from_the_defaults() {
     let config = TopicConfig::new().partitions(4).set("retention.ms", "7").unwrap();
     let expected = r#"TopicConfig { partitions: 4, replication_factor: None, settings: [("retention.ms", "7")], .. }"#;
     assert_eq!(format!("{config:?}"), expected);
+}
+
+#[test]
+fn builders_print_no_data_or_secrets() {
+    let storage = MemoryStorage::new(1).shared();
+    let log = Log::builder("data").storage(storage.clone()).open().unwrap();
+    create_orders(&log);
+    log.producer().open().unwrap().send("orders", record()).unwrap().wait().unwrap();
+    let store = MemoryObjectStore::new();
+    store.put("key", &[SECRET.into()], &PutCondition::IfAbsent).unwrap();
+    let builders: &[&dyn Debug] = &[
+        &Log::builder("data").storage(storage.clone()).object_store(std::sync::Arc::new(store)),
+        &Partition::builder("wal").storage(storage.clone()),
+        &Segment::builder("wal", Offset(0)).storage(storage),
+        &log.producer().partitioner(KeySpreadPartitioner::new(2).only_keys([SECRET])),
+        &log.transactional_producer("checkout"),
+        &log.appender(("orders", 0)),
+        &log.reader().topics(["orders"]),
+        &log.consumer("billing").subscribe(["orders"]),
+        &log.monitor(),
+        &TcpTransport::builder(NodeId(1)),
+        &TestCluster::builder(3),
+    ];
+    assert_short_without_secrets(MAX_BUILDER_CHARACTERS, builders);
 }

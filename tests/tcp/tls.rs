@@ -161,3 +161,10 @@ fn wrong_files_are_reported_at_startup() {
         assert!(error.contains(expected), "{error}");
     }
 }
+
+#[test]
+fn debug_output_has_no_keys() {
+    assert_eq!(format!("{:?}", config("node-0")), "TlsConfig { .. }");
+    let text = format!("{:?}", secure(0));
+    assert!(text.contains("TlsConfig { .. }") && text.len() <= 500, "{text}");
+}
