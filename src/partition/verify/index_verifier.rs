@@ -204,7 +204,10 @@ impl IndexVerifier {
     }
 
     fn report_time_entry(&mut self, entry: TimeIndexEntry) {
-        let description = format!("the max timestamp up to offset {} is not {}", entry.offset, entry.timestamp);
+        let description = format!(
+            "the max timestamp up to offset {} is not {} (milliseconds since the Unix epoch)",
+            entry.offset, entry.timestamp
+        );
         self.report(IndexKind::Time, description);
     }
 
