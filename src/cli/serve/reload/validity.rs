@@ -45,7 +45,7 @@ impl Validities {
     pub(super) fn report(&self) {
         for validity in &self.0 {
             if let Err(error) = validity.check() {
-                tracing::error!(%error, "a certificate is not valid; replace it");
+                tracing::error!("{error}; replace it");
             } else if validity.end < SystemTime::now() + WARNING_PERIOD {
                 tracing::warn!("{} expires at {}; renew it", validity.name, format_rfc3339_seconds(validity.end));
             }
