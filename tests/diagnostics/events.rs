@@ -3,6 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
+use taffrail::storage::{Fault, OperationKind};
 use taffrail::testkit::TestCluster;
 use taffrail::{NodeId, Record, TopicConfig};
 use tempfile::NamedTempFile;
@@ -74,4 +75,15 @@ fn background_error_has_the_target_and_fields_of_its_task() {
     });
     let fields = r#"node=1 topic="payments" partition=0"#;
     assert_event(&events, &["taffrail::cluster::", "failed to open payments-0 error=", fields]);
+}
+
+#[test]
+fn failed_deletion_names_its_partition() {
+    let events = capture("warn", |cluster| {
+        let storage = cluster.storage(NodeId(1));
+        storage.fail_when(|operation| (operation.kind == OperationKind::RemoveDirectory).then_some(Fault::Io));
+        cluster.log(NodeId(0)).delete_topic("orders").unwrap();
+        cluster.run_for(Duration::from_secs(1));
+    });
+    assert_event(&events, &["failed to delete a replica error=", r#"node=1 topic="orders" partition=0"#]);
 }
