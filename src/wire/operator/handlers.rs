@@ -26,6 +26,11 @@ use crate::wire::security::{Operation, Resource};
 use crate::wire::{admin, codes};
 
 pub(in crate::wire) trait Handle: OperatorRequest + fmt::Debug {
+    /// Returns the partition that the request's audit event names.
+    fn partition(&self) -> Option<&TopicPartition> {
+        None
+    }
+
     fn handle(self, context: &RequestContext) -> impl Future<Output = Result<Self::Value>> + Send;
 }
 
@@ -36,7 +41,9 @@ pub(in crate::wire) async fn respond<R: Handle>(context: RequestContext, request
     } else if R::OPERATION == Operation::Describe {
         request.handle(&context).await
     } else {
-        audited(&context, Scope::Cluster, format!("{request:?}"), request.handle(&context)).await
+        let partition = request.partition().cloned();
+        let scope = partition.as_ref().map_or(Scope::Cluster, |name| Scope::Partition(&name.topic, name.partition));
+        audited(&context, scope, format!("{request:?}"), request.handle(&context)).await
     };
     match result {
         Ok(value) => Response { failure: None, value },
@@ -152,6 +159,10 @@ impl Handle for UnregisterNode {
 }
 
 impl Handle for ElectUncleanLeader {
+    fn partition(&self) -> Option<&TopicPartition> {
+        Some(&self.partition)
+    }
+
     async fn handle(self, context: &RequestContext) -> Result<Option<DataLoss>> {
         let member = member(context)?;
         admin::sync_metadata(context).await;
@@ -168,6 +179,10 @@ impl Handle for ElectUncleanLeader {
 }
 
 impl Handle for AcknowledgeDataLoss {
+    fn partition(&self) -> Option<&TopicPartition> {
+        Some(&self.loss.partition)
+    }
+
     async fn handle(self, context: &RequestContext) -> Result<Done> {
         operations(context)?.acknowledge_data_loss(&self.loss).await?;
         Ok(Done {})
@@ -182,6 +197,10 @@ impl Handle for GetReplicaStatus {
 }
 
 impl Handle for VerifyReplica {
+    fn partition(&self) -> Option<&TopicPartition> {
+        Some(&self.partition)
+    }
+
     async fn handle(self, context: &RequestContext) -> Result<Vec<Range<Offset>>> {
         let partition = local_replica(context, self.node, &self.partition).await?;
         let ranges = partition.verify()?;
@@ -190,6 +209,10 @@ impl Handle for VerifyReplica {
 }
 
 impl Handle for AcknowledgeCorruption {
+    fn partition(&self) -> Option<&TopicPartition> {
+        Some(&self.partition)
+    }
+
     async fn handle(self, context: &RequestContext) -> Result<Done> {
         let partition = local_replica(context, self.node, &self.partition).await?;
         partition.acknowledge_corruption()?;
