@@ -63,14 +63,17 @@ impl AsyncAppender {
     pub async fn append(&mut self, records: &[Record<'_>]) -> Result<DeliveryFuture> {
         let context = &self.appender.producer.context;
         let deadline = context.node.clock().monotonic().after(context.config.delivery_timeout);
-        if let Some(overload) = self.appender.overload() {
+        let mut route = self.appender.route()?;
+        if let Some(overload) = route.queue(self.appender.partition.partition)?.sender.overload() {
             overload.wait_async(context.node.scheduler(), context.config.buffer_full_policy).await?;
+            route = self.appender.route()?;
         }
-        let mut result = self.appender.append_with_policy(records, BufferFullPolicy::Fail, None);
+        let mut result = self.appender.append_with_policy(&route, records, BufferFullPolicy::Fail, None);
         if let Err(Error::BufferExhausted { limit }) = result {
             let bytes = max_batch_size(records).min(limit as u64);
             let reservation = self.producer.reserve_memory(bytes, deadline).await?;
-            result = self.appender.append_with_policy(records, BufferFullPolicy::Fail, reservation);
+            route = self.appender.route()?;
+            result = self.appender.append_with_policy(&route, records, BufferFullPolicy::Fail, reservation);
         }
         result.map(DeliveryFuture::new)
     }

@@ -15,7 +15,7 @@ use super::Producer;
 use super::buffer_pool::Reservation;
 use super::builder::{BufferFullPolicy, ProducerBuilder};
 use super::delivery::Delivery;
-use super::overload::Overload;
+use super::metadata::TopicRoute;
 use crate::clock::MonotonicTime;
 use crate::config::invalid_setting;
 use crate::error::{Error, OtherError, Result};
@@ -180,16 +180,22 @@ impl Appender {
     pub fn append(&mut self, records: &[Record<'_>]) -> Result<Delivery> {
         let context = &self.producer.context;
         let mut policy = context.config.buffer_full_policy;
-        if let Some(overload) = self.overload() {
+        let mut route = self.route()?;
+        if let Some(overload) = route.queue(self.partition.partition)?.sender.overload() {
             policy = overload.wait(context.node.scheduler(), policy)?;
+            route = self.route()?;
         }
-        self.append_with_policy(records, policy, None)
+        self.append_with_policy(&route, records, policy, None)
     }
 
-    /// Also returns `None` if the partition is unknown, which the append then reports.
-    fn overload(&self) -> Option<Overload> {
-        let route = self.producer.metadata.route(&self.partition.topic).ok()?;
-        route.queue(self.partition.partition).ok()?.sender.overload()
+    /// Returns the topic's route, or fails if the appender has ended. Call this again after a wait.
+    fn route(&self) -> Result<Arc<TopicRoute>> {
+        self.check_usable()?;
+        let route = self.producer.metadata.route(&self.partition.topic)?;
+        if route.topic_id() != self.topic_id {
+            return Err(Error::UnknownTopic { name: self.partition.topic.clone() });
+        }
+        Ok(route)
     }
 
     /// Commits the batch that ends earlier appenders.
@@ -210,16 +216,12 @@ impl Appender {
 
     fn append_with_policy(
         &mut self,
+        route: &TopicRoute,
         records: &[Record<'_>],
         policy: BufferFullPolicy,
         reservation: Option<Reservation>,
     ) -> Result<Delivery> {
-        self.check_usable()?;
-        let Producer { context, accumulator, metadata, .. } = &self.producer;
-        let route = metadata.route(&self.partition.topic)?;
-        if route.topic_id() != self.topic_id {
-            return Err(Error::UnknownTopic { name: self.partition.topic.clone() });
-        }
+        let Producer { context, accumulator, .. } = &self.producer;
         let queue = route.queue(self.partition.partition)?;
         let Some(last) = records.last() else { return Err(Error::invalid_record("the batch is empty")) };
         let now = context.node.clock().wall().max(Timestamp(0));
