@@ -17,6 +17,7 @@ mod full_disk;
 #[cfg(feature = "wire")] // `testkit::fuzzing` needs it
 mod fuzzing;
 mod isolation;
+mod log_start;
 mod older_formats;
 mod probe;
 mod read_replicas;

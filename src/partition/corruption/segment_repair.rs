@@ -16,7 +16,6 @@ use bytes::Bytes;
 use crate::error::{Error, Result};
 use crate::partition::Partition;
 use crate::partition::compaction::CleanedSegmentWriter;
-use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::published::LogSegments;
 use crate::partition::replica::follower_append::parse_fetched_batches;
 use crate::partition::write::roll::{Roll, RollOutcome};
@@ -217,13 +216,6 @@ impl SegmentRepair {
             // The copied batches may contain records that compaction had already removed here. Compact this range
             // again. Otherwise, those records would outlive the tombstones that deleted them.
             writer.mark_dirty_from(base)?;
-        }
-        if let Some(first) = copies.first()
-            && first.base_offset() < base
-        {
-            // The name of the first segment will no longer keep the deleted records hidden.
-            inner.dir.write_checkpoint(CheckpointKind::LogStart, inner.published.view().local_log_start)?;
-            writer.producers.copy_first_snapshot(base, first.base_offset())?;
         }
         writer.replace_segments(std::slice::from_ref(&self.original), &copies, has_gaps)?;
         inner.dir.forget_suspected(&(base..self.remaining.end));

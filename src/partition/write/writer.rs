@@ -650,6 +650,7 @@ impl Writer {
         has_gaps: bool,
     ) -> Result<()> {
         self.finish_roll()?;
+        self.preserve_log_start(old, new)?;
         self.leave_journal()?;
         if self.log.unsynced_directory_version().is_some() {
             // The segment after `old` must not be lost while the replacement survives.
@@ -667,6 +668,22 @@ impl Writer {
         self.producers.complete_swap(new);
         // A power loss must not bring back the retracted inventory, which accepts any size for these segments.
         self.dir.sync_directory().map_err(|error| self.health.poison(error))
+    }
+
+    /// Durably stores the log start offset and the producer state before it, if `new` starts earlier than `old`. That
+    /// happens when a repair restores the batch in which the log starts.
+    fn preserve_log_start(&mut self, old: &[Arc<SegmentReader>], new: &[Segment]) -> Result<()> {
+        let Some(new_base) = new.first().map(Segment::base_offset) else { return Ok(()) };
+        // Segments that replace none come first.
+        let old_base = old.first().map_or(Offset::MAX, |segment| segment.base_offset());
+        if new_base >= old_base {
+            return Ok(());
+        }
+        // The name of the first segment will no longer keep the deleted records hidden.
+        let log_start = self.published.view().local_log_start;
+        self.dir.write_checkpoint(CheckpointKind::LogStart, log_start)?;
+        // A snapshot above the log start offset would already include some of the restored batches.
+        self.producers.copy_first_snapshot(old_base.min(log_start), new_base)
     }
 
     /// Durably makes compaction treat the segment at `base` and all later ones as not yet compacted.

@@ -197,8 +197,7 @@ impl<'a> Rewrite<'a> {
             add_ranges(&mut state.findings, &lost_ranges);
         });
         inner.dir.save_findings()?;
-        let starts_earlier = self.originals.first().is_none_or(|first| start < first.base_offset());
-        if starts_earlier || self.local_start < self.local.view.local_log_start {
+        if self.local_start < self.local.view.local_log_start {
             let local_start = self.local_start.max(view.log_start());
             inner.dir.write_checkpoint(CheckpointKind::LogStart, local_start)?;
             inner.published.update_view(|view| view.local_log_start = local_start);
