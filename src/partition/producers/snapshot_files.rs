@@ -108,6 +108,25 @@ impl SnapshotFiles {
         Ok(None)
     }
 
+    /// Like [`Self::read_newest`], for the replay of a log whose first segment starts at `first_base`.
+    ///
+    /// If the batches that followed the snapshot are gone, its open transactions are left out. Their markers may be
+    /// gone too, and nothing else would end them. The replay opens a transaction again if the log has its records.
+    pub(crate) fn read_for_replay(
+        &mut self,
+        dir: &PartitionDir,
+        first_base: Offset,
+        end: Offset,
+    ) -> Result<Option<(Offset, ProducerState)>> {
+        let Some((offset, mut producers)) = self.read_newest(dir, end)? else { return Ok(None) };
+        if offset < first_base.min(end) {
+            for transaction in producers.open_transactions() {
+                producers.forget_transaction(transaction.producer_id);
+            }
+        }
+        Ok(Some((offset, producers)))
+    }
+
     /// Reads one snapshot. If it is missing or corrupt, discards it and returns `None`.
     fn read(&mut self, dir: &PartitionDir, offset: Offset) -> Result<Option<ProducerState>> {
         let path = file_path(dir, offset);

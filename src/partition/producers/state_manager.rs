@@ -104,7 +104,7 @@ impl ProducerStateManager {
     /// Prepares for the first segment to start at `new_base` instead of `base`, which is in the middle of a batch. Only
     /// a snapshot at the start of a segment is kept.
     pub(crate) fn copy_first_snapshot(&mut self, base: Offset, new_base: Offset) -> Result<()> {
-        match self.files.snapshots.read_newest(&self.dir, base)? {
+        match self.files.snapshots.read_for_replay(&self.dir, new_base, base)? {
             Some((_, producers)) => self.files.snapshots.replace(&self.dir, new_base, &producers),
             None => Ok(()),
         }

@@ -50,16 +50,20 @@ impl<'a> ProducerReplay<'a> {
     }
 
     /// Returns the newest valid snapshot at or below `end` with its offset, or an empty one at offset 0.
-    ///
-    /// Adds the state that a snapshot omits for the batches above `high_watermark`: the completed transactions that
-    /// still hold back the last stable offset, and the batches that producers may retry.
+    pub(crate) fn read_snapshot(&self, snapshots: &mut SnapshotFiles, end: Offset) -> Result<(Offset, ProducerState)> {
+        let first_base = self.segments.first().map_or(end, |first| first.base_offset());
+        Ok(snapshots.read_for_replay(self.dir, first_base, end)?.unwrap_or_default())
+    }
+
+    /// Like [`Self::read_snapshot`], but adds the state that a snapshot omits for the batches above `high_watermark`:
+    /// the completed transactions that still hold back the last stable offset, and the batches that may be retried.
     pub(super) fn load_snapshot(
         &self,
         snapshots: &mut SnapshotFiles,
         end: Offset,
         high_watermark: Offset,
     ) -> Result<(Offset, ProducerState)> {
-        let (offset, mut producers) = snapshots.read_newest(self.dir, end)?.unwrap_or_default();
+        let (offset, mut producers) = self.read_snapshot(snapshots, end)?;
         producers.reset_last_seen(self.now);
         if offset <= high_watermark {
             return Ok((offset, producers));
@@ -72,7 +76,7 @@ impl<'a> ProducerReplay<'a> {
         })?;
         if has_marker || !skipped.is_empty() {
             // A marker's transaction may have started below the high watermark, so replay from an earlier snapshot.
-            let (earlier_offset, earlier) = snapshots.read_newest(self.dir, high_watermark)?.unwrap_or_default();
+            let (earlier_offset, earlier) = self.read_snapshot(snapshots, high_watermark)?;
             replayed = earlier;
             self.apply_valid_batches(&mut replayed, earlier_offset..offset)?;
         }
