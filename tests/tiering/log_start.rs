@@ -56,14 +56,35 @@ fn lose_segments(storage: &MemoryStorage, names: &[&str]) {
     }
 }
 
-/// Returns a closed log that has lost its segments after their upload.
-fn without_segments(policy: CleanupPolicy) -> Fixture {
+/// Removes the files whose paths contain one of `patterns`.
+fn lose_files(storage: &MemoryStorage, patterns: &[&str]) {
+    for path in storage.paths() {
+        let name = path.to_str().unwrap().replace('\\', "/");
+        if patterns.iter().any(|pattern| name.contains(pattern)) {
+            storage.remove(&path).unwrap();
+        }
+    }
+}
+
+/// Returns a closed log whose records are uploaded.
+fn uploaded(policy: CleanupPolicy) -> Fixture {
     let fixture = Fixture::new();
     let log = fixture.open(never_evicted(policy));
     fill(&log, std::slice::from_ref(&log), || {});
     log.close().unwrap();
+    fixture
+}
+
+/// Returns a closed log that has lost its segments after their upload.
+fn without_segments(policy: CleanupPolicy) -> Fixture {
+    let fixture = uploaded(policy);
     lose_segments(&fixture.storage, &[FIRST_SEGMENT, LAST_SEGMENT]);
     fixture
+}
+
+fn repair_offline(fixture: &Fixture) {
+    let verifier = Verifier::new("/log").storage(fixture.storage.shared()).object_store(fixture.store.clone());
+    assert_eq!(verifier.repair(RepairMode::Write).unwrap().remaining, []);
 }
 
 fn retained() -> Vec<u64> {
@@ -83,8 +104,7 @@ fn assert_repaired(log: &Log) {
 fn offline_repair_keeps_the_log_start_and_the_earlier_producers() {
     for policy in POLICIES {
         let fixture = without_segments(policy);
-        let verifier = Verifier::new("/log").storage(fixture.storage.shared()).object_store(fixture.store.clone());
-        assert_eq!(verifier.repair(RepairMode::Write).unwrap().remaining, []);
+        repair_offline(&fixture);
         assert_repaired(&fixture.builder("/log").open().unwrap());
     }
 }
@@ -139,6 +159,86 @@ fn replicas_restore_the_first_batch_from_a_peer_or_from_the_bucket() {
             assert_eq!(read_all(&cluster.log(node)), retained(), "node {node}");
         }
     }
+}
+
+#[test]
+fn download_takes_a_lost_log_start_from_the_manifest() {
+    for policy in POLICIES {
+        for lost in [&["events-0/", "log-start"][..], &["events-0/"]] {
+            let fixture = uploaded(policy);
+            lose_files(&fixture.storage, lost);
+            repair_offline(&fixture);
+            assert_eq!(read_all(&fixture.builder("/log").open().unwrap()), retained(), "{policy:?}, {lost:?}");
+        }
+    }
+}
+
+#[test]
+fn download_restores_the_producers_of_deleted_batches() {
+    for policy in POLICIES {
+        for lost in [&[FIRST_SEGMENT][..], &["events-0/"], &["events-0/", "log-start"]] {
+            let mut fixture = uploaded(policy);
+            lose_files(&fixture.storage, lost);
+            let log = fixture.builder("/log").open().unwrap();
+            fixture.run(&log, 2);
+            fixture.storage = Arc::new(fixture.storage.crash(0));
+
+            let log = fixture.builder("/log").open().unwrap();
+            for producer in 0..5 {
+                append_batch(&log, producer);
+            }
+            assert_eq!(read_all(&log), retained(), "{policy:?}, {lost:?}");
+        }
+    }
+}
+
+#[test]
+fn transaction_ends_if_its_deleted_marker_is_lost() {
+    for (is_tiered, damaged_nodes) in [(false, 1..=1), (true, 1..=3)] {
+        let store = Fixture::new().store;
+        let cluster = TestCluster::builder(3).customize(move |_, builder| builder.object_store(store.clone())).start();
+        let config = never_evicted(CleanupPolicy::Delete).remote_storage(is_tiered);
+        cluster.create_topic(TOPIC, config.replication_factor(3));
+        delete_transaction(&cluster);
+        for node in damaged_nodes.clone() {
+            cluster.stop(node);
+            // Only the snapshot at offset 1 remains, in which the transaction is open.
+            let lost = ["00000000000000000001.log", "00000000000000000006.snapshot", "00000000000000000010.snapshot"];
+            lose_segments(&cluster.storage(node), &lost);
+        }
+        for node in damaged_nodes.clone() {
+            cluster.restart(node);
+        }
+        cluster.run_for(Duration::from_secs(10));
+        for node in damaged_nodes {
+            assert_eq!(cluster.log(node).raw_partition(TOPIC, 0).unwrap().last_stable_offset(), Offset(10));
+        }
+    }
+}
+
+/// Writes the segments 0..1, 1..6 and 6..10, with a transaction at offset 0 and its marker at offset 1. Then makes the
+/// log start at offset 4.
+fn delete_transaction(cluster: &TestCluster) {
+    let roll = || {
+        cluster.run_for(Duration::from_secs(1));
+        for node in 1..=3 {
+            cluster.log(node).raw_partition(TOPIC, 0).unwrap().roll().unwrap();
+        }
+    };
+    let leader = cluster.log(cluster.leader(TOPIC, 0));
+    let mut producer = leader.transactional_producer("orders").open().unwrap();
+    let transaction = producer.begin().unwrap();
+    transaction.send(TOPIC, Record::new("0")).unwrap().wait().unwrap();
+    roll();
+    transaction.commit().unwrap();
+    cluster.run_for(Duration::from_secs(1));
+    append_batch(&leader, 10);
+    roll();
+    append_batch(&leader, 11);
+    cluster.run_for(Duration::from_secs(1));
+    leader.raw_partition(TOPIC, 0).unwrap().delete_records(Some(Offset(4))).unwrap();
+    leader.upload(TIMEOUT).unwrap();
+    cluster.run_for(Duration::from_secs(2));
 }
 
 #[test]

@@ -112,7 +112,8 @@ impl ProducerStateManager {
 
     /// Returns the newest snapshot at or below `end` with its offset, or an empty one at offset 0.
     pub(crate) fn read_snapshot(&mut self, end: Offset) -> Result<(Offset, ProducerState)> {
-        Ok(self.files.snapshots.read_newest(&self.dir, end)?.unwrap_or_default())
+        let view = self.published.view();
+        ProducerReplay::new(&self.dir, &view, self.clock.wall()).read_snapshot(&mut self.files.snapshots, end)
     }
 
     pub(crate) fn clear_verification_guards(&self) {
@@ -271,6 +272,13 @@ impl ProducerStateManager {
             self.prune_snapshots();
             self.record_txn_index_checksum(flags);
         }
+    }
+
+    /// Durably writes a snapshot at the log end offset, even if one exists.
+    #[cfg(feature = "tiering")]
+    pub(crate) fn replace_last_snapshot(&mut self) -> Result<()> {
+        let producers = self.producers.lock().clone();
+        self.files.snapshots.replace(&self.dir, self.published.log_end(), &producers)
     }
 
     /// Writes an empty snapshot before the first batch with a producer id, so that earlier records never need

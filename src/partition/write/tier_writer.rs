@@ -112,6 +112,13 @@ impl TierWriter<'_> {
         self.writer.metadata.update_flags(flags)
     }
 
+    /// Durably stores the producer state, which may include batches that a replay of the log would not find.
+    pub(crate) fn save_producers(&mut self) -> Result<()> {
+        let flags = PartitionFlags { has_producers: true, ..self.writer.metadata.flags() };
+        self.writer.metadata.update_flags(flags)?;
+        self.writer.producers.replace_last_snapshot()
+    }
+
     /// Makes the next version of the tier file show how far the records below `uploaded_end` are synced.
     pub(crate) fn record_sync(&self, uploaded_end: Offset) {
         self.writer.dir.tier.record_sync(self.writer.flush.synced_offset(), uploaded_end);

@@ -22,6 +22,7 @@ use crate::error::{CloseReason, Error, Result, TierProblem};
 use crate::partition::Partition;
 use crate::partition::recovery::report::PossibleLoss;
 use crate::record::header::BatchHeader;
+use crate::storage::checkpoint::skip_if_disk_full;
 use crate::tiering::format::{Manifest, PartitionPrefix};
 use crate::types::{LeaderEpoch, Offset};
 
@@ -87,12 +88,7 @@ impl CopyDownloader<'_> {
         let mut searched = Vec::new();
         while let Some(damaged) = self.partition.dir().first_damage_outside(&searched) {
             if copy.covers_any(&damaged)? {
-                let result = Rewrite::run(self.partition, &mut copy, damaged.start);
-                // Even a failed rewrite may have replaced segments.
-                if !self.partition.is_replicated() {
-                    self.partition.repair().replay_after_repair()?;
-                }
-                result?;
+                self.download_range(&mut copy, &damaged)?;
             }
             searched.push(damaged);
         }
@@ -125,6 +121,42 @@ impl CopyDownloader<'_> {
         self.partition.inner.published.notify();
         let _writer = self.partition.inner.lock_writer()?;
         self.partition.dir().save_findings()
+    }
+
+    /// Restores the records in `damaged`. At the start of the log, also restores what is known about earlier records.
+    fn download_range(&self, copy: &mut UploadedCopy, damaged: &Range<Offset>) -> Result<()> {
+        if damaged.contains(&copy.offsets.start) {
+            self.adopt_log_start(copy)?;
+        }
+        let local_start = self.partition.local_log_start_offset();
+        let follows_deleted_batches = local_start > Offset::ZERO;
+        if follows_deleted_batches
+            && damaged.start <= local_start
+            && let Some(snapshot) = copy.producers()?
+        {
+            self.partition.replication().restore_producers(&snapshot.0)?;
+        }
+        let result = Rewrite::run(self.partition, copy, damaged.start);
+        if self.partition.is_replicated() {
+            return result;
+        }
+        // Even a failed rewrite may have replaced segments.
+        self.partition.repair().replay_after_repair()?;
+        result?;
+        if follows_deleted_batches {
+            // The replay has written its snapshots without the producers of those batches.
+            skip_if_disk_full(self.partition.inner.lock_writer()?.tier().save_producers())?;
+        }
+        Ok(())
+    }
+
+    /// Advances the log start offset to that of the copy, whose first batch may begin with deleted records. Keeps all
+    /// readable local records, because the manifest has not been claimed.
+    fn adopt_log_start(&self, copy: &UploadedCopy) -> Result<()> {
+        let local = LocalCopy::new(self.partition);
+        let first_readable = local.first_header_from(local.view.local_log_start)?;
+        let limit = first_readable.map_or(local.log_end, |header| header.base_offset());
+        self.partition.retention().adopt_log_start(copy.tier(), copy.offsets.start.min(limit))
     }
 
     /// Checks that the log and the copy have the same history, and restores the log's end offset and leader epochs.

@@ -13,9 +13,9 @@ use crate::partition::published::LogSegments;
 use crate::record::header::BatchHeader;
 use crate::segment::{AbortedRange, Decoding, ReadBounds};
 use crate::tiering::bucket::{Bucket, CORRUPT_ATTEMPTS, RestartPoint, confirm_damage, is_damage};
-use crate::tiering::format::{Manifest, PartitionPrefix};
+use crate::tiering::format::{Manifest, PartitionPrefix, ProducerSnapshot};
 use crate::tiering::manifest_reader::ManifestReader;
-use crate::types::Offset;
+use crate::types::{Offset, TierId};
 use crate::util::sync;
 
 /// The latest version of a manifest that a directory may have written.
@@ -200,12 +200,25 @@ impl UploadedCopy {
         Ok(Some(copy))
     }
 
+    pub(super) const fn tier(&self) -> TierId {
+        self.reader.prefix.tier
+    }
+
     pub(super) fn manifest(&self) -> Arc<Manifest> {
         Arc::clone(&self.reader.manifest)
     }
 
     pub(super) fn restart_point(&self) -> Result<RestartPoint> {
         self.bucket.restart_point(self.reader.prefix, self.manifest())
+    }
+
+    /// Returns the producer state at the end of the manifest, or `None` if no intact object has it.
+    pub(super) fn producers(&self) -> Result<Option<ProducerSnapshot>> {
+        let Some(last) = self.reader.manifest.objects.last() else { return Ok(None) };
+        match confirm_damage(|| self.bucket.producers(self.reader.prefix, last)) {
+            Err(error) if is_damage(&error) => Ok(None),
+            result => result.map(Some),
+        }
     }
 
     pub(super) fn diverged(&self, detail: &str) -> Error {
