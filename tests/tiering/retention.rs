@@ -341,6 +341,36 @@ fn lost_files_never_advance_the_log_start() {
 }
 
 #[test]
+fn lost_segment_does_not_expire_with_the_previous_one_if_the_inventory_is_lost_too() {
+    // Without the recovery point, it is the scan of the batches that finds the gap.
+    for checkpoint in [None, Some("/log/recovery-point-offset-checkpoint")] {
+        let mut fixture = Fixture::new();
+        let log = fixture.open(keeping_local(60));
+        append(&log, 0..22);
+        fixture.run(&log, 100);
+        let time_of_lost_records = fixture.clock.wall();
+        append(&log, 22..60);
+        fixture.run(&log, 8);
+        fixture.storage = Arc::new(fixture.storage.crash(1));
+        let lost = ["/log/events-0/00000000000000000022.log", "/log/events-0/inventory.taffrail"];
+        for path in lost.into_iter().chain(checkpoint) {
+            fixture.storage.remove(path.as_ref()).unwrap();
+        }
+
+        set_outage(&fixture, Some(ErrorKind::TimedOut));
+        let log = fixture.builder("/log").corruption_policy(CorruptionPolicy::Tolerate).open().unwrap();
+        let found = log.partition((TOPIC, 0)).unwrap().offset_for_timestamp(time_of_lost_records);
+        assert!(found.is_err(), "{checkpoint:?}: {found:?}");
+        let retention = Retention::forever().age(Duration::from_secs(90));
+        log.set_topic_config(TOPIC, keeping_local(60).retention(retention)).unwrap();
+        fixture.run(&log, 3);
+        set_outage(&fixture, None);
+        fixture.run(&log, 20);
+        assert!(read_all(&log).ends_with(&(22..60).collect::<Vec<_>>()), "{checkpoint:?}");
+    }
+}
+
+#[test]
 fn no_changed_bit_in_the_name_of_the_tier_file_deletes_records() {
     let (mut fixture, log) = uploaded(keeping_local(20));
     log.close().unwrap();

@@ -128,14 +128,15 @@ impl<'a> IntegrityCheck<'a> {
         Ok(())
     }
 
-    /// Returns whether nothing else would reveal that the sealed segment at `base` has lost its last records.
+    /// Returns whether only its offsets can reveal that the sealed segment at `base` has lost its last records.
     fn must_check_end(&self, state: &RecoveryState, base: Offset) -> bool {
         let is_unrecorded = state.expected.unrecorded_segments.contains(&base);
-        // With compaction enabled, reads accept an offset gap even if the log has never had one.
-        let reads_would_miss_loss = !state.expected.has_had_gaps && !state.contiguous;
+        // A read comes too late to notice the gap, because retention and searches by timestamp skip unread segments.
+        // The metadata log, which never has an inventory, uses neither.
+        let is_any_gap_a_loss = !state.expected.has_had_gaps && self.dir.inventory.is_some();
         match self.inventory.newer_segments {
             NewerSegments::Contiguous => is_unrecorded,
-            NewerSegments::MayHaveGaps => is_unrecorded || reads_would_miss_loss,
+            NewerSegments::MayHaveGaps => is_unrecorded || is_any_gap_a_loss,
         }
     }
 
@@ -223,9 +224,9 @@ impl<'a> IntegrityCheck<'a> {
         for range in &findings.ranges {
             let Some(base) = range.segment() else { continue };
             let Some(segment) = sealed.iter().find(|segment| segment.base_offset() == base) else { continue };
-            // Reads notice a short file only while the log has no gaps, and the repair of another segment can add one.
+            // Retention and searches by timestamp do not notice a short file. Reads do only while the log has no gaps.
             let ends_early = range.position >= segment.size() && !range.offsets.is_empty();
-            if range.is_missing() || (self.dir.is_replica() && ends_early) {
+            if range.is_missing() || ends_early {
                 segment.reader().mark_incomplete();
             }
         }

@@ -60,8 +60,8 @@ fn rejected_batch_does_not_disable_gap_detection() {
         position += usize::try_from(BatchHeader::parse(&bytes[position..]).unwrap().size()).unwrap();
     }
     storage.set_contents(&first, &bytes[..last]).unwrap();
-    // `inventory.taffrail` records the segment sizes, which would reveal the missing batch at open. Remove it, so
-    // that only the read can notice the gap.
+    // `inventory.taffrail` records the segment sizes, which would reveal the missing batch. Remove it, so that only
+    // the offsets show the gap.
     storage.shared().remove(&first.with_file_name("inventory.taffrail")).unwrap();
     let partition = open(&storage, config());
     assert!(matches!(read_all(&partition), Err(Error::Corrupt { .. })));
