@@ -311,3 +311,26 @@ fn attach_explains_how_to_pass_a_batch_that_has_no_intact_copy() {
     attach(&log, AttachMode::Write);
     assert_eq!(restored(&fixture.store), (0..47).chain(48..60).collect::<Vec<_>>());
 }
+
+#[test]
+fn sweep_keeps_an_unlisted_object_whose_replacement_is_damaged() {
+    for damage in [delete, corrupt] {
+        let (fixture, log) = uploaded(keeping_all());
+        let original = contents(&fixture.store, "0012-");
+        delete(&fixture.store, "0012-");
+        assert!(attach(&log, AttachMode::Write).is_empty());
+        log.set_topic_config(TOPIC, tiered_topic()).unwrap();
+        fixture.run(&log, 10);
+        assert_eq!(local_start(&log), 60);
+        log.close().unwrap();
+
+        damage(&fixture.store, "0012-");
+        put(&fixture.store, original);
+        let log = fixture.open(tiered_topic());
+        fixture.run(&log, 10);
+        assert!(attach(&log, AttachMode::Write).is_empty());
+        fixture.run(&log, 10);
+        assert_eq!(read_all(&log), (0..60).collect::<Vec<_>>());
+        assert_eq!(fixture.store.keys(), fixture.listing().keys);
+    }
+}

@@ -1,5 +1,6 @@
 //! Deletes the objects of a partition that its manifest does not list.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,6 +25,13 @@ pub(crate) struct Sweeper {
     pub(crate) inherited_end: Offset,
 }
 
+/// An object that the manifest does not list.
+struct Unlisted {
+    key: String,
+    /// Includes the offsets of all its records. `None` for a page, and for an object that was found to be damaged.
+    offsets: Option<Range<Offset>>,
+}
+
 /// The page that was read last. Keys are listed in the order of their offsets, so each page is read about once.
 type CachedPage = Option<(ObjectId, Page)>;
 
@@ -43,8 +51,7 @@ impl Sweeper {
                 next_sweep = executor.now().after(SWEEP_INTERVAL);
                 kept = self.sweep().await;
             } else if can_delete_kept() {
-                self.wait_until_permitted().await;
-                self.delete(std::mem::take(&mut kept)).await;
+                self.delete_unlisted(std::mem::take(&mut kept)).await;
             }
         }
     }
@@ -63,31 +70,75 @@ impl Sweeper {
         if tiered_offset < inherited_end { Some(tiered_offset) } else { None }
     }
 
-    /// Returns whether the object at `key` may have inherited records that are not committed yet.
-    async fn could_be_last_copy(&self, key: &str, stored: &[ObjectId]) -> bool {
+    /// Returns the id in `key`, if that is the key of a data object.
+    fn data_id(&self, key: &str) -> Option<ObjectId> {
         let prefix = self.led.prefix;
+        prefix.parse_key(key).filter(|id| key == prefix.data_key(*id))
+    }
+
+    /// Returns whether `object` may have inherited records that are not committed yet.
+    fn may_have_uncommitted_records(&self, object: &Unlisted) -> bool {
         let Some(unverified) = self.first_unverified_offset() else { return false };
-        let Some(id) = prefix.parse_key(key).filter(|id| key == prefix.data_key(*id)) else { return false };
+        self.data_id(&object.key).is_some() && object.offsets.as_ref().is_none_or(|offsets| offsets.end > unverified)
+    }
+
+    /// Returns the [`Unlisted::offsets`] of the object at `key`.
+    async fn find_offsets(&self, key: &str, stored: &[ObjectId]) -> Option<Range<Offset>> {
+        let prefix = self.led.prefix;
+        let id = self.data_id(key)?;
         // Keys have no end offsets. The next upload of the claim starts at the end of this one, or else starts over.
         let is_next = |next: &&ObjectId| next.claim == id.claim && next.number.checked_sub(1) == Some(id.number);
         if let Some(next) = stored.iter().find(is_next)
             && id.start < next.start
         {
-            return next.start > unverified;
+            return Some(id.start..next.start);
         }
         // Damage to an unlisted object is no fault of the bucket.
         let scan = move |bucket: &Bucket| unless_damaged(|| bucket.unobserved().scan_object(prefix, id, Timestamp(0)));
-        let scanned = self.led.retry_request(Activity::Sweep, scan).await;
-        scanned.is_none_or(|object| object.entry.end > unverified)
+        let scanned = self.led.retry_request(Activity::Sweep, scan).await?;
+        Some(id.start..scanned.entry.end)
     }
 
-    /// Waits until the bucket has neither a fault nor a conflict. Retention continues meanwhile.
-    async fn wait_until_permitted(&self) {
-        while !self.led.partition().tier().permits(Destruction::Sweep) {
+    /// Deletes `objects` once the bucket has neither a fault nor a conflict, and the listed objects at the same offsets
+    /// are intact. Retention continues while this waits for a repair.
+    async fn delete_unlisted(&self, objects: Vec<Unlisted>) {
+        while !self.verify_listed_copies(&objects).await {
             let count = self.led.poll_count();
             self.led.changed.until_true(|| self.led.poll_count() != count).await;
             let expired = self.objects.lock().take_expired_keys();
             self.delete(expired).await;
+        }
+        self.delete(objects.into_iter().map(|object| object.key).collect()).await;
+    }
+
+    /// Downloads the listed records at the offsets of `objects`. Returns `false` if the bucket has a fault or a
+    /// conflict.
+    async fn verify_listed_copies(&self, objects: &[Unlisted]) -> bool {
+        let is_permitted = || self.led.partition().tier().permits(Destruction::Sweep);
+        for mut offsets in merge_offsets(objects) {
+            while !offsets.is_empty() {
+                if !is_permitted() {
+                    return false;
+                }
+                let verified = self.led.retry(Activity::Sweep, || self.verify_first_objects(offsets.clone())).await;
+                let Some(end) = verified else { return false };
+                offsets.start = end;
+            }
+        }
+        is_permitted()
+    }
+
+    /// Verifies the first listed objects in `offsets`. Returns the offset to continue from, or `None` after a fault.
+    async fn verify_first_objects(&self, offsets: Range<Offset>) -> Result<Option<Offset>> {
+        let manifest = self.objects.lock().in_use().manifest;
+        let listed = offsets.start.max(manifest.log_start)..offsets.end.min(manifest.end);
+        if listed.is_empty() {
+            return Ok(Some(offsets.end));
+        }
+        match self.led.remote.verifier.verify_first_objects(self.led.prefix, &manifest, listed).await {
+            // The bucket has reported the fault to the partition.
+            Err(error) if is_fault(&error) => Ok(None),
+            result => result.map(Some),
         }
     }
 
@@ -107,8 +158,8 @@ impl Sweeper {
         self.led.retry_request(Activity::Sweep, check).await;
     }
 
-    /// Deletes the unlisted objects. Returns the keys of those that stay until the inherited records are committed.
-    async fn sweep(&self) -> Vec<String> {
+    /// Deletes the unlisted objects. Returns those that stay until the inherited records are committed.
+    async fn sweep(&self) -> Vec<Unlisted> {
         self.look_for_missing_objects().await;
         let mut kept = Vec::new();
         let mut after: Option<String> = None;
@@ -123,14 +174,15 @@ impl Sweeper {
             let stored: Vec<_> = keys.iter().filter_map(|key| self.led.prefix.parse_key(key)).collect();
             let mut deletable = Vec::new();
             for key in unused {
-                if self.could_be_last_copy(&key, &stored).await {
-                    kept.push(key);
+                let offsets = self.find_offsets(&key, &stored).await;
+                let object = Unlisted { key, offsets };
+                if self.may_have_uncommitted_records(&object) {
+                    kept.push(object);
                 } else {
-                    deletable.push(key);
+                    deletable.push(object);
                 }
             }
-            self.wait_until_permitted().await;
-            self.delete(deletable).await;
+            self.delete_unlisted(deletable).await;
         }
     }
 
@@ -168,4 +220,16 @@ impl Sweeper {
         *cached = Some((entry.id, page));
         Ok(is_listed)
     }
+}
+
+/// Returns the offsets of `objects` in as few ranges as possible. The objects must be in the order of their keys.
+fn merge_offsets(objects: &[Unlisted]) -> Vec<Range<Offset>> {
+    let mut merged: Vec<Range<Offset>> = Vec::new();
+    for offsets in objects.iter().filter_map(|object| object.offsets.clone()) {
+        match merged.last_mut() {
+            Some(last) if offsets.start <= last.end => last.end = last.end.max(offsets.end),
+            _ => merged.push(offsets),
+        }
+    }
+    merged
 }
