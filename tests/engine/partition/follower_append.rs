@@ -6,13 +6,13 @@
 //! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
 //! next process finds it.
 
-use taffrail::config::HighWatermarkMode;
+use taffrail::config::{CorruptionPolicy, HighWatermarkMode};
 use taffrail::partition::ReadLimit;
 use taffrail::record::BatchHeader;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::testkit::PartitionTestExt as _;
 use taffrail::types::LeaderEpoch;
-use taffrail::{Error, ErrorKind, Offset, ReadOptions};
+use taffrail::{Error, ErrorKind, Offset, Partition, ReadOptions};
 
 use crate::support::wal;
 use crate::support::wal::{append, append_as_follower, batch, config, leader_batch, offsets, open, read_all};
@@ -63,7 +63,8 @@ fn rejected_batch_does_not_disable_gap_detection() {
     // `inventory.taffrail` records the segment sizes, which would reveal the missing batch. Remove it, so that only
     // the offsets show the gap.
     storage.shared().remove(&first.with_file_name("inventory.taffrail")).unwrap();
-    let partition = open(&storage, config());
+    let builder = Partition::builder(wal::DIRECTORY).config(config()).storage(storage.shared());
+    let partition = builder.corruption_policy(CorruptionPolicy::Tolerate).open().unwrap();
     assert!(matches!(read_all(&partition), Err(Error::Corrupt { .. })));
 }
 
