@@ -487,6 +487,32 @@ fn old_cluster_deletes_no_tier_before_its_leaders_have_seen_the_bucket() {
 }
 
 #[test]
+fn old_cluster_deletes_no_tier_before_an_unclean_leader_has_seen_the_bucket() {
+    let (store, cluster) = old_cluster(|cluster| append(&cluster.log(0), 60..70));
+    cluster.stop(1);
+    cluster.run_for(SETTLE);
+    append(&cluster.log(0), 500..501);
+    cluster.stop(2);
+    cluster.stop(3);
+    cluster.restart(1);
+    cluster.run_for(SETTLE);
+    let log = cluster.log(0);
+    log.cluster().unwrap().elect_unclean_leader((TOPIC, 0)).unwrap();
+
+    let disabled = keeping_all().remote_storage(false).set("remote.log.delete.on.disable", "true").unwrap();
+    for result in [log.set_topic_config(TOPIC, disabled), log.delete_topic(TOPIC)] {
+        assert!(matches!(result, Err(Error::Tier { problem: TierProblem::Unavailable, .. })), "{result:?}");
+    }
+
+    store.intercept(|_| None);
+    cluster.run_for(3 * SETTLE);
+    assert_eq!(cluster.log(1).partition((TOPIC, 0)).unwrap().tiered_offset(), Some(Offset(70)));
+    log.delete_topic(TOPIC).unwrap();
+    cluster.run_for(SETTLE);
+    assert!(contents(&store, "/").is_empty());
+}
+
+#[test]
 fn old_disk_of_a_sole_replica_stops_only_its_partition() {
     let (store, cluster) = uploaded_cluster(keeping_all().replication_factor(1));
     let node = cluster.leader(TOPIC, 0);

@@ -43,8 +43,18 @@ pub(crate) struct CatalogGate {
 
 /// The leaders of the partitions, on whichever nodes they are.
 pub(super) trait Leaders: Send + Sync {
-    /// Returns `true` if those of `partitions` have all compared their logs with their manifests.
-    fn have_compared<'a>(&'a self, partitions: &'a [(&'a TopicImage, u32)]) -> BoxFuture<'a, bool>;
+    /// Returns the least progress among the leaders of `partitions`.
+    fn progress<'a>(&'a self, partitions: &'a [(&'a TopicImage, u32)]) -> BoxFuture<'a, LeaderProgress>;
+}
+
+/// How far a leader is with comparing its log with its manifest, from the least progress to the most.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum LeaderProgress {
+    Pending,
+    /// No replica leads yet, and the partition has had an unclean election or an acknowledged loss. The elected replica
+    /// may have to claim and adopt the manifest first. It may not have read the manifest yet.
+    MayAdopt,
+    Compared,
 }
 
 /// Whether this node may write a partition's objects.
@@ -124,9 +134,9 @@ impl CatalogGate {
         self.changed().notify();
     }
 
-    pub(super) async fn have_leaders_compared(&self, partitions: &[(&TopicImage, u32)]) -> bool {
-        let Some(leaders) = self.leaders.get() else { return false };
-        leaders.have_compared(partitions).await
+    pub(super) async fn leader_progress(&self, partitions: &[(&TopicImage, u32)]) -> LeaderProgress {
+        let Some(leaders) = self.leaders.get() else { return LeaderProgress::Pending };
+        leaders.progress(partitions).await
     }
 
     /// Fails unless the bucket is still this log's, and the catalog still lists a partition that was authorized before.

@@ -9,7 +9,7 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use super::catalog::{ControllerLink, check_last_writer};
-use super::catalog_gate::{Leaders, MAX_AGE, lists};
+use super::catalog_gate::{LeaderProgress, Leaders, MAX_AGE, lists};
 use super::trust::startup_barrier::{BarrierState, COMPARISON_BUDGET};
 use crate::error::{Error, Result};
 use crate::log::fetch::partition_client::{PartitionClient, RetryPolicy};
@@ -86,8 +86,12 @@ async fn wait_for_comparisons(controller: &ControllerLink, remaining_time: &mut 
 async fn query_comparisons(controller: &ControllerLink, catalog: &Catalog) -> Result<Comparisons> {
     let gate = &controller.gate;
     let image = gate.metadata.image();
-    let are_leaders_done = gate.have_leaders_compared(&listed_partitions(catalog, &image)).await;
-    let mut comparisons = if are_leaders_done { Comparisons::Complete } else { Comparisons::Pending };
+    let progress = gate.leader_progress(&listed_partitions(catalog, &image)).await;
+    let mut comparisons = match progress {
+        LeaderProgress::Pending => Comparisons::Pending,
+        // A replica that adopts a manifest writes to the bucket before it leads, so the barrier cannot wait for it.
+        LeaderProgress::MayAdopt | LeaderProgress::Compared => Comparisons::Complete,
+    };
     for &tier in image.retired_tiers() {
         match check_last_writer(&gate.remote, tier).await {
             Ok(()) => {}
@@ -112,24 +116,19 @@ fn listed_partitions<'a>(catalog: &Catalog, image: &'a MetadataImage) -> Vec<(&'
     partitions
 }
 
-/// Returns `true` if the partition has had an unclean election or an acknowledged loss. Its leader then adopts the
-/// manifest instead of comparing it. It must write to the bucket before it leads, so the barrier cannot wait for it.
-fn may_adopt_manifest(topic: &TopicImage, partition: u32) -> bool {
-    topic.accepted_loss_epoch(partition).is_some()
-}
-
 impl Leaders for Weak<dyn PartitionClient> {
-    fn have_compared<'a>(&'a self, partitions: &'a [(&'a TopicImage, u32)]) -> BoxFuture<'a, bool> {
+    fn progress<'a>(&'a self, partitions: &'a [(&'a TopicImage, u32)]) -> BoxFuture<'a, LeaderProgress> {
         Box::pin(async move {
-            let Some(leaders) = self.upgrade() else { return false };
+            let Some(leaders) = self.upgrade() else { return LeaderProgress::Pending };
             let queries: Vec<_> =
                 partitions.iter().map(|(topic, index)| PartitionQuery::new(topic.id, *index, None)).collect();
             let responses = leaders.stats(&queries, RetryPolicy::BestEffort).await;
-            partitions.iter().zip(responses).all(|((topic, index), response)| match response {
-                Ok(leader) => !leader.awaits_manifest,
-                Err(Error::NotLeader { .. }) => may_adopt_manifest(topic, *index),
-                Err(_) => false,
-            })
+            let progress = partitions.iter().zip(responses).map(|((topic, index), response)| match response {
+                Ok(leader) if !leader.awaits_manifest => LeaderProgress::Compared,
+                Err(Error::NotLeader { .. }) if topic.accepted_loss_epoch(*index).is_some() => LeaderProgress::MayAdopt,
+                _ => LeaderProgress::Pending,
+            });
+            progress.min().unwrap_or(LeaderProgress::Compared)
         })
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::error::{Result, TierProblem};
 use crate::log::metadata::state_machine::{Command, MetadataImage, TopicImage};
-use crate::log::tier::catalog_gate::CatalogGate;
+use crate::log::tier::catalog_gate::{CatalogGate, LeaderProgress};
 use crate::log::tier::trust::conflicts;
 use crate::log::tier::trust::startup_barrier::COMPARISON_BUDGET;
 use crate::tiering::format::CATALOG_KEY;
@@ -37,8 +37,8 @@ pub(crate) async fn wait_for_leaders(gate: &CatalogGate, command: &Command, imag
         if has_waited_enough || remote.conflicts.blocking_key().is_some() {
             return Ok(());
         }
-        let is_compared = gate.have_leaders_compared(&partitions).await;
-        if is_compared {
+        let progress = gate.leader_progress(&partitions).await;
+        if progress == LeaderProgress::Compared {
             return Ok(());
         }
         if gate.first_answer.get().is_none() {
