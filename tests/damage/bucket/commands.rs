@@ -45,8 +45,8 @@ impl World<'_> {
                 let is_disabled = self.rng.bool().to_string();
                 self.configure(&log, |config| config.set("remote.log.copy.disable", &is_disabled))
             }
-            Step::ToggleTier => self.toggle_tier(&log),
-            Step::RecreateTopic => self.recreate_topic(&log),
+            Step::ToggleTier => self.watch_for_adoption(|world| world.toggle_tier(&log)),
+            Step::RecreateTopic => self.watch_for_adoption(|world| world.recreate_topic(&log)),
             Step::Compact => self.compact(),
             Step::Read => return self.read_replicas(),
             Step::Verify => return self.replicas().iter().for_each(|replica| drop(report(replica.verify()))),
@@ -149,6 +149,23 @@ impl World<'_> {
         partition.delete_records(Some(Offset(offset)))?;
         self.oracle.release(|record, _| record.offset < offset);
         Ok(())
+    }
+
+    /// Runs a command that may wait for an unclean leader to adopt the manifest, and then delete the tier. The next
+    /// census would be too late to see the adoption.
+    fn watch_for_adoption(&mut self, command: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
+        let is_elected = self.reported_losses.last().is_some_and(|loss| loss.first_offset.is_none());
+        let key = format!("{}manifest", self.store.prefixes().pop().unwrap_or_default());
+        let before = self.store.written(&key);
+        let result = command(self);
+        let has_claimed = self.store.written(&key) != before;
+        if is_elected
+            && has_claimed
+            && let Some(offsets) = self.oracle.census.offsets.clone()
+        {
+            self.oracle.adopt_below(offsets.end);
+        }
+        result
     }
 
     fn toggle_tier(&mut self, log: &Log) -> Result<()> {
