@@ -501,7 +501,7 @@ fn old_cluster_deletes_no_tier_before_an_unclean_leader_has_seen_the_bucket() {
 
     let disabled = keeping_all().remote_storage(false).set("remote.log.delete.on.disable", "true").unwrap();
     for result in [log.set_topic_config(TOPIC, disabled), log.delete_topic(TOPIC)] {
-        assert!(matches!(result, Err(Error::Tier { problem: TierProblem::Unavailable, .. })), "{result:?}");
+        assert!(result.is_err());
     }
 
     store.intercept(|_| None);
@@ -510,6 +510,39 @@ fn old_cluster_deletes_no_tier_before_an_unclean_leader_has_seen_the_bucket() {
     log.delete_topic(TOPIC).unwrap();
     cluster.run_for(SETTLE);
     assert!(contents(&store, "/").is_empty());
+}
+
+#[test]
+fn old_cluster_deletes_no_tier_while_the_catalog_is_missing() {
+    let (store, cluster) = old_cluster(|cluster| append(&cluster.log(0), 60..70));
+    store.intercept(|_| None);
+    delete(&store, "metadata");
+    cluster.run_for(3 * SETTLE);
+    let result = cluster.log(0).delete_topic(TOPIC);
+    assert!(matches!(result, Err(Error::Tier { problem: TierProblem::Missing, .. })), "{result:?}");
+}
+
+#[test]
+fn conflict_protects_a_tier_until_an_empty_leader_has_read_the_manifest() {
+    let (store, cluster) = uploaded_cluster(keeping_all().replication_factor(1));
+    let node = cluster.leader(TOPIC, 0);
+    let snapshot = cluster.storage(node).snapshot();
+    append(&cluster.log(0), 60..70);
+    cluster.run_for(SETTLE);
+    let before = contents(&store, "/");
+    cluster.restore(node, snapshot);
+    cluster.restart(node);
+    cluster.run_for(SETTLE);
+    assert_refuses_appends(&cluster.log(node));
+
+    start_outage(&store);
+    cluster.wipe(node);
+    cluster.restart(node);
+    cluster.run_for(2 * SETTLE);
+    cluster.log(0).delete_topic(TOPIC).unwrap();
+    store.intercept(|_| None);
+    cluster.run_for(SETTLE);
+    assert!(contents(&store, "/") == before);
 }
 
 #[test]

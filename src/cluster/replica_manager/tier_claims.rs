@@ -74,11 +74,7 @@ impl TierClaims {
     async fn adopt_uploads(&self, replica: &Arc<ClusterReplica>, claim: TierClaim) -> Result<Option<Offset>> {
         let gate = replica.tier_access().gate(replica.partition())?;
         let prefix = PartitionPrefix { tier: claim.tier, partition: replica.partition().name().partition };
-        if replica.partition().log_end_offset() == Offset::ZERO {
-            // The records that contradicted the manifest are gone.
-            gate.remote.conflicts.remove(&prefix.manifest_key());
-        }
-        let point = restart::fence_and_load(&gate, replica.partition().name(), prefix, claim.leader_epoch).await;
+        let point = restart::fence_and_load(&gate, replica.partition(), prefix, claim.leader_epoch).await;
         let offsets = replica.partition().log_state();
         let matching_end = offsets.matching_end(&point.manifest);
         if matching_end < point.manifest.end {

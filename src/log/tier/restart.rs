@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::catalog_gate::CatalogGate;
 use super::upload::claim::{Claimable, fenced};
 use crate::error::Result;
+use crate::partition::Partition;
 use crate::tiering::bucket::{Bucket, RestartPoint, StoreBackoff};
 use crate::tiering::format::{PartitionPrefix, Writer};
 use crate::tiering::manifest_reader::manifest_gone;
@@ -54,13 +55,14 @@ async fn try_load(gate: &CatalogGate, prefix: PartitionPrefix, on_disks: [Range<
 /// and retries until it succeeds.
 pub(crate) async fn fence_and_load(
     gate: &CatalogGate,
-    name: &TopicPartition,
+    partition: &Partition,
     prefix: PartitionPrefix,
     epoch: LeaderEpoch,
 ) -> RestartPoint {
+    let name = partition.name();
     let mut backoff = StoreBackoff::default();
     loop {
-        match try_fence_and_load(gate, prefix, epoch).await {
+        match try_fence_and_load(gate, partition, prefix, epoch).await {
             Ok(point) => return point,
             Err(error) => {
                 gate.remote.back_off("take over after an unclean election", Some(name), &error, &mut backoff).await;
@@ -69,9 +71,19 @@ pub(crate) async fn fence_and_load(
     }
 }
 
-async fn try_fence_and_load(gate: &CatalogGate, prefix: PartitionPrefix, epoch: LeaderEpoch) -> Result<RestartPoint> {
+async fn try_fence_and_load(
+    gate: &CatalogGate,
+    partition: &Partition,
+    prefix: PartitionPrefix,
+    epoch: LeaderEpoch,
+) -> Result<RestartPoint> {
     loop {
         let claimable = Claimable::read(gate, prefix, epoch).await?;
+        if partition.log_end_offset() == Offset::ZERO {
+            // The records that contradicted the manifest are gone. The conflict also keeps the tier from being deleted,
+            // so it stays until this replica has read the manifest, and is entitled to claim it.
+            gate.remote.conflicts.remove(&prefix.manifest_key());
+        }
         if let Some(claimed) = claimable.claim(gate).await? {
             return gate.remote.call(move |bucket| bucket.restart_point(prefix, Arc::new(claimed.value))).await;
         }

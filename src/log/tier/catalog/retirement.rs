@@ -5,11 +5,12 @@
 
 use std::time::Duration;
 
-use crate::error::{Result, TierProblem};
+use crate::error::{Error, Result, TierProblem};
 use crate::log::metadata::state_machine::{Command, MetadataImage, TopicImage};
 use crate::log::tier::catalog_gate::{CatalogGate, LeaderProgress};
 use crate::log::tier::trust::conflicts;
 use crate::log::tier::trust::startup_barrier::COMPARISON_BUDGET;
+use crate::tiering::bucket::is_fault;
 use crate::tiering::format::CATALOG_KEY;
 
 const STORE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -25,15 +26,16 @@ pub(crate) fn widen_conflicts(gate: &CatalogGate, mut command: Command) -> Comma
     command
 }
 
-/// Returns once the controller may execute `command`. Fails if neither it nor the leaders have reached the store yet.
+/// Returns once the controller may execute `command`. Fails if the store keeps the leaders from comparing.
 pub(crate) async fn wait_for_leaders(gate: &CatalogGate, command: &Command, image: &MetadataImage) -> Result<()> {
     let Some(topic) = topic_that_loses_its_tier(command, image) else { return Ok(()) };
     let remote = &gate.remote;
     let executor = remote.executor();
     let partitions: Vec<_> = (0..topic.config.partitions).map(|index| (topic, index)).collect();
     loop {
-        let has_waited_enough =
-            gate.first_answer.get().is_some_and(|time| executor.now().since(*time) >= COMPARISON_BUDGET);
+        // The barrier stays closed while the catalog is unreadable, which also holds back the leaders.
+        let usable_since = if gate.startup.is_open() { gate.first_answer.get() } else { None };
+        let has_waited_enough = usable_since.is_some_and(|time| executor.now().since(*time) >= COMPARISON_BUDGET);
         if has_waited_enough || remote.conflicts.blocking_key().is_some() {
             return Ok(());
         }
@@ -41,13 +43,19 @@ pub(crate) async fn wait_for_leaders(gate: &CatalogGate, command: &Command, imag
         if progress == LeaderProgress::Compared {
             return Ok(());
         }
-        if gate.first_answer.get().is_none() {
-            // Any answer will do, and sets `first_answer`. The catalog's writer reports the errors.
-            executor.timeout_at(executor.now().after(STORE_TIMEOUT), gate.load(image)).await;
-            if gate.first_answer.get().is_none() {
-                let detail =
-                    format!("cannot delete the uploads of topic {} before the store has responded", topic.name);
-                return Err(remote.bucket.raise(CATALOG_KEY, TierProblem::Unavailable, detail));
+        if usable_since.is_none() {
+            let response = executor.timeout_at(executor.now().after(STORE_TIMEOUT), gate.load(image)).await;
+            match response {
+                Some(Ok(_)) => {}
+                // After a takeover, the command affects only this log's disks.
+                Some(Err(Error::Tier { problem: TierProblem::Fenced, .. })) => return Ok(()),
+                Some(Err(error)) if is_fault(&error) => return Err(error),
+                // The catalog's writer reports these errors.
+                Some(Err(_)) | None => {
+                    let detail =
+                        format!("cannot delete the uploads of topic {} before the store has responded", topic.name);
+                    return Err(remote.bucket.raise(CATALOG_KEY, TierProblem::Unavailable, detail));
+                }
             }
         }
         executor.sleep(POLL_INTERVAL).await;
