@@ -22,8 +22,10 @@ use crate::{exemptions, space, trace};
 struct Instance {
     directory: PathBuf,
     model: Model,
-    /// How the log last stopped.
+    /// The most severe way in which the log has stopped since it was last used.
     stop: Stop,
+    /// How the last process stopped, even if it has only recovered the log.
+    last_stop: Stop,
     /// The damage that has not been repaired yet.
     damage: Option<Damage>,
 }
@@ -52,7 +54,8 @@ impl World {
         let model = Model::new(&plan);
         let events = vec![format!("{:?}", plan.workload)];
         let machine = Machine::new(plan, disk);
-        let current = Instance { directory: machine.path("log"), model, stop: Stop::Clean, damage: None };
+        let current =
+            Instance { directory: machine.path("log"), model, stop: Stop::Clean, last_stop: Stop::Clean, damage: None };
         let backup = machine.path("backup");
         Self {
             machine,
@@ -122,7 +125,7 @@ impl World {
     /// Returns an instance for a directory that is about to become a copy of the current one.
     fn new_instance(&self, prefix: &str) -> Instance {
         let directory = self.machine.new_path(prefix);
-        Instance { directory, model: self.current.model.clone(), stop: self.current.stop, damage: None }
+        Instance { directory, model: self.current.model.clone(), damage: None, ..self.current }
     }
 
     fn create(&mut self) -> Log {
@@ -195,6 +198,7 @@ impl World {
     fn restart(&mut self, stop: Stop) {
         self.machine.restart(stop, &mut self.rng);
         self.current.model.record_stop(stop);
+        self.current.last_stop = stop;
         if stop == Stop::PowerLoss && matches!(self.backup_source, Some((_, Stop::Kill))) {
             // The backup may have records that the log had not synced.
             self.backup_source = None;
@@ -336,6 +340,7 @@ impl World {
         self.use_and_stop(log, round);
         if self.machine.boot() != boot {
             original.stop = Stop::PowerLoss;
+            original.last_stop = Stop::PowerLoss;
             original.model.record_stop(Stop::PowerLoss);
         }
         let copy = std::mem::replace(&mut self.current, original);
@@ -367,7 +372,7 @@ impl World {
             view = self.observers().back_up(&self.backup);
         }
         if view.reports.is_empty() && self.current.damage.is_none() {
-            self.backup_source = Some((self.current.directory.clone(), self.current.stop));
+            self.backup_source = Some((self.current.directory.clone(), self.current.last_stop));
         }
         view
     }
