@@ -160,6 +160,31 @@ impl PartitionFiles {
         }
     }
 
+    /// Returns the ranges in `missing`, except those of segments that are shorter than listed but still reach their
+    /// end. Recovery and the verifier accept such a segment too. It may only have lost its preallocated zeros.
+    pub(super) fn confirmed_missing(&self) -> Result<Vec<Range<Offset>>> {
+        let mut confirmed = Vec::new();
+        for offsets in &self.missing {
+            if !self.has_segment_spanning(offsets)? {
+                confirmed.push(offsets.clone());
+            }
+        }
+        Ok(confirmed)
+    }
+
+    /// Returns whether a segment starts at the start of `offsets`, and has a valid batch that reaches their end.
+    fn has_segment_spanning(&self, offsets: &Range<Offset>) -> Result<bool> {
+        let Ok(index) = self.segments.binary_search_by_key(&offsets.start, |segment| segment.base_offset) else {
+            return Ok(false);
+        };
+        let last_offset = Offset(offsets.end.0.saturating_sub(1));
+        match self.scan_segment(index, last_offset, None, &mut |_, _| Ok(ControlFlow::Continue(()))) {
+            Ok(end) => Ok(end >= Some(offsets.end)),
+            Err(Error::Corrupt { .. }) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Reports missing data if the first segment starts after `from`. If there are no segments, reports the offsets
     /// from `from` to the expected end as missing.
     pub(crate) fn check_first_segment(&self, from: Offset) -> Result<()> {

@@ -210,15 +210,14 @@ impl ReadOnlyPartition {
     }
 
     /// Returns the offsets of the segments that are missing or too short, and those of an unacknowledged loss from the
-    /// end of the log. No batches are checked; use a [`Verifier`](crate::tools::verify::Verifier) to find corruption
-    /// within a segment.
+    /// end of the log. Use a [`Verifier`](crate::tools::verify::Verifier) to find corruption within a segment.
     ///
     /// # Errors
     ///
     /// Fails like [`status`](Self::status).
     pub fn missing_offsets(&mut self) -> Result<Vec<Range<Offset>>> {
         self.with_tail(|_, files, tail| {
-            let mut missing = files.missing.clone();
+            let mut missing = files.confirmed_missing()?;
             if files.segments.is_empty() && missing.is_empty() {
                 missing.push(files.local_log_start..files.expected.end.max(tail.log_end));
             }

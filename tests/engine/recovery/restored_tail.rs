@@ -101,3 +101,36 @@ fn only_segment_can_be_restored_after_its_first_records_were_deleted() {
         assert_eq!(wal::offsets(&log.raw_partition("t", 0).unwrap()).unwrap(), [1, 2]);
     });
 }
+
+#[test]
+fn restored_segment_lacks_no_offsets_without_its_preallocated_zeros() {
+    let storage = MemoryStorage::new(1);
+    let log = open(&storage, CorruptionPolicy::Tolerate);
+    log.create_topic("t", TopicConfig::new().partitions(1)).unwrap();
+    log.producer().open().unwrap().send("t", Record::new("v")).unwrap().wait().unwrap();
+    log.close().unwrap();
+    let path = "data/t-0/00000000000000000000.log";
+    let batch = storage.contents(path).unwrap().to_vec();
+    storage.set_contents(path, &[&batch[..], &[0; 1000]].concat()).unwrap();
+    Damage::Flip(30).apply(&storage, path);
+    // Recovery seals the damaged segment, and lists it with its zeros.
+    open(&storage, CorruptionPolicy::Tolerate).close().unwrap();
+    let inventory_path = "data/t-0/inventory.taffrail";
+    let inventory = storage.contents(inventory_path).unwrap().to_vec();
+
+    // The next recovery removes the zeros, and a power loss undoes its update of the inventory.
+    Damage::Flip(30).apply(&storage, path);
+    open(&storage, CorruptionPolicy::Tolerate).close().unwrap();
+    assert_eq!(storage.contents(path).unwrap().len(), batch.len());
+    storage.set_contents(inventory_path, &inventory).unwrap();
+
+    let missing_offsets = || {
+        let log = Log::builder("data").storage(storage.shared()).open_read_only().unwrap();
+        log.partition(("t", 0)).unwrap().missing_offsets().unwrap()
+    };
+    assert_eq!(missing_offsets(), []);
+    for damage in [Damage::Halve, Damage::Empty, Damage::Delete] {
+        damage.apply(&storage, path);
+        assert_eq!(missing_offsets(), [Offset(0)..Offset(1)], "{damage:?}");
+    }
+}
