@@ -80,8 +80,7 @@ impl DamagedBatch {
         if self.is_intact_up_to(cursor, declared_end)? {
             return Ok(BatchEnd::Exactly(declared_end));
         }
-        let is_header_plausible = declared_end >= self.records_start() && self.starts_at(expected);
-        if !is_header_plausible {
+        if !self.starts_at(expected) {
             return Ok(unknown);
         }
         let fits = self.ends_matching_checksum(cursor, limit)?;
@@ -90,6 +89,9 @@ impl DamagedBatch {
             if self.is_intact_up_to(cursor, *end)? {
                 return Ok(BatchEnd::AtLeast(*end));
             }
+        }
+        if declared_end < self.records_start() {
+            return Ok(unknown);
         }
         let fits_other_length = fits.iter().any(|end| *end != declared_end);
         if !fits_other_length && self.offsets_continue_at(cursor, validator, declared_end)? {

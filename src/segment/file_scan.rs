@@ -11,10 +11,10 @@ use std::io;
 use std::ops::Range;
 
 use super::bounds::ReadBounds;
-use super::damaged_batch::{DamagedBatch, holds_records};
+use super::damaged_batch::{BatchEnd, DamagedBatch, holds_records};
 use super::index::offset_index::{IndexEntry, OffsetIndex};
 use super::index::source::IndexSource;
-use super::resume::find_resume_position;
+use super::resume::{find_end, find_resume_position};
 use super::scan::{BatchCursor, HEADER_CHUNK_BYTES};
 use super::validator::{BatchValidator, ExpectedOffset};
 use crate::error::Corruption;
@@ -354,6 +354,23 @@ impl<'a> FileScan<'a> {
         }
         let index = self.index_entries()?;
         find_resume_position(&mut self.new_cursor(), self.position(), &self.validator, self.expected, &index)
+    }
+
+    /// Returns the end offset of the valid batches that start where the corrupt batch at the current position seems to
+    /// end, if there are any. They may be part of that batch, so this is no reason to resume there.
+    pub(super) fn apparent_end_offset(&self) -> io::Result<Option<Offset>> {
+        let index = self.index_entries()?;
+        let (BatchEnd::Exactly(position) | BatchEnd::AtLeast(position)) =
+            find_end(&mut self.new_cursor(), self.position(), &self.validator, self.expected, &index)?;
+        let mut scan = self.without_buffer();
+        scan.move_to(position, ExpectedOffset::at_least(self.next_offset().plus(1)));
+        scan.follows_corruption = true;
+        let mut end = None;
+        while let Ok(header) = scan.verify()? {
+            scan.advance(&header);
+            end = Some(header.next_offset());
+        }
+        Ok(end)
     }
 
     /// Returns the unchecked entries of the offset index.

@@ -120,6 +120,8 @@ pub(crate) struct InvalidTail {
     pub(crate) cause: TailCause,
     /// The magic byte, if the tail starts with a valid message in Kafka's v0 or v1 format.
     pub(crate) legacy_magic: Option<i8>,
+    /// The end offset of the batches that seem to follow the invalid one. Not set if a crash explains the tail.
+    pub(crate) apparent_end: Option<Offset>,
 }
 
 /// The most harmless explanation of an [`InvalidTail`].
@@ -260,13 +262,18 @@ impl RecoveryScan<'_> {
         let tail = self.inspect_tail(reason.clone())?;
         let is_last = tail.cause == TailCause::InterruptedWrite || tail.legacy_magic.is_some();
         // The tail starts at the first of several consecutive invalid batches. A later valid batch clears it again.
-        self.report.invalid_tail.get_or_insert(tail);
+        let tail = self.report.invalid_tail.get_or_insert(tail);
         if is_last {
             return Ok(NextStep::Stop);
         }
-        let Some(resume_position) = self.batches.find_resume_position()? else { return Ok(NextStep::Stop) };
         let may_be_hole =
             self.batches.next_offset() >= self.options.holes_possible_from && *reason != Corruption::Unreadable;
+        let Some(resume_position) = self.batches.find_resume_position()? else {
+            if !may_be_hole {
+                tail.apparent_end = self.batches.apparent_end_offset()?;
+            }
+            return Ok(NextStep::Stop);
+        };
         if may_be_hole {
             self.keep_index_entries_from(resume_position)?;
             return Ok(NextStep::Stop);
@@ -317,7 +324,7 @@ impl RecoveryScan<'_> {
             TailCause::Other
         };
         let legacy_magic = self.cursor.legacy_magic(position)?;
-        Ok(InvalidTail { position, reason, all_zeros, cause, legacy_magic })
+        Ok(InvalidTail { position, reason, all_zeros, cause, legacy_magic, apparent_end: None })
     }
 
     /// Copies the old index entries from byte `position` onwards, so that a scan can still resume there if the invalid

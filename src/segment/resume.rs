@@ -54,7 +54,8 @@ pub(super) fn find_resume_position(
     Ok(None)
 }
 
-fn find_end(
+/// Finds the end of the invalid batch at `position`.
+pub(super) fn find_end(
     cursor: &mut BatchCursor<'_>,
     position: u64,
     validator: &BatchValidator<'_>,

@@ -685,6 +685,14 @@ impl LogLoader<'_> {
             return segment.truncate_zeros(position);
         }
         if is_corruption {
+            // After a crash, the tail can hold acknowledged records beyond the expected end. They keep their offsets,
+            // so that they can be restored. A replica gets them from the others instead.
+            if let Some(end) = tail.apparent_end
+                && !self.clean_shutdown
+                && !self.dir.is_replica()
+            {
+                state.expected.end = state.expected.end.max(end);
+            }
             state.corrupt_tail = Some((position, reason));
             return Ok(());
         }

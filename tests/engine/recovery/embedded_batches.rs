@@ -173,3 +173,30 @@ fn flipped_bit_in_the_last_batch_is_told_from_a_torn_write() {
         }
     }
 }
+
+#[test]
+#[cfg(feature = "zstd")]
+fn batches_that_a_corrupt_length_hides_keep_their_offsets() {
+    let original = MemoryStorage::new(1);
+    let partition = open(&original);
+    partition.append(&mut builder(&[7; 500]).compression(Compression::Zstd)).unwrap().wait().unwrap();
+    partition.sync().unwrap();
+    for value in [&b"second"[..], b"third"] {
+        partition.append(&mut builder(value)).unwrap().wait().unwrap();
+    }
+    let killed = original.kill();
+    for bit in sample(8 * 8..12 * 8) {
+        for storage in [killed.snapshot(), crate::support::damage::reboot(&killed.snapshot())] {
+            let flip = || storage.flip_bit(SEGMENT, bit / 8, (bit % 8) as u8).unwrap();
+            flip();
+            let damaged = open(&storage);
+            assert_eq!(damaged.recovery().lost_offsets, Some(Offset(0)..Offset(3)), "bit {bit}");
+            damaged.close().unwrap();
+
+            flip();
+            let restored = open(&storage);
+            assert!(restored.recovery().is_intact(), "bit {bit}: {:?}", restored.recovery());
+            assert_eq!(values(&restored), [&[7; 500][..], b"second", b"third"]);
+        }
+    }
+}
