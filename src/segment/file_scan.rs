@@ -373,6 +373,19 @@ impl<'a> FileScan<'a> {
         Ok(end)
     }
 
+    /// Returns whether the corrupt batch at byte `position` has its full length, and at most zeros follow it.
+    /// `min_offset` is the lowest base offset that it can have.
+    pub(crate) fn is_last_batch(&self, position: u64, min_offset: Offset) -> io::Result<bool> {
+        let mut cursor = self.new_cursor();
+        let Some(batch) = DamagedBatch::read(&mut cursor, position)? else { return Ok(false) };
+        let (BatchEnd::Exactly(found_end) | BatchEnd::AtLeast(found_end)) =
+            batch.end(&mut cursor, &self.validator, ExpectedOffset::at_least(min_offset), self.remaining.end)?;
+        let is_unknown = found_end < position + HEADER_BYTES as u64;
+        let end = if is_unknown { batch.declared_end() } else { found_end };
+        let Some(written_end) = if_readable(cursor.end_of_data(position))? else { return Ok(false) };
+        Ok((written_end..=self.remaining.end).contains(&end))
+    }
+
     /// Returns the unchecked entries of the offset index.
     pub(super) fn index_entries(&self) -> io::Result<Vec<IndexEntry>> {
         self.index.entries(self.validator.base_offset)

@@ -125,6 +125,7 @@ impl Findings {
         self.ranges.retain(|other| other != range);
         if self.lost_offsets.as_ref() == Some(&range.offsets) {
             self.lost_offsets = None;
+            self.truncated_tail = None;
         }
         self.require_replay(range.segment().unwrap_or_default());
     }

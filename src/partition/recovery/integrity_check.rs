@@ -276,7 +276,7 @@ fn is_restored(state: &RecoveryState, range: &CorruptRange) -> Result<bool> {
             up_to,
             next_base_offset,
             leader_epochs: Some(state.epochs.entries()),
-            contiguous: state.contiguous,
+            contiguous: !state.expected.has_had_gaps,
             ..ReadBounds::default()
         };
         // Compaction may have removed all of the segment's batches above the log start offset.

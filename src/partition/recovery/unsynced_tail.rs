@@ -60,7 +60,8 @@ fn is_torn(
     let mut scan = FileScan::new(file, offsets.start, &bounds)?;
     scan.set_index_source(index);
     let mut valid_end = offsets.start;
-    while let Some((_, region)) = scan.next_region()? {
+    let mut corrupt_tail = None;
+    while let Some((bytes, region)) = scan.next_region()? {
         match region {
             Region::Batch(header, _) => valid_end = header.next_offset(),
             // The crash has only undone the removal of the preallocated zeros.
@@ -70,11 +71,21 @@ fn is_torn(
                 valid_end = resume_offset.unwrap_or(offsets.end);
             }
             _ if valid_end >= expected.holes_possible_from => return Ok(true),
+            Region::Corrupt { resume_offset: None, .. } => corrupt_tail = Some(bytes.start),
             _ => {}
         }
     }
     let ends_early = valid_end < offsets.end && !expected.allows_gap_after(offsets.start);
-    Ok(ends_early && valid_end >= expected.holes_possible_from)
+    if !ends_early {
+        return Ok(false);
+    }
+    match corrupt_tail {
+        // A synced batch ends at the synced offset at the latest. If nothing follows it, the unsynced ones are lost.
+        Some(position) if valid_end.max(expected.log_start) < expected.synced_end => {
+            scan.is_last_batch(position, valid_end)
+        }
+        _ => Ok(valid_end >= expected.holes_possible_from),
+    }
 }
 
 /// Returns whether the log ends at the invalid batch at which `scan` has stopped in the last segment. Otherwise that

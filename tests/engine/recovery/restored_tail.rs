@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use taffrail::admin::OffsetResetTarget;
 use taffrail::clock::ManualClock;
-use taffrail::config::CorruptionPolicy;
+use taffrail::config::{CleanupPolicy, CorruptionPolicy, Durability};
 use taffrail::storage::MemoryStorage;
 use taffrail::testkit::LogTestExt as _;
-use taffrail::{Log, Offset, ReadOptions, Record, Timestamp, TopicConfig};
+use taffrail::{BatchBuilder, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp, TopicConfig};
 
-use crate::support::damage::Damage;
-use crate::support::wal;
+use crate::support::damage::{Damage, reboot};
+use crate::support::{sample, wal};
 
 /// Opens the log, and lets it run until any open transaction has timed out.
 fn open(storage: &MemoryStorage, policy: CorruptionPolicy) -> Log {
@@ -133,4 +133,59 @@ fn restored_segment_lacks_no_offsets_without_its_preallocated_zeros() {
         damage.apply(&storage, path);
         assert_eq!(missing_offsets(), [Offset(0)..Offset(1)], "{damage:?}");
     }
+}
+
+const LONE_SEGMENT: &str = "t-0/00000000000000000000.log";
+
+fn open_lone(storage: &MemoryStorage) -> Partition {
+    let config = PartitionConfig::new().durability(Durability::Os).cleanup_policy(CleanupPolicy::Compact);
+    Partition::builder("t-0").config(config).storage(storage.shared()).open().unwrap()
+}
+
+/// Fills a sealed segment with a synced batch and an unsynced one. Returns the partition and the first batch.
+fn seal_two_batches(storage: &MemoryStorage) -> (Partition, Vec<u8>) {
+    let append = |partition: &Partition| {
+        let mut batch = BatchBuilder::new();
+        batch.push(&Record::new("v").key("k")).unwrap();
+        partition.append(&mut batch).unwrap().wait().unwrap();
+    };
+    let partition = open_lone(storage);
+    append(&partition);
+    partition.close().unwrap();
+    let first = storage.contents(LONE_SEGMENT).unwrap().to_vec();
+    let partition = open_lone(storage);
+    append(&partition);
+    partition.roll().unwrap();
+    (partition, first)
+}
+
+#[test]
+fn corrupt_batch_does_not_hide_that_a_power_loss_has_cut_its_segment() {
+    let original = MemoryStorage::new(1);
+    let (_partition, first) = seal_two_batches(&original);
+    let killed = original.kill();
+    for position in sample(0..first.len()) {
+        for zeros in [&[][..], &[0; 100]] {
+            let storage = reboot(&killed.snapshot());
+            storage.set_contents(LONE_SEGMENT, &[&first, zeros].concat()).unwrap();
+            Damage::Flip(position).apply(&storage, LONE_SEGMENT);
+            open_lone(&storage).close().unwrap();
+
+            Damage::Flip(position).apply(&storage, LONE_SEGMENT);
+            let restored = open_lone(&storage);
+            assert_eq!(restored.log_end_offset(), Offset(1), "byte {position}");
+            assert!(restored.recovery().is_intact(), "byte {position}: {:?}", restored.recovery());
+        }
+    }
+}
+
+#[test]
+fn partly_restored_segment_does_not_pass_for_a_compacted_one() {
+    let storage = MemoryStorage::new(1);
+    let (partition, first) = seal_two_batches(&storage);
+    partition.close().unwrap();
+    Damage::Empty.apply(&storage, LONE_SEGMENT);
+    open_lone(&storage).close().unwrap();
+    storage.set_contents(LONE_SEGMENT, &first).unwrap();
+    assert!(!open_lone(&storage).recovery().is_intact());
 }
