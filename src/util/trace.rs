@@ -128,13 +128,9 @@ impl<'a> Fields<'a> {
     }
 
     /// Sets the topic and the index.
-    pub(crate) fn partition(self, name: &'a TopicPartition) -> Self {
-        self.topic(&name.topic).index(name.partition)
-    }
-
-    pub(crate) fn optional_partition(self, name: Option<&'a TopicPartition>) -> Self {
-        match name {
-            Some(name) => self.partition(name),
+    pub(crate) fn partition(self, name: impl Into<Option<&'a TopicPartition>>) -> Self {
+        match name.into() {
+            Some(name) => self.topic(&name.topic).index(name.partition),
             None => self,
         }
     }

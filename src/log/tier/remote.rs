@@ -150,7 +150,7 @@ impl Remote {
         error: &Error,
         backoff: &mut StoreBackoff,
     ) {
-        report_error!(self.env(), error, optional_partition = partition, "failed to {action}");
+        report_error!(self.env(), error, partition = partition, "failed to {action}");
         self.executor().sleep(backoff.next_delay(self.env().next_seed())).await;
     }
 }

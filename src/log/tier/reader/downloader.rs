@@ -68,7 +68,7 @@ impl Downloader {
         for (partition, error) in &effects.errors {
             let partition = partition.upgrade();
             let name = partition.as_ref().map(Partition::name);
-            report_error!(self.scheduler.env(), error, optional_partition = name, "failed to download records");
+            report_error!(self.scheduler.env(), error, partition = name, "failed to download records");
         }
         for partition in effects.partitions_to_wake.iter().filter_map(WeakPartition::upgrade) {
             partition.remote().wake_readers();

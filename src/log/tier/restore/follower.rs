@@ -156,7 +156,7 @@ impl BucketFollower {
             report_error!(
                 self.remote.env(),
                 &error,
-                partition = name,
+                partition = *name,
                 "failed to follow a partition in the object store"
             );
             if let Some(due) = next.get_mut(tier) {
