@@ -45,6 +45,15 @@ pub(super) enum BatchEnd {
     AtLeast(u64),
 }
 
+impl BatchEnd {
+    /// Returns the earliest position at which the batch can end.
+    pub(super) const fn position(&self) -> u64 {
+        match *self {
+            Self::Exactly(position) | Self::AtLeast(position) => position,
+        }
+    }
+}
+
 impl DamagedBatch {
     /// Returns `None` if the header is incomplete or unreadable.
     pub(super) fn read(cursor: &mut BatchCursor<'_>, position: u64) -> io::Result<Option<Self>> {

@@ -11,7 +11,7 @@ use std::io;
 use std::ops::Range;
 
 use super::bounds::ReadBounds;
-use super::damaged_batch::{BatchEnd, DamagedBatch, holds_records};
+use super::damaged_batch::{DamagedBatch, holds_records};
 use super::index::offset_index::{IndexEntry, OffsetIndex};
 use super::index::source::IndexSource;
 use super::resume::{find_end, find_resume_position};
@@ -360,10 +360,9 @@ impl<'a> FileScan<'a> {
     /// end, if there are any. They may be part of that batch, so this is no reason to resume there.
     pub(super) fn apparent_end_offset(&self) -> io::Result<Option<Offset>> {
         let index = self.index_entries()?;
-        let (BatchEnd::Exactly(position) | BatchEnd::AtLeast(position)) =
-            find_end(&mut self.new_cursor(), self.position(), &self.validator, self.expected, &index)?;
+        let batch_end = find_end(&mut self.new_cursor(), self.position(), &self.validator, self.expected, &index)?;
         let mut scan = self.without_buffer();
-        scan.move_to(position, ExpectedOffset::at_least(self.next_offset().plus(1)));
+        scan.move_to(batch_end.position(), ExpectedOffset::at_least(self.next_offset().plus(1)));
         scan.follows_corruption = true;
         let mut end = None;
         while let Ok(header) = scan.verify()? {
@@ -378,8 +377,8 @@ impl<'a> FileScan<'a> {
     pub(crate) fn is_last_batch(&self, position: u64, min_offset: Offset) -> io::Result<bool> {
         let mut cursor = self.new_cursor();
         let Some(batch) = DamagedBatch::read(&mut cursor, position)? else { return Ok(false) };
-        let (BatchEnd::Exactly(found_end) | BatchEnd::AtLeast(found_end)) =
-            batch.end(&mut cursor, &self.validator, ExpectedOffset::at_least(min_offset), self.remaining.end)?;
+        let expected = ExpectedOffset::at_least(min_offset);
+        let found_end = batch.end(&mut cursor, &self.validator, expected, self.remaining.end)?.position();
         let is_unknown = found_end < position + HEADER_BYTES as u64;
         let end = if is_unknown { batch.declared_end() } else { found_end };
         let Some(written_end) = if_readable(cursor.end_of_data(position))? else { return Ok(false) };
