@@ -200,3 +200,30 @@ fn batches_that_a_corrupt_length_hides_keep_their_offsets() {
         }
     }
 }
+
+#[test]
+fn destroyed_header_after_a_kill_is_reported_and_synced_records_keep_their_offsets() {
+    let written = [&b"first"[..], b"second", b"third", b"fourth"];
+    let start = encode(0, written[0]).len();
+    for synced in 0..=written.len() {
+        let original = MemoryStorage::new(1);
+        let partition = open(&original);
+        for (index, value) in written.iter().enumerate() {
+            partition.append(&mut builder(value)).unwrap().wait().unwrap();
+            if index < synced {
+                partition.sync().unwrap();
+            }
+        }
+        let storage = original.kill();
+        let mut bytes = storage.contents(SEGMENT).unwrap().to_vec();
+        bytes[start..start + 61].fill(0);
+        storage.set_contents(SEGMENT, &bytes).unwrap();
+
+        let damaged = open(&storage);
+        assert!(damaged.is_offline(), "{synced} synced");
+        assert!(damaged.log_end_offset() >= Offset(synced as u64), "{synced} synced");
+        let holds_last_value = |bytes: &[u8]| bytes.windows(6).any(|window| window == b"fourth");
+        let is_kept = storage.paths().iter().any(|path| holds_last_value(&storage.contents(path).unwrap()));
+        assert!(is_kept, "{synced} synced");
+    }
+}
