@@ -109,28 +109,74 @@ fn offline_repair_keeps_the_log_start_and_the_earlier_producers() {
     }
 }
 
+/// Cuts the power at many points of a download, and passes the reopened log to `check` each time.
+fn interrupt_download(mut fixture: Fixture, check: impl Fn(&Log)) {
+    // The bucket stays the same in all attempts.
+    let denied = StoreFault::Fail(ErrorKind::PermissionDenied);
+    fixture.store.intercept(move |request| (request.method != StoreMethod::Get).then_some(denied));
+    let disk = Arc::clone(&fixture.storage);
+    for step in (0..).step_by(5) {
+        println!("step {step}");
+        fixture.storage = Arc::new(disk.snapshot());
+        let log = fixture.builder("/log").open().unwrap();
+        fixture.storage.crash_at(fixture.storage.operation_count() + step);
+        fixture.run(&log, 1);
+        let was_interrupted = fixture.storage.has_lost_power();
+        fixture.storage = Arc::new(fixture.storage.crash(step));
+        let log = fixture.builder("/log").open().unwrap();
+        fixture.run(&log, 2);
+        check(&log);
+        if !was_interrupted {
+            break;
+        }
+    }
+}
+
+#[track_caller]
+fn assert_recognizes_all_retries(log: &Log) {
+    for producer in 0..5 {
+        append_batch(log, producer);
+    }
+    assert_eq!(read_all(log), retained());
+}
+
 #[test]
 fn interrupted_download_keeps_the_log_start_and_the_earlier_producers() {
     for policy in POLICIES {
-        let mut fixture = without_segments(policy);
-        // The bucket stays the same in all attempts.
-        let denied = StoreFault::Fail(ErrorKind::PermissionDenied);
-        fixture.store.intercept(move |request| (request.method != StoreMethod::Get).then_some(denied));
-        let disk = Arc::clone(&fixture.storage);
-        for step in (0..).step_by(5) {
-            println!("{policy:?}, step {step}");
-            fixture.storage = Arc::new(disk.snapshot());
-            let log = fixture.builder("/log").open().unwrap();
-            fixture.storage.crash_at(fixture.storage.operation_count() + step);
-            fixture.run(&log, 1);
-            let was_interrupted = fixture.storage.has_lost_power();
-            fixture.storage = Arc::new(fixture.storage.crash(step));
+        println!("{policy:?}");
+        interrupt_download(without_segments(policy), assert_repaired);
+    }
+}
+
+#[test]
+fn interrupted_download_restores_the_producers_of_deleted_batches() {
+    for policy in POLICIES {
+        for lost in [FIRST_SEGMENT, "events-0/"] {
+            println!("{policy:?}, {lost}");
+            let fixture = uploaded(policy);
+            lose_files(&fixture.storage, &[lost]);
+            interrupt_download(fixture, assert_recognizes_all_retries);
+        }
+    }
+}
+
+#[test]
+fn bucket_restores_the_producers_of_evicted_batches() {
+    for lost in ["events-0/", ".snapshot"] {
+        let fixture = uploaded(CleanupPolicy::Delete);
+        let log = fixture.builder("/log").open().unwrap();
+        log.set_topic_config(TOPIC, tiered_topic()).unwrap();
+        fixture.run(&log, 10);
+        assert_eq!(log.partition((TOPIC, 0)).unwrap().local_log_start_offset(), Offset(20));
+        log.close().unwrap();
+
+        lose_files(&fixture.storage, &[lost]);
+        for start in 0..2 {
+            println!("{lost}, start {start}");
             let log = fixture.builder("/log").open().unwrap();
             fixture.run(&log, 2);
-            assert_repaired(&log);
-            if !was_interrupted {
-                break;
-            }
+            assert_recognizes_all_retries(&log);
+            log.close().unwrap();
         }
     }
 }
@@ -183,11 +229,8 @@ fn download_restores_the_producers_of_deleted_batches() {
             fixture.run(&log, 2);
             fixture.storage = Arc::new(fixture.storage.crash(0));
 
-            let log = fixture.builder("/log").open().unwrap();
-            for producer in 0..5 {
-                append_batch(&log, producer);
-            }
-            assert_eq!(read_all(&log), retained(), "{policy:?}, {lost:?}");
+            println!("{policy:?}, {lost:?}");
+            assert_recognizes_all_retries(&fixture.builder("/log").open().unwrap());
         }
     }
 }

@@ -16,11 +16,12 @@ use crate::log::tier::catalog::ControllerLink;
 use crate::log::tier::catalog_gate::{self, Authorization};
 use crate::log::tier::trust::conflicts::Scope;
 use crate::partition::Partition;
-use crate::tiering::bucket::{StoreBackoff, Stored, is_fault};
+use crate::tiering::bucket::{Bucket, StoreBackoff, Stored, is_fault};
 use crate::tiering::format::Manifest;
 use crate::tiering::manifest_reader::manifest_gone;
 use crate::types::Offset;
 use crate::util::sync::Mutex;
+use crate::util::trace;
 
 /// The comparison with a copy of up to this size needs little memory, and waits for no other.
 const SMALL_COPY_BYTES: u64 = 8 << 20;
@@ -111,6 +112,7 @@ impl Uploader {
         self.download_before_claim(&claimable.manifest).await?;
         let plan = self.plan(&claimable).await?;
         self.has_matched_manifest = true;
+        self.restore_earlier_producers(&claimable.manifest).await;
         self.led.remote.conflicts.remove(&self.led.prefix.manifest_key());
         let Some(claimed) = claimable.claim(&self.controller.gate).await? else { return Ok(()) };
         self.led.clear_all_failures();
@@ -145,6 +147,23 @@ impl Uploader {
             // The plan explains the contradiction.
             Err(Error::Tier { problem: TierProblem::Diverged, .. }) if !partition.dir().awaits_download() => Ok(()),
             result => result,
+        }
+    }
+
+    /// Lets a standalone log recognize the retries of batches that have left its disk. A replica asks its peers.
+    ///
+    /// This makes one attempt, because an object that the store keeps refusing must not stop the uploads.
+    async fn restore_earlier_producers(&self, manifest: &Arc<Manifest>) {
+        let has_all_batches = self.led.partition().local_log_start_offset() == Offset::ZERO;
+        if has_all_batches || !self.led.replica.is_standalone() {
+            return;
+        }
+        let partition = self.led.partition().clone();
+        let prefix = self.led.prefix;
+        let manifest = Arc::clone(manifest);
+        let restore = move |bucket: &Bucket| partition.downloader().restore_earlier_producers(bucket, prefix, manifest);
+        if let Err(error) = self.led.remote.call(restore).await {
+            trace::warn!(self.led.partition(), error = &error, "failed to download the producers of earlier batches");
         }
     }
 

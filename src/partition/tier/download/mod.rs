@@ -23,6 +23,7 @@ use crate::partition::Partition;
 use crate::partition::recovery::report::PossibleLoss;
 use crate::record::header::BatchHeader;
 use crate::storage::checkpoint::skip_if_disk_full;
+use crate::tiering::bucket::Bucket;
 use crate::tiering::format::{Manifest, PartitionPrefix};
 use crate::types::{LeaderEpoch, Offset};
 
@@ -123,6 +124,50 @@ impl CopyDownloader<'_> {
         self.partition.dir().save_findings()
     }
 
+    /// Downloads the producers whose last batch is below the local log start offset, if the disk may have lost them.
+    /// The log must not contradict `manifest`. Blocks on the store and the disk.
+    pub(crate) fn restore_earlier_producers(
+        &self,
+        bucket: &Bucket,
+        prefix: PartitionPrefix,
+        manifest: Arc<Manifest>,
+    ) -> Result<()> {
+        // If later batches were deleted before their upload, the copy has outdated sequence numbers.
+        let is_outdated = manifest.end < self.partition.local_log_start_offset();
+        if is_outdated || self.can_replay_earlier_producers()? {
+            return Ok(());
+        }
+        self.adopt_earlier_producers(&UploadedCopy::new(bucket, prefix, manifest))
+    }
+
+    /// Returns whether a replay finds the producer state at the local log start offset. That takes the snapshot at the
+    /// start of the first segment, and the deleted batches of that segment, which a download leaves out.
+    fn can_replay_earlier_producers(&self) -> Result<bool> {
+        let inner = &*self.partition.inner;
+        let mut writer = inner.lock_writer()?;
+        let view = inner.published.view();
+        let Some(first) = view.segments.first() else { return Ok(true) };
+        let base = first.base_offset();
+        let (snapshot_offset, producers) = writer.producers.read_snapshot(base)?;
+        drop(writer);
+        // Recovery can replace a lost snapshot with an empty one.
+        let may_have_lost_snapshot = snapshot_offset < base || producers.iter().len() == 0;
+        if base > Offset::ZERO && may_have_lost_snapshot {
+            return Ok(false);
+        }
+        if view.local_log_start <= base {
+            return Ok(true);
+        }
+        Ok(first.header_at(0)?.is_some_and(|header| header.base_offset() == base))
+    }
+
+    fn adopt_earlier_producers(&self, copy: &UploadedCopy) -> Result<()> {
+        match copy.producers()? {
+            Some(snapshot) => self.partition.replication().restore_producers(&snapshot.0),
+            None => Ok(()),
+        }
+    }
+
     /// Restores the records in `damaged`. At the start of the log, also restores what is known about earlier records.
     fn download_range(&self, copy: &mut UploadedCopy, damaged: &Range<Offset>) -> Result<()> {
         if damaged.contains(&copy.offsets.start) {
@@ -130,11 +175,8 @@ impl CopyDownloader<'_> {
         }
         let local_start = self.partition.local_log_start_offset();
         let follows_deleted_batches = local_start > Offset::ZERO;
-        if follows_deleted_batches
-            && damaged.start <= local_start
-            && let Some(snapshot) = copy.producers()?
-        {
-            self.partition.replication().restore_producers(&snapshot.0)?;
+        if follows_deleted_batches && damaged.start <= local_start {
+            self.adopt_earlier_producers(copy)?;
         }
         let result = Rewrite::run(self.partition, copy, damaged.start);
         if self.partition.is_replicated() {
