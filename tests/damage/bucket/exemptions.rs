@@ -5,7 +5,7 @@ use std::path::Path;
 
 use taffrail::Offset;
 use taffrail::storage::{MemoryStorage, Storage as _};
-use taffrail::tiering::RestoreReport;
+use taffrail::tiering::{RestoreReport, StoreMethod};
 
 use super::census::Census;
 use super::formats::Record;
@@ -41,6 +41,12 @@ pub(super) fn beyond_replication(oracle: &Oracle, record: &Record, before: &Cens
 pub(super) fn forgotten_everywhere(oracle: &Oracle, record: &Record) -> bool {
     let is_beyond_manifest = oracle.census.offsets.as_ref().is_some_and(|offsets| record.offset >= offsets.end);
     oracle.has_forgotten_uploads && is_beyond_manifest && !oracle.census.is_local(record)
+}
+
+/// No store can make a deletion depend on other objects. If a deletion is the first request after damage, and follows
+/// at once, the log has made its last check before the damage.
+pub(super) fn deletion_was_under_way(first_request: Option<StoreMethod>) -> bool {
+    first_request == Some(StoreMethod::Delete)
 }
 
 /// Only the manifest shows that a tier which a user deletes has records that an old copy of the log has never had.

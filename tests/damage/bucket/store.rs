@@ -9,7 +9,7 @@ use bytes::Bytes;
 use fastrand::Rng;
 use parking_lot::Mutex;
 use taffrail::storage::MemoryStorage;
-use taffrail::tiering::{MemoryObjectStore, Object, ObjectStore, PutCondition, PutOutcome};
+use taffrail::tiering::{MemoryObjectStore, Object, ObjectStore, PutCondition, PutOutcome, StoreMethod};
 
 use super::census::Census;
 use super::formats::{Records, prefix_of};
@@ -52,6 +52,7 @@ struct State {
     disks: BTreeMap<u32, MemoryStorage>,
     sightings: Vec<Sighting>,
     connection: Connection,
+    first_request_after_damage: Option<StoreMethod>,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -117,7 +118,12 @@ impl Store {
         self.state.lock().sightings.clone()
     }
 
+    pub(super) fn first_request_after_damage(&self) -> Option<StoreMethod> {
+        self.state.lock().first_request_after_damage
+    }
+
     pub(super) fn damage(&self, objects: Objects, fault: Fault, snapshot: &Contents, rng: &mut Rng) {
+        self.state.lock().first_request_after_damage = None;
         let current = self.objects();
         let mut candidates = current.clone();
         if fault == Fault::Outdated {
@@ -197,9 +203,11 @@ struct Client {
 }
 
 impl Client {
-    fn check_reachable(&self) -> io::Result<()> {
+    /// Records a request, and fails if the store is unreachable.
+    fn start_request(&self, method: StoreMethod) -> io::Result<()> {
         let is_down = self.store.is_down();
-        let state = self.store.state.lock();
+        let mut state = self.store.state.lock();
+        state.first_request_after_damage.get_or_insert(method);
         match self.node {
             Some(node) if is_down || state.disks.get(&node).is_some_and(MemoryStorage::is_killed) => {
                 Err(io::ErrorKind::TimedOut.into())
@@ -236,14 +244,14 @@ impl Client {
 
 impl ObjectStore for Client {
     fn get(&self, key: &str, range: Option<Range<u64>>) -> io::Result<Option<Object>> {
-        self.check_reachable()?;
+        self.start_request(StoreMethod::Get)?;
         let object = self.store.inner.get(key, range.clone())?;
         self.note_response(key, range.unwrap_or(0..u64::MAX), object.as_ref().map(|object| &object.bytes));
         Ok(object)
     }
 
     fn put(&self, key: &str, parts: &[Bytes], condition: &PutCondition) -> io::Result<PutOutcome> {
-        self.check_reachable()?;
+        self.start_request(StoreMethod::Put)?;
         let outcome = self.store.inner.put(key, parts, condition)?;
         if outcome == PutOutcome::ConditionFailed {
             return Ok(outcome);
@@ -274,12 +282,12 @@ impl ObjectStore for Client {
     }
 
     fn list(&self, prefix: &str, after: Option<&str>) -> io::Result<Vec<String>> {
-        self.check_reachable()?;
+        self.start_request(StoreMethod::List)?;
         self.store.inner.list(prefix, after)
     }
 
     fn delete(&self, keys: &[String]) -> io::Result<()> {
-        self.check_reachable()?;
+        self.start_request(StoreMethod::Delete)?;
         trace(format_args!("    {self:?} deletes {keys:?}"));
         let mut state = self.store.state.lock();
         state.intact.retain(|key, _| !keys.contains(key));

@@ -16,7 +16,7 @@ use super::exemptions;
 use super::formats::{Record, Records};
 use super::nodes::{Nodes, SECOND};
 use super::oracle::Oracle;
-use super::plan::{DiskFault, Layout, Plan, Step, Topic, Who};
+use super::plan::{DiskFault, Fault, Layout, Objects, Plan, Step, Topic, Who};
 use super::store::{Connection, Contents, Store};
 use crate::damage::{batch_ranges, is_segment};
 use crate::plan::Stop;
@@ -24,6 +24,8 @@ use crate::trace;
 
 /// Long enough for a leader to reach its followers.
 pub(super) const MOMENT: Duration = Duration::from_millis(20);
+/// The time from a response of the store to the request that follows from it.
+const REQUEST_DELAY: Duration = Duration::from_millis(2);
 /// A tiered topic that no step changes. Groups commit offsets of it.
 pub(super) const INPUT: &str = "input";
 pub(super) const INPUT_RECORDS: u64 = 5;
@@ -110,10 +112,7 @@ impl<'a> World<'a> {
         match step {
             Step::Wait { seconds } => self.wait(seconds),
             Step::Snapshot => self.take_snapshot(),
-            Step::DamageBucket(objects, fault) => {
-                self.store.damage(objects, fault, &self.snapshot.objects, &mut self.rng);
-                self.accept_damage();
-            }
+            Step::DamageBucket(objects, fault) => self.damage_bucket(objects, fault),
             Step::RecoverObjects => {
                 self.store.recover_objects();
                 self.accept_damage();
@@ -233,6 +232,15 @@ impl<'a> World<'a> {
         let Some(log) = self.nodes.running.get(&node) else { return false };
         let replica = log.raw_partition(self.plan.topic.name(), 0);
         !self.oracle.required.is_empty() && replica.is_ok_and(|replica| replica.log_end_offset().0 == 0)
+    }
+
+    fn damage_bucket(&mut self, objects: Objects, fault: Fault) {
+        self.store.damage(objects, fault, &self.snapshot.objects, &mut self.rng);
+        self.accept_damage();
+        self.nodes.run_for(REQUEST_DELAY);
+        if exemptions::deletion_was_under_way(self.store.first_request_after_damage()) {
+            self.accept_damage();
+        }
     }
 
     fn damage_disks(&mut self, nodes: &[u32], fault: DiskFault) {
