@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use taffrail::admin::OffsetResetTarget;
 use taffrail::config::{CorruptionPolicy, Ratio};
-use taffrail::storage::{Fault, MemoryStorage, Storage};
+use taffrail::storage::{Fault, MemoryStorage, OperationKind, Storage};
 use taffrail::testkit::LogTestExt;
 use taffrail::tiering::{ObjectStore, RestoreMode, StoreFault, StoreMethod};
 use taffrail::tools::verify::{RepairMode, Verifier};
@@ -646,4 +646,35 @@ fn replicas_download_a_compacted_segment_that_all_have_lost() {
         cluster.run_for(Duration::from_secs(30));
         assert_eq!(read_all(&cluster.log(cluster.leader(TOPIC, 0))), numbers(0..103), "{lost:?}");
     }
+}
+
+#[test]
+fn coordinator_awaits_no_download_once_its_disk_reads_again() {
+    const OFFSETS: &str = "__consumer_offsets";
+
+    let fixture = Fixture::new();
+    let cluster = uploaded_cluster(&fixture);
+    let replica = |node, index| cluster.log(node).raw_partition(OFFSETS, index).unwrap();
+    let index = (0..3).find(|index| replica(1, *index).log_end_offset() > Offset(0)).unwrap();
+    let node = cluster.leader(OFFSETS, index);
+    let storage = cluster.storage(node);
+    // The repair and the download find the segment unreadable, and cannot replace it.
+    storage.fail_when(|operation| {
+        let is_affected =
+            operation.kind == OperationKind::Read || operation.path.extension() == Some("cleaned".as_ref());
+        (is_affected && operation.path.to_str().unwrap().contains(OFFSETS)).then_some(Fault::Io)
+    });
+    replica(node, index).try_read(Offset(0), ReadOptions::new()).unwrap_err();
+    cluster.run_for(Duration::from_secs(2));
+    // A failed write makes the node recover the replica, which finds the segment intact in the end.
+    storage.fail_when(|operation| operation.path.to_str().unwrap().contains(OFFSETS).then_some(Fault::Io));
+    commit(&cluster.log(0), 41);
+    cluster.run_for(Duration::from_secs(2));
+    storage.clear_faults();
+    cluster.run_for(Duration::from_secs(30));
+
+    cluster.log(0).cluster().unwrap().elect_preferred_leaders().unwrap();
+    cluster.run_for(Duration::from_secs(2));
+    assert_eq!(cluster.leader(OFFSETS, index), node);
+    assert_eq!(committed(&cluster.log(0)).unwrap(), [41]);
 }

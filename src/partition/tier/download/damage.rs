@@ -54,11 +54,13 @@ impl PartitionDir {
     pub(super) fn damaged_offsets(&self) -> Vec<Range<Offset>> {
         let state = self.tier.with_state(|state| (state.config.access, state.download.suspected.clone()));
         let Some((BucketAccess::Owner, mut damaged)) = state else { return Vec::new() };
-        if self.corruption.needs_repair() {
-            for range in self.corruption.findings().ranges {
-                if range.was_durable && !range.is_stand_in() {
-                    damaged.push(range.offsets);
-                }
+        if !self.corruption.needs_repair() {
+            // A replica suspects ranges only during a repair. If that has ended in another way, they are out of date.
+            return if self.is_replica() { Vec::new() } else { damaged };
+        }
+        for range in self.corruption.findings().ranges {
+            if range.was_durable && !range.is_stand_in() {
+                damaged.push(range.offsets);
             }
         }
         damaged
