@@ -127,17 +127,16 @@ impl World<'_> {
             self.step(Step::RecoverObjects);
             self.step(Step::TakeOver);
         }
-        let remedies: [fn(&mut Self); 7] = [
+        let remedies: [fn(&mut Self); 8] = [
             |world| world.step(Step::Wait { seconds: 3 }),
             |world| world.step(Step::Attach),
             Self::repair_with_store,
             |world| world.step(Step::ElectUnclean),
-            |world| {
-                world.step(Step::Verify);
-                world.step(Step::AcknowledgeCorruption);
-            },
+            Self::verify_and_acknowledge,
             Self::attach_without_old_objects,
             |world| world.step(Step::Wait { seconds: 30 }),
+            // Attaching can elect a replica with corrupt records that the previous leader had evicted.
+            Self::verify_and_acknowledge,
         ];
         self.step(Step::Wait { seconds: 2 });
         let mut verdict = self.judge();
@@ -150,6 +149,11 @@ impl World<'_> {
         }
         verdict.unwrap_or_else(|problem| panic!("{problem}"));
         self.step(Step::Rehearse);
+    }
+
+    fn verify_and_acknowledge(&mut self) {
+        self.step(Step::Verify);
+        self.step(Step::AcknowledgeCorruption);
     }
 
     /// A log never deletes the objects of another history, so the operator has to move them away.
