@@ -291,6 +291,8 @@ pub(crate) mod transport {
     const MAX_QUEUE_FRAMES: usize = 16_384;
     /// The number of connections that a node accepts beyond the two for each peer.
     const MAX_EXTRA_CONNECTIONS: usize = 64;
+    /// `IOV_MAX` on Linux and macOS. Some systems reject a write that has more slices.
+    const MAX_SLICES_PER_WRITE: usize = 1024;
     const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
     /// A connection counts as dead if a read or a write makes no progress for this long.
     const IO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -528,7 +530,8 @@ pub(crate) mod transport {
             slices.extend(frame.chunks().iter().map(|chunk| IoSlice::new(chunk)));
             let mut unwritten = slices.as_mut_slice();
             while !unwritten.is_empty() {
-                match timeout(IO_TIMEOUT, writer.write_vectored(unwritten)).await?? {
+                let next = &unwritten[..unwritten.len().min(MAX_SLICES_PER_WRITE)];
+                match timeout(IO_TIMEOUT, writer.write_vectored(next)).await?? {
                     0 => return Err(ErrorKind::WriteZero.into()),
                     count => IoSlice::advance_slices(&mut unwritten, count),
                 }
