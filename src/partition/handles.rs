@@ -16,7 +16,6 @@ use super::settings::AtomicSettings;
 use super::write::flush_scheduler::{FlushListener, FlushScheduler};
 use super::write::flush_state::FlushState;
 use crate::clock::Clock;
-use crate::types::Offset;
 use crate::util::sync::Mutex;
 
 /// Shared state for constructing the writer, flusher, retention manager and cleaner. Each clones the handles it needs.
@@ -45,7 +44,6 @@ impl Handles {
         settings: AtomicSettings,
         published: PublishedState,
         producers: ProducerState,
-        synced_offset: Offset,
         listener: Option<Arc<dyn FlushListener>>,
     ) -> Self {
         let dir = Arc::new(dir);
@@ -53,7 +51,7 @@ impl Handles {
         let producers = Arc::new(Mutex::new(producers));
         let settings = Arc::new(settings);
         let scheduler = FlushScheduler::new(listener, Arc::clone(&clock), Arc::clone(&settings));
-        let flush = Arc::new(FlushState::new(synced_offset, scheduler, &settings, &published));
+        let flush = Arc::new(FlushState::new(scheduler, &settings, &published));
         let health = Arc::new(Health::new(&dir, &published, &flush));
         let high_watermark =
             Arc::new(HighWatermark::new(settings.high_watermark_mode(), &published, &flush, &producers));

@@ -204,8 +204,7 @@ impl PartitionBuilder {
         .load()?;
         let published = PublishedState::new(loaded.view, loaded.offsets);
         let settings = AtomicSettings::new(&self.config, replicated);
-        let mut handles =
-            Handles::new(dir, self.clock, settings, published, loaded.producers, loaded.synced_offset, listener);
+        let mut handles = Handles::new(dir, self.clock, settings, published, loaded.producers, listener);
         if let Some(monitor) = self.clock_monitor {
             handles.clock_monitor = monitor;
         }

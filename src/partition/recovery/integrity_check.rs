@@ -218,7 +218,7 @@ impl<'a> IntegrityCheck<'a> {
     }
 
     /// Makes reads fail at the missing ranges, completes the report, and writes the inventory of the recovered log.
-    pub(crate) fn finish(self, state: &mut RecoveryState, synced_offset: Offset) {
+    pub(crate) fn finish(self, state: &mut RecoveryState) {
         let findings = self.dir.corruption.findings();
         let sealed = &state.segments[..state.segments.len().saturating_sub(1)];
         for range in &findings.ranges {
@@ -232,10 +232,9 @@ impl<'a> IntegrityCheck<'a> {
         }
         findings.add_to_report(&mut state.report);
         if let Some(writer) = &self.dir.inventory {
-            let synced_offset = synced_offset.max(self.inventory.synced_offset().min(state.end));
             let stored = if state.report.clean_shutdown { Some(&self.inventory) } else { None };
             let method = UpdateMethod::for_log(state.contiguous, state.segments.len());
-            writer.record_segments(state.segment_sizes(), state.log_start, synced_offset, stored, method);
+            writer.record_segments(state.segment_sizes(), state.log_start, state.end, stored, method);
         }
     }
 }

@@ -5,7 +5,7 @@
 //! 2. Verify the segment that contains the recovery point, and all later ones. After a clean shutdown, check only the
 //!    active segment from its last index entry.
 //! 3. Cut the unsynced tail at its first invalid batch, and delete segments below the log start offset.
-//! 4. Rewrite the data above the recovery point, and sync it if the partition requires syncs.
+//! 4. Rewrite the data above the recovery point, and sync it.
 //! 5. After an unclean shutdown, start a new leader epoch unless the application manages epochs.
 //!
 //! # Invariants
@@ -63,11 +63,10 @@ use crate::util::{mutants, trace};
 /// The first offset of a partition that has no segment and no checkpoint.
 const FIRST_OFFSET: Offset = Offset::ZERO;
 
-/// The partition state that recovery produces, grouped by the component that takes it over.
+/// The partition state that recovery produces, grouped by the component that takes it over. All records are synced.
 pub(crate) struct LoadedLog {
     pub(crate) view: LogSegments,
     pub(crate) offsets: LogOffsets,
-    pub(crate) synced_offset: Offset,
     pub(crate) segment_files: LocalLogFiles,
     pub(crate) metadata: LogMetadata,
     pub(crate) producers: ProducerState,
@@ -101,16 +100,6 @@ enum Origin {
     Created,
     /// There is a log without flags, as in the directory of a Kafka broker.
     Imported,
-}
-
-/// What recovery syncs after an unclean shutdown.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum SyncScope {
-    Nothing,
-    /// The segments and the directory. The recovery point stays where it is.
-    Segments,
-    /// Also the producer snapshots, so that the recovery point can move to the log end.
-    Everything,
 }
 
 impl LogLoader<'_> {
@@ -191,7 +180,7 @@ impl LogLoader<'_> {
         let is_journal_replayed = journal_stamps.is_empty();
         let rewrite_from =
             if is_journal_replayed && !has_failed_sync { state.expected.synced_end } else { Offset::ZERO };
-        let synced = self.sync_recovered(&mut state, verified_from, rewrite_from)?;
+        self.sync_recovered(&mut state, verified_from, rewrite_from)?;
         // These stamps were the only evidence of a lost journal until the findings were saved.
         for stamp in &journal_stamps {
             stamp.remove(&*self.dir.storage)?;
@@ -208,8 +197,8 @@ impl LogLoader<'_> {
         fit_tier_to_log(self.dir, state.log_start, end)?;
         self.recover_leader_epoch(&mut state, end)?;
         self.dir.finish_creation()?;
-        integrity.finish(&mut state, synced);
-        self.finish(state, verified_from, synced, cleaned_offset)
+        integrity.finish(&mut state);
+        self.finish(state, cleaned_offset)
     }
 
     fn cause(&self, contents: &DirectoryContents) -> RecoveryCause {
@@ -799,17 +788,18 @@ impl LogLoader<'_> {
         Ok(state.log_start)
     }
 
-    /// Makes the recovered data durable if the partition requires syncs. Returns the synced offset.
+    /// Makes the recovered data durable.
+    ///
+    /// Even a partition that requires no syncs needs this. The previous process may have truncated a segment without
+    /// syncing it, which leaves no trace. A power loss would then bring the removed records back.
     ///
     /// `from` is the position from which the log may be unsynced according to the checkpoint. The records below
     /// `rewrite_from` are known to have been synced since that checkpoint was written.
-    fn sync_recovered(&self, state: &mut RecoveryState, from: LogPosition, rewrite_from: Offset) -> Result<Offset> {
-        let end = state.end;
+    fn sync_recovered(&self, state: &mut RecoveryState, from: LogPosition, rewrite_from: Offset) -> Result<()> {
         if state.report.clean_shutdown {
-            return Ok(end);
+            return Ok(());
         }
         let had_failed_sync = self.dir.has_failed_sync()?;
-        let scope = self.sync_scope(state, from);
         // After a failed fsync, later fsyncs only cover data that is written again. Always assume such a failure,
         // because the previous process may have been unable to record it.
         for (index, segment) in state.segments.iter_mut().enumerate().skip(from.segment) {
@@ -818,37 +808,17 @@ impl LogLoader<'_> {
                 start = start.max(segment.reader().approximate_position(rewrite_from)?);
             }
             segment.rewrite(start)?;
-            if scope != SyncScope::Nothing {
-                segment.reader().sync()?;
-            }
+            segment.reader().sync()?;
         }
         // Remove `sync-failed.taffrail` before the directory is synced, so that a power loss cannot restore it.
         if had_failed_sync {
             self.dir.clear_failed_sync()?;
         }
-        match scope {
-            SyncScope::Nothing => {}
-            SyncScope::Segments => self.dir.sync_directory()?,
-            SyncScope::Everything => return self.move_recovery_point_to_end(state),
-        }
-        Ok(state.recovery_point.min(end))
+        self.move_recovery_point_to_end(state)
     }
 
-    fn sync_scope(&self, state: &RecoveryState, from: LogPosition) -> SyncScope {
-        if self.config.durability != Durability::Os {
-            return SyncScope::Everything;
-        }
-        // Without this flag, the next recovery takes the sealed segments to be synced. It may have been lost.
-        let must_sync_sealed = !state.flags.has_unsynced_rolls && from.segment + 1 < state.segments.len();
-        // A power loss must not bring a cut tail back, since no recovery examines a sealed segment whose records are
-        // all synced. The recovery that cut it may have been interrupted.
-        let has_cut_tail = state.report.truncated_tail.is_some()
-            || state.segments.last().is_some_and(|active| state.saved_tails.has_tail_of(active));
-        if must_sync_sealed || has_cut_tail { SyncScope::Segments } else { SyncScope::Nothing }
-    }
-
-    /// Returns the new recovery point. The segments must be synced.
-    fn move_recovery_point_to_end(&self, state: &mut RecoveryState) -> Result<Offset> {
+    /// The segments must be synced.
+    fn move_recovery_point_to_end(&self, state: &mut RecoveryState) -> Result<()> {
         let end = state.end;
         // No later recovery would replace a snapshot below the recovery point that a power loss has torn.
         for offset in state.snapshots.unsynced() {
@@ -865,7 +835,7 @@ impl LogLoader<'_> {
         } else {
             skip_if_disk_full(result)?;
         }
-        Ok(end)
+        Ok(())
     }
 
     /// Resets a cleaner checkpoint that is beyond the log end, so that new records are not treated as compacted.
@@ -920,14 +890,8 @@ impl LogLoader<'_> {
         Ok(())
     }
 
-    /// Assembles the result of recovery. `from` is the position from which the log may be unsynced.
-    fn finish(
-        self,
-        state: RecoveryState,
-        from: LogPosition,
-        synced_offset: Offset,
-        cleaned_offset: Option<Offset>,
-    ) -> Result<LoadedLog> {
+    /// Assembles the result of recovery.
+    fn finish(self, state: RecoveryState, cleaned_offset: Option<Offset>) -> Result<LoadedLog> {
         let log_end = state.end;
         let RecoveryState {
             mut segments,
@@ -955,10 +919,6 @@ impl LogLoader<'_> {
         if flags.has_transactions {
             txn_checksums.record_missing(self.dir, &readers, log_end);
         }
-        let sealed = from.segment..readers.len().saturating_sub(1);
-        let unsynced = if synced_offset < log_end { readers.range(sealed).cloned().collect() } else { Vec::new() };
-        // A clean shutdown syncs the directory, and so does `sync_recovered` except under `Durability::Os`.
-        let directory_dirty = !report.clean_shutdown && self.config.durability == Durability::Os;
         let active = segments.pop().ok_or(Error::Internal { reason: "recovery left no active segment" })?;
         let high_watermark = high_watermark.min(log_end);
         let last_stable = producers.update_last_stable(high_watermark).max(log_start);
@@ -978,8 +938,7 @@ impl LogLoader<'_> {
         Ok(LoadedLog {
             view,
             offsets,
-            synced_offset,
-            segment_files: LocalLogFiles { active, unsynced, directory_dirty, saved_tails },
+            segment_files: LocalLogFiles { active, unsynced: Vec::new(), directory_dirty: false, saved_tails },
             metadata: LogMetadata { epochs, epoch, flags, cleaned_offset },
             producers,
             producer_files: ProducerFiles { snapshots, txn_checksums },

@@ -47,12 +47,6 @@ impl SavedTails {
         Ok(path)
     }
 
-    /// Returns whether a tail was cut where `segment` now ends.
-    pub(crate) fn has_tail_of(&self, segment: &Segment) -> bool {
-        let suffix = format!(".cut-{}", segment.size());
-        self.files.iter().any(|(base, name)| *base == segment.base_offset() && name.ends_with(&suffix))
-    }
-
     /// Moves the segment at `base` out of the log, which ends in the segment at `last_base`. Returns the new path.
     /// This needs no free space. The caller must sync the directory.
     pub(crate) fn move_segment(&mut self, dir: &PartitionDir, base: Offset, last_base: Offset) -> Result<PathBuf> {

@@ -22,14 +22,14 @@ pub(crate) struct FlushState {
 }
 
 impl FlushState {
+    /// Creates the state of a recovered log, whose records are all synced.
     pub(in crate::partition) fn new(
-        synced_offset: Offset,
         scheduler: FlushScheduler,
         settings: &Arc<AtomicSettings>,
         published: &Arc<PublishedState>,
     ) -> Self {
         Self {
-            group_commit: GroupCommit::new(synced_offset.0),
+            group_commit: GroupCommit::new(published.log_end().0),
             scheduler,
             running_syncs: RunningSyncs { lock: RecursiveRwLock::new(()), has_failed: AtomicBool::new(false) },
             reopens: ReopenHistory { reopens: Mutex::new(Vec::new()), published_count: AtomicU64::new(0) },
@@ -85,11 +85,11 @@ impl FlushState {
 
     /// Advances the reset count for a recovered log. A wait for an append with an earlier reset count succeeds only if
     /// that append was already synced.
-    pub(crate) fn reset(&self, synced_offset: Offset, log_end: Offset) {
+    pub(crate) fn reset(&self, log_end: Offset) {
         self.scheduler.cancel();
         self.reopens.add(Reopen { previous_reset_count: self.reset_count(), log_end });
         let retained_end = self.synced_offset().min(log_end);
-        self.group_commit.reset(synced_offset.0, retained_end.0);
+        self.group_commit.reset(log_end.0, retained_end.0);
     }
 }
 

@@ -869,7 +869,7 @@ impl Writer {
         self.producers.reload(loaded.producers, loaded.producer_files, loaded.view.local_log_start);
         self.metadata.reload(loaded.metadata);
         self.high_watermark.lower_requested(loaded.offsets.log_end);
-        self.flush.reset(loaded.synced_offset, loaded.offsets.log_end);
+        self.flush.reset(loaded.offsets.log_end);
         self.published.replace(loaded.view, loaded.offsets);
         self.high_watermark.refresh_last_stable();
         self.flush.reopens.mark_published();

@@ -49,9 +49,10 @@ fn truncation_into_gap_lowers_recovery_point() {
         append(&partition, 1, &"w".repeat(600));
         partition.roll().unwrap();
         append(&partition, 1, "z");
+        assert_eq!((partition.log_end_offset(), partition.synced_offset()), (Offset(11), Offset(9)));
         let storage = storage.kill();
         let partition = open(&storage, config());
-        assert_eq!((partition.log_end_offset(), partition.synced_offset()), (Offset(11), Offset(9)));
+        assert_eq!(partition.recovery().segments_verified, 2);
         partition.sync().unwrap();
         let partition = open(&storage.crash(seed), config());
         assert_eq!(offsets(&partition).unwrap(), (0..11).collect::<Vec<_>>(), "seed {seed}");

@@ -8,6 +8,7 @@
 //! next process finds it.
 
 use taffrail::config::{Durability, HighWatermarkMode};
+use taffrail::partition::TruncateMode;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::testkit::PartitionTestExt as _;
 use taffrail::{Offset, Partition, PartitionConfig};
@@ -45,34 +46,24 @@ fn open_hooked(
 /// A segment that is appended to and rolled during its sync must remain on the list of unsynced segments.
 #[test]
 fn segment_appended_to_during_sync_is_synced_again() {
-    // Run 60 seeds, with and without a process crash first, and with the hook on the first or the second sync.
-    for (seed, killed, nth) in (0..240).map(|case| (case / 4, case % 2 == 1, 1 + u32::from(case % 4 > 1))) {
-        let fill = |partition: &Partition| {
-            append(partition, 3, "v");
-            partition.roll().unwrap();
-            append(partition, 1, "v");
-        };
-        let mut storage = MemoryStorage::new(seed);
-        if killed {
-            let partition = open(&storage, os_config());
-            fill(&partition);
-            storage = storage.kill();
-        }
+    // Run 60 seeds, with the hook on the first or the second sync.
+    for (seed, nth) in (0..60).flat_map(|seed| [(seed, 1), (seed, 2)]) {
+        let storage = MemoryStorage::new(seed);
         let partition = open_hooked(&storage, "00000000000000000003.log", nth, |partition| {
             append(partition, 1, "later");
             partition.roll().unwrap();
             append(partition, 1, "later still");
         });
-        if !killed {
-            fill(&partition);
-        }
+        append(&partition, 3, "v");
+        partition.roll().unwrap();
+        append(&partition, 1, "v");
         partition.sync().unwrap();
         partition.sync().unwrap();
         let end = partition.log_end_offset();
         assert_eq!((partition.synced_offset(), nth > 1 || end == Offset(6)), (end, true));
         let partition = open(&storage.crash(seed), os_config());
         let actual = offsets(&partition).unwrap();
-        assert_eq!(actual, (0..end.0).collect::<Vec<_>>(), "seed {seed}, killed {killed}, sync {nth}");
+        assert_eq!(actual, (0..end.0).collect::<Vec<_>>(), "seed {seed}, sync {nth}");
     }
 }
 
@@ -127,5 +118,41 @@ fn synced_offset_never_exceeds_log_end_offset() {
         append(&partition, 2, "acknowledged");
         partition.sync().unwrap();
         assert_eq!(open(&storage.crash(seed), config()).log_end_offset(), Offset(5), "seed {seed}");
+    }
+}
+
+/// A truncation that was killed before its sync looks complete to the next process, so repeating it changes no file.
+#[test]
+fn truncation_that_is_repeated_after_a_kill_survives_power_loss() {
+    // An automatic high watermark would start a new leader epoch, which makes recovery cut the returning records.
+    let config = os_config().high_watermark_mode(HighWatermarkMode::Manual);
+    // These offsets are inside a batch, between two batches, and between two segments.
+    for end in [3, 2, 4] {
+        for operations in 0.. {
+            let storage = MemoryStorage::new(operations);
+            let partition = open(&storage, config.clone());
+            append(&partition, 2, "v");
+            append(&partition, 2, "v");
+            partition.roll().unwrap();
+            append(&partition, 2, "v");
+            partition.sync().unwrap();
+            storage.kill_at(storage.operation_count() + operations);
+            let result = partition.truncate_to(Offset(end), TruncateMode::Force);
+            if !storage.is_killed() {
+                result.unwrap();
+                break;
+            }
+
+            let storage = storage.kill();
+            let partition = open(&storage, config.clone());
+            partition.truncate_to(Offset(end), TruncateMode::Force).unwrap();
+
+            for seed in 0..4 {
+                let partition = open(&storage.snapshot().crash(operations + seed), config.clone());
+                let case = format!("truncated to {end}, killed after {operations} operations, seed {seed}");
+                assert!(partition.recovery().is_intact(), "{case}: {:?}", partition.recovery());
+                assert_eq!(offsets(&partition).unwrap(), Vec::from_iter(0..end), "{case}");
+            }
+        }
     }
 }
