@@ -17,7 +17,7 @@ use crate::error::{Corruption, Error, OtherError, Result};
 use crate::partition::published::{LogOffsets, LogSegments};
 use crate::partition::recovery::report::CorruptRange;
 use crate::partition::{Partition, TruncateMode};
-use crate::segment::{Decoding, ReadBounds, SegmentBatches};
+use crate::segment::{Decoding, ReadBounds, SegmentBatches, SegmentReader};
 use crate::types::Offset;
 use crate::util::trace;
 
@@ -147,6 +147,9 @@ impl Repair<'_> {
         if let Err(error) = result {
             let Some(unused_from) = self.first_unused_offset(range, &error)? else { return Err(error) };
             self.remove_unused_offsets(range, unused_from)?;
+        } else if self.segment_with_reserved_tail(range).is_some() {
+            // The read has skipped the unused offsets, as it would skip a gap that compaction has left.
+            self.partition.inner.lock_writer()?.record_gaps()?;
         }
         self.partition.corruption().with_state(|state| state.findings.remove_restored(range));
         self.partition.reopen()
@@ -165,17 +168,24 @@ impl Repair<'_> {
         Ok(())
     }
 
-    /// After a crash, recovery reserves one offset for each byte of an unreadable tail. Returns the first of those that
-    /// no record has, if `range` is such a tail and `error` only reports the preallocated zeros after its batches.
-    fn first_unused_offset(&self, range: &CorruptRange, error: &Error) -> Result<Option<Offset>> {
-        let Error::Corrupt { path, position, offsets, reason } = error else { return Ok(None) };
+    /// After a crash, recovery reserves one offset for each byte of an unreadable tail. If `range` is such a tail,
+    /// returns its segment.
+    fn segment_with_reserved_tail(&self, range: &CorruptRange) -> Option<Arc<SegmentReader>> {
         let view = self.partition.inner.published.view();
-        let Some(segment) = view.segments.iter().find(|segment| segment.path() == range.path) else { return Ok(None) };
+        let segment = view.segments.iter().find(|segment| segment.path() == range.path)?;
         let tail_bytes = segment.size().saturating_sub(range.position);
         let is_reserved = range.offsets.start.plus(tail_bytes) == range.offsets.end;
+        is_reserved.then(|| Arc::clone(segment))
+    }
+
+    /// Returns the first offset that no record has, if `range` is a reserved tail and `error` only reports the
+    /// preallocated zeros after its batches.
+    fn first_unused_offset(&self, range: &CorruptRange, error: &Error) -> Result<Option<Offset>> {
+        let Error::Corrupt { path, position, offsets, reason } = error else { return Ok(None) };
+        let Some(segment) = self.segment_with_reserved_tail(range) else { return Ok(None) };
         // Without any batch, the disk may have replaced the unreadable blocks with zeros.
         let follows_batch = *path == range.path && *position > range.position;
-        if !is_reserved || !follows_batch || *reason == Corruption::Unreadable {
+        if !follows_batch || *reason == Corruption::Unreadable {
             return Ok(None);
         }
         for start in (*position..segment.size()).step_by(CHUNK_BYTES) {

@@ -265,6 +265,7 @@ fn decode_location(
     let position = reader.u64("the position")?;
     let reason = match reader.string("the reason")? {
         "" => Corruption::Missing,
+        text if text == Corruption::Unreadable.to_string() => Corruption::Unreadable,
         text => Corruption::Malformed { reason: text.to_owned() },
     };
     Ok((path, position, reason))

@@ -130,8 +130,8 @@ pub struct CorruptRange {
     pub position: u64,
     /// The offsets that cannot be read.
     pub offsets: Range<Offset>,
-    /// The kind of corruption. If an earlier open found the range, every kind except [`Corruption::Missing`] becomes
-    /// [`Corruption::Malformed`] with the same message.
+    /// The kind of corruption. If an earlier open found the range, every kind except [`Corruption::Missing`] and
+    /// [`Corruption::Unreadable`] becomes [`Corruption::Malformed`] with the same message.
     pub reason: Corruption,
     /// Whether the range holds records that the log must have. `false` if it lies below the log start offset outside a
     /// cluster, or if it is the lost end of a replica, which may never have been committed. Such a range does not take

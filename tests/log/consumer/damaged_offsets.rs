@@ -34,7 +34,7 @@ fn fill(log: &Log) -> Consumer {
 }
 
 /// Returns the storage of a filled log after each way in which it can stop.
-fn stopped_logs() -> [(&'static str, MemoryStorage); 3] {
+fn stopped_logs() -> [(&'static str, MemoryStorage); 4] {
     let storage = MemoryStorage::new(1);
     let log = builder(&BadBlocks::new(storage.shared())).open().unwrap();
     let _member = fill(&log);
@@ -42,7 +42,10 @@ fn stopped_logs() -> [(&'static str, MemoryStorage); 3] {
     let killed = storage.snapshot().kill();
     let rebooted = reboot(&storage.snapshot());
     log.close().unwrap();
-    [("closed", storage), ("killed", killed), ("rebooted", rebooted)]
+    let closed = storage.snapshot();
+    // Until the next write, no preallocated zeros follow the batches.
+    let _idle = builder(&BadBlocks::new(storage.shared())).open().unwrap();
+    [("closed", closed), ("killed", killed), ("rebooted", rebooted), ("killed while idle", storage.snapshot())]
 }
 
 fn first_offset(log: &Log) -> Result<Option<u64>> {
@@ -50,25 +53,40 @@ fn first_offset(log: &Log) -> Result<Option<u64>> {
     Ok(records.iter().next().map(|record| record.offset().0))
 }
 
+/// Makes the committed offsets unreadable while the log opens. Once the disk has recovered, `resume` returns the log in
+/// which the group must continue.
+fn check_passing_read_error(resume: impl Fn(Log, &MemoryStorage) -> Log) {
+    for (stop, storage) in stopped_logs() {
+        let disk = BadBlocks::new(storage.shared());
+        disk.add(OFFSETS, 0..4096);
+        let log = builder(&disk).open().unwrap();
+        assert_eq!(first_offset(&log).map_err(|error| error.kind()), Err(ErrorKind::Retriable), "{stop}");
+        assert_eq!(log.describe_group("g").unwrap_err().kind(), ErrorKind::Retriable, "{stop}");
+        assert_eq!(log.lag("g").unwrap_err().kind(), ErrorKind::Retriable, "{stop}");
+        disk.clear();
+        let log = resume(log, &storage);
+        assert_eq!(first_offset(&log).expect(stop), Some(2), "{stop}");
+        assert!(log.recovery_problems().is_empty(), "{stop}: {:?}", log.recovery_problems());
+        log.backup("backup").expect(stop);
+    }
+}
+
 #[test]
 fn group_continues_at_its_offset_after_a_passing_read_error() {
-    for restarts in [false, true] {
-        for (stop, storage) in stopped_logs() {
-            let disk = BadBlocks::new(storage.shared());
-            disk.add(OFFSETS, 0..4096);
-            let mut log = builder(&disk).open().unwrap();
-            assert_eq!(first_offset(&log).map_err(|error| error.kind()), Err(ErrorKind::Retriable), "{stop}");
-            assert_eq!(log.describe_group("g").unwrap_err().kind(), ErrorKind::Retriable, "{stop}");
-            assert_eq!(log.lag("g").unwrap_err().kind(), ErrorKind::Retriable, "{stop}");
-            disk.clear();
-            if restarts {
-                log.close().unwrap();
-                log = builder(&disk).open().unwrap();
-            }
-            assert_eq!(first_offset(&log).expect(stop), Some(2), "{stop}");
-            assert!(log.recovery_problems().is_empty(), "{stop}: {:?}", log.recovery_problems());
-        }
-    }
+    check_passing_read_error(|log, _| log);
+}
+
+#[test]
+fn group_continues_at_its_offset_after_a_passing_read_error_and_a_restart() {
+    check_passing_read_error(|log, storage| {
+        log.close().unwrap();
+        builder(&BadBlocks::new(storage.shared())).open().unwrap()
+    });
+}
+
+#[test]
+fn group_continues_at_its_offset_after_a_passing_read_error_and_a_kill() {
+    check_passing_read_error(|_log, storage| builder(&BadBlocks::new(storage.kill().shared())).open().unwrap());
 }
 
 #[test]
