@@ -151,7 +151,7 @@ fn truncation_that_is_repeated_after_a_kill_survives_power_loss() {
                 let partition = open(&storage.snapshot().crash(operations + seed), config.clone());
                 let case = format!("truncated to {end}, killed after {operations} operations, seed {seed}");
                 assert!(partition.recovery().is_intact(), "{case}: {:?}", partition.recovery());
-                assert_eq!(offsets(&partition).unwrap(), Vec::from_iter(0..end), "{case}");
+                assert_eq!(offsets(&partition).unwrap(), (0..end).collect::<Vec<_>>(), "{case}");
             }
         }
     }
