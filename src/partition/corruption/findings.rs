@@ -30,6 +30,8 @@ const VERSION: u16 = 1;
 const MAX_FILE_BYTES: u64 = 64 << 20;
 /// Beyond this many ranges in one segment, a new range is merged into an existing range.
 const MAX_RANGES_PER_SEGMENT: usize = 64;
+/// The stored reason for a read error. It is part of the format, so it must not change with the error's message.
+const UNREADABLE_REASON: &str = "the disk cannot read the data";
 
 // The entry types of the file.
 const CORRUPT_RANGE: u8 = 0;
@@ -253,8 +255,11 @@ fn put_file_name(path: &Path, bytes: &mut Vec<u8>) {
 fn put_location(path: &Path, position: u64, reason: &Corruption, bytes: &mut Vec<u8>) {
     put_file_name(path, bytes);
     bytes.extend(position.to_be_bytes());
-    let text = if *reason == Corruption::Missing { String::new() } else { reason.to_string() };
-    put_string(&text, bytes);
+    match reason {
+        Corruption::Missing => put_string("", bytes),
+        Corruption::Unreadable => put_string(UNREADABLE_REASON, bytes),
+        other => put_string(&other.to_string(), bytes),
+    }
 }
 
 fn decode_location(
@@ -265,7 +270,7 @@ fn decode_location(
     let position = reader.u64("the position")?;
     let reason = match reader.string("the reason")? {
         "" => Corruption::Missing,
-        text if text == Corruption::Unreadable.to_string() => Corruption::Unreadable,
+        UNREADABLE_REASON => Corruption::Unreadable,
         text => Corruption::Malformed { reason: text.to_owned() },
     };
     Ok((path, position, reason))
