@@ -938,7 +938,7 @@ impl LogLoader<'_> {
         Ok(LoadedLog {
             view,
             offsets,
-            segment_files: LocalLogFiles { active, unsynced: Vec::new(), directory_dirty: false, saved_tails },
+            segment_files: LocalLogFiles::new(active, saved_tails),
             metadata: LogMetadata { epochs, epoch, flags, cleaned_offset },
             producers,
             producer_files: ProducerFiles { snapshots, txn_checksums },

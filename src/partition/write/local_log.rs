@@ -63,12 +63,19 @@ pub(crate) struct LocalLog {
 
 /// The files that the writer has to sync or remove.
 pub(crate) struct LocalLogFiles {
-    pub(crate) active: Segment,
+    active: Segment,
     /// Sealed segments whose bytes may not all be synced.
-    pub(crate) unsynced: Vec<Arc<SegmentReader>>,
+    unsynced: Vec<Arc<SegmentReader>>,
     /// Whether a file has been created, renamed or removed since the last directory sync.
-    pub(crate) directory_dirty: bool,
-    pub(crate) saved_tails: SavedTails,
+    directory_dirty: bool,
+    saved_tails: SavedTails,
+}
+
+impl LocalLogFiles {
+    /// Takes over the files of a recovered log, which are all synced.
+    pub(crate) fn new(active: Segment, saved_tails: SavedTails) -> Self {
+        Self { active, unsynced: Vec::new(), directory_dirty: false, saved_tails }
+    }
 }
 
 /// A value that changes whenever a segment is created or renamed.
