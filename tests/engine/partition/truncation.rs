@@ -50,6 +50,9 @@ fn truncation_into_gap_lowers_recovery_point() {
         partition.roll().unwrap();
         append(&partition, 1, "z");
         assert_eq!((partition.log_end_offset(), partition.synced_offset()), (Offset(11), Offset(9)));
+        let checkpoint = storage.contents(format!("{DIRECTORY}/recovery-point-offset-checkpoint")).unwrap();
+        let checkpoint = String::from_utf8_lossy(&checkpoint);
+        assert!(checkpoint.trim_end().ends_with("wal 0 9"), "{checkpoint}");
         let storage = storage.kill();
         let partition = open(&storage, config());
         assert_eq!(partition.recovery().segments_verified, 2);
