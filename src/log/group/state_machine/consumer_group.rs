@@ -83,6 +83,12 @@ impl ConsumerGroup {
         self.epoch
     }
 
+    /// Returns a group epoch that makes the target assignment outdated.
+    pub(super) fn next_epoch(&self) -> Epoch {
+        // The target epoch is the higher one if corruption has destroyed the latest record of the group epoch.
+        self.epoch.max(self.target_epoch).unwrap_or_default().next()
+    }
+
     pub(super) const fn epoch_timestamp(&self) -> Option<Timestamp> {
         self.epoch_timestamp
     }

@@ -65,7 +65,7 @@ impl StagedGroup {
     }
 
     pub(super) fn bump_group_epoch(&mut self) {
-        let epoch = Some(self.consumer_group.epoch().unwrap_or_default().next());
+        let epoch = Some(self.consumer_group.next_epoch());
         self.push(Event::GroupEpoch { group: self.group_id(), epoch });
     }
 

@@ -205,3 +205,29 @@ fn corrupt_target_is_recomputed() {
     reconcile_all(&mut harness, &mut [&mut a, &mut b]);
     assert_eq!((a.owned.count(), b.owned.count()), (2, 2));
 }
+
+/// Corruption can destroy any run of a group's records, and leave the later ones.
+#[test]
+fn new_member_gets_a_target_after_any_records_are_lost() {
+    let topics = [("orders", 6)];
+    let mut original = Harness::new(&topics);
+    let mut a = TestMember::join(&mut original, "a", details(&["orders"]));
+    let mut b = TestMember::join(&mut original, "b", details(&["orders"]));
+    a.leave(&mut original, HeartbeatIntent::Leave);
+    b.leave(&mut original, HeartbeatIntent::Leave);
+    for log_end in 1..=original.log.len() {
+        for lost_end in 1..=log_end {
+            for lost_start in 0..lost_end {
+                let mut harness = Harness::new(&topics);
+                let survivors = [&original.log[..lost_start], &original.log[lost_end..log_end]].concat();
+                harness.coordinator = replay(&survivors);
+                harness.log = survivors;
+                harness.coordinator.on_loaded(harness.now);
+                harness.set_topics(&topics);
+                TestMember::join(&mut harness, "c", details(&["orders"]));
+                let target = harness.member("c").unwrap().target;
+                assert!(target.count() >= 2, "lost records {lost_start}..{lost_end} of {log_end}: {target:?}");
+            }
+        }
+    }
+}
