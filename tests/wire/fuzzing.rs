@@ -1,4 +1,4 @@
-//! Runs the seeds of the fuzz target `wire`, and mutations of them.
+//! Runs the seeds of the fuzz target `wire` and mutations of them, and the seeds of other targets.
 
 use std::collections::BTreeSet;
 
@@ -41,5 +41,29 @@ fn mutated_requests_get_valid_responses_from_a_cluster_node() {
             input.extend([key, version, size, rng.u8(..), rng.u8(..), bits]);
         }
         assert!(fuzzing::wire(&input).answered_keys.len() >= 20, "seed {seed}");
+    }
+}
+
+/// Only a soak run fuzzes, so a target would otherwise fall behind the library without failing a test.
+#[test]
+fn other_targets_accept_their_seeds() {
+    run_seeds("cluster_metadata", fuzzing::cluster_metadata);
+    run_seeds("control", fuzzing::control);
+    run_seeds("frames", fuzzing::frames);
+    run_seeds("group_state", fuzzing::group_state);
+    run_seeds("journal", fuzzing::journal);
+    run_seeds("messages", fuzzing::messages);
+    run_seeds("producer_snapshot", fuzzing::producer_snapshot);
+    run_seeds("segment_recovery", fuzzing::segment_recovery);
+    run_seeds("small_files", fuzzing::small_files);
+    run_seeds("transaction_state", fuzzing::transaction_state);
+}
+
+fn run_seeds(name: &str, target: fn(&[u8])) {
+    let directory = format!("{}/fuzz/seeds/{name}", env!("CARGO_MANIFEST_DIR"));
+    for entry in std::fs::read_dir(directory).unwrap() {
+        let path = entry.unwrap().path();
+        println!("{}", path.display());
+        target(&std::fs::read(path).unwrap());
     }
 }

@@ -16,7 +16,8 @@ use crate::types::Offset;
 const SEGMENT_NAME: &str = "00000000000000000000.log";
 
 /// Replays `bytes` as a journal file, together with a second file of valid entries that are derived from `bytes`.
-/// Checks that the replay removes the stamp, creates no file, and leaves other partitions unchanged.
+/// Checks that the replay removes the stamp unless an entry's segment is lost, creates only files for the entries that
+/// it sets aside, and leaves other partitions unchanged.
 ///
 /// # Panics
 ///
@@ -43,15 +44,25 @@ pub fn journal(bytes: &[u8]) {
     create_file(&storage, &root.join(FILE_NAMES[0]), bytes);
     create_file(&storage, &root.join(FILE_NAMES[1]), &valid);
 
-    let file_count = storage.paths().len();
+    let mut expected_paths = storage.paths();
     let pending = PendingReplays::default();
     // Before the replay, the check may fail. It only must not panic.
     let _ = pending.check(&storage, root, &stamp.directory);
     // The only error is an unsupported version.
     let Ok(contents) = JournalContents::read(&storage, root, std::slice::from_ref(&stamp)) else { return };
     contents.replay(&storage, &stamp, &|_| None).expect("failed to replay");
-    pending.check(&storage, root, &stamp.directory).expect("the replay is still pending");
-    assert_eq!(storage.paths().len(), file_count - 1);
+
+    let mut all_entries = Entry::decode_all(&Bytes::copy_from_slice(bytes), |id| id == stamp.id);
+    all_entries.extend(entries);
+    let has_lost_segment = all_entries.iter().any(|entry| entry.stamp_id == stamp.id && entry.base_offset.0 != 0);
+    let is_pending = pending.check(&storage, root, &stamp.directory).is_err();
+    assert_eq!(is_pending, has_lost_segment);
+    if !has_lost_segment {
+        expected_paths.retain(|path| *path != stamp.path());
+    }
+    let mut paths = storage.paths();
+    paths.retain(|path| path.extension().is_none_or(|extension| extension != "kept"));
+    assert_eq!(paths, expected_paths);
     assert_eq!(storage.contents(other_segment).as_deref(), Some(&b"data"[..]));
 }
 
