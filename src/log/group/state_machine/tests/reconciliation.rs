@@ -231,3 +231,55 @@ fn new_member_gets_a_target_after_any_records_are_lost() {
         }
     }
 }
+
+/// The members still have the epochs and partitions that the lost records gave them. Each partition must end up with
+/// exactly one owner. The shares can be unequal, because an older target that is still valid stays until a rebalance.
+#[test]
+fn surviving_members_converge_after_any_records_are_lost() {
+    let mut original = Harness::new(&[("orders", 6)]);
+    let mut a = TestMember::join(&mut original, "a", details(&["orders"]));
+    let mut b = TestMember::join(&mut original, "b", details(&["orders"]));
+    let mut c = TestMember::join(&mut original, "c", details(&["orders"]));
+    reconcile_all(&mut original, &mut [&mut a, &mut b, &mut c]);
+    let topics = original.coordinator.transient.resolver.as_ref().unwrap().topics();
+    for lost_end in 1..=original.log.len() {
+        for lost_start in 0..lost_end {
+            let log = [&original.log[..lost_start], &original.log[lost_end..]].concat();
+            let mut harness = Harness { coordinator: replay(&log), now: original.now, log };
+            harness.advance_clock(SECOND);
+            harness.coordinator.on_loaded(harness.now);
+            harness.run_unchecked(Command::UpdateTopics(Arc::clone(topics))).unwrap();
+            let mut members = [a.clone(), b.clone(), c.clone()];
+            for _ in 0..6 {
+                for member in &mut members {
+                    heartbeat_or_rejoin(&mut harness, member);
+                }
+            }
+            let owned = members.map(|member| member.owned);
+            let context = format!("lost records {lost_start}..{lost_end}: {owned:?}");
+            assert_eq!(owned.iter().map(PartitionSet::count).sum::<usize>(), 6, "{context}");
+            assert_eq!(owned[0].union(&owned[1]).union(&owned[2]), partition_set("orders", 0..6), "{context}");
+        }
+    }
+}
+
+/// Sends a heartbeat, and adopts the assignment in its response. If the coordinator rejects the heartbeat, the member
+/// leaves and joins under a new id, as a consumer does. Outdated assignments can overlap, so ownership is not checked.
+fn heartbeat_or_rejoin(harness: &mut Harness, member: &mut TestMember) {
+    let request = member.build_request(HeartbeatIntent::KeepAlive(member.epoch));
+    let mut reply = harness.run_unchecked(Command::Heartbeat(Box::new(request)));
+    if reply.is_err() {
+        let request = member.build_request(HeartbeatIntent::Leave);
+        harness.run_unchecked(Command::Heartbeat(Box::new(request))).unwrap();
+        let new_id = format!("{}-rejoined", member.id).leak();
+        *member = TestMember::new(new_id, member.details.clone());
+        let request = member.build_request(HeartbeatIntent::Join);
+        reply = harness.run_unchecked(Command::Heartbeat(Box::new(request)));
+    }
+    let Ok(Reply::Heartbeat(response)) = reply else { panic!("{reply:?}") };
+    member.epoch = response.epoch;
+    member.last_incarnation = Some(response.incarnation);
+    if let Some(assignment) = response.assignment {
+        member.owned = assignment;
+    }
+}
