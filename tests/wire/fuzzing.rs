@@ -54,12 +54,13 @@ fn other_targets_accept_their_seeds() {
     run_seeds("journal", fuzzing::journal);
     run_seeds("messages", fuzzing::messages);
     run_seeds("producer_snapshot", fuzzing::producer_snapshot);
+    run_seeds("sasl", fuzzing::sasl);
     run_seeds("segment_recovery", fuzzing::segment_recovery);
     run_seeds("small_files", fuzzing::small_files);
     run_seeds("transaction_state", fuzzing::transaction_state);
 }
 
-fn run_seeds(name: &str, target: fn(&[u8])) {
+fn run_seeds<T>(name: &str, target: fn(&[u8]) -> T) {
     let directory = format!("{}/fuzz/seeds/{name}", env!("CARGO_MANIFEST_DIR"));
     for entry in std::fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();

@@ -14,10 +14,11 @@ use crate::storage::{MemoryStorage, Storage};
 use crate::types::Offset;
 
 const SEGMENT_NAME: &str = "00000000000000000000.log";
+const SAVED_ENTRIES_NAME: &str = "00000000000000000001.journal-0000000000000001.kept";
 
 /// Replays `bytes` as a journal file, together with a second file of valid entries that are derived from `bytes`.
-/// Checks that the replay removes the stamp unless an entry's segment is lost, creates only files for the entries that
-/// it sets aside, and leaves other partitions unchanged.
+/// Checks that the replay removes the stamp unless an entry's segment is lost, saves the entries of a lost segment,
+/// creates no other files, and leaves other partitions unchanged.
 ///
 /// # Panics
 ///
@@ -51,6 +52,7 @@ pub fn journal(bytes: &[u8]) {
     // The only error is an unsupported version.
     let Ok(contents) = JournalContents::read(&storage, root, std::slice::from_ref(&stamp)) else { return };
     contents.replay(&storage, &stamp, &|_| None).expect("failed to replay");
+    check_lost_entries_are_saved(&storage, &stamp, &entries);
 
     let mut all_entries = Entry::decode_all(&Bytes::copy_from_slice(bytes), |id| id == stamp.id);
     all_entries.extend(entries);
@@ -64,6 +66,17 @@ pub fn journal(bytes: &[u8]) {
     paths.retain(|path| path.extension().is_none_or(|extension| extension != "kept"));
     assert_eq!(paths, expected_paths);
     assert_eq!(storage.contents(other_segment).as_deref(), Some(&b"data"[..]));
+}
+
+/// Checks that the data of each of the stamp's entries for the missing segment is in that segment's `.kept` file.
+fn check_lost_entries_are_saved(storage: &MemoryStorage, stamp: &JournalStamp, entries: &[Entry]) {
+    let saved = storage.contents(stamp.directory.join(SAVED_ENTRIES_NAME));
+    for Entry { stamp_id, base_offset, data, .. } in entries {
+        if *stamp_id == stamp.id && *base_offset == Offset(1) {
+            let saved = saved.as_deref().expect("the entries of the lost segment were not saved");
+            assert!(data.is_empty() || saved.windows(data.len()).any(|window| window == data));
+        }
+    }
 }
 
 fn create_file(storage: &MemoryStorage, path: &Path, contents: &[u8]) {
