@@ -8,8 +8,10 @@
 //! stops and returns. The program fails unless every acknowledged order is billed.
 //!
 //! To use the transport in your service, copy the module [`transport`]. It needs tokio's features `io-util`, `macros`,
-//! `net`, `rt-multi-thread`, `sync` and `time`. **It does not authenticate peers or encrypt frames,** so this program
-//! listens only on loopback. The comments in `connect` and `accept` show where your service's TLS belongs.
+//! `net`, `rt-multi-thread`, `sync` and `time`, and it reports failed connections through the `tracing` crate.
+//!
+//! **The transport does not authenticate peers or encrypt frames,** so this program listens only on loopback. The
+//! comments in `connect` and `answer_hello` show where your service's TLS belongs.
 //!
 //! [`Transport`]: taffrail::Transport
 
@@ -282,15 +284,15 @@ pub(crate) mod transport {
     use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
     use tokio::net::{TcpListener, TcpStream};
     use tokio::runtime::Handle;
-    use tokio::sync::Notify;
-    use tokio::task::JoinSet;
+    use tokio::sync::{Notify, oneshot};
+    use tokio::task::{JoinSet, yield_now};
     use tokio::time::{sleep, timeout};
 
     const MAX_QUEUE_BYTES: usize = 32 << 20;
     /// Small frames take more memory than their length suggests, so their number is limited too.
     const MAX_QUEUE_FRAMES: usize = 16_384;
-    /// The number of connections that a node accepts beyond the two for each peer.
-    const MAX_EXTRA_CONNECTIONS: usize = 64;
+    /// The number of accepted connections whose hello can be outstanding.
+    const MAX_HANDSHAKES: usize = 64;
     /// `IOV_MAX` on Linux and macOS. Some systems reject a write that has more slices.
     const MAX_SLICES_PER_WRITE: usize = 1024;
     const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -409,9 +411,9 @@ pub(crate) mod transport {
         stream.set_nodelay(true)?;
         // Start TLS here, and check that the server's certificate belongs to `link.peer`.
         timeout(IO_TIMEOUT, write_hello(&mut stream, shared.id, link)).await??;
-        let answer = timeout(IO_TIMEOUT, read_hello(&mut stream, shared.id)).await??;
-        if answer != link {
-            return Err(io::Error::other(format!("expected node {}, but reached node {}", link.peer, answer.peer)));
+        let answer = timeout(IO_TIMEOUT, read_hello(&mut stream, shared.id)).await?;
+        if !answer.is_ok_and(|answer| answer == link) {
+            return Err(io::Error::other(format!("node {} did not answer the hello; check its address", link.peer)));
         }
         exchange_frames(shared, link, stream).await
     }
@@ -419,41 +421,59 @@ pub(crate) mod transport {
     async fn listen(shared: Arc<Shared>, listener: TcpListener) {
         // Aborting this task drops the set, which aborts the connections too.
         let mut connections = JoinSet::new();
+        // A new connection displaces the oldest handshake. If it waited instead, silent clients could keep peers out.
+        let mut handshake_slots = VecDeque::new();
         loop {
-            if connections.len() >= shared.outboxes.len() + MAX_EXTRA_CONNECTIONS {
-                connections.join_next().await;
-            }
             match listener.accept().await {
                 Ok((stream, address)) => {
-                    let shared = Arc::clone(&shared);
-                    connections.spawn(async move {
-                        let Err(error) = accept(&shared, stream).await;
-                        report(shared.id, address, &error);
-                    });
+                    let (slot, displaced) = oneshot::channel();
+                    handshake_slots.push_front(slot);
+                    handshake_slots.truncate(MAX_HANDSHAKES);
+                    connections.spawn(accept(Arc::clone(&shared), stream, address, displaced));
                 }
                 Err(error) => {
                     // The process may have run out of file descriptors for a while.
-                    eprintln!("node {}: cannot accept a connection: {error}", shared.id);
+                    tracing::warn!(node = shared.id.0, %error, "cannot accept a connection");
                     sleep(MAX_BACKOFF).await;
                 }
             }
+            // Frees the tasks that have ended, and lets the new one run before more connections are accepted.
+            while connections.try_join_next().is_some() {}
+            yield_now().await;
         }
     }
 
-    /// Uses a connection that a peer has opened, until it fails.
-    async fn accept(shared: &Shared, mut stream: TcpStream) -> io::Result<Infallible> {
+    /// Uses a connection that a peer has opened, until it fails. Dropping the sender of `displaced` cancels an
+    /// unfinished handshake.
+    async fn accept(shared: Arc<Shared>, mut stream: TcpStream, address: SocketAddr, displaced: oneshot::Receiver<()>) {
+        let handshake = tokio::select! {
+            handshake = answer_hello(&mut stream, shared.id) => handshake,
+            _ = displaced => Err(io::Error::other("too many newer connections have arrived")),
+        };
+        match handshake {
+            Ok(link) => {
+                let Err(error) = exchange_frames(&shared, link, stream).await;
+                report(shared.id, address, &error);
+            }
+            // Any client can cause this error, so warnings could flood the service's output.
+            Err(error) => tracing::debug!(node = shared.id.0, %address, %error, "rejected a connection"),
+        }
+    }
+
+    async fn answer_hello(stream: &mut TcpStream, id: NodeId) -> io::Result<Link> {
         stream.set_nodelay(true)?;
         // Start TLS here. After the hello, check that the client's certificate belongs to `link.peer`.
-        let link = timeout(IO_TIMEOUT, read_hello(&mut stream, shared.id)).await??;
-        timeout(IO_TIMEOUT, write_hello(&mut stream, shared.id, link)).await??;
-        exchange_frames(shared, link, stream).await
+        let link = timeout(IO_TIMEOUT, read_hello(stream, id)).await??;
+        timeout(IO_TIMEOUT, write_hello(stream, id, link)).await??;
+        Ok(link)
     }
 
     /// Logs why a connection failed, unless the error only shows that the peer has stopped.
     fn report(id: NodeId, address: SocketAddr, error: &io::Error) {
         use ErrorKind::{BrokenPipe, ConnectionRefused, ConnectionReset, UnexpectedEof};
         if !matches!(error.kind(), BrokenPipe | ConnectionRefused | ConnectionReset | UnexpectedEof) {
-            eprintln!("node {id}: the connection with {address} failed: {error}");
+            // `eprintln!` would panic if stderr is closed, and so end the task that reconnects.
+            tracing::warn!(node = id.0, %address, %error, "a connection has failed");
         }
     }
 

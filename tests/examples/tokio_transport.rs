@@ -31,7 +31,10 @@ fn start_second_node(runtime: &Runtime) -> (TokioTransport, SocketAddr) {
 
 /// Connects as node 1, and exchanges hellos.
 fn connect(address: SocketAddr, priority: u32) -> TcpStream {
-    let mut stream = TcpStream::connect(address).unwrap();
+    exchange_hellos(TcpStream::connect(address).unwrap(), priority)
+}
+
+fn exchange_hellos(mut stream: TcpStream, priority: u32) -> TcpStream {
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     stream.write_all([1, 2, priority].map(u32::to_be_bytes).as_flattened()).unwrap();
     stream.read_exact(&mut [0; 12]).unwrap();
@@ -84,6 +87,18 @@ fn second_connection_with_the_same_id_is_rejected() {
 
     assert_eq!(keep_alives_until_closed(connect(address, CONTROL)), 0);
     assert_delivers(&mut first, &transport);
+}
+
+#[test]
+fn peer_does_not_wait_for_silent_connections_to_time_out() {
+    let runtime = Runtime::new().unwrap();
+    let (transport, address) = start_second_node(&runtime);
+    let mut silent: Vec<_> = (0..70).map(|_| TcpStream::connect(address).unwrap()).collect();
+    assert_delivers(&mut connect(address, CONTROL), &transport);
+
+    // The oldest connections have made room, and a later one has not timed out yet.
+    assert_delivers(&mut exchange_hellos(silent.remove(50), BULK), &transport);
+    assert_eq!(keep_alives_until_closed(silent.remove(0)), 0);
 }
 
 #[test]
