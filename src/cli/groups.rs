@@ -13,6 +13,7 @@ use taffrail::tools::ReadOnlyLog;
 use taffrail::{Error, Offset, TopicPartition};
 
 use crate::Result;
+use crate::arguments::duration::parse_duration;
 use crate::arguments::selection::{POSITION_HELP, Position, Selector};
 use crate::directory::{self, PausedLog};
 use crate::output::{Cell, Output, Row, describe_error, exit_code, note, note_dry_run};
@@ -30,7 +31,7 @@ pub(crate) struct Arguments {
     /// The group to show by partition, or to reset
     group: Option<String>,
     /// Measure rates for this long, such as 10s; needed to estimate TIME TO CATCH UP, and TIME TO DELETION by size
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, conflicts_with = "reset")]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, conflicts_with = "reset")]
     measure: Option<Duration>,
     /// Move the group to a position, or shift it by +N or -N offsets
     #[arg(long, value_name = "POSITION", requires = "group", allow_negative_numbers = true, value_parser = parse_target)]

@@ -125,6 +125,9 @@ pub(crate) fn advice_for_unknown(directory: &Path) -> String {
 /// Formats a path as one argument of a shell command.
 pub(crate) fn quote(path: &Path) -> String {
     let text = path.to_string_lossy();
+    if text.starts_with('-') {
+        return quote(&Path::new(".").join(path));
+    }
     let is_plain = |character: char| {
         character.is_alphanumeric() || std::path::is_separator(character) || "-_.:".contains(character)
     };

@@ -57,7 +57,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         0 => out.text("no problems found")?,
         count => out.text(format_args!("problems found: {count}"))?,
     }
-    print_next_steps(&arguments.dir, &report.problems, out)?;
+    print_next_steps(&arguments.dir, &arguments.store, &report.problems, out)?;
     let problems = problems_to_json(&report.problems);
     out.json(&json!({
         "partitions": partitions,
@@ -71,11 +71,11 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
 }
 
 /// Prints what to do about the problems that were found in `path`.
-pub(crate) fn print_next_steps(path: &Path, problems: &[Problem], out: Output) -> Result<()> {
-    let repair = repair_advice(path);
+pub(crate) fn print_next_steps(path: &Path, store: &Store, problems: &[Problem], out: Output) -> Result<()> {
+    let repair = repair_advice(path, store);
     let steps: BTreeSet<_> = problems.iter().map(|problem| manual_remedy(problem).unwrap_or(&repair)).collect();
     for step in steps {
-        out.text(step)?;
+        out.text_or_note(step)?;
     }
     Ok(())
 }
@@ -92,17 +92,18 @@ pub(crate) const fn manual_remedy(problem: &Problem) -> Option<&'static str> {
 }
 
 /// Says how to repair corruption in `path`.
-pub(crate) fn repair_advice(path: &Path) -> String {
+pub(crate) fn repair_advice(path: &Path, store: &Store) -> String {
     let root = path_kind::root(path);
     let kind = PathKind::of(&root);
     let root = quote(&root);
+    let repair = format!("taffrail repair {root}{}", store.to_flag());
     match kind {
         PathKind::StandaloneLog | PathKind::Partition => {
-            format!("run `taffrail repair {root}` to see what a repair would change, and add --write to apply it")
+            format!("run `{repair}` to see what a repair would change, and add --write to apply it")
         }
         PathKind::ClusterNode => format!(
             "while the node runs, `taffrail cluster verify` repairs its replicas from other nodes; if it is stopped, \
-             run `taffrail repair {root}`"
+             run `{repair}`"
         ),
         PathKind::Backup => String::from(
             "back up to a new directory; if the log is lost, copy this backup, and run \

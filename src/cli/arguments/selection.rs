@@ -9,6 +9,7 @@ use taffrail::tools::ReadOnlyLog;
 use taffrail::{Offset, Timestamp};
 
 use crate::Result;
+use crate::arguments::duration::parse_duration;
 
 /// The help text for [`Position`].
 pub(crate) const POSITION_HELP: &str = "\
@@ -97,7 +98,7 @@ fn parse_time(text: &str) -> Option<Timestamp> {
     if let Some(millis) = text.strip_prefix('@') {
         return millis.parse().ok().map(Timestamp);
     }
-    if let Ok(age) = humantime::parse_duration(text) {
+    if let Ok(age) = parse_duration(text) {
         let age_millis = i64::try_from(age.as_millis()).ok()?;
         return SystemClock.wall().0.checked_sub(age_millis).map(Timestamp);
     }

@@ -8,6 +8,7 @@ use taffrail::TopicConfig;
 use taffrail::tools::SkippedSetting;
 
 use crate::Result;
+use crate::arguments::duration::parse_duration;
 use crate::output::Output;
 
 /// Kafka's value for unlimited retention.
@@ -74,7 +75,7 @@ fn parse_age(text: &str) -> Result<String> {
     if text == "unlimited" || text == UNLIMITED {
         return Ok(UNLIMITED.to_owned());
     }
-    let age = humantime::parse_duration(text)?;
+    let age = parse_duration(text)?;
     Ok(age.as_millis().to_string())
 }
 

@@ -22,6 +22,7 @@ use taffrail::{Error, Offset, OffsetIndex};
 use crate::arguments::selection::Selector;
 use crate::output::{Output, exit_code, note};
 use crate::path_kind::{self, PathKind, quote};
+use crate::store::Store;
 use crate::{Result, verify};
 use directory::{PartitionFiles, SegmentFile};
 
@@ -69,7 +70,9 @@ fn selected_path(arguments: &Arguments) -> Result<PathBuf> {
         (PathKind::Segment | PathKind::Partition, Some(_)) => {
             format!("is not a log; omit TOPIC:PARTITION, as in `taffrail dump {}`", quote(path))
         }
-        (PathKind::OtherFile, _) => format!("is not a segment's .log file; {}", path_kind::advice_for_part(path)),
+        (PathKind::OtherFile, _) => {
+            format!("is not named like a segment's .log file; {}", path_kind::advice_for_part(path))
+        }
         (PathKind::Unknown, None) => format!("is not a partition; {}", path_kind::advice_for_unknown(path)),
         (_, None) => "is not a partition; add TOPIC:PARTITION to select one".to_owned(),
         (kind, Some(name)) if kind.is_log() => {
@@ -97,8 +100,8 @@ fn dump_partition(directory: &Path, out: Output) -> Result<Summary> {
         problem.path = problem.path.file_name().unwrap_or_default().into();
         summary.problems.push(problem.to_string());
     }
-    print_summary(&summary, out)?;
-    verify::print_next_steps(directory, &report.problems, out)?;
+    text::print_summary(&summary, out)?;
+    verify::print_next_steps(directory, &Store::default(), &report.problems, out)?;
     Ok(summary)
 }
 
@@ -108,36 +111,35 @@ fn dump_segment(path: &Path, out: Output) -> Result<Summary> {
     let name = segment.name.clone();
     let mut stdout = BufWriter::new(io::stdout().lock());
     let mut problems = Vec::new();
+    let mut first_zero = None;
     let totals = scan(&[segment], &mut |event| {
         match &event {
             Event::Corrupt { bytes, reason } => problems.push(format!("{name} at byte {}: {reason}", bytes.start)),
             Event::Undecodable { position, reason, .. } => {
                 problems.push(format!("{name} at byte {position}: {reason}"));
             }
+            Event::Zeros { bytes } => first_zero = Some(bytes.start),
             _ => {}
         }
         write_event(&mut stdout, &event, out)
     })?;
     stdout.flush()?;
     let summary = Summary { problems, ..totals };
-    print_summary(&summary, out)?;
+    text::print_summary(&summary, out)?;
+    if let Some(position) = first_zero {
+        note(format_args!(
+            "note: the zeros from byte {position} are either preallocated space or lost records; to find out, run \
+             `taffrail verify` on the log that the file belongs to"
+        ));
+    }
     if !summary.problems.is_empty() {
-        out.text(verify::repair_advice(path))?;
+        out.text_or_note(verify::repair_advice(path, &Store::default()))?;
     }
     Ok(summary)
 }
 
 fn write_event(stdout: &mut impl io::Write, event: &Event<'_>, out: Output) -> io::Result<()> {
     if out.json { json::write_event(stdout, event) } else { text::write_event(stdout, event) }
-}
-
-fn print_summary(summary: &Summary, out: Output) -> io::Result<()> {
-    if out.json {
-        for problem in &summary.problems {
-            note(format_args!("problem: {problem}"));
-        }
-    }
-    text::print_summary(summary, out)
 }
 
 /// An item found in a partition directory.
@@ -153,8 +155,8 @@ enum Event<'a> {
     Undecodable { position: u64, header: BatchHeader, reason: String },
     /// Bytes that do not form a valid batch.
     Corrupt { bytes: Range<u64>, reason: String },
-    /// Zero-filled preallocation at the end of the file.
-    Preallocated { bytes: Range<u64> },
+    /// Zeros at the end of the file. Only the verifier can tell preallocated space from lost records.
+    Zeros { bytes: Range<u64> },
     /// The entries of the segment's indexes. An index that is missing or corrupt has none.
     Indexes { offsets: Vec<IndexEntry>, times: Vec<TimeIndexEntry>, aborted: Vec<AbortedTransaction> },
 }
@@ -260,7 +262,7 @@ fn scan_segment(
             Region::Legacy => {
                 on_event(Event::Corrupt { bytes, reason: "unsupported legacy message format".to_owned() })?;
             }
-            Region::Zeros => on_event(Event::Preallocated { bytes })?,
+            Region::Zeros => on_event(Event::Zeros { bytes })?,
         }
     }
     Ok(())

@@ -20,7 +20,7 @@ pub(super) fn print_summary(summary: &Summary, out: Output) -> io::Result<()> {
     };
     out.text(format_args!("\n{segments}, {batches}, {records}, {offsets}"))?;
     for problem in &summary.problems {
-        out.text(format_args!("problem: {problem}"))?;
+        out.text_or_note(format_args!("problem: {problem}"))?;
     }
     match summary.problems.len() {
         0 => out.text("no problems found"),
@@ -47,8 +47,8 @@ pub(super) fn write_event(out: &mut impl Write, event: &Event<'_>) -> io::Result
         Event::Corrupt { bytes, reason } => {
             writeln!(out, "  {:>10} {:>9}  CORRUPT: {reason}", bytes.start, bytes.end - bytes.start)
         }
-        Event::Preallocated { bytes } => {
-            let label = "zeros: preallocated space";
+        Event::Zeros { bytes } => {
+            let label = "zeros, usually preallocated space";
             writeln!(out, "  {:>10} {:>9}  {label}", bytes.start, bytes.end - bytes.start)
         }
         Event::Indexes { offsets, times, aborted } => {

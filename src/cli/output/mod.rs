@@ -30,6 +30,15 @@ impl Output {
         if self.json { Ok(()) } else { print_line(line) }
     }
 
+    /// Prints a line, which goes to stderr if the output is JSON.
+    pub(crate) fn text_or_note(self, line: impl Display) -> io::Result<()> {
+        if self.json {
+            note(line);
+            return Ok(());
+        }
+        print_line(line)
+    }
+
     /// Prints a value on one line, if the output is JSON.
     pub(crate) fn json(self, value: &Value) -> io::Result<()> {
         if self.json { print_line(value) } else { Ok(()) }
@@ -114,11 +123,11 @@ fn format_two_units(major: u64, major_unit: char, minor: u64, minor_unit: char) 
 }
 
 /// Formats a timestamp as RFC 3339 in UTC, such as `2024-05-01T12:00:00.000Z`. If its year is not between 1970 and
-/// 9999, returns the number of milliseconds.
+/// 9999, returns the number of milliseconds after an `@`, because a position without it is an offset.
 pub(crate) fn format_time(timestamp: taffrail::Timestamp) -> String {
     const YEAR_10000_MILLIS: i64 = 253_402_300_800_000;
     if !(0..YEAR_10000_MILLIS).contains(&timestamp.0) {
-        return timestamp.to_string();
+        return format!("@{timestamp}");
     }
     let time = std::time::UNIX_EPOCH + Duration::from_millis(timestamp.0.unsigned_abs());
     humantime::format_rfc3339_millis(time).to_string()

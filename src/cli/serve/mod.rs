@@ -32,6 +32,7 @@ use taffrail::wire::Server;
 use self::connections::{Capacity, Connections};
 use crate::Result;
 use crate::arguments::address::Address;
+use crate::arguments::duration::parse_duration;
 use crate::arguments::settings::Settings;
 use crate::directory;
 use crate::interrupt::Interrupt;
@@ -66,7 +67,7 @@ pub(crate) struct Arguments {
     #[arg(long, value_name = "SIZE", default_value = "128MiB")]
     max_state_bytes: bytesize::ByteSize,
     /// The time that an empty group of the classic protocol waits for more members before its first rebalance
-    #[arg(long, value_name = "TIME", default_value = "3s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "3s", value_parser = parse_duration)]
     initial_rebalance_delay: Duration,
     /// Remove a member of a KIP-848 group after it has been silent for this long; classic members choose their own
     #[arg(long, value_name = "TIME", default_value = "45s", value_parser = parse_timeout)]
@@ -75,7 +76,7 @@ pub(crate) struct Arguments {
     #[arg(long, value_name = "TIME", default_value = "7d", value_parser = parse_interval)]
     offsets_retention: Interval,
     /// How often records are deleted for their age
-    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = parse_duration)]
     retention_check_interval: Duration,
     /// The pause between the passes that verify all records in the background, or never
     #[arg(long, value_name = "TIME", default_value = "7d", value_parser = parse_interval)]
@@ -255,6 +256,6 @@ fn parse_advertised(text: &str) -> Result<Address> {
 }
 
 pub(crate) fn parse_timeout(text: &str) -> Result<Duration> {
-    let timeout = humantime::parse_duration(text)?;
+    let timeout = parse_duration(text)?;
     if timeout < Duration::from_millis(1) { Err("expected at least 1ms".into()) } else { Ok(timeout) }
 }

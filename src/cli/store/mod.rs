@@ -4,6 +4,7 @@ mod url;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
@@ -17,6 +18,7 @@ use taffrail::{Error, Log, LogBuilder, Offset, TopicPartition};
 use crate::Result;
 use crate::interrupt::{self, Interrupt, Interrupted};
 use crate::output::{Output, describe_error, note};
+use crate::path_kind::quote;
 
 /// The time that a command waits for its changes to be uploaded.
 pub(crate) const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
@@ -35,6 +37,16 @@ pub(crate) struct Store {
 impl Store {
     pub(crate) const fn is_given(&self) -> bool {
         self.url.is_some()
+    }
+
+    /// Formats the flag with a leading space, for a suggested command. Returns an empty string if it is not given.
+    ///
+    /// Call this only after [`Self::open`] has succeeded, because a URL that it rejects may contain credentials.
+    pub(crate) fn to_flag(&self) -> String {
+        match &self.url {
+            Some(url) => format!(" --store {}", quote(Path::new(url))),
+            None => String::new(),
+        }
     }
 
     pub(crate) fn open(&self) -> Result<Option<Arc<dyn ObjectStore>>> {

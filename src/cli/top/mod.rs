@@ -12,6 +12,7 @@ use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyModifiers};
 use serde_json::{Value, json};
 
+use crate::arguments::duration::parse_duration;
 use crate::interrupt::{self, Interrupt};
 use crate::output::{Output, json_object};
 use crate::store::Store;
@@ -34,7 +35,7 @@ pub(crate) struct Arguments {
 }
 
 fn parse_interval(text: &str) -> Result<Duration> {
-    let interval = humantime::parse_duration(text)?;
+    let interval = parse_duration(text)?;
     if interval < Duration::from_millis(10) || interval > Duration::from_secs(3600) {
         return Err("expected a duration from 10ms to 1h".into());
     }

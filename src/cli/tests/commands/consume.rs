@@ -34,6 +34,7 @@ fn invalid_arguments_are_rejected() {
         ("d orders:1@-1", "the offset"),
         ("d orders --from", "a value is required for '--from"),
         ("d orders --from today", "--from"),
+        ("d orders --from 18446744073709551615s1000ms", "--from"),
         ("d orders --from 2024-05-01T12:00:00+02:00", "a UTC time"),
         ("d orders --from 2024-05-01T12:00:00.000+02:00", "a UTC time"),
         ("d orders --from 2024-05-01T12:00:00.000-05:00", "a UTC time"),
@@ -76,6 +77,22 @@ fn starts_at_requested_position() {
     }
     for from in ["latest", "2h", "1970-01-02"] {
         assert!(consume(&format!("my.orders --from {from}")).is_empty(), "{from}");
+    }
+}
+
+#[test]
+fn every_printed_time_is_a_position_of_its_record() {
+    const LAST_OF_YEAR_9999: i64 = 253_402_300_799_999;
+    let workspace = Workspace::new();
+    let any_time = format!("--retention unlimited --set message.timestamp.after.max.ms={}", i64::MAX);
+    workspace.ok(&format!("create-topic data orders --create-log {any_time}"));
+    for millis in [0, 1_714_564_800_001, LAST_OF_YEAR_9999, LAST_OF_YEAR_9999 + 1, 1_714_564_800_000_000, i64::MAX] {
+        let record = format!(r#"{{"timestamp": {millis}, "value": "at {millis}"}}"#);
+        workspace.run_with_input("produce data orders --json-input", record.as_bytes()).success();
+    }
+    for line in workspace.ok("consume data orders").lines() {
+        let time = line.split('\t').nth(3).unwrap();
+        assert_eq!(workspace.ok(&format!("consume data orders --from {time} -n 1")).trim_end(), line);
     }
 }
 

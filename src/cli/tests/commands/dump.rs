@@ -53,7 +53,8 @@ fn snapshot_files(directory: &Path) -> Vec<(PathBuf, Vec<u8>, std::time::SystemT
 /// Runs `dump --json`, and returns the batches and the problems that it prints.
 pub(super) fn dump_json(directory: &Path) -> (Vec<Value>, Vec<String>) {
     let run = Run::of(command().args(["dump", "--json"]).arg(directory), b"");
-    let problems: Vec<_> = run.stderr.lines().map(|line| line.strip_prefix("problem: ").unwrap().to_owned()).collect();
+    let problems = run.stderr.lines().filter_map(|line| line.strip_prefix("problem: "));
+    let problems: Vec<_> = problems.map(str::to_owned).collect();
     assert_eq!(run.code, Some(i32::from(!problems.is_empty())), "{run:?}");
     (run.json_lines(), problems)
 }
@@ -284,7 +285,7 @@ fn preallocation_is_not_reported_as_corruption() {
     let partition = open_partition(&directory);
     let (batches, problems) = dump_json(&directory);
     assert_eq!((batches.len(), problems), (20, Vec::new()));
-    assert!(dump_text(&directory).contains("zeros: preallocated"));
+    assert!(dump_text(&directory).contains("zeros, usually preallocated"));
     partition.close().unwrap();
     let text = dump_text(&directory);
     assert!(!text.contains("zeros") && text.contains("no problems found"), "{text}");
@@ -327,6 +328,23 @@ fn single_files_have_the_batches_of_their_partition() {
         batches.extend(of_file);
     }
     assert_eq!(batches, dump_json(&partition).0);
+}
+
+#[test]
+fn zeros_at_the_end_of_a_single_file_are_not_declared_harmless() {
+    let workspace = Workspace::with_orders(6);
+    let segment = "data/orders-0/00000000000000000000.log";
+    assert_eq!(workspace.run(&format!("dump {segment}")).success().stderr, "");
+
+    let mut bytes = fs::read(workspace.path(segment)).unwrap();
+    let first_batch_len = bytes.len() / 3;
+    bytes[first_batch_len..].fill(0);
+    fs::write(workspace.path(segment), bytes).unwrap();
+    for flags in ["", "--json"] {
+        let run = workspace.run(&format!("dump {segment} {flags}")).success();
+        assert!(run.stderr.contains("or lost records; to find out, run `taffrail verify`"), "{run:?}");
+    }
+    assert_eq!(workspace.run("verify data").code, Some(1));
 }
 
 #[test]

@@ -88,7 +88,7 @@ fn dump_of_a_pipe_or_device_asks_for_a_regular_file() {
 
 /// Returns the arguments of the first command that `message` suggests.
 #[track_caller]
-fn suggestion(message: &str) -> &str {
+pub(super) fn suggestion(message: &str) -> &str {
     let (_, rest) = message.split_once("`taffrail ").expect(message);
     rest.split_once('`').unwrap().0
 }
@@ -127,8 +127,34 @@ fn command_that_is_suggested_for_corruption_repairs_it() {
         workspace.flip_bit(segment, 70);
         let run = workspace.run(line);
         assert_eq!((run.code, suggestion(&run.stdout)), (Some(1), "repair data"), "{line}");
+        assert_eq!(suggestion(&workspace.run(&format!("{line} --json")).stderr), "repair data", "{line}");
         workspace.ok("repair data --write");
         workspace.ok("verify data");
+    }
+}
+
+#[test]
+fn suggested_path_is_not_taken_for_an_option() {
+    let workspace = Workspace::with_orders(4);
+    workspace.flip_bit("data/orders-0/00000000000000000000.log", 70);
+    fs::rename(workspace.path("data"), workspace.path("-d")).unwrap();
+    let repair = suggestion(&workspace.run("verify -- -d").stdout).to_owned();
+    workspace.ok(&format!("{repair} --write"));
+    workspace.ok("verify -- -d");
+}
+
+#[test]
+fn duration_that_overflows_is_an_invalid_argument() {
+    for line in [
+        "top data --interval",
+        "groups data --measure",
+        "configure data orders --retention",
+        "serve data --idle-timeout",
+        "serve data --initial-rebalance-delay",
+        "serve data --retention-check-interval",
+    ] {
+        let run = Workspace::new().run(&format!("{line} 18446744073709551615s1000ms"));
+        assert!(run.code == Some(2) && run.stderr.contains("at most 15 digits"), "{line}: {run:?}");
     }
 }
 

@@ -5,6 +5,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 
 use serde_json::json;
 
+use super::errors::suggestion;
 use super::{Run, Running, Workspace};
 use crate::fake_server::FakeServer;
 use crate::support::kafka::format_broker;
@@ -77,6 +78,15 @@ fn repair_downloads_uploaded_records_unless_told_to_discard_them() {
         assert!(workspace.ok(&format!("repair data --write {flag}")).contains(outcome));
         assert_eq!(workspace.ok("consume data orders:0@20 --values"), expected);
     }
+}
+
+#[test]
+fn repair_that_verify_suggests_uses_the_store() {
+    let workspace = tiered_orders();
+    workspace.flip_bit("data/orders-0/00000000000000000020.log", 70);
+    let repair = suggestion(&workspace.run("verify data --store bucket").stdout).to_owned();
+    workspace.ok(&format!("{repair} --write"));
+    assert_eq!(workspace.ok("consume data orders:0@20 --values"), "value 20\n");
 }
 
 #[test]
