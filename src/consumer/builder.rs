@@ -107,11 +107,16 @@ impl ConsumerBuilder {
     /// Makes the consumer a static member with the given instance id (KIP-345).
     ///
     /// When a static member is closed or dropped, its partitions stay reserved for one session timeout, and the next
-    /// consumer with the same id receives them immediately. If a consumer joins while another with the same id is still
-    /// active, the older one is replaced and fails with [`Error::FencedInstanceId`]. After the log is reopened,
-    /// the reservation lasts for [`GroupConfig::session_timeout`](crate::config::GroupConfig::session_timeout()) even
-    /// if the member had a shorter timeout. [`Log::remove_static_member`](crate::Log::remove_static_member) ends the
-    /// reservation early.
+    /// consumer with the same id receives them immediately. After the log is reopened, the reservation lasts for
+    /// [`GroupConfig::session_timeout`](crate::config::GroupConfig::session_timeout()) even if the member had a shorter
+    /// timeout.
+    ///
+    /// If a consumer joins while another with the same id is still in the group, the older one is replaced and fails
+    /// with [`Error::FencedInstanceId`]. The new consumer receives the partitions once the older one has noticed that,
+    /// or its session has timed out. After a crash of a cluster's node, the new consumer therefore waits for up to one
+    /// session timeout.
+    ///
+    /// [`Log::remove_static_member`](crate::Log::remove_static_member) ends a reservation or that wait early.
     ///
     /// Default: none. Kafka: `group.instance.id`.
     #[doc(alias = "group.instance.id")]

@@ -11,7 +11,7 @@ use std::time::Duration;
 use taffrail::admin::{GroupState, OffsetResetTarget};
 use taffrail::clock::{Clock, SystemClock};
 use taffrail::cluster::transport::InProcessNetwork;
-use taffrail::config::{ClusterConfig, Durability, Retention};
+use taffrail::config::{ClusterConfig, Durability, GroupConfig, Retention};
 use taffrail::consumer::{CommittedOffset, ConsumerBuilder, PartitionSelector};
 use taffrail::storage::{Fault, MemoryStorage, Operation, OperationKind};
 use taffrail::testkit::{LogTestExt as _, OtherError};
@@ -502,6 +502,69 @@ fn static_member_can_be_removed_from_any_node() {
         assert_eq!(cluster.log(node).describe_group(GROUP).unwrap().members.len(), 1);
         cluster.log(node).remove_static_member(GROUP, &instance).unwrap();
         assert_eq!(cluster.log(0).describe_group(GROUP).unwrap().state, GroupState::Empty);
+    }
+}
+
+/// The ways in which a member can stop without leaving its group.
+#[derive(Clone, Copy, Debug)]
+enum Disappearance {
+    NodeKilled,
+    KilledWithCoordinator,
+    ClosedOnLastNode,
+}
+
+const DISAPPEARANCES: [Disappearance; 3] =
+    [Disappearance::NodeKilled, Disappearance::KilledWithCoordinator, Disappearance::ClosedOnLastNode];
+const SHORT_SESSION: Duration = Duration::from_secs(10);
+
+/// Lets a static member with the instance id `a` disappear. Returns the cluster, and the member's restarted node.
+fn restart_after(disappearance: Disappearance) -> (TestCluster, u32) {
+    let groups = GroupConfig::new().session_timeout(SHORT_SESSION);
+    let builder = TestCluster::builder(3).customize(move |_, builder| builder.groups(groups));
+    let (cluster, [coordinator, second, third]) = start_with(builder);
+    let node = if matches!(disappearance, Disappearance::NodeKilled) { second } else { coordinator };
+    let mut member = join(subscriber(&cluster, node).instance_id("a"));
+    poll_until_balanced(&cluster, &mut [&mut member]);
+    match disappearance {
+        Disappearance::NodeKilled | Disappearance::KilledWithCoordinator => cluster.kill(node),
+        Disappearance::ClosedOnLastNode => {
+            cluster.stop(second);
+            cluster.stop(third);
+            drop(member);
+            cluster.stop(node);
+            cluster.restart(second);
+            cluster.restart(third);
+        }
+    }
+    cluster.restart(node);
+    (cluster, node)
+}
+
+/// Returns how long a new member with the instance id `a` waits for its partitions.
+fn wait_of_successor(cluster: &TestCluster, node: u32) -> Duration {
+    let started = cluster.now();
+    let mut successor = join(subscriber(cluster, node).instance_id("a"));
+    poll_until_balanced(cluster, &mut [&mut successor]);
+    cluster.now().since(started)
+}
+
+/// The coordinator cannot know that the previous member has stopped reading.
+#[test]
+fn successor_of_a_static_member_that_never_left_waits_for_its_session() {
+    for disappearance in DISAPPEARANCES {
+        let (cluster, node) = restart_after(disappearance);
+        let wait = wait_of_successor(&cluster, node);
+        assert!(SHORT_SESSION / 2 < wait && wait < 2 * SHORT_SESSION, "{disappearance:?}: {wait:?}");
+    }
+}
+
+#[test]
+fn removing_a_static_member_that_never_left_spares_its_successor_the_wait() {
+    for disappearance in DISAPPEARANCES {
+        let (cluster, node) = restart_after(disappearance);
+        cluster.log(node).remove_static_member(GROUP, "a").unwrap();
+        let wait = wait_of_successor(&cluster, node);
+        assert!(wait < SECOND, "{disappearance:?}: {wait:?}");
     }
 }
 
