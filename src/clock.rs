@@ -297,6 +297,9 @@ impl ManualClock {
     }
 
     /// Advances both clocks by `duration`.
+    ///
+    /// A log takes a large step for a pause of its process, and does not count that pause against others. To make the
+    /// session of a group's member time out, advance by at most one second at a time, and tick the log after each step.
     pub fn advance(&self, duration: Duration) {
         let millis = i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
         let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
