@@ -45,7 +45,9 @@ define_metrics! {
         "segments deleted by retention";
     RETENTION_BYTES = Counter "taffrail_retention_bytes_total" ["topic", "reason"] "bytes deleted by retention";
     DISK_RESERVE_BYTES = Gauge "taffrail_disk_reserve_bytes" []
-        "size of the disk reserve, which shrinks on a full disk";
+        "size of the disk reserve, which only internal writes can use";
+    DISK_FULL_ERRORS = Counter "taffrail_disk_full_errors_total" []
+        "appends that failed because the disk or the disk quota was full";
     BACKGROUND_ERRORS = Gauge "taffrail_background_errors" [] "number of current errors of background work";
     COMPACTIONS = Counter "taffrail_compactions_total" ["topic"] "completed compactions";
     COMPACTION_BYTES = Counter "taffrail_compaction_bytes_total" ["topic"] "bytes removed by compaction";

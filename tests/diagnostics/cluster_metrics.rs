@@ -8,9 +8,11 @@ use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use taffrail::TopicConfig;
+use taffrail::testkit::LogTestExt as _;
 use taffrail::types::NodeId;
 
 use crate::support::cluster::TestCluster;
+use crate::support::wal;
 
 const PREFIX: &str = "taffrail_cluster_";
 
@@ -104,6 +106,24 @@ fn metrics_follow_failures_and_elections() {
         values.assert(&[("quorum_voters 0", 1), ("quorum_leader 0", 1), ("quorum_max_lag 0", 0)]);
     });
     values.assert_all_emitted(PREFIX);
+}
+
+#[test]
+fn appends_that_fail_on_a_full_disk_are_counted() {
+    let values = Values::default();
+    metrics::with_local_recorder(&values, || {
+        let cluster = TestCluster::new(1);
+        cluster.create_topic("t", TopicConfig::new());
+        let partition = cluster.log(1).raw_partition("t", 0).unwrap();
+        partition.append(&mut wal::batch(1, "fits")).unwrap().wait().unwrap();
+        cluster.run_for(Duration::from_secs(10));
+        values.assert_with_prefix("taffrail_", &[("disk_full_errors_total", 0)]);
+
+        cluster.storage(1).set_capacity(Some(0));
+        let error = partition.append(&mut wal::batch(1, &"x".repeat(500_000))).unwrap_err();
+        assert!(error.is_disk_full(), "{error}");
+        values.assert_with_prefix("taffrail_", &[("disk_full_errors_total", 1)]);
+    });
 }
 
 #[test]

@@ -168,6 +168,8 @@ impl LogMetrics {
         if !metrics::ENABLED {
             return;
         }
+        // Create the counter at zero, so that a monitoring system sees the first error as an increase.
+        metrics::DISK_FULL_ERRORS.increment(&[], 0);
         let mut reported = self.reported.lock();
         #[cfg(feature = "tiering")]
         self.tier_gauges.lock().report(&self.topics.snapshot());

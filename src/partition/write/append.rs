@@ -22,6 +22,7 @@ use crate::record::control::{EndTxnMarker, TransactionVersion, marker_batch};
 use crate::record::header::{self, BatchHeader};
 use crate::record::rewrite::BatchRewriter;
 use crate::types::{LeaderEpoch, Offset, Timestamp};
+use crate::util::metrics;
 
 /// The most times that an append is retried after the log has freed space. Other appends can take that space first.
 const MAX_DISK_FULL_RETRIES: u32 = 16;
@@ -381,7 +382,11 @@ impl Partition {
         if !error.is_disk_full() {
             return false;
         }
-        handler.free_space(bytes, error)
+        let has_room = handler.free_space(bytes, error);
+        if !has_room {
+            metrics::DISK_FULL_ERRORS.increment(&[], 1);
+        }
+        has_room
     }
 
     /// Seals the active segment and starts a new one at the log end offset. Does nothing if the active segment is
