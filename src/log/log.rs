@@ -856,7 +856,8 @@ impl Log {
     ///
     /// No offset is changed after these errors:
     ///
-    /// - [`Error::GroupNotEmpty`] if the group has members. Close its consumers first.
+    /// - [`Error::GroupNotEmpty`] if the group has members. Close its consumers first, and remove the static ones with
+    ///   [`Log::remove_static_member`].
     /// - A non-retriable error if the target is a shift and a partition has no committed offset.
     /// - [`Error::UnknownGroup`] if the selector is `All` and the group does not exist, or [`Error::InvalidConfig`] if
     ///   it has no offsets.

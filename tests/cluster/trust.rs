@@ -405,6 +405,35 @@ fn operator_can_elect_the_follower_that_kept_the_records() {
     }
 }
 
+#[cfg(feature = "raft")]
+#[test]
+fn three_voters_need_two_more_to_elect_the_follower_that_kept_the_records() {
+    use taffrail::NodeId;
+
+    let cluster = with_two_silent_losses();
+    let admin = cluster.log(3).cluster().unwrap();
+    for node in 1..=3 {
+        admin.add_voter(NodeId(node)).unwrap();
+    }
+    admin.remove_voter(NodeId(0)).unwrap();
+
+    start_nodes(&cluster, &[4, 5]);
+    for node in 4..=5 {
+        admin.add_voter(NodeId(node)).unwrap();
+    }
+    cluster.stop(1);
+    cluster.stop(2);
+    admin.elect_unclean_leader(("t", 0)).unwrap().unwrap();
+    start_nodes(&cluster, &[1, 2]);
+    for node in 4..=5 {
+        admin.remove_voter(NodeId(node)).unwrap();
+    }
+    assert_eq!(cluster.isr("t", 0), [1, 2, 3]);
+    for node in 1..=3 {
+        assert_eq!(cluster.values(node, "t", 0), values(0..6));
+    }
+}
+
 #[test]
 fn follower_saves_what_it_truncates_after_an_unclean_election() {
     let cluster = start(TopicConfig::new().min_insync_replicas(1));

@@ -372,6 +372,32 @@ fn copy_of_a_closed_partition_opens_under_another_name() {
     assert_eq!(append(&copy, 1, 10), Offset(18));
 }
 
+/// Follows the steps in the guide.
+#[test]
+fn copy_of_an_open_partition_keeps_its_offsets() {
+    let source = open_on(&MemoryStorage::new(0), PartitionConfig::new());
+    append(&source, 9, 100);
+    source.advance_log_start_offset(Offset(3)).unwrap();
+    source.set_user_metadata(b"vote").unwrap();
+
+    let copy = open_on(&MemoryStorage::new(0), PartitionConfig::new());
+    let start = source.log_start_offset();
+    let _pin = source.pin(start).unwrap();
+    copy.reset_to(start).unwrap();
+    let mut batch = BatchBuilder::new();
+    for entry in source.range(..) {
+        let entry = entry.unwrap();
+        batch.push(&Record::from(&entry)).unwrap();
+        let _unsynced = copy.append_at(entry.offset(), &mut batch).unwrap();
+    }
+    copy.set_user_metadata(&source.user_metadata().unwrap().unwrap()).unwrap();
+    copy.sync().unwrap();
+
+    assert_eq!((copy.log_start_offset(), copy.log_end_offset()), (Offset(3), Offset(9)));
+    assert_eq!(committed_record_count(&copy, 3), 6);
+    assert_eq!(copy.user_metadata().unwrap().unwrap(), b"vote".as_slice());
+}
+
 #[test]
 fn stats_count_deleted_segments_held_by_readers() {
     let partition = open_on(&MemoryStorage::new(1), PartitionConfig::new().segment_bytes(400));
