@@ -1,4 +1,5 @@
-# Runs the two commands from the README, the lints, and the tests of all features. `.ci/run` has the full checks.
+# Runs the two commands from the README, the slower tests, the lints, and the tests of all features.
+# `.ci/run` has the full checks.
 name: Test
 
 on:
@@ -27,6 +28,7 @@ jobs:
       - run: rustup toolchain install stable --profile minimal --no-self-update
       - run: cargo run --example quickstart
       - run: cargo test
+      - run: cargo test --features slow-tests
 
   lint:
     runs-on: ubuntu-latest

@@ -245,6 +245,7 @@ fn voter_hands_over_its_leaderships_before_it_stops() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn topics_are_administered_from_any_node() {
     for faults in [Faults::NONE, Faults::LOSSY] {
         let cluster = TestCluster::builder(3).faults(faults).start();
@@ -306,6 +307,7 @@ fn controller_recovers_from_a_failed_sync() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn new_observer_catches_up_from_a_snapshot_in_several_chunks() {
     let cluster = TestCluster::new(1);
     // Keep node 1 registered but down, so that it is assigned the 30,000 partitions but creates no directories for
@@ -319,6 +321,7 @@ fn new_observer_catches_up_from_a_snapshot_in_several_chunks() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn lagging_observer_catches_up_after_its_entries_are_discarded() {
     let cluster = cluster_with_record(1, TopicConfig::new());
     cluster.isolate(1);

@@ -200,6 +200,7 @@ fn commit_is_retried_when_the_coordinators_disk_fails() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn isolated_coordinator_does_not_extend_a_members_session() {
     let (cluster, [coordinator, ..]) = start();
     let local = (0..3).find(|index| cluster.leader(TOPIC, *index) == coordinator).unwrap();
@@ -550,6 +551,7 @@ fn wait_of_successor(cluster: &TestCluster, node: u32) -> Duration {
 
 /// The coordinator cannot know that the previous member has stopped reading.
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn successor_of_a_static_member_that_never_left_waits_for_its_session() {
     for disappearance in DISAPPEARANCES {
         let (cluster, node) = restart_after(disappearance);

@@ -469,7 +469,6 @@ fn topic_is_created_again_before_the_files_of_its_predecessor_are_removed() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "raft"), ignore = "slow; `--all-features` runs it")]
 fn replica_that_hangs_while_it_becomes_the_leader_hands_over() {
     let cluster = Cluster::start();
     let log = &cluster.logs[CLIENT];

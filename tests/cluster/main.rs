@@ -4,44 +4,71 @@
 #[path = "../support/mod.rs"]
 mod support;
 
-mod appender;
-mod blocking_transport;
-#[cfg(feature = "raft")]
-mod closing;
 mod controller;
-mod conversion;
-mod default_replicas;
-#[cfg(debug_assertions)]
-mod disk_waits;
-mod failing_disks;
-#[cfg(feature = "raft")]
-mod failover;
-mod fetching;
-mod follower_fetch;
-mod foreign_nodes;
 mod groups;
-mod isolation;
-mod lag;
-mod large_topics;
-mod leader_balance;
-mod links;
-mod liveness;
-mod network;
-mod pauses;
-mod pins;
 mod producer;
-mod reassignment;
-mod repair;
 mod replication;
-mod scrubbing;
-mod slow_disks;
-#[cfg(feature = "raft")]
-mod starting;
-#[cfg(feature = "wire")]
-mod stranded_leaders;
 mod test_cluster;
+
+#[cfg(feature = "slow-tests")]
+mod appender;
+#[cfg(feature = "slow-tests")]
+mod blocking_transport;
+#[cfg(all(feature = "slow-tests", feature = "raft"))]
+mod closing;
+#[cfg(feature = "slow-tests")]
+mod conversion;
+#[cfg(feature = "slow-tests")]
+mod default_replicas;
+#[cfg(all(feature = "slow-tests", debug_assertions))]
+mod disk_waits;
+#[cfg(feature = "slow-tests")]
+mod failing_disks;
+#[cfg(all(feature = "slow-tests", feature = "raft"))]
+mod failover;
+#[cfg(feature = "slow-tests")]
+mod fetching;
+#[cfg(feature = "slow-tests")]
+mod follower_fetch;
+#[cfg(feature = "slow-tests")]
+mod foreign_nodes;
+#[cfg(feature = "slow-tests")]
+mod isolation;
+#[cfg(feature = "slow-tests")]
+mod lag;
+#[cfg(feature = "slow-tests")]
+mod large_topics;
+#[cfg(feature = "slow-tests")]
+mod leader_balance;
+#[cfg(feature = "slow-tests")]
+mod links;
+#[cfg(feature = "slow-tests")]
+mod liveness;
+#[cfg(feature = "slow-tests")]
+mod network;
+#[cfg(feature = "slow-tests")]
+mod pauses;
+#[cfg(feature = "slow-tests")]
+mod pins;
+#[cfg(feature = "slow-tests")]
+mod reassignment;
+#[cfg(feature = "slow-tests")]
+mod repair;
+#[cfg(feature = "slow-tests")]
+mod scrubbing;
+#[cfg(feature = "slow-tests")]
+mod slow_disks;
+#[cfg(all(feature = "slow-tests", feature = "raft"))]
+mod starting;
+#[cfg(all(feature = "slow-tests", feature = "wire"))]
+mod stranded_leaders;
+#[cfg(feature = "slow-tests")]
 mod topic_id;
+#[cfg(feature = "slow-tests")]
 mod transactions;
+#[cfg(feature = "slow-tests")]
 mod trust;
+#[cfg(feature = "slow-tests")]
 mod unclean;
+#[cfg(feature = "slow-tests")]
 mod waiting_callers;

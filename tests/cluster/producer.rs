@@ -506,6 +506,7 @@ fn dropped_producer_keeps_sending() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn closing_the_log_resolves_all_deliveries() {
     for (is_reachable, is_dropped) in [(true, true), (true, false), (false, true), (false, false)] {
         let (cluster, [leader, follower, _]) = start();
@@ -571,6 +572,7 @@ fn start_threaded(clock: &Arc<dyn Clock>) -> [Log; 3] {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn threads_share_a_producer_while_a_leader_stops() {
     let [log, _second, third] = start_threaded(&(Arc::new(SystemClock) as _));
     let producer = log.producer().batch_size(200).buffer_memory(4000).open().unwrap();

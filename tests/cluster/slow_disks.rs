@@ -224,7 +224,6 @@ fn replica_refuses_kafka_clients_only_while_it_hangs() {
 
 /// While a leader is stalled, its followers have nothing to write.
 #[test]
-#[cfg_attr(not(feature = "raft"), ignore = "slow; `--all-features` runs it")]
 fn idle_disk_does_not_count_as_fast_without_test_writes() {
     let cluster = start(TestCluster::builder(3));
     let clock = cluster.clock_skew(2);

@@ -218,7 +218,6 @@ fn cluster_stays_live_while_a_disk_is_broken() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "raft"), ignore = "slow; `--all-features` runs it")]
 fn healthy_partitions_commit_in_time() {
     let count = counts::SIMULATOR_SEEDS.seed_count().div_ceil(20);
     run_seeds(count, liveness::plan, &[(10, liveness::REQUIRED_EVENTS)]);
@@ -246,7 +245,6 @@ fn run_seeds(count: u64, plan: fn(u64) -> Plan, required: &[(u64, &[&str])]) {
 }
 
 #[test]
-#[cfg_attr(not(feature = "raft"), ignore = "slow; `--all-features` runs it")]
 fn same_seed_produces_same_trace() {
     if counts::repeats_one_seed() {
         return;
@@ -263,7 +261,6 @@ fn same_seed_produces_same_trace() {
 
 /// Checks the simulator itself: if faults may destroy every copy of a record, it must report lost records.
 #[test]
-#[cfg_attr(not(feature = "raft"), ignore = "slow; `--all-features` runs it")]
 fn simulator_detects_loss_if_faults_are_unlimited() {
     if counts::repeats_one_seed() {
         return;

@@ -5,11 +5,15 @@
 mod support;
 
 mod compaction;
-mod disk_full;
 mod kafka_compat;
 mod partition;
 mod record;
 mod recovery;
 mod segment;
+
+#[cfg(feature = "slow-tests")]
+mod disk_full;
+#[cfg(feature = "slow-tests")]
 mod storage;
+#[cfg(feature = "slow-tests")]
 mod sync_counts;

@@ -3,7 +3,6 @@
 use crate::programs::fan_out::{GROUPS, Simulation};
 
 #[test]
-#[ignore = "slow; `.ci/run exhaustive` runs it"]
 fn stopped_group_catches_up_in_a_fifth_of_the_outage() {
     let directory = tempfile::tempdir().unwrap();
     let mut simulation = Simulation::start(directory.path()).unwrap();

@@ -102,7 +102,6 @@ fn peer_does_not_wait_for_silent_connections_to_time_out() {
 }
 
 #[test]
-#[ignore = "slow; `.ci/run exhaustive` runs it"]
 fn silent_peer_is_disconnected_and_can_return() {
     let runtime = Runtime::new().unwrap();
     let (transport, address) = start_second_node(&runtime);

@@ -11,17 +11,25 @@ mod consumer;
 mod conventions;
 mod error_messages;
 mod footprint;
-mod hangs;
-mod histories;
 mod idle;
-mod large_records;
 mod naive_application;
 mod producer;
-mod read_only;
 mod reader;
-mod reading_writes_nothing;
 mod settings;
-mod short_runs;
 mod time;
 mod transactions;
+
+#[cfg(feature = "slow-tests")]
+mod hangs;
+#[cfg(feature = "slow-tests")]
+mod histories;
+#[cfg(feature = "slow-tests")]
+mod large_records;
+#[cfg(feature = "slow-tests")]
+mod read_only;
+#[cfg(feature = "slow-tests")]
+mod reading_writes_nothing;
+#[cfg(feature = "slow-tests")]
+mod short_runs;
+#[cfg(feature = "slow-tests")]
 mod waiting;

@@ -4,7 +4,7 @@
 //! The full-size run fits 10,000,000 keys of 16 bytes in 300 MB:
 //!
 //! ```text
-//! TEST_SCALE=soak cargo test --release --test process compaction_memory -- --nocapture
+//! TEST_SCALE=soak cargo test --release --features slow-tests --test process compaction_memory -- --nocapture
 //! ```
 
 use taffrail::config::{CleanerConfig, CleanupPolicy, Durability};

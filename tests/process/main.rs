@@ -6,34 +6,46 @@
 #[path = "../support/mod.rs"]
 mod support;
 
-mod batch_memory;
-mod beside_writer;
-mod cluster;
-mod compaction_memory;
 mod compatibility;
 mod directory_lock;
-#[cfg(target_os = "linux")]
-mod failed_syncs;
-mod file_storage;
-#[cfg(unix)]
-mod fork;
-mod growth;
-mod heap;
-mod idle_memory;
 mod isolation;
-#[cfg(target_os = "linux")]
-mod kept_bytes;
 mod kill_journal;
 mod kill_log;
 mod kill_partition;
-mod many_partitions;
-#[cfg(target_os = "linux")]
-mod mapped_writes;
-#[cfg(target_os = "linux")]
-mod mounts;
 mod readme;
-#[cfg(target_os = "linux")]
-mod resource_limits;
-mod shortage;
-mod verify_memory;
 mod working_directory;
+
+#[cfg(feature = "slow-tests")]
+mod batch_memory;
+#[cfg(feature = "slow-tests")]
+mod beside_writer;
+#[cfg(feature = "slow-tests")]
+mod cluster;
+#[cfg(feature = "slow-tests")]
+mod compaction_memory;
+#[cfg(all(feature = "slow-tests", target_os = "linux"))]
+mod failed_syncs;
+#[cfg(feature = "slow-tests")]
+mod file_storage;
+#[cfg(all(feature = "slow-tests", unix))]
+mod fork;
+#[cfg(feature = "slow-tests")]
+mod growth;
+#[cfg(feature = "slow-tests")]
+mod heap;
+#[cfg(feature = "slow-tests")]
+mod idle_memory;
+#[cfg(all(feature = "slow-tests", target_os = "linux"))]
+mod kept_bytes;
+#[cfg(feature = "slow-tests")]
+mod many_partitions;
+#[cfg(all(feature = "slow-tests", target_os = "linux"))]
+mod mapped_writes;
+#[cfg(all(feature = "slow-tests", target_os = "linux"))]
+mod mounts;
+#[cfg(all(feature = "slow-tests", target_os = "linux"))]
+mod resource_limits;
+#[cfg(feature = "slow-tests")]
+mod shortage;
+#[cfg(feature = "slow-tests")]
+mod verify_memory;

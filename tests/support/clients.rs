@@ -1,5 +1,5 @@
 //! Runs a client test twice: on a standalone log, and in a cluster that drops, delays, duplicates and reorders frames.
-//! The second run is slow, so it is ignored unless the feature `raft` is enabled.
+//! The second run is slow, so it needs the feature `slow-tests`.
 //!
 //! A test is a function that takes a [`Mode`] and is listed in [`local_and_remote`]. It polls and advances time through
 //! a [`ClientFixture`]. On a standalone log, the fixture expects results at once. In a cluster, it gives them time to
@@ -37,8 +37,8 @@ macro_rules! local_and_remote {
                 super::$name($crate::support::clients::Mode::Local);
             }
 
+            #[cfg(feature = "slow-tests")]
             #[test]
-            #[cfg_attr(not(feature = "raft"), ignore = "slow; `--all-features` runs it")]
             fn remote() {
                 $crate::support::clients::run_remote(super::$name);
             }

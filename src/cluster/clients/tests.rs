@@ -51,6 +51,7 @@ impl ClosedBatch for TestBatch {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn request_waits_for_its_batches_while_the_tasks_are_polled() {
     let (leader, client) = leader_and_client();
     let topic = leader.node().local_topics().get("t").unwrap();
@@ -77,6 +78,7 @@ fn request_waits_for_its_batches_while_the_tasks_are_polled() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn record_from_another_node_causes_no_visit_to_other_partitions() {
     let (leader, client) = leader_and_client();
     let topic = leader.node().local_topics().get("t").unwrap();

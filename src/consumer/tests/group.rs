@@ -231,6 +231,7 @@ fn rejoined_member_cannot_commit_lost_partitions() {
 
 /// The commit exceeds the coordinator's request size limit.
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn oversized_commit_stores_all_offsets() {
     let fixture = GroupFixture::new();
     let name = "n".repeat(249);

@@ -78,6 +78,7 @@ fn concurrent_close_completes_all_deliveries() {
 /// An in-flight batch has left its partition queue, but is not in the log yet. If `close` skipped it, the partition
 /// could be closed before the append.
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn close_waits_for_in_flight_append() {
     let fixture = Fixture::unsynced(1);
     let producer = fixture.lingering_producer();

@@ -103,6 +103,7 @@ fn active_recovery_stops_at_first_invalid_batch() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn recovery_distinguishes_zero_tail_from_corruption() {
     for dir in all_backends() {
         let mut bytes = make_batches(3).concat();

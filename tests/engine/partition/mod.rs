@@ -8,7 +8,6 @@ mod decompression_limit;
 mod deletion_failures;
 mod directory_names;
 mod epoch_assignment;
-mod exact_truncation;
 mod failed_operations;
 mod fetch_lifetime;
 mod follower_append;
@@ -27,3 +26,6 @@ mod sync_during_truncation;
 mod truncation;
 mod user_metadata;
 mod wal_api;
+
+#[cfg(feature = "slow-tests")]
+mod exact_truncation;

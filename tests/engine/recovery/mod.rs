@@ -3,31 +3,45 @@
 mod corrupt_headers;
 mod corruption;
 mod deleted_files;
-mod derived_state;
 mod embedded_batches;
-mod every_sync;
 mod failed_sync;
-mod failing_open;
 mod header_flips;
-mod integrity;
 mod invalid_log_start;
-mod io_errors;
-mod journal;
-mod metadata_corruption;
 mod missing_files;
-mod mixed_files;
-mod observers;
-mod page_cache;
 mod path_conflicts;
 mod power_loss;
 mod recovery_point;
-mod restored_tail;
 mod scrubbing;
-mod sparse_files;
 mod truncate_corruption;
 mod unacknowledged_loss;
 mod unreadable_blocks;
 mod unrelated_files;
 mod unsynced_tail;
 mod unverified_deletion;
+
+#[cfg(feature = "slow-tests")]
+mod derived_state;
+#[cfg(feature = "slow-tests")]
+mod every_sync;
+#[cfg(feature = "slow-tests")]
+mod failing_open;
+#[cfg(feature = "slow-tests")]
+mod integrity;
+#[cfg(feature = "slow-tests")]
+mod io_errors;
+#[cfg(feature = "slow-tests")]
+mod journal;
+#[cfg(feature = "slow-tests")]
+mod metadata_corruption;
+#[cfg(feature = "slow-tests")]
+mod mixed_files;
+#[cfg(feature = "slow-tests")]
+mod observers;
+#[cfg(feature = "slow-tests")]
+mod page_cache;
+#[cfg(feature = "slow-tests")]
+mod restored_tail;
+#[cfg(feature = "slow-tests")]
+mod sparse_files;
+#[cfg(feature = "slow-tests")]
 mod verify;

@@ -2,7 +2,6 @@
 
 mod commit_order;
 mod committed_offsets;
-mod damaged_offsets;
 mod lag;
 mod leases;
 mod leaving;
@@ -11,5 +10,9 @@ mod membership;
 mod rebalance_listeners;
 mod seeks;
 mod start_offsets;
-mod stress;
 mod subscriptions;
+
+#[cfg(feature = "slow-tests")]
+mod damaged_offsets;
+#[cfg(feature = "slow-tests")]
+mod stress;

@@ -97,7 +97,6 @@ fn panic_fails_the_node_and_moves_its_leaderships() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "raft"), ignore = "slow; `--all-features` runs it")]
 fn heap_is_bounded_while_a_peer_is_slow_or_down() {
     use crate::heap;
     use crate::support::child::isolated;

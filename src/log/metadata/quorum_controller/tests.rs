@@ -274,6 +274,7 @@ fn invalid_snapshot_is_not_installed() {
 
 /// The end of a reassignment can rewrite the configuration of every topic in one entry.
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn entry_with_many_large_configurations_is_stored() {
     let mut fixture = Fixture::new();
     let payload = Bytes::from(vec![1; 20 << 20]);

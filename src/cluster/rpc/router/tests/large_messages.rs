@@ -6,6 +6,7 @@ use crate::util::random::Random;
 const LIMIT: usize = 4_000_000;
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn messages_of_any_size_pass_a_queue_that_holds_one_large_frame() {
     let pattern = Bytes::from((0..251).collect::<Vec<u8>>().repeat(20_000));
     for seed in 0..20 {

@@ -28,6 +28,7 @@ fn assert_too_large(image: &mut MetadataImage, command: Command) {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn only_additions_are_rejected_well_below_the_snapshot_limit() {
     let mut image = MetadataImage::default();
     for number in 100..4300_u128 {

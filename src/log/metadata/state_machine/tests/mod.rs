@@ -353,6 +353,7 @@ fn encoding_matches_documented_layout() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn decode_detects_truncation_and_never_panics() {
     let (events, _) = samples();
     for event in &events {

@@ -214,6 +214,7 @@ fn images_share_unchanged_topics() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn events_of_one_command_fit_in_one_metadata_log_entry() {
     let Cluster { mut image, now, .. } = Cluster::new(30);
     let largest = TopicConfig::new().partitions(100_000);

@@ -197,6 +197,7 @@ fn prefers_replica_racks_and_stays_balanced() {
 
 /// With 1,000 members and 1,000 partitions, the cost is O(members) per moved partition.
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn work_is_bounded_for_large_groups() {
     let run_plan = |group: &TestGroup| {
         let topics: SubscribedTopics<'_> = group.topics.iter().map(|(id, topic)| (*id, topic)).collect();
