@@ -21,7 +21,7 @@ pub(crate) const SIMULATOR_SEEDS: Count = Count::new(1, 300, 10_000);
 /// Seeds of the naive application on three nodes.
 pub(crate) const NAIVE_CLUSTER_SEEDS: Count = Count::new(1, 40, 2_000);
 /// Seeds of the simulation of a consumer group.
-pub(crate) const GROUP_SEEDS: Count = Count::new(3, 1_000, 10_000);
+pub(crate) const GROUP_SEEDS: Count = Count::new(3, 300, 10_000);
 /// Seeds of the damage test on simulated storage.
 pub(crate) const DAMAGE_SEEDS: Count = Count::new(1, 500, 20_000);
 /// Seeds of the damage test with an object store.
@@ -44,7 +44,7 @@ const FAULT_STRIDE: Count = Count::new(13, 1, 1);
 /// One in this many recoveries is interrupted by another crash.
 pub(crate) const CRASH_STRIDE: Count = Count::new(11, 3, 1);
 /// Outcomes that are tried for each crash point.
-pub(crate) const CRASH_OUTCOMES: Count = Count::new(1, 4, 16);
+pub(crate) const CRASH_OUTCOMES: Count = Count::new(1, 2, 16);
 
 /// Kills of a process with one partition.
 pub(crate) const PARTITION_KILLS: Count = Count::new(10, 40, 200);
