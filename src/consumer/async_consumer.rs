@@ -75,7 +75,7 @@ pub struct AsyncConsumer {
 }
 
 impl AsyncConsumer {
-    /// Waits for records from one partition, like [`Consumer::poll`] without a timeout. The result is never empty.
+    /// Waits for records, like [`Consumer::poll`] without a timeout. The result is never empty.
     ///
     /// # Errors
     ///
@@ -247,7 +247,7 @@ pub struct AsyncReader {
 }
 
 impl AsyncReader {
-    /// Waits for records from one partition, like [`AsyncConsumer::poll`]. Dropping the future loses no record.
+    /// Waits for records, like [`AsyncConsumer::poll`]. Dropping the future loses no record.
     ///
     /// # Errors
     ///

@@ -4,9 +4,9 @@
 //! poll in progress and the *unread* records: those that were fetched but not yet returned to the application. Both
 //! therefore outlive any future.
 //!
-//! Invariant: whenever the thread calls a method of the consumer or reader, the fetch position is at or before the
-//! first unread record. Therefore no commit, whether explicit, automatic or made by a rebalance listener, can cover an
-//! unread record.
+//! Invariant: whenever the thread calls a method of the consumer or reader, each partition's fetch position is at or
+//! before its first unread record. Therefore no commit, whether explicit, automatic or made by a rebalance listener,
+//! can cover an unread record.
 
 use std::future::poll_fn;
 use std::iter::Peekable;
@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use super::consumer_record::ConsumerRecord;
 use super::consumer_records::{ConsumerRecords, IntoConsumerRecords};
-use super::fetcher::{FetchBound, Fetcher};
+use super::fetcher::{FetchBound, Fetcher, PollScope};
 use super::membership::MembershipManager;
 use super::poll_waiter;
 use super::position::{FetchPosition, Position};
@@ -68,7 +68,7 @@ impl State {
     /// Returns the fetched records if `poll_record` has already returned some of them.
     fn partly_returned(&self) -> Option<&Unread> {
         let Self::Fetched(unread) = self else { return None };
-        if unread.last_returned.is_some() { Some(unread) } else { None }
+        if unread.cursor.is_some() { Some(unread) } else { None }
     }
 
     /// Takes the result of the latest poll, which must have finished.
@@ -92,9 +92,9 @@ impl<C: BlockingClient> AsyncPoller<C> {
     pub(super) async fn poll(&mut self) -> Result<ConsumerRecords> {
         if self.state.partly_returned().is_some() {
             // Rewind, and fetch only the other records.
-            self.start_poll();
+            self.start_poll(PollScope::ReadyPartitions);
         }
-        let unread = poll_fn(|context| self.poll_unread(context)).await?;
+        let unread = poll_fn(|context| self.poll_unread(context, PollScope::ReadyPartitions)).await?;
         Ok(unread.records)
     }
 
@@ -133,13 +133,12 @@ impl<C: BlockingClient> AsyncPoller<C> {
             && let Some(unread) = self.state.partly_returned()
             && self.node.clock().monotonic().since(unread.fetched_at) >= MAX_UNREAD_AGE
         {
-            self.start_poll();
+            self.start_poll(PollScope::OneFetch);
         }
         loop {
-            let mut unread = ready!(self.poll_unread(context))?;
-            let Some(record) = unread.remaining.next() else { continue };
-            unread.last_returned = Some(record.offset());
-            if unread.remaining.peek().is_some() {
+            let mut unread = ready!(self.poll_unread(context, PollScope::OneFetch))?;
+            let Some(record) = unread.next_record() else { continue };
+            if unread.has_next_record() {
                 self.state = State::Fetched(unread);
             }
             return Poll::Ready(Ok(record));
@@ -181,37 +180,45 @@ impl<C: BlockingClient> AsyncPoller<C> {
         operation: impl FnOnce(&mut C) -> Result<R> + Send + 'static,
     ) -> Result<R> {
         self.interrupt_poll().await;
-        let rewind = match &self.state {
-            State::Fetched(unread) => Some(unread.rewind()),
-            _ => None,
+        let rewinds = match &self.state {
+            State::Fetched(unread) => unread.rewinds(),
+            _ => Vec::new(),
         };
         let job = move |client: &mut C| {
-            let Some(rewind) = rewind else { return operation(client) };
-            // Move the position back to the first unread record only for the duration of `operation`.
-            rewind.replace_position(client.fetcher(), rewind.from, rewind.to);
+            // Move the positions back to the first unread records only for the duration of `operation`.
+            for rewind in &rewinds {
+                rewind.replace_position(client.fetcher(), rewind.from, rewind.to);
+            }
             let result = operation(client);
-            rewind.replace_position(client.fetcher(), rewind.to, rewind.from);
+            for rewind in &rewinds {
+                rewind.replace_position(client.fetcher(), rewind.to, rewind.from);
+            }
             result
         };
         self.thread.call(job).await
     }
 
     /// Takes the unread records, polling until there are some.
-    fn poll_unread(&mut self, context: &mut Context<'_>) -> Poll<Result<Box<Unread>>> {
+    fn poll_unread(&mut self, context: &mut Context<'_>, scope: PollScope) -> Poll<Result<Box<Unread>>> {
         loop {
             ready!(self.poll_reply(context));
             match self.state.take_result()? {
                 Some(unread) if unread.has_valid_lease() => return Poll::Ready(Ok(unread)),
-                // The partition may have been reassigned. Put the records back, so that the next poll rewinds to them.
+                // The partitions may have been reassigned. Put the records back, so that the next poll rewinds to them.
                 Some(unread) => self.state = State::Fetched(unread),
                 None => {}
             }
-            self.start_poll();
+            self.start_poll(scope);
         }
     }
 
-    fn start_poll(&mut self) {
-        self.start_poll_with(C::poll_until_woken);
+    fn start_poll(&mut self, scope: PollScope) {
+        self.start_poll_with(move |client| {
+            client.fetcher().set_scope(scope);
+            let result = client.poll_until_woken();
+            client.fetcher().set_scope(PollScope::ReadyPartitions);
+            result
+        });
     }
 
     fn start_poll_with(&mut self, poll: impl FnOnce(&mut C) -> Result<ConsumerRecords> + Send + 'static) {
@@ -246,14 +253,18 @@ impl<C: BlockingClient> AsyncPoller<C> {
         }
     }
 
-    /// Discards the unread records. Queues `job` to run after the position has moved back to the first of them.
+    /// Discards the unread records. Queues `job` to run after the positions have moved back to them.
     fn rewind_and_run<R: Send + 'static>(
         &mut self,
         job: impl FnOnce(&mut C) -> Result<R> + Send + 'static,
     ) -> Reply<R> {
         if let State::Fetched(unread) = &self.state {
-            let rewind = unread.rewind();
-            self.thread.submit(move |client| rewind.apply(client.fetcher()));
+            let rewinds = unread.rewinds();
+            self.thread.submit(move |client| {
+                for rewind in rewinds {
+                    rewind.apply(client.fetcher());
+                }
+            });
             self.state = State::Idle;
         }
         self.thread.call(job)
@@ -293,48 +304,84 @@ fn recurs_until_resolved(error: &Error) -> bool {
 /// The result of a poll, of which at least one record has not been returned to the application.
 struct Unread {
     records: ConsumerRecords,
-    remaining: Peekable<IntoConsumerRecords>,
-    last_returned: Option<Offset>,
-    topic_id: TopicId,
-    /// The fetch position after the poll.
-    end: Position,
+    /// The topic id of each partition of `records`, in the same order.
+    topic_ids: Vec<TopicId>,
+    /// `None` until a single record has been returned.
+    cursor: Option<Cursor>,
     membership: Option<Weak<MembershipManager>>,
     fetched_at: MonotonicTime,
+}
+
+/// How far the records of a poll have been returned one at a time.
+struct Cursor {
+    /// The place of the current partition in the poll's result. All records of the partitions before it were returned.
+    slot: usize,
+    /// The offset of the last record that was returned. It is in the current partition.
+    last_returned: Offset,
+    /// The current partition's other records.
+    remaining: Peekable<IntoConsumerRecords>,
 }
 
 impl Unread {
     /// Returns `None` if `records` is empty.
     fn new(records: ConsumerRecords, fetcher: &Fetcher) -> Option<Self> {
-        let index = fetcher.assignment().index_of(records.topic(), records.partition())?;
-        let state = &fetcher.assignment().states()[index];
-        let FetchPosition::At(end) = state.fetch_position else { return None };
-        let remaining = records.clone().into_iter().peekable();
-        Some(Self {
-            records,
-            remaining,
-            last_returned: None,
-            topic_id: state.topic_id(),
-            end,
-            membership: fetcher.membership().map(Arc::downgrade),
-            fetched_at: fetcher.now(),
-        })
+        if records.is_empty() {
+            return None;
+        }
+        let mut topic_ids = Vec::with_capacity(records.partitions().len());
+        for partition in records.partitions() {
+            let index = fetcher.assignment().index_of(partition.topic(), partition.partition())?;
+            topic_ids.push(fetcher.assignment().states()[index].topic_id());
+        }
+        let membership = fetcher.membership().map(Arc::downgrade);
+        Some(Self { records, topic_ids, cursor: None, membership, fetched_at: fetcher.now() })
     }
 
-    /// Returns `false` if the group could have reassigned the partition to another member by now.
+    fn next_record(&mut self) -> Option<ConsumerRecord> {
+        if let Some(cursor) = &mut self.cursor
+            && let Some(record) = cursor.remaining.next()
+        {
+            cursor.last_returned = record.offset();
+            return Some(record);
+        }
+        let slot = self.cursor.as_ref().map_or(0, |cursor| cursor.slot + 1);
+        let partition = self.records.partitions().get(slot)?;
+        let mut remaining = partition.clone().into_iter().peekable();
+        let record = remaining.next()?;
+        self.cursor = Some(Cursor { slot, last_returned: record.offset(), remaining });
+        Some(record)
+    }
+
+    fn has_next_record(&mut self) -> bool {
+        let Some(cursor) = &mut self.cursor else { return true };
+        cursor.remaining.peek().is_some() || cursor.slot + 1 < self.records.partitions().len()
+    }
+
+    /// Returns `false` if the group could have reassigned the partitions to another member by now.
     fn has_valid_lease(&self) -> bool {
         // Without a group, partitions are never reassigned.
         let Some(membership) = &self.membership else { return true };
         membership.upgrade().is_some_and(|membership| membership.can_fetch())
     }
 
-    fn rewind(&self) -> Rewind {
-        Rewind {
-            topic: self.records.topic().to_owned(),
-            topic_id: self.topic_id,
-            partition: self.records.partition(),
-            from: self.end,
-            to: self.records.position_after(self.last_returned),
+    /// Returns the changes that move the positions back to the unread records.
+    fn rewinds(&self) -> Vec<Rewind> {
+        let mut rewinds = Vec::new();
+        for (slot, (partition, &topic_id)) in self.records.partitions().iter().zip(&self.topic_ids).enumerate() {
+            let first_unread = match &self.cursor {
+                Some(cursor) if slot < cursor.slot => continue,
+                Some(cursor) if slot == cursor.slot => partition.position_after(cursor.last_returned),
+                _ => partition.start(),
+            };
+            rewinds.push(Rewind {
+                topic: partition.topic().to_owned(),
+                topic_id,
+                partition: partition.partition(),
+                from: partition.end(),
+                to: first_unread,
+            });
         }
+        rewinds
     }
 }
 

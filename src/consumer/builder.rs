@@ -68,7 +68,7 @@ impl ConsumerBuilder {
             auto_commit: false,
             auto_commit_interval: Duration::from_secs(5),
             start_offset: StartOffset::Earliest,
-            options: FetchOptions::default(),
+            options: FetchOptions::for_consumer(),
             listener: None,
         }
     }
@@ -243,11 +243,8 @@ impl ConsumerBuilder {
     /// Sets the maximum total size in bytes of the batches returned by one poll. The first batch is returned even if it
     /// is larger.
     ///
-    /// From a distant node of a cluster, each partition fetches records for up to 16 polls at once.
-    ///
-    /// Default: 256 KiB. Kafka: `fetch.max.bytes` (50 MiB) and `max.partition.fetch.bytes` (1 MiB).
+    /// Default: 50 MiB. Kafka: `fetch.max.bytes`.
     #[doc(alias = "fetch.max.bytes")]
-    #[doc(alias = "max.partition.fetch.bytes")]
     pub fn max_bytes(mut self, bytes: usize) -> Self {
         self.options.max_bytes = bytes;
         self
@@ -255,13 +252,15 @@ impl ConsumerBuilder {
 
     /// Sets the maximum number of records that one poll returns. Must be at least 1.
     ///
+    /// Lower it if processing that many records can take longer than [`max_poll_interval`](Self::max_poll_interval).
+    /// Raise it to spread the cost of each commit over more records.
+    ///
     /// The position advances only past the returned records, even in the middle of a batch. The rest of the fetch stays
     /// in memory, and the following polls return it before they move on to another partition. Until those records are
     /// returned or a seek discards them, they keep their segment's files from being removed, like
     /// [`ConsumerRecords`](super::ConsumerRecords).
     ///
-    /// Default: unlimited, so that only [`max_bytes`](Self::max_bytes) applies. Kafka: `max.poll.records` (default:
-    /// 500).
+    /// Default: 500. Kafka: `max.poll.records`.
     #[doc(alias = "max.poll.records")]
     pub fn max_poll_records(mut self, count: usize) -> Self {
         self.options.max_poll_records = Some(count);

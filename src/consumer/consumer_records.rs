@@ -1,90 +1,88 @@
 //! The records returned by one poll.
 //!
-//! A non-empty [`ConsumerRecords`] always contains at least one *visible* record: one that iteration returns, unlike a
+//! A [`PartitionRecords`] always contains at least one *visible* record: one that iteration returns, unlike a
 //! transaction marker or a record that the isolation level hides.
 
 use std::iter::FusedIterator;
 use std::sync::Arc;
+use std::{slice, vec};
 
 use super::consumer_record::{ConsumerRecord, ConsumerRecordView};
 use super::position::Position;
 use crate::partition::{FetchData, FetchedRecords, IntoFetchedRecords};
 use crate::types::Offset;
 
-/// Records from one partition, returned by a poll.
+/// The records that a poll has returned, from all partitions that had some.
 ///
 /// This value keeps the underlying bytes and segment files alive, so later changes to the log do not affect it. The
 /// records are already validated, so iteration cannot fail.
 ///
 /// Iterating by reference returns [`ConsumerRecordView`]s, which borrow from this value. Iterating by value returns
 /// [`ConsumerRecord`]s, which can be stored or sent to other threads. Both know their topic and partition, and neither
-/// copies any data.
+/// copies any data. Each partition's records are adjacent and in offset order. The order of the partitions is
+/// unspecified.
 ///
 /// The value is [empty](Self::is_empty) if the poll found no records.
+///
+/// ```
+/// # use std::time::Duration;
+/// # use taffrail::{Log, Record, TopicConfig};
+/// # let directory = tempfile::tempdir()?;
+/// # let log = Log::open(directory.path())?;
+/// # log.ensure_topic("orders", TopicConfig::new())?;
+/// # log.producer().open()?.send("orders", Record::new("placed"))?.wait()?;
+/// let mut consumer = log.consumer("billing").subscribe(["orders"]).open()?;
+/// let records = consumer.poll(Duration::from_secs(1))?;
+/// for partition in records.partitions() {
+///     println!("partition {} continues at {}", partition.partition(), partition.next_offset());
+///     for record in partition {
+///         println!("{:?}", record.value_str());
+///     }
+/// }
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Debug, Default)]
 #[doc(alias = "poll")]
 pub struct ConsumerRecords {
-    topic: Arc<str>,
-    partition: u32,
-    /// The fetch position before the poll.
-    start: Position,
-    fetched: FetchData,
+    partitions: Vec<PartitionRecords>,
 }
 
 impl ConsumerRecords {
-    /// Wraps `fetched`, which must contain at least one visible record.
-    pub(super) fn new(topic: Arc<str>, partition: u32, start: Position, fetched: FetchData) -> Self {
-        Self { topic, partition, start, fetched }
+    /// Wraps `partitions`, which must have at most one entry for each partition.
+    pub(super) const fn new(partitions: Vec<PartitionRecords>) -> Self {
+        Self { partitions }
     }
 
-    /// Returns the fetch position after the record at `last_read`, or before all records if it is `None`.
-    pub(super) fn position_after(&self, last_read: Option<Offset>) -> Position {
-        let Some(offset) = last_read else { return self.start };
-        let batch = self.fetched.batches().iter().find(|batch| batch.header().last_offset() >= offset);
-        Position::new(offset.plus(1), batch.and_then(|batch| batch.header().leader_epoch()))
-    }
-
-    /// Returns the topic name, or an empty string if there are no records.
+    /// Returns the records by partition, with one entry for each partition that has records.
+    ///
+    /// Equivalent to Kafka's `partitions` and `records`.
     #[must_use]
-    pub fn topic(&self) -> &str {
-        &self.topic
+    pub fn partitions(&self) -> &[PartitionRecords] {
+        &self.partitions
     }
 
-    /// Returns the partition index. The value is unspecified if there are no records.
+    /// Like [`Self::partitions`], but returns entries that can be sent to other threads.
     #[must_use]
-    pub fn partition(&self) -> u32 {
-        self.partition
-    }
-
-    /// Returns the offset at which the next fetch starts. The value is unspecified if there are no records.
-    #[must_use]
-    pub fn next_offset(&self) -> Offset {
-        self.fetched.next_offset()
-    }
-
-    /// Returns the partition's high watermark at the time of the fetch. The value is unspecified if there are no
-    /// records.
-    #[must_use]
-    pub fn high_watermark(&self) -> Offset {
-        self.fetched.high_watermark()
+    pub fn into_partitions(self) -> Vec<PartitionRecords> {
+        self.partitions
     }
 
     /// Returns the number of records. This counts them, so it takes linear time.
     #[must_use]
     #[doc(alias = "count")]
     pub fn len(&self) -> usize {
-        self.fetched.records().count()
+        self.iter().count()
     }
 
     /// Returns `true` if there are no records.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.fetched.is_empty()
+        self.partitions.is_empty()
     }
 
-    /// Returns an iterator over the records visible at the configured isolation level, in offset order.
+    /// Returns an iterator over the records visible at the configured isolation level.
     pub fn iter(&self) -> ConsumerRecordsIter<'_> {
-        ConsumerRecordsIter { topic: &self.topic, partition: self.partition, records: self.fetched.records() }
+        ConsumerRecordsIter::new(&self.partitions)
     }
 }
 
@@ -102,17 +100,142 @@ impl IntoIterator for ConsumerRecords {
     type IntoIter = IntoConsumerRecords;
 
     fn into_iter(self) -> IntoConsumerRecords {
-        IntoConsumerRecords { topic: self.topic, partition: self.partition, records: self.fetched.into_iter() }
+        IntoConsumerRecords::new(self.partitions)
     }
 }
 
-/// A borrowing iterator over [`ConsumerRecords`].
+/// The part of [`ConsumerRecords`] that is from one partition. It has at least one record.
+#[derive(Clone, Debug)]
+pub struct PartitionRecords {
+    topic: Arc<str>,
+    partition: u32,
+    /// The fetch position before the poll.
+    start: Position,
+    first_fetch: FetchData,
+    later_fetches: Vec<FetchData>,
+}
+
+impl PartitionRecords {
+    /// Wraps `fetched`, which must contain a visible record unless the result is appended to other records.
+    pub(super) const fn new(topic: Arc<str>, partition: u32, start: Position, fetched: FetchData) -> Self {
+        Self { topic, partition, start, first_fetch: fetched, later_fetches: Vec::new() }
+    }
+
+    /// Adds the records that follow these in the same partition.
+    pub(super) fn append(&mut self, later: Self) {
+        self.later_fetches.push(later.first_fetch);
+        self.later_fetches.extend(later.later_fetches);
+    }
+
+    pub(super) fn last_fetch(&self) -> &FetchData {
+        self.later_fetches.last().unwrap_or(&self.first_fetch)
+    }
+
+    /// Returns the fetch position before the first record.
+    pub(super) const fn start(&self) -> Position {
+        self.start
+    }
+
+    /// Returns the fetch position after the poll.
+    #[cfg(feature = "async")]
+    pub(super) fn end(&self) -> Position {
+        Position::new(self.next_offset(), self.last_fetch().leader_epoch())
+    }
+
+    /// Returns the fetch position after the record at `offset`.
+    #[cfg(feature = "async")]
+    pub(super) fn position_after(&self, offset: Offset) -> Position {
+        let fetches = std::iter::once(&self.first_fetch).chain(&self.later_fetches);
+        let batch = fetches.flat_map(FetchData::batches).find(|batch| batch.header().last_offset() >= offset);
+        Position::new(offset.plus(1), batch.and_then(|batch| batch.header().leader_epoch()))
+    }
+
+    /// Returns the topic name.
+    #[must_use]
+    pub fn topic(&self) -> &str {
+        &self.topic
+    }
+
+    /// Returns the partition index.
+    #[must_use]
+    pub fn partition(&self) -> u32 {
+        self.partition
+    }
+
+    /// Returns the offset at which the partition's next fetch starts.
+    #[must_use]
+    pub fn next_offset(&self) -> Offset {
+        self.last_fetch().next_offset()
+    }
+
+    /// Returns the partition's high watermark at the time of the fetch.
+    #[must_use]
+    pub fn high_watermark(&self) -> Offset {
+        self.last_fetch().high_watermark()
+    }
+
+    /// Returns an iterator over the records, in offset order.
+    pub fn iter(&self) -> ConsumerRecordsIter<'_> {
+        ConsumerRecordsIter::new(slice::from_ref(self))
+    }
+}
+
+impl<'a> IntoIterator for &'a PartitionRecords {
+    type Item = ConsumerRecordView<'a>;
+    type IntoIter = ConsumerRecordsIter<'a>;
+
+    fn into_iter(self) -> ConsumerRecordsIter<'a> {
+        self.iter()
+    }
+}
+
+impl IntoIterator for PartitionRecords {
+    type Item = ConsumerRecord;
+    type IntoIter = IntoConsumerRecords;
+
+    fn into_iter(self) -> IntoConsumerRecords {
+        IntoConsumerRecords::new(vec![self])
+    }
+}
+
+/// A borrowing iterator over [`ConsumerRecords`] or [`PartitionRecords`].
 #[derive(Clone, Debug)]
 #[must_use = "iterators are lazy and do nothing unless consumed"]
 pub struct ConsumerRecordsIter<'a> {
     topic: &'a str,
     partition: u32,
+    /// The unread records of the current fetch.
     records: FetchedRecords<'a>,
+    /// The current partition's other fetches.
+    later_fetches: slice::Iter<'a, FetchData>,
+    later_partitions: slice::Iter<'a, PartitionRecords>,
+}
+
+impl<'a> ConsumerRecordsIter<'a> {
+    fn new(partitions: &'a [PartitionRecords]) -> Self {
+        Self {
+            topic: "",
+            partition: 0,
+            records: FetchedRecords::empty(),
+            later_fetches: [].iter(),
+            later_partitions: partitions.iter(),
+        }
+    }
+
+    /// Moves to the next fetch. Returns `None` if there is none.
+    #[inline(never)]
+    fn advance(&mut self) -> Option<()> {
+        if let Some(fetched) = self.later_fetches.next() {
+            self.records = fetched.records();
+            return Some(());
+        }
+        let next = self.later_partitions.next()?;
+        self.topic = &next.topic;
+        self.partition = next.partition;
+        self.records = next.first_fetch.records();
+        self.later_fetches = next.later_fetches.iter();
+        Some(())
+    }
 }
 
 impl<'a> Iterator for ConsumerRecordsIter<'a> {
@@ -121,35 +244,81 @@ impl<'a> Iterator for ConsumerRecordsIter<'a> {
     #[expect(clippy::inline_always, reason = "a function call per record doubles the iteration time")]
     #[inline(always)]
     fn next(&mut self) -> Option<ConsumerRecordView<'a>> {
-        let record = self.records.next()?;
-        Some(ConsumerRecordView { topic: self.topic, partition: self.partition, record })
+        loop {
+            if let Some(record) = self.records.next() {
+                return Some(ConsumerRecordView { topic: self.topic, partition: self.partition, record });
+            }
+            self.advance()?;
+        }
     }
 
     // The inner iterator's `fold` is faster than repeated calls of `next`.
     #[inline]
-    fn fold<B, F: FnMut(B, ConsumerRecordView<'a>) -> B>(self, initial: B, mut visit: F) -> B {
-        let Self { topic, partition, records } = self;
-        records.fold(initial, move |folded, record| visit(folded, ConsumerRecordView { topic, partition, record }))
+    fn fold<B, F: FnMut(B, ConsumerRecordView<'a>) -> B>(mut self, initial: B, mut visit: F) -> B {
+        let mut folded = initial;
+        loop {
+            let Self { topic, partition, .. } = self;
+            let records = std::mem::replace(&mut self.records, FetchedRecords::empty());
+            folded =
+                records.fold(folded, |folded, record| visit(folded, ConsumerRecordView { topic, partition, record }));
+            if self.advance().is_none() {
+                return folded;
+            }
+        }
     }
 }
 
 impl FusedIterator for ConsumerRecordsIter<'_> {}
 
-/// An owning iterator over [`ConsumerRecords`].
+/// An owning iterator over [`ConsumerRecords`] or [`PartitionRecords`].
 #[derive(Clone, Debug)]
 #[must_use = "iterators are lazy and do nothing unless consumed"]
 pub struct IntoConsumerRecords {
     topic: Arc<str>,
     partition: u32,
+    /// The unread records of the current fetch.
     records: IntoFetchedRecords,
+    /// The current partition's other fetches.
+    later_fetches: vec::IntoIter<FetchData>,
+    later_partitions: vec::IntoIter<PartitionRecords>,
+}
+
+impl IntoConsumerRecords {
+    fn new(partitions: Vec<PartitionRecords>) -> Self {
+        Self {
+            topic: Arc::default(),
+            partition: 0,
+            records: FetchData::default().into_iter(),
+            later_fetches: vec::IntoIter::default(),
+            later_partitions: partitions.into_iter(),
+        }
+    }
+
+    /// Moves to the next fetch. Returns `None` if there is none.
+    fn advance(&mut self) -> Option<()> {
+        if let Some(fetched) = self.later_fetches.next() {
+            self.records = fetched.into_iter();
+            return Some(());
+        }
+        let next = self.later_partitions.next()?;
+        self.topic = next.topic;
+        self.partition = next.partition;
+        self.records = next.first_fetch.into_iter();
+        self.later_fetches = next.later_fetches.into_iter();
+        Some(())
+    }
 }
 
 impl Iterator for IntoConsumerRecords {
     type Item = ConsumerRecord;
 
     fn next(&mut self) -> Option<ConsumerRecord> {
-        let record = self.records.next()?;
-        Some(ConsumerRecord { topic: Arc::clone(&self.topic), partition: self.partition, record })
+        loop {
+            if let Some(record) = self.records.next() {
+                return Some(ConsumerRecord { topic: Arc::clone(&self.topic), partition: self.partition, record });
+            }
+            self.advance()?;
+        }
     }
 }
 

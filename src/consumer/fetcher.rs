@@ -4,31 +4,35 @@
 //!
 //! Each poll of a consumer or reader calls [`Fetcher::fetch`], which takes these steps:
 //!
-//! 1. Pick the next partition that may have something to return.
+//! 1. Pick the next partition that may have something to return, and give it a *turn*.
 //! 2. Take its buffered result, or read its local replica.
-//! 3. If there are records, advance the position and return them. Otherwise, register a *listener* with the local
-//!    replica, which wakes the poll when the replica changes, and try the next partition.
+//! 3. If there are records, advance the position and add them to the poll's result. Otherwise, register a *listener*
+//!    with the local replica, which wakes the poll when the replica changes.
+//! 4. Continue until every such partition has had a turn, or the poll has reached one of its limits. Partitions that
+//!    have more records then take further turns.
 //!
 //! In this file, `index` is a partition's place in the assignment, and `partition_index` is its number in its topic.
 //!
 //! Invariants:
 //!
-//! - Whatever the result of a fetch, the next one goes to the next partition. A busy or failing partition cannot starve
-//!   the others. A fetch that exceeds `max_poll_records` counts as one fetch, although several polls return it.
+//! - Whatever the result of a turn, the next one goes to the next partition, also in the next poll. A busy or failing
+//!   partition cannot starve the others. A fetch that exceeds a limit is one turn, although several polls return it.
+//! - A poll that has records returns them. If it meets an error, it leaves that to the next poll.
 //! - A position advances only past returned records or invisible offsets (transaction markers, aborted records, gaps).
 //!   Errors leave it unchanged. Only a seek, the offset reset policy or a rewind by `async_poller` moves it elsewhere.
-//! - A group member returns records and advances positions only during its lease: the period in which the coordinator
-//!   cannot have reassigned its partitions to another member.
+//! - A group member returns records only during its lease: the period in which the coordinator cannot have reassigned
+//!   its partitions to another member.
 //! - A fetch tries only the partitions that may have changed since they were last found empty. These are the *ready*
 //!   partitions (see `ready_set`).
-//! - At most one partition has a remainder: records that were fetched but exceeded `max_poll_records` or a
+//! - At most one partition has a remainder: records that were fetched but exceeded the poll's limits or a
 //!   [`FetchBound`].
 
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use super::consumer_records::ConsumerRecords;
+use super::consumer_records::{ConsumerRecords, PartitionRecords};
+use super::fetch_collector::{FetchCollector, PollLimits};
 use super::membership::MembershipManager;
 use super::position::{FetchPosition, OffsetResetPolicy, Position, StartOffset};
 use super::prefetch::position_validation::{self, PositionValidator};
@@ -53,35 +57,47 @@ use crate::util::sync::{self, Signal, signal_waker};
 /// How long a commit waits for the start offsets of the partitions that have not been fetched yet.
 const START_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
+const DEFAULT_FETCH_BYTES: usize = ReadOptions::new().max_bytes;
+
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FetchOptions {
     pub(super) isolation: IsolationLevel,
     pub(super) offset_reset_policy: OffsetResetPolicy,
+    /// The limit for a whole poll. Kafka: `fetch.max.bytes`.
     pub(super) max_bytes: usize,
-    /// Kafka's `max.partition.fetch.bytes`. A poll reads one partition, so the lower of this limit and `max_bytes`
-    /// applies.
+    /// The limit for one turn of a partition. Kafka: `max.partition.fetch.bytes`.
     pub(super) max_partition_bytes: usize,
     pub(super) max_poll_records: Option<usize>,
 }
 
 impl FetchOptions {
+    /// Returns the defaults of a reader. One poll's records fit in the CPU cache.
+    pub(super) const fn for_reader() -> Self {
+        Self {
+            isolation: IsolationLevel::ReadCommitted,
+            offset_reset_policy: OffsetResetPolicy::Error,
+            max_bytes: DEFAULT_FETCH_BYTES,
+            max_partition_bytes: DEFAULT_FETCH_BYTES,
+            max_poll_records: None,
+        }
+    }
+
+    /// Returns the defaults of a consumer, which are Kafka's. A consumer must process each poll in time, and usually
+    /// commits after it, so the number of records is the limit that matters.
+    pub(super) const fn for_consumer() -> Self {
+        Self { max_bytes: 50 << 20, max_poll_records: Some(500), ..Self::for_reader() }
+    }
+
+    /// Returns the most bytes that one turn of a partition reads.
+    fn max_fetch_bytes(&self) -> usize {
+        self.max_partition_bytes.min(self.max_bytes)
+    }
+
     pub(super) fn validate(&self) -> Result<()> {
         if self.max_poll_records == Some(0) {
             return Err(Error::InvalidConfig { setting: "max_poll_records", reason: "must be at least 1".to_owned() });
         }
         Ok(())
-    }
-}
-
-impl Default for FetchOptions {
-    fn default() -> Self {
-        Self {
-            isolation: IsolationLevel::ReadCommitted,
-            offset_reset_policy: OffsetResetPolicy::Error,
-            max_bytes: 256 << 10,
-            max_partition_bytes: usize::MAX,
-            max_poll_records: None,
-        }
     }
 }
 
@@ -96,6 +112,7 @@ pub(super) struct Fetcher {
     #[cfg(test)]
     pub(super) visit_count: usize,
     options: FetchOptions,
+    scope: PollScope,
     waker: PollWaker,
     /// `None` in a standalone log.
     prefetcher: Option<Box<dyn Prefetcher>>,
@@ -127,8 +144,28 @@ enum BoundProgress {
     Reached,
 }
 
+/// How much a poll fetches within its limits on records and bytes.
+#[derive(Clone, Copy)]
+pub(super) enum PollScope {
+    ReadyPartitions,
+    /// For a stream of single records. It puts back the records that it has not returned in time, so the partitions
+    /// after the first would lose their turns.
+    #[cfg_attr(not(feature = "async"), expect(dead_code, reason = "only that feature has streams"))]
+    OneFetch,
+}
+
+/// The result of one partition's turn.
+#[allow(clippy::large_enum_variant, reason = "boxing the records would allocate in every turn")]
+enum TurnOutcome {
+    Records(PartitionRecords),
+    /// There are no records, but the position or the metadata changed.
+    Retry,
+    /// The partition has records, but they exceed the bytes that the poll has left.
+    NoRoom,
+    Idle,
+}
+
 /// Result of one fetch attempt.
-#[allow(clippy::large_enum_variant, reason = "boxing the records would allocate in every poll")]
 pub(super) enum FetchOutcome {
     Records(ConsumerRecords),
     /// There are no records, but the position or the metadata changed. Fetch again without waiting.
@@ -138,14 +175,13 @@ pub(super) enum FetchOutcome {
 }
 
 impl Fetcher {
-    pub(super) fn new(node: Arc<Node>, mut options: FetchOptions) -> Self {
-        options.max_bytes = options.max_bytes.min(options.max_partition_bytes);
+    pub(super) fn new(node: Arc<Node>, options: FetchOptions) -> Self {
         let assignment = SubscriptionState::new(node.local_topics().version());
         let waker = PollWaker::new();
         let prefetcher = node.partitions().prefetcher(PrefetchOptions {
             waker: signal_waker(waker.signal()),
             isolation: options.isolation,
-            max_partition_bytes: options.max_bytes,
+            max_partition_bytes: options.max_fetch_bytes(),
         });
         Self {
             node,
@@ -155,6 +191,7 @@ impl Fetcher {
             #[cfg(test)]
             visit_count: 0,
             options,
+            scope: PollScope::ReadyPartitions,
             waker,
             prefetcher,
             remote_lookups: RemoteLookups::default(),
@@ -538,6 +575,11 @@ impl Fetcher {
         }
     }
 
+    #[cfg(feature = "async")]
+    pub(super) fn set_scope(&mut self, scope: PollScope) {
+        self.scope = scope;
+    }
+
     pub(super) fn set_bound(&mut self, bound: Option<FetchBound>) {
         self.bound = bound;
     }
@@ -583,13 +625,14 @@ impl Fetcher {
         match self.validator.poll(&self.node, self.assignment.state_mut(index), position, &waker) {
             Poll::Pending => Ok(FetchOutcome::Idle),
             Poll::Ready(Ok(())) => Ok(FetchOutcome::Retry),
-            Poll::Ready(Err(error)) => {
-                let result = self.handle_fetch_error(index, error);
-                if result.is_err() {
+            Poll::Ready(Err(error)) => match self.handle_fetch_error(index, error) {
+                Ok(TurnOutcome::Retry) => Ok(FetchOutcome::Retry),
+                Ok(_) => Ok(FetchOutcome::Idle),
+                Err(error) => {
                     self.last_error_partition = Some(bound.partition.clone());
+                    Err(error)
                 }
-                result
-            }
+            },
         }
     }
 
@@ -608,7 +651,7 @@ impl Fetcher {
         self.skip_limits.clear();
     }
 
-    /// Tries each ready partition at most once, stopping at the first that is not idle.
+    /// Fetches from the ready partitions without waiting, up to the limits of one poll.
     pub(super) fn fetch(&mut self) -> Result<FetchOutcome> {
         self.last_error_partition = None;
         self.refresh_metadata()?;
@@ -622,7 +665,7 @@ impl Fetcher {
         } else {
             self.remote_lookups.poll(&self.node, &mut self.assignment, self.options.isolation, self.waker.signal());
         }
-        let outcome = self.fetch_next();
+        let outcome = self.fetch_ready_partitions();
         let Some(prefetcher) = &mut self.prefetcher else { return outcome };
         prefetcher.send(&self.assignment);
         let Ok(FetchOutcome::Idle) = outcome else { return outcome };
@@ -631,9 +674,11 @@ impl Fetcher {
         Ok(if has_new_results { FetchOutcome::Retry } else { FetchOutcome::Idle })
     }
 
-    /// Tries the ready partitions in round-robin order, and records where the next fetch starts.
-    fn fetch_next(&mut self) -> Result<FetchOutcome> {
+    /// Gives the ready partitions their turns in round-robin order.
+    fn fetch_ready_partitions(&mut self) -> Result<FetchOutcome> {
         self.ready.refresh(&mut self.assignment, self.waker.signal());
+        let mut collector = FetchCollector::new(self.poll_limits(), self.options.max_fetch_bytes());
+        let mut without_records = FetchOutcome::Idle;
         let mut start = self.assignment.next_fetch_index();
         for _ in 0..self.ready.len() {
             let Some(index) = self.ready.next_from(start) else { break };
@@ -641,33 +686,107 @@ impl Fetcher {
             if self.is_outside_bound(index) {
                 continue;
             }
-            let had_buffered = self.assignment.states()[index].prefetch.buffered.is_some();
-            let result = self.fetch_partition(index);
-            if had_buffered {
-                self.update_prefetcher(index);
+            match self.take_turn(index, &mut collector)? {
+                TurnOutcome::Records(records) => collector.add(index, records),
+                TurnOutcome::Retry => without_records = FetchOutcome::Retry,
+                TurnOutcome::NoRoom | TurnOutcome::Idle => {}
             }
-            match result {
-                Ok(FetchOutcome::Idle) => {}
-                Ok(outcome) => {
-                    let state = self.assignment.state_mut(index);
-                    state.stop_listening_to_appends();
-                    // The next fetch stays with this partition until its remainder is returned.
-                    let next_index = if state.prefetch.has_remainder() { index } else { index + 1 };
-                    self.assignment.set_next_fetch_index(next_index);
-                    return Ok(outcome);
-                }
-                Err(error) => {
-                    self.assignment.state_mut(index).listener = None;
-                    self.assignment.set_next_fetch_index(index + 1);
-                    self.last_error_partition = Some(self.assignment.states()[index].topic_partition());
-                    if matches!(error, Error::UnknownTopic { .. }) {
-                        self.assignment.mark_deletion_reported(index, &self.node.local_topics().snapshot());
-                    }
-                    return Err(error);
-                }
+            if collector.is_finished() {
+                break;
             }
         }
-        Ok(FetchOutcome::Idle)
+        while let Some(index) = collector.next_unfinished() {
+            if let TurnOutcome::Records(records) = self.take_turn(index, &mut collector)? {
+                collector.add(index, records);
+            }
+        }
+        if collector.is_empty() {
+            return Ok(without_records);
+        }
+        let records = collector.into_records();
+        // The lease may have expired during the reads.
+        if !self.has_valid_lease() {
+            self.rewind(&records);
+            return Ok(FetchOutcome::Idle);
+        }
+        Ok(FetchOutcome::Records(records))
+    }
+
+    fn poll_limits(&self) -> PollLimits {
+        let fetches = match self.scope {
+            PollScope::ReadyPartitions => usize::MAX,
+            PollScope::OneFetch => 1,
+        };
+        let records = self.options.max_poll_records.unwrap_or(usize::MAX);
+        PollLimits { records, bytes: self.options.max_bytes, fetches }
+    }
+
+    /// Moves the positions back to the start of `records`, which the poll will not return.
+    fn rewind(&mut self, records: &ConsumerRecords) {
+        for partition in records.partitions() {
+            if let Some(index) = self.assignment.index_of(partition.topic(), partition.partition()) {
+                self.assignment.set_position(index, FetchPosition::At(partition.start()));
+            }
+        }
+    }
+
+    /// Fetches from one partition, and records whose turn is next. Fails only if the poll has no records yet.
+    fn take_turn(&mut self, index: usize, collector: &mut FetchCollector) -> Result<TurnOutcome> {
+        let had_buffered = self.assignment.states()[index].prefetch.buffered.is_some();
+        let result = self.fetch_partition(index, collector);
+        if had_buffered {
+            self.update_prefetcher(index);
+        }
+        match result {
+            Ok(TurnOutcome::Idle) => Ok(TurnOutcome::Idle),
+            Ok(outcome) => {
+                let state = self.assignment.state_mut(index);
+                state.stop_listening_to_appends();
+                if state.prefetch.has_remainder() || matches!(outcome, TurnOutcome::NoRoom) {
+                    // The turn continues in the next poll.
+                    self.assignment.set_next_fetch_index(index);
+                    collector.finish();
+                } else {
+                    self.assignment.set_next_fetch_index(index + 1);
+                }
+                Ok(outcome)
+            }
+            Err(error) if collector.is_empty() => {
+                self.end_failed_turn(index, &error);
+                Err(error)
+            }
+            Err(error) => {
+                // The next poll starts here. It finds a local error again, and with current details.
+                if had_buffered || self.is_store_error(index, &error) {
+                    self.put_back_error(index, error);
+                }
+                self.assignment.set_next_fetch_index(index);
+                collector.finish();
+                Ok(TurnOutcome::Idle)
+            }
+        }
+    }
+
+    /// Records that the poll returns the error of a partition.
+    fn end_failed_turn(&mut self, index: usize, error: &Error) {
+        self.assignment.state_mut(index).listener = None;
+        self.assignment.set_next_fetch_index(index + 1);
+        self.last_error_partition = Some(self.assignment.states()[index].topic_partition());
+        if matches!(error, Error::UnknownTopic { .. }) {
+            self.assignment.mark_deletion_reported(index, &self.node.local_topics().snapshot());
+        }
+    }
+
+    /// Keeps an error from another node or the object store for the next poll. Such an error takes a request to recur,
+    /// so busy polls could otherwise discard it forever.
+    fn put_back_error(&mut self, index: usize, error: Error) {
+        self.assignment.state_mut(index).prefetch.buffered = Some(Buffered::Ready(Err(error)));
+        self.update_prefetcher(index);
+    }
+
+    fn is_store_error(&self, index: usize, error: &Error) -> bool {
+        let Target::Local(replica) = self.assignment.states()[index].fetch_target() else { return false };
+        is_from_object_store(error, replica)
     }
 
     /// Tells the prefetcher that a partition's position or buffered result has changed.
@@ -678,7 +797,7 @@ impl Fetcher {
     }
 
     /// Fetches from one partition. If it is idle, makes sure that its next change raises the signal.
-    fn fetch_partition(&mut self, index: usize) -> Result<FetchOutcome> {
+    fn fetch_partition(&mut self, index: usize, collector: &FetchCollector) -> Result<TurnOutcome> {
         #[cfg(test)]
         {
             self.visit_count += 1;
@@ -688,10 +807,10 @@ impl Fetcher {
         let awaits_revocation = state.is_deleted() && self.membership.is_some();
         if state.paused || state.fetch_position == FetchPosition::Uninitialized || awaits_revocation {
             self.ready.remove(index);
-            return Ok(FetchOutcome::Idle);
+            return Ok(TurnOutcome::Idle);
         }
-        let outcome = self.try_fetch(index)?;
-        if !matches!(outcome, FetchOutcome::Idle) {
+        let outcome = self.try_fetch(index, collector)?;
+        if !matches!(outcome, TurnOutcome::Idle) {
             return Ok(outcome);
         }
         let state = self.assignment.state_mut(index);
@@ -702,7 +821,7 @@ impl Fetcher {
                 // outdated.
                 state.listen(self.waker.signal(), index);
                 // Fetch again, because the listener does not report changes from before it was registered.
-                return self.try_fetch(index);
+                return self.try_fetch(index, collector);
             }
             Target::Remote(_) | Target::NoLeader => {
                 state.listener = None;
@@ -711,24 +830,41 @@ impl Fetcher {
                 }
             }
         }
-        Ok(FetchOutcome::Idle)
+        Ok(TurnOutcome::Idle)
     }
 
     /// Reads one partition once, and advances its position or handles the error.
-    fn try_fetch(&mut self, index: usize) -> Result<FetchOutcome> {
-        let state = &self.assignment.states()[index];
-        if state.prefetch.has_remainder() {
-            return Ok(self.fetch_remainder(index));
+    fn try_fetch(&mut self, index: usize, collector: &FetchCollector) -> Result<TurnOutcome> {
+        if let Some(remainder) = self.take_remainder(index) {
+            return Ok(self.split(index, remainder, collector));
         }
-        match self.read(index) {
-            Ok(None) => Ok(FetchOutcome::Idle),
-            Ok(Some(empty)) if empty.next_offset() == empty.fetch_offset() => Ok(self.handle_empty_fetch(index, empty)),
-            Ok(Some(fetched)) => Ok(self.handle_nonempty_fetch(index, fetched)),
-            Err(error) => self.handle_fetch_error(index, error),
+        match self.read(index, collector.next_fetch_bytes()) {
+            Ok(None) => Ok(TurnOutcome::Idle),
+            Ok(Some(empty)) if empty.next_offset() == empty.fetch_offset() => {
+                self.handle_empty_fetch(index, &empty);
+                Ok(TurnOutcome::Idle)
+            }
+            Ok(Some(fetched)) => Ok(self.handle_nonempty_fetch(index, fetched, collector)),
+            Err(error) if collector.is_empty() => self.handle_fetch_error(index, error),
+            Err(error) => Err(error),
         }
     }
 
-    fn handle_empty_fetch(&mut self, index: usize, fetched: FetchData) -> FetchOutcome {
+    /// Takes the partition's remainder, unless the local replica has deleted its first records since they were fetched.
+    /// The poll then reports that, as it would without a remainder.
+    fn take_remainder(&mut self, index: usize) -> Option<FetchSplitter> {
+        let state = self.assignment.state_mut(index);
+        let remainder = state.prefetch.take_remainder()?;
+        if let Target::Local(replica) = state.fetch_target()
+            && remainder.start_offset() < replica.partition().log_start_offset()
+        {
+            state.prefetch.buffered = None;
+            return None;
+        }
+        Some(remainder)
+    }
+
+    fn handle_empty_fetch(&mut self, index: usize, fetched: &FetchData) {
         let state = &self.assignment.states()[index];
         // An empty partition leaves the ready set if it has a listener to bring it back.
         if state.has_listener_with_id(index) {
@@ -738,26 +874,27 @@ impl Fetcher {
         if let Target::Local(replica) = state.fetch_target() {
             replica.partition().flusher().expedite_flush();
         }
-        self.advance_position(index, fetched)
-    }
-
-    fn handle_nonempty_fetch(&mut self, index: usize, fetched: FetchData) -> FetchOutcome {
-        // The lease may have expired during the read.
-        if !self.has_valid_lease() {
-            // The position stays before `fetched`, so the batches after it are of no use.
-            self.assignment.state_mut(index).prefetch.buffered = None;
-            return FetchOutcome::Idle;
+        // Even an empty fetch resolves `Earliest` to a fixed offset.
+        if state.fetch_position == FetchPosition::Earliest {
+            self.assignment.replace_position(index, fetched.fetch_offset().into());
         }
-        let exceeds_bound = self.bound.as_ref().is_some_and(|bound| fetched.next_offset() > bound.end);
-        let needs_split = exceeds_bound || self.options.max_poll_records.is_some();
-        let to_return = if needs_split { self.split(index, FetchSplitter::new(fetched)) } else { fetched };
-        self.advance_position(index, to_return)
     }
 
-    fn handle_fetch_error(&mut self, index: usize, error: Error) -> Result<FetchOutcome> {
+    fn handle_nonempty_fetch(&mut self, index: usize, fetched: FetchData, collector: &FetchCollector) -> TurnOutcome {
+        let is_within_bound = self.bound.as_ref().is_none_or(|bound| fetched.next_offset() <= bound.end);
+        let is_within_limits = fetched.max_record_count() <= collector.remaining_records()
+            && collector.has_room_for(fetched.batches().size_bytes());
+        if is_within_bound && is_within_limits {
+            self.advance_position(index, fetched, collector)
+        } else {
+            self.split(index, FetchSplitter::new(fetched), collector)
+        }
+    }
+
+    fn handle_fetch_error(&mut self, index: usize, error: Error) -> Result<TurnOutcome> {
         // The lease may have expired during the read.
         if !self.has_valid_lease() {
-            return Ok(FetchOutcome::Idle);
+            return Ok(TurnOutcome::Idle);
         }
         let state = self.assignment.state_mut(index);
         match error {
@@ -765,7 +902,7 @@ impl Fetcher {
                 // The fetch used an outdated log start offset for `Earliest`, so retry from the current one.
                 state.prefetch.log_start_offset = log_start_offset;
                 state.prefetch.can_long_poll = false;
-                Ok(FetchOutcome::Retry)
+                Ok(TurnOutcome::Retry)
             }
             Error::OffsetOutOfRange { .. } => self.apply_reset_policy(index, error),
             Error::Closed { .. } => self.handle_closed_partition(error),
@@ -773,33 +910,34 @@ impl Fetcher {
         }
     }
 
-    /// Returns the next records from the partition's remainder.
-    fn fetch_remainder(&mut self, index: usize) -> FetchOutcome {
-        if !self.has_valid_lease() {
-            return FetchOutcome::Idle;
+    /// Advances past the records that the poll has room for, and keeps the others as the partition's remainder.
+    fn split(&mut self, index: usize, splitter: FetchSplitter, collector: &FetchCollector) -> TurnOutcome {
+        if !collector.has_room_for(splitter.size_bytes()) {
+            let state = self.assignment.state_mut(index);
+            match state.fetch_target() {
+                // Reading the batch again is cheap, and keeping it would keep its segment on disk.
+                Target::Local(_) => state.prefetch.buffered = None,
+                Target::Remote(_) | Target::NoLeader => self.keep_remainder(index, splitter),
+            }
+            return TurnOutcome::NoRoom;
         }
-        let buffered = self.assignment.state_mut(index).prefetch.buffered.take();
-        let Some(Buffered::Remainder(splitter, later_batches)) = buffered else { return FetchOutcome::Idle };
-        self.assignment.state_mut(index).prefetch.set_later_batches(later_batches);
-        let part = self.split(index, *splitter);
-        self.advance_position(index, part)
-    }
-
-    /// Returns the records that one poll may return, and keeps the others as the partition's remainder.
-    fn split(&mut self, index: usize, splitter: FetchSplitter) -> FetchData {
-        let max_records = self.options.max_poll_records.unwrap_or(usize::MAX);
+        let max_records = collector.remaining_records();
         let (part, remainder) = match &self.bound {
             Some(bound) => splitter.split_below(bound.end, max_records),
             None => splitter.split(max_records),
         };
         if let Some(remainder) = remainder {
-            self.discard_previous_remainder();
-            let state = self.assignment.state_mut(index);
-            let later_batches = state.prefetch.take_ready().and_then(Result::ok);
-            state.prefetch.buffered = Some(Buffered::Remainder(Box::new(remainder), later_batches));
-            self.remainder_owner = Some((Arc::clone(&state.topic), state.partition_index));
+            self.keep_remainder(index, remainder);
         }
-        part
+        self.advance_position(index, part, collector)
+    }
+
+    fn keep_remainder(&mut self, index: usize, remainder: FetchSplitter) {
+        self.discard_previous_remainder();
+        let state = self.assignment.state_mut(index);
+        let later_batches = state.prefetch.take_ready().and_then(Result::ok);
+        state.prefetch.buffered = Some(Buffered::Remainder(Box::new(remainder), later_batches));
+        self.remainder_owner = Some((Arc::clone(&state.topic), state.partition_index));
     }
 
     /// Discards the remainder that another partition can still have if it was paused. This bounds memory use.
@@ -814,26 +952,27 @@ impl Fetcher {
     }
 
     /// Retries if the partition may have been closed by a topic change, and fails with `error` otherwise.
-    fn handle_closed_partition(&self, error: Error) -> Result<FetchOutcome> {
+    fn handle_closed_partition(&self, error: Error) -> Result<TurnOutcome> {
         self.node.check_open()?;
         if self.node.local_topics().version() == self.assignment.metadata_version() {
             Err(error)
         } else {
-            Ok(FetchOutcome::Retry)
+            Ok(TurnOutcome::Retry)
         }
     }
 
     /// Takes the buffered result or reads from the local replica. Returns `None` if neither is possible yet.
-    fn read(&mut self, index: usize) -> Result<Option<FetchData>> {
+    fn read(&mut self, index: usize, max_bytes: usize) -> Result<Option<FetchData>> {
         let state = &self.assignment.states()[index];
         let route = state.route()?;
         if state.prefetch.buffered.is_some() {
-            return self.take_buffered(index);
+            return self.take_buffered(index, max_bytes);
         }
+        let options = ReadOptions::new().isolation_level(self.options.isolation).max_bytes(max_bytes);
         // Read from a follower on this node if that is preferred (KIP-392). After any error, use the leader instead.
         if let Some(Target::Local(replica)) = state.follower() {
             let result = match replica.check_readable_follower(Some(route.state.leader_epoch)) {
-                Ok(()) => read_local(replica, state.fetch_position, self.options),
+                Ok(()) => read_local(replica, state.fetch_position, options),
                 Err(error) => Err(error),
             };
             if let Err(error) = result {
@@ -845,7 +984,7 @@ impl Fetcher {
             return result;
         }
         let Target::Local(replica) = route.target() else { return Ok(None) };
-        match read_local(replica, state.fetch_position, self.options) {
+        match read_local(replica, state.fetch_position, options) {
             Err(Error::Other(OtherError::ReplicaUnderRepair { .. })) => Ok(None),
             // The store's errors do not depend on the leadership. Ignoring one would repeat the download at once.
             Err(error) if is_from_object_store(&error, replica) => Err(error),
@@ -857,17 +996,17 @@ impl Fetcher {
                     self.assignment.state_mut(index).prefetch.buffered = Some(Buffered::error(error));
                     self.assignment.bump_revision();
                 }
-                self.take_buffered(index)
+                self.take_buffered(index, max_bytes)
             }
             result => result,
         }
     }
 
     /// Decodes up to `max_bytes` of the buffered result, if there is one that a poll may return.
-    fn take_buffered(&mut self, index: usize) -> Result<Option<FetchData>> {
+    fn take_buffered(&mut self, index: usize, max_bytes: usize) -> Result<Option<FetchData>> {
         let Some(result) = self.assignment.state_mut(index).prefetch.take_ready() else { return Ok(None) };
         let mut raw = result?;
-        let later_batches = raw.split_off(self.options.max_bytes);
+        let later_batches = raw.split_off(max_bytes);
         let split_offset = raw.next_offset;
         let state = &self.assignment.states()[index];
         let offset = state.remote_position().unwrap_or_default().offset;
@@ -879,41 +1018,37 @@ impl Fetcher {
         Ok(Some(fetched))
     }
 
-    /// Advances the position past `fetched`. Even an empty fetch resolves `Earliest` to a fixed offset.
-    fn advance_position(&mut self, index: usize, fetched: FetchData) -> FetchOutcome {
-        let previous = self.assignment.states()[index].fetch_position;
-        let start = match previous {
+    /// Advances the position past `fetched`.
+    fn advance_position(&mut self, index: usize, fetched: FetchData, collector: &FetchCollector) -> TurnOutcome {
+        let start = match self.assignment.states()[index].fetch_position {
             FetchPosition::At(position) => position,
             _ => fetched.fetch_offset().into(),
         };
-        let advanced = fetched.next_offset() > fetched.fetch_offset();
-        if advanced {
-            let next = Position::new(fetched.next_offset(), fetched.leader_epoch());
-            self.assignment.replace_position(index, next);
-        } else if previous == FetchPosition::Earliest {
+        if fetched.next_offset() == fetched.fetch_offset() {
+            // The bound is at the position.
             self.assignment.replace_position(index, start);
+            return TurnOutcome::Idle;
         }
+        self.assignment.replace_position(index, Position::new(fetched.next_offset(), fetched.leader_epoch()));
 
         let state = self.assignment.state_mut(index);
         let has_visible_records = fetched.records().next().is_some();
-        if has_visible_records {
+        // A partition's records end at its position, so they include the invisible offsets that a later turn skips.
+        if has_visible_records || collector.is_fetched_again(index) {
             state.returned_records = ReturnedRecords::New;
-            let records = ConsumerRecords::new(Arc::clone(&state.topic), state.partition_index, start, fetched);
-            return FetchOutcome::Records(records);
-        }
-        if !advanced {
-            return FetchOutcome::Idle;
+            let records = PartitionRecords::new(Arc::clone(&state.topic), state.partition_index, start, fetched);
+            return TurnOutcome::Records(records);
         }
         // The fetch skipped only invisible offsets, so there may be records after them.
         let key = PartitionId::new(state.topic_id(), state.partition_index);
         let skip_limit = *self.skip_limits.entry(key).or_insert(fetched.high_watermark());
         // Nothing would wake the poll for records that are buffered already.
         let should_continue = fetched.fetch_offset() < skip_limit || state.prefetch.has_records();
-        if should_continue { FetchOutcome::Retry } else { FetchOutcome::Idle }
+        if should_continue { TurnOutcome::Retry } else { TurnOutcome::Idle }
     }
 
     /// Resets an out-of-range position, or returns `error` if the policy does not allow that.
-    fn apply_reset_policy(&mut self, index: usize, error: Error) -> Result<FetchOutcome> {
+    fn apply_reset_policy(&mut self, index: usize, error: Error) -> Result<TurnOutcome> {
         let target = match self.options.offset_reset_policy {
             OffsetResetPolicy::Error => return Err(error),
             OffsetResetPolicy::Earliest => StartOffset::Earliest,
@@ -921,17 +1056,16 @@ impl Fetcher {
         };
         let position = self.start_position(index, target)?;
         self.assignment.set_position(index, position);
-        Ok(FetchOutcome::Retry)
+        Ok(TurnOutcome::Retry)
     }
 }
 
-fn read_local(replica: &Replica, position: FetchPosition, options: FetchOptions) -> Result<Option<FetchData>> {
+fn read_local(replica: &Replica, position: FetchPosition, options: ReadOptions) -> Result<Option<FetchData>> {
     let Position { offset, leader_epoch, .. } = match position {
         FetchPosition::Uninitialized | FetchPosition::AwaitingLookup(_) => return Ok(None),
         FetchPosition::Earliest => replica.partition().log_start_offset().into(),
         FetchPosition::At(position) => position,
     };
-    let options = ReadOptions::new().isolation_level(options.isolation).max_bytes(options.max_bytes);
     replica.partition().try_read_with_epoch(offset, leader_epoch, options).map(Some)
 }
 

@@ -34,9 +34,10 @@ use crate::util::sync::ProcessLocal;
 /// [`max_poll_interval`](crate::consumer::ConsumerBuilder::max_poll_interval). Otherwise it is removed from the group
 /// and rejoins on its next poll.
 ///
-/// Each poll returns records from one partition and advances the position past them. Partitions are polled in
-/// round-robin order, including those that return errors. [`Consumer::commit`] saves the positions, and the next owner
-/// of a partition resumes from there, even after a crash.
+/// Each poll returns records from all partitions that have some, up to
+/// [`max_poll_records`](crate::consumer::ConsumerBuilder::max_poll_records), and advances the positions past them. The
+/// partitions take turns, so a busy or failing one cannot starve the others. [`Consumer::commit`] saves the positions,
+/// and the next owner of a partition resumes from there, even after a crash.
 ///
 /// ```
 /// use std::time::Duration;
@@ -172,7 +173,7 @@ impl Consumer {
         Self { core: ProcessLocal::new(core), rebalancer }
     }
 
-    /// Returns records from one partition, waiting up to `timeout` for some to become available.
+    /// Returns the available records of all partitions, waiting up to `timeout` for some to become available.
     ///
     /// The result is empty if the timeout expires or the [waker](Self::waker) interrupts the wait. `Duration::MAX`
     /// waits indefinitely.
@@ -210,7 +211,7 @@ impl Consumer {
         poll_waiter::poll(self, timeout)
     }
 
-    /// Returns records from one partition without waiting for records or for an assignment.
+    /// Returns the available records, without waiting for records or for an assignment.
     ///
     /// The result is empty if no records are available or no partitions are assigned yet. In a cluster, it is also
     /// empty while records from other nodes have yet to arrive. The same applies to records in an object store.

@@ -5,8 +5,8 @@
 //! - A [`Reader`], created with [`Log::reader`](crate::Log::reader), has no group and keeps its positions in memory.
 //!   Use it to replay a topic, or if the application stores positions itself.
 //!
-//! Each poll returns [`ConsumerRecords`] from one partition and advances the position past them. Between seeks, a
-//! partition's records are returned in order and without duplicates.
+//! Each poll returns [`ConsumerRecords`] from all partitions that have some, up to its limits on records and bytes, and
+//! advances the positions past them. Between seeks, a partition's records are returned in order and without duplicates.
 //!
 //! By default, records are never skipped silently. An out-of-range position, corruption or log truncation fails every
 //! fetch from that partition until the application seeks. Other partitions are unaffected. [`OffsetResetPolicy`] can
@@ -35,6 +35,7 @@ mod committed_offset;
 mod consumer_record;
 mod consumer_records;
 mod core;
+mod fetch_collector;
 mod fetcher;
 mod group_session;
 mod handle;
@@ -60,7 +61,7 @@ pub use async_consumer::{AsyncConsumer, AsyncReader};
 pub use builder::ConsumerBuilder;
 pub use committed_offset::CommittedOffset;
 pub use consumer_record::{ConsumerRecord, ConsumerRecordView};
-pub use consumer_records::{ConsumerRecords, ConsumerRecordsIter, IntoConsumerRecords};
+pub use consumer_records::{ConsumerRecords, ConsumerRecordsIter, IntoConsumerRecords, PartitionRecords};
 pub use handle::Consumer;
 #[cfg(all(test, not(loom)))]
 pub(crate) use membership::MembershipManager;

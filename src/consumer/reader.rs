@@ -45,7 +45,7 @@ pub struct ReaderBuilder {
 
 impl ReaderBuilder {
     pub(crate) fn new(node: Arc<Node>) -> Self {
-        let options = FetchOptions::default();
+        let options = FetchOptions::for_reader();
         Self { node, topics: Vec::new(), partitions: Vec::new(), start_offset: StartOffset::Earliest, options }
     }
 
@@ -98,11 +98,9 @@ impl ReaderBuilder {
     /// Sets the maximum total size in bytes of the batches returned by one poll. The first batch is returned even if it
     /// is larger.
     ///
-    /// From a distant node of a cluster, each partition fetches records for up to 16 polls at once.
-    ///
-    /// Default: 256 KiB. Kafka: `fetch.max.bytes` (50 MiB) and `max.partition.fetch.bytes` (1 MiB).
+    /// Default: 256 KiB, so that the records are still in the CPU cache when you read them. Kafka: `fetch.max.bytes`
+    /// (default: 50 MiB).
     #[doc(alias = "fetch.max.bytes")]
-    #[doc(alias = "max.partition.fetch.bytes")]
     pub fn max_bytes(mut self, bytes: usize) -> Self {
         self.options.max_bytes = bytes;
         self
@@ -171,8 +169,8 @@ impl fmt::Debug for ReaderBuilder {
 
 /// Reads partitions without joining a consumer group.
 ///
-/// Each poll returns records from one partition, in offset order, and advances the position past them. Partitions are
-/// polled in round-robin order, so a busy or failing partition cannot starve the others.
+/// Each poll returns records from all partitions that have some, up to [`max_bytes`](ReaderBuilder::max_bytes), and
+/// advances the positions past them. The partitions take turns, so a busy or failing one cannot starve the others.
 ///
 /// Positions are not persisted. To resume after a restart, store [`Reader::position`] together with your output and
 /// pass it to [`Reader::seek`].
@@ -216,7 +214,7 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Returns records from one partition, waiting up to `timeout` for some to become available.
+    /// Returns the available records of all partitions, waiting up to `timeout` for some to become available.
     ///
     /// `Duration::MAX` waits indefinitely. A blocked poll wakes up when records become visible, topics change or the
     /// log is closed.
@@ -233,7 +231,8 @@ impl Reader {
     /// Returns [`Error::Closed`] if the log is closed.
     ///
     /// All other errors concern one partition, identified by [`Reader::last_error_partition`]. No records are skipped:
-    /// the error repeats on every fetch from that partition until you seek or pause it.
+    /// the error repeats on every fetch from that partition until you seek or pause it. A poll that has already found
+    /// records returns them, and the next poll returns the error.
     ///
     /// - [`Error::OffsetOutOfRange`] if the position is outside the log, unless [`ReaderBuilder::offset_reset_policy`]
     ///   resets it.
@@ -288,8 +287,8 @@ impl Reader {
         poll_waiter::poll_to(&mut self.fetcher, &FetchBound { partition: partition.into(), end }, timeout)
     }
 
-    /// Returns records from one partition without waiting. The result is empty if no unpaused partition has visible
-    /// records left.
+    /// Returns the available records without waiting. The result is empty if no unpaused partition has visible records
+    /// left.
     ///
     /// In a cluster, this never waits for another node. It returns records that have already arrived and requests more,
     /// so an empty result does not mean that the end of the log was reached. The same applies to records that must be

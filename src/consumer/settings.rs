@@ -122,7 +122,9 @@ impl ConsumerBuilder {
     ///   [`offset_reset_policy`](Self::offset_reset_policy). As in Kafka, records that were deleted before they were
     ///   read are then skipped without an error.
     /// - `auto.commit.interval.ms` (default: 5 seconds) applies only if `enable.auto.commit` is set to `true`.
-    /// - `fetch.max.bytes` sets [`max_bytes`](Self::max_bytes). `max.partition.fetch.bytes` can lower it further.
+    /// - `fetch.max.bytes` sets [`max_bytes`](Self::max_bytes).
+    /// - `max.partition.fetch.bytes` (default: 256 KiB) limits what a poll reads from one partition before the others
+    ///   get their turns. From a distant node of a cluster, a partition fetches up to 16 times as much at once.
     /// - `group.id` replaces the group that the builder was created with.
     ///
     /// ```

@@ -3,7 +3,7 @@
 //! A `Fetcher` owns one [`SubscriptionState`], which has an *entry* ([`TopicPartitionState`]) for each partition. Other
 //! modules refer to an entry by its index. The *revision* is a counter that advances whenever those indexes, or
 //! anything else that they have cached, may be out of date. A *remainder* is the part of a fetch that a poll could not
-//! return because of `max_poll_records`.
+//! return because of its limits.
 //!
 //! Invariants:
 //!
@@ -161,6 +161,14 @@ impl Prefetch {
         self.buffered = batches.map(|batches| Buffered::Ready(Ok(batches)));
     }
 
+    /// Takes the remainder, if there is one, and leaves the batches after it buffered.
+    pub(super) fn take_remainder(&mut self) -> Option<FetchSplitter> {
+        let buffered = self.buffered.take_if(|buffered| matches!(buffered, Buffered::Remainder(..)));
+        let Some(Buffered::Remainder(splitter, later_batches)) = buffered else { return None };
+        self.set_later_batches(later_batches);
+        Some(*splitter)
+    }
+
     /// Takes the buffered result if a poll can return it. Leaves an unconfirmed error or a remainder in place.
     pub(super) fn take_ready(&mut self) -> Option<Result<RawFetch>> {
         match self.buffered.take() {
@@ -191,7 +199,7 @@ pub(super) enum Buffered {
     /// The leader reported that the position is beyond its log end or was truncated. The error is withheld until that
     /// node confirms that it is still the leader.
     UnconfirmedError(Error),
-    /// The records of a fetch that no poll has returned yet, because they exceeded `max_poll_records`.
+    /// The records of a fetch that no poll has returned yet, because they exceeded a poll's limits.
     /// The second field has the batches after those records, which are not decoded yet.
     Remainder(Box<FetchSplitter>, Option<RawFetch>),
 }

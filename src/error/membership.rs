@@ -15,8 +15,8 @@ pub enum MembershipProblem {
     NotSubscribed,
     /// The consumer did not poll within this interval (Kafka: `max.poll.interval.ms`).
     #[error(
-        "it was removed because it did not poll within `max_poll_interval` ({interval:?}); poll to rejoin, and poll \
-         more often or raise the interval"
+        "it was removed because it did not poll within `max_poll_interval` ({interval:?}); poll to rejoin, and lower \
+         `max_poll_records` or raise the interval"
     )]
     #[non_exhaustive]
     MaxPollInterval {
@@ -33,7 +33,7 @@ pub enum MembershipProblem {
     /// The consumer did not release its revoked partitions within this timeout.
     #[error(
         "it was removed because it did not release revoked partitions within the rebalance timeout \
-         (`max_poll_interval`, {timeout:?}); poll to rejoin"
+         (`max_poll_interval`, {timeout:?}); poll to rejoin, and lower `max_poll_records` or raise the interval"
     )]
     #[non_exhaustive]
     RebalanceTimeout {

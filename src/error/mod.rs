@@ -689,7 +689,10 @@ pub enum Error {
         cause: Arc<Error>,
     },
     /// The transaction exceeded its timeout and was aborted (Kafka: `transaction.timeout.ms`).
-    #[error("the transaction of {id:?} exceeded its `transaction_timeout` of {timeout:?} and was aborted")]
+    #[error(
+        "the transaction of {id:?} exceeded its `transaction_timeout` of {timeout:?} and was aborted; raise the \
+         timeout, or do less in each transaction, for example with a lower `max_poll_records`"
+    )]
     #[non_exhaustive]
     TransactionTimedOut {
         /// The transactional id.

@@ -171,6 +171,12 @@ impl Batches {
         Ok(())
     }
 
+    /// Adds a batch of another sequence, which must share this buffer.
+    pub(crate) fn push_shared(&mut self, batch: Batch<'_>) {
+        self.size_bytes += batch.bytes().len();
+        self.entries.push(batch.entry.clone());
+    }
+
     /// Moves up to `max_records` records from the front of the batch at `index` to a new batch in `target`, which must
     /// share this buffer. Records below offset `from` are discarded. Returns the number of records moved and the offset
     /// of the last one, or `None` if no record was moved.
@@ -209,6 +215,7 @@ impl Batches {
         // The new batch gets the records before `split`, and this batch keeps the rest.
         let header = BatchHeader { record_count: entry.header.record_count - remaining, ..entry.header };
         target.entries.push(BatchEntry { header, start: entry.start, detached_records: Some(encoded.slice(..split)) });
+        target.size_bytes += batch_slice(&self.bytes, entry.start, &entry.header).map_or(0, <[u8]>::len);
         entry.header.record_count = remaining;
         entry.detached_records = Some(encoded.slice(split..));
         last_moved_offset.map(|offset| (moved_count, offset))
@@ -282,6 +289,13 @@ impl<'a> IntoIterator for &'a Batches {
 pub struct BatchIter<'a> {
     bytes: &'a Bytes,
     entries: slice::Iter<'a, BatchEntry>,
+}
+
+impl BatchIter<'_> {
+    pub(crate) fn empty() -> Self {
+        static NO_BYTES: Bytes = Bytes::new();
+        Self { bytes: &NO_BYTES, entries: [].iter() }
+    }
 }
 
 impl fmt::Debug for BatchIter<'_> {

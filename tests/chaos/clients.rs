@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use taffrail::consumer::{ConsumerBuilder, ConsumerRecords, RebalanceContext, RebalanceListener};
+use taffrail::consumer::{ConsumerBuilder, ConsumerRecordView, ConsumerRecords, RebalanceContext, RebalanceListener};
 use taffrail::producer::TransactionalProducer;
 use taffrail::types::IsolationLevel::ReadCommitted;
 use taffrail::{Acks, Consumer, Error, Log, Record, Result, TopicPartition};
@@ -113,8 +113,8 @@ impl Clients {
         while ended < 2 * PARTITIONS {
             let records = reader.poll(WATCHDOG).unwrap();
             assert!(!records.is_empty(), "the final read reached the end of only {ended} partitions");
-            let partition = partition_number(records.topic(), records.partition());
-            for (offset, id, transaction) in decode(&records) {
+            for record in &records {
+                let Decoded { partition, offset, id, transaction } = decode(record);
                 self.context.recorder.record(Event::FinalRead { partition, offset, id, transaction });
                 ended += u32::from(id == END_RECORD_ID);
             }
@@ -190,8 +190,8 @@ impl Context {
     fn poll_and_commit(&self, consumer: &mut Consumer) -> Result<()> {
         for _ in 0..2 * PARTITIONS {
             let records = consumer.try_poll()?;
-            for (offset, id, _) in decode(&records) {
-                let partition = partition_number(records.topic(), records.partition());
+            for record in &records {
+                let Decoded { partition, offset, id, .. } = decode(record);
                 self.recorder.record(Event::Polled { partition, offset, id });
             }
         }
@@ -212,7 +212,7 @@ impl Context {
             if !records.is_empty() {
                 if fastrand::u8(..5) == 0 {
                     self.transact(&mut producer, &mut consumer, &records, /* should commit */ false)?;
-                    consumer.seek_to_committed((INPUT, records.partition()))?;
+                    consumer.seek_to_committed(INPUT)?;
                 } else {
                     self.transact(&mut producer, &mut consumer, &records, /* should commit */ true)?;
                 }
@@ -234,9 +234,9 @@ impl Context {
         let open = producer.begin()?;
         let transaction = self.new_id();
         let mut deliveries = Vec::new();
-        for (_, id, _) in decode(records) {
-            let value = format!("{id} {transaction}");
-            deliveries.push(open.send(OUTPUT, Record::new(&value).partition(records.partition()))?);
+        for record in records {
+            let value = format!("{} {transaction}", decode(record).id);
+            deliveries.push(open.send(OUTPUT, Record::new(&value).partition(record.partition()))?);
         }
         open.send_offsets(consumer.transaction_offsets())?;
         if !should_commit {
@@ -277,10 +277,20 @@ fn partition_number(topic: &str, partition: u32) -> u32 {
     if topic == INPUT { partition } else { PARTITIONS + partition }
 }
 
-/// Returns the offset, id and transaction of each record.
-fn decode(records: &ConsumerRecords) -> impl Iterator<Item = (u64, u64, u64)> {
-    records.iter().map(|record| {
-        let (id, transaction) = record.value_str().unwrap().split_once(' ').unwrap();
-        (record.offset().0, id.parse().unwrap(), transaction.parse().unwrap())
-    })
+/// A record as the history describes it.
+struct Decoded {
+    partition: u32,
+    offset: u64,
+    id: u64,
+    transaction: u64,
+}
+
+fn decode(record: ConsumerRecordView<'_>) -> Decoded {
+    let (id, transaction) = record.value_str().unwrap().split_once(' ').unwrap();
+    Decoded {
+        partition: partition_number(record.topic(), record.partition()),
+        offset: record.offset().0,
+        id: id.parse().unwrap(),
+        transaction: transaction.parse().unwrap(),
+    }
 }

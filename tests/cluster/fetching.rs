@@ -13,6 +13,7 @@ use taffrail::types::{IsolationLevel, LeaderEpoch};
 use taffrail::{Error, ErrorKind, Offset, Reader, Record, Timestamp, TopicConfig};
 
 use crate::support::cluster::{Faults, TestCluster};
+use crate::support::consumers::OnePartition as _;
 
 /// Enough for several round trips, but much less than a retry backoff or the time for which a leader lets an empty
 /// fetch wait (a long poll).
@@ -68,8 +69,8 @@ fn assert_reads(reader: &mut Reader, partition_count: usize, offsets: Range<u64>
         let records = reader.poll(LONG).unwrap();
         assert!(!records.is_empty(), "stuck at {next:?}");
         for record in &records {
-            assert_eq!(record.offset().0, next[records.partition() as usize]);
-            next[records.partition() as usize] += 1;
+            assert_eq!(record.offset().0, next[record.partition() as usize]);
+            next[record.partition() as usize] += 1;
         }
     }
 }
@@ -371,7 +372,7 @@ fn first_poll_returns_records_of_a_local_leader() {
     append(&cluster, 0, 2);
     let log = cluster.log(cluster.leader("t", 0));
     for builder in [log.consumer("assigned").assign([("t", 0)]), log.consumer("subscribed").subscribe(["t"])] {
-        assert_eq!(builder.open().unwrap().poll(LONG).unwrap().next_offset(), Offset(2));
+        assert_eq!(builder.open().unwrap().poll(LONG).unwrap().one_partition().next_offset(), Offset(2));
     }
 }
 
@@ -380,12 +381,12 @@ fn revocation_discards_prefetched_records() {
     let cluster = cluster_with_topic(3, 1);
     append(&cluster, 0, 50);
     let mut consumer = cluster.log(0).consumer("g").subscribe(["t"]).max_bytes(1).open().unwrap();
-    assert_eq!(consumer.poll(LONG).unwrap().next_offset(), Offset(1));
+    assert_eq!(consumer.poll(LONG).unwrap().one_partition().next_offset(), Offset(1));
     consumer.subscribe(["other"]).unwrap();
     cluster.run_for(LONG / 2);
     assert!(consumer.poll(LONG / 20).unwrap().is_empty());
     consumer.subscribe(["t"]).unwrap();
-    assert_eq!(consumer.poll(LONG).unwrap().next_offset(), Offset(1));
+    assert_eq!(consumer.poll(LONG).unwrap().one_partition().next_offset(), Offset(1));
 }
 
 #[test]

@@ -17,6 +17,7 @@ use taffrail::{Error, Log, Offset, Record, TopicConfig};
 
 use super::fetching::{append, append_values};
 use crate::support::cluster::{Faults, TestCluster, active_nodes};
+use crate::support::consumers::OnePartition as _;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -198,7 +199,7 @@ fn consumer_and_monitor_run_on_background_threads_and_are_freed() {
     let mut consumer = client.consumer("g").assign([("t", 0)]).open().unwrap();
     for count in 1..=200 {
         let _delivery = producer.send("t", Record::new("value")).unwrap();
-        assert_eq!(consumer.poll(timeout).unwrap().next_offset(), Offset(count));
+        assert_eq!(consumer.poll(timeout).unwrap().one_partition().next_offset(), Offset(count));
     }
     consumer.commit_offsets([(("t", 0), Offset(1_000))]).unwrap();
     assert!(matches!(alerts.recv_timeout(timeout), Ok(LagAlert::InvalidOffset { .. })));

@@ -60,8 +60,8 @@ fn read(reader: &mut Reader, partitions: u32, count: u32) {
         let records = reader.poll(30 * SECOND).unwrap();
         assert!((1..=(256 << 10) / VALUE.len()).contains(&records.len()), "{} records", records.len());
         for record in &records {
-            assert_eq!(record.offset().0, next[records.partition() as usize]);
-            next[records.partition() as usize] += 1;
+            assert_eq!(record.offset().0, next[record.partition() as usize]);
+            next[record.partition() as usize] += 1;
         }
     }
 }
@@ -242,11 +242,11 @@ fn records_that_were_read_ahead_do_not_delay_another_partition() {
     let mut reader = reader(&cluster);
     let mut poll_slowly = || {
         cluster.run_for(30 * MILLISECOND);
-        reader.poll(SECOND).unwrap().partition()
+        reader.poll(SECOND).unwrap()
     };
     for _ in 0..20 {
         producer.send("t", Record::new("a").partition(quiet)).unwrap().wait().unwrap();
-        assert!((0..5).any(|_| poll_slowly() == quiet));
+        assert!((0..5).any(|_| poll_slowly().iter().any(|record| record.partition() == quiet)));
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use taffrail::consumer::{RebalanceContext, RebalanceListener};
+use taffrail::consumer::{PartitionRecords, RebalanceContext, RebalanceListener};
 use taffrail::types::IsolationLevel::ReadCommitted;
 use taffrail::{Consumer, Log, Offset, Result, TopicPartition};
 
@@ -195,7 +195,14 @@ impl Session {
             Ok(records) if records.is_empty() => return None,
             result => world.success(&self.process, format_args!("member {:x} polls", self.id), result)?,
         };
-        let id = partition_of(&records);
+        for partition in records.partitions() {
+            self.check_records(world, partition);
+        }
+        Some(())
+    }
+
+    fn check_records(&self, world: &World, records: &PartitionRecords) {
+        let id = partition_of(records);
         let mut group = self.group.0.lock();
         let position = group.positions.insert((self.id, id.1), records.next_offset());
         let partition = &group.partitions[id.1 as usize];
@@ -211,8 +218,7 @@ impl Session {
             let start = allowed.iter().copied().filter(|offset| *offset <= first).max();
             start.unwrap_or_else(|| panic!("lost commit: {id:?} resumes at {first}, not at one of {allowed:?}"))
         });
-        world.model.lock().check_poll(position, &records, ReadCommitted);
-        Some(())
+        world.model.lock().check_poll(position, records, ReadCommitted);
     }
 
     fn commit(&mut self, world: &World) {

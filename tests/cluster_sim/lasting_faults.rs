@@ -223,10 +223,7 @@ fn read(world: &World, process: &Process, partition: PartitionId, offset: Offset
     let mut reader = world.success(process, format_args!("round opens a reader"), opened)?;
     world.success(process, format_args!("round seeks to {offset}"), reader.seek(partition, offset))?;
     let records = world.success(process, format_args!("round reads {partition:?}"), reader.poll(millis(1_000)))?;
-    if records.is_empty() {
-        return None;
-    }
-    world.model.lock().check_poll(offset, &records, ReadUncommitted);
+    world.model.lock().check_poll(offset, records.partitions().first()?, ReadUncommitted);
     Some(())
 }
 

@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
-use taffrail::consumer::ConsumerRecords;
+use taffrail::consumer::PartitionRecords;
 use taffrail::storage::MemoryStorage;
 use taffrail::testkit::LogTestExt as _;
 use taffrail::types::{IsolationLevel, NodeId};
@@ -128,7 +128,7 @@ impl Model {
     }
 
     /// Checks the result of a poll from `position`.
-    pub(crate) fn check_poll(&mut self, position: Offset, records: &ConsumerRecords, isolation: IsolationLevel) {
+    pub(crate) fn check_poll(&mut self, position: Offset, records: &PartitionRecords, isolation: IsolationLevel) {
         self.check();
         let id = partition_of(records);
         let offsets: Vec<_> = records.iter().map(|record| record.offset()).collect();
@@ -141,7 +141,7 @@ impl Model {
     }
 }
 
-pub(crate) fn partition_of(records: &ConsumerRecords) -> PartitionId {
+pub(crate) fn partition_of(records: &PartitionRecords) -> PartitionId {
     USER_PARTITIONS.into_iter().find(|id| *id == (records.topic(), records.partition())).unwrap()
 }
 

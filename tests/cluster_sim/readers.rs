@@ -147,8 +147,10 @@ impl Session {
             }
             result => world.success(&self.process, format_args!("reader polls"), result)?,
         };
-        let position = self.positions.insert(partition_of(&records), records.next_offset()).unwrap();
-        world.model.lock().check_poll(position, &records, self.isolation);
+        for partition in records.partitions() {
+            let position = self.positions.insert(partition_of(partition), partition.next_offset()).unwrap();
+            world.model.lock().check_poll(position, partition, self.isolation);
+        }
         Some(())
     }
 }

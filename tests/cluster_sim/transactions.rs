@@ -176,8 +176,9 @@ impl Session {
 fn poll(world: &World, process: &Process, consumer: &mut Consumer) -> Option<Vec<usize>> {
     let result = if consumer.assignment().is_empty() { consumer.try_poll() } else { consumer.poll(millis(15)) };
     let records = world.success(process, format_args!("processor polls"), result)?;
-    if let Some(first) = records.iter().next() {
-        world.model.lock().check_poll(first.offset(), &records, ReadCommitted);
+    for partition in records.partitions() {
+        let first = partition.iter().next().unwrap();
+        world.model.lock().check_poll(first.offset(), partition, ReadCommitted);
     }
     Some(records.iter().filter_map(|record| record_id(&record)).collect())
 }

@@ -1,5 +1,6 @@
 //! Streams, rebalances and panics.
 
+use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
@@ -19,6 +20,8 @@ in_every_setup!(
     seek_discards_the_error_of_an_abandoned_poll,
     dropping_an_idle_consumer_leaves_the_group,
     rebalance_commits_only_returned_records,
+    abandoned_poll_of_many_partitions_is_neither_committed_nor_lost,
+    slow_receiver_starves_no_partition,
     slow_receiver_commits_before_its_fetch_is_used_up,
 );
 
@@ -91,6 +94,61 @@ fn slow_receiver_commits_before_its_fetch_is_used_up(fixture: &Fixture) {
     }
     wait_until("an automatic commit", || fixture.committed("g", &topic) > 0);
     assert!(fixture.committed("g", &topic) <= 2);
+}
+
+/// Creates a topic with two records in each of three partitions.
+fn three_partitions(fixture: &Fixture) -> String {
+    let topic = fixture.create_topic(3);
+    let producer = fixture.log.producer().open().unwrap();
+    for partition in [0, 1, 2, 0, 1, 2] {
+        producer.send(&topic, Record::new("a").partition(partition)).unwrap().wait().unwrap();
+    }
+    topic
+}
+
+fn abandoned_poll_of_many_partitions_is_neither_committed_nor_lost(fixture: &Fixture) {
+    let topic = three_partitions(fixture);
+    let partitions = [0, 1, 2].map(|partition| TopicPartition::from((&topic, partition)));
+    for returned_first in 0..6 {
+        let builder = fixture.log.consumer(format!("g{returned_first}")).assign(&partitions);
+        let mut consumer = block_on(builder.open_async()).unwrap();
+        let mut returned = Vec::new();
+        if let Some(records) = poll_once(consumer.poll()) {
+            returned.extend(records.unwrap());
+        }
+        while returned.len() < returned_first {
+            returned.push(block_on(consumer.recv()).unwrap());
+        }
+        block_on(consumer.commit()).unwrap();
+        let partitions = partitions.clone();
+        let committed = block_on(consumer.call(move |consumer| consumer.committed(partitions))).unwrap();
+        assert_eq!(committed.iter().map(|(_, committed)| committed.offset.0).sum::<u64>(), returned.len() as u64);
+
+        while returned.len() < 6 {
+            returned.extend(block_on(consumer.poll()).unwrap());
+        }
+        let mut returned: Vec<_> = returned.iter().map(|record| (record.partition(), record.offset().0)).collect();
+        returned.sort_by_key(|(partition, _)| *partition);
+        assert_eq!(returned, [(0, 0), (0, 1), (1, 0), (1, 1), (2, 0), (2, 1)]);
+    }
+}
+
+fn slow_receiver_starves_no_partition(fixture: &Fixture) {
+    let topic = three_partitions(fixture);
+    let producer = fixture.log.producer().open().unwrap();
+    let mut consumer = block_on(fixture.log.consumer("g").subscribe([&topic]).open_async()).unwrap();
+    let mut served = BTreeSet::new();
+    for _ in 0..50 {
+        let partition = block_on(consumer.recv()).unwrap().partition();
+        served.insert(partition);
+        if served.len() == 3 {
+            return;
+        }
+        // The partition stays busy, and the other records of its poll become too old to be returned.
+        producer.send(&topic, Record::new("a").partition(partition)).unwrap().wait().unwrap();
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    panic!("only the partitions {served:?} were read");
 }
 
 struct CommitOnRevoke;

@@ -27,6 +27,7 @@ fn handles_and_results_can_move_between_threads() {
     assert_impl!([Send + Sync + Debug + Clone]
         taffrail::admin::PartitionHandle, taffrail::cluster::Cluster, taffrail::ClusterConfig, tools::BackupOptions,
         taffrail::Log, taffrail::Partition, consumer::PollWaker, consumer::ConsumerRecords, consumer::ConsumerRecord,
+        consumer::PartitionRecords,
         consumer::TransactionOffsets, partition::FetchData, record::Batches, record::RecordView<'_>,
         taffrail::Record<'_>, transport::Frame, transport::InProcessNetwork, storage::MemoryStorage,
         consumer::ConsumerRecordView<'_>,

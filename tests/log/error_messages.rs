@@ -134,7 +134,7 @@ fn slow_consumer_learns_that_it_exceeded_max_poll_interval(mode: Mode) {
     fixture.join_and_drain(&mut consumer);
     let expected = format!(
         "group \"g\" rejected a request from member {}: it was removed because it did not poll within \
-         `max_poll_interval` (3s); poll to rejoin, and poll more often or raise the interval",
+         `max_poll_interval` (3s); poll to rejoin, and lower `max_poll_records` or raise the interval",
         consumer.member_id().unwrap()
     );
     fixture.poll_for(&mut [], 5);

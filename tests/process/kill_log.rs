@@ -133,7 +133,7 @@ fn check(directory: &Path, round: u64, acknowledged: &BTreeSet<SentRecord>) -> D
             let key = record.key().map(|key| String::from_utf8_lossy(key).into_owned()).unwrap();
             let (sent_round, sequence) = record.value_str().and_then(|value| value.split_once(':')).unwrap();
             let order = (sent_round.parse().unwrap(), sequence.parse().unwrap());
-            let entry = (records.topic().to_owned(), key, order);
+            let entry = (record.topic().to_owned(), key, order);
             missing.remove(&entry);
             let previous = last.insert((entry.0.clone(), entry.1.clone()), order);
             assert!(previous.is_none_or(|previous| previous < order), "round {round}: {entry:?} follows {previous:?}");

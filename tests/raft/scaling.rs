@@ -63,9 +63,7 @@ impl Workload {
         let records = self.consumer.poll(self.poll_timeout).unwrap();
         let transaction = self.pipeline.begin().unwrap();
         for record in &records {
-            transaction
-                .send("output", Record::new(record.value_str().unwrap()).partition(records.partition()))
-                .unwrap();
+            transaction.send("output", Record::new(record.value_str().unwrap()).partition(record.partition())).unwrap();
             self.backlog -= 1;
         }
         transaction.send_offsets(self.consumer.transaction_offsets()).unwrap();
@@ -102,7 +100,7 @@ fn assert_complete_and_ordered(log: &Log, topic: &str, written: u32) {
         .take_while(|records| !records.is_empty())
     {
         for record in &records {
-            values[records.partition() as usize].push(record.value_str().unwrap().to_owned());
+            values[record.partition() as usize].push(record.value_str().unwrap().to_owned());
         }
     }
     let expected: Vec<_> = (0..written).map(|number| number.to_string()).collect();

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::path::Path;
 
 use taffrail::clock::{Clock, MonotonicTime};
-use taffrail::consumer::{ConsumerRecords, OffsetResetPolicy, PartitionSelector};
+use taffrail::consumer::{OffsetResetPolicy, PartitionRecords, PartitionSelector};
 use taffrail::testkit::OtherError;
 use taffrail::{Error, Offset, TopicPartition};
 
@@ -79,23 +79,20 @@ impl World {
         match result {
             Ok(records) if records.is_empty() => {
                 self.trace.log(format_args!("{} polls no records", self.groups[group_index].members[member_index]));
-                self.check_member_skips(group_index, member_index, &states, None);
+                self.check_member_skips(group_index, member_index, &states, &[]);
                 false
             }
             Ok(records) => {
-                self.check_member_skips(
-                    group_index,
-                    member_index,
-                    &states,
-                    Some((records.topic(), records.partition())),
-                );
-                self.on_member_records(group_index, member_index, &records);
+                self.check_member_skips(group_index, member_index, &states, records.partitions());
+                for partition in records.partitions() {
+                    self.on_member_records(group_index, member_index, partition);
+                }
                 true
             }
             Err(error) => {
                 self.trace
                     .log(format_args!("{} fails to poll: {error}", self.groups[group_index].members[member_index]));
-                self.check_member_skips(group_index, member_index, &states, None);
+                self.check_member_skips(group_index, member_index, &states, &[]);
                 self.on_member_poll_error(group_index, member_index, &states, &error)
             }
         }
@@ -125,7 +122,7 @@ impl World {
         states
     }
 
-    fn on_member_records(&mut self, group_index: usize, member_index: usize, records: &ConsumerRecords) {
+    fn on_member_records(&mut self, group_index: usize, member_index: usize, records: &PartitionRecords) {
         let topic_partition = TopicPartition { topic: records.topic().to_owned(), partition: records.partition() };
         let assigned = self.assigned_partition(group_index, member_index, &topic_partition);
         let partition_id = (assigned.topic, topic_partition.partition);
@@ -165,7 +162,7 @@ impl World {
         member_index: usize,
         topic_partition: &TopicPartition,
         assigned: AssignedPartition,
-        records: &ConsumerRecords,
+        records: &PartitionRecords,
     ) -> PolledOffsets {
         let partition_id = (assigned.topic, topic_partition.partition);
         let start = match self.partition(&topic_partition.topic, partition_id.0, partition_id.1) {
@@ -220,18 +217,19 @@ impl World {
     }
 
     /// Checks the partitions that returned no records. Their positions may have advanced past aborted records and
-    /// transaction markers. `except` is the partition that did return records.
+    /// transaction markers. `returned` has the other partitions.
     fn check_member_skips(
         &mut self,
         group_index: usize,
         member_index: usize,
         states: &[FetchState],
-        except: Option<(&str, u32)>,
+        returned: &[PartitionRecords],
     ) {
-        for state in states
-            .iter()
-            .filter(|state| except != Some((state.topic_partition.topic.as_str(), state.topic_partition.partition)))
-        {
+        for state in states {
+            let TopicPartition { topic, partition } = &state.topic_partition;
+            if returned.iter().any(|records| records.topic() == topic && records.partition() == *partition) {
+                continue;
+            }
             let consumer = self.groups[group_index].members[member_index].consumer();
             if let Ok(position) = consumer.position((&state.topic_partition.topic, state.topic_partition.partition)) {
                 self.check_member_skip(group_index, member_index, state, position.offset.0);

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::path::Path;
 
 use taffrail::clock::Clock;
-use taffrail::consumer::{ConsumerRecords, Position, StartOffset};
+use taffrail::consumer::{PartitionRecords, Position, StartOffset};
 use taffrail::types::{IsolationLevel, TopicId};
 use taffrail::{Error, Offset, Reader, Timestamp, TopicPartition};
 
@@ -241,12 +241,14 @@ impl World {
         match self.reader(index).try_poll() {
             Ok(records) if records.is_empty() => {
                 self.trace.log(format_args!("reader {index} polls no records"));
-                self.check_reader_skips(index, &states, None);
+                self.check_reader_skips(index, &states, &[]);
                 false
             }
             Ok(records) => {
-                self.check_reader_skips(index, &states, Some((records.topic(), records.partition())));
-                self.on_reader_records(index, &states, &records);
+                self.check_reader_skips(index, &states, records.partitions());
+                for partition in records.partitions() {
+                    self.on_reader_records(index, &states, partition);
+                }
                 true
             }
             Err(error) => {
@@ -254,7 +256,7 @@ impl World {
                 // Skip the check for a deleted topic. Its positions do not move, and its name may now refer to a new
                 // topic.
                 if !matches!(error, Error::UnknownTopic { .. }) {
-                    self.check_reader_skips(index, &states, None);
+                    self.check_reader_skips(index, &states, &[]);
                 }
                 self.on_reader_poll_error(index, &states, &error)
             }
@@ -296,7 +298,7 @@ impl World {
         states
     }
 
-    fn on_reader_records(&mut self, index: usize, states: &[FetchState], records: &ConsumerRecords) {
+    fn on_reader_records(&mut self, index: usize, states: &[FetchState], records: &PartitionRecords) {
         let name = records.topic();
         let partition_index = records.partition();
         let state = states.iter().find(|state| state.topic == name && state.partition_id.1 == partition_index);
@@ -372,10 +374,13 @@ impl World {
     }
 
     /// Checks the partitions that returned no records. Their positions may have advanced past aborted records and
-    /// transaction markers. `except` is the partition that did return records.
-    fn check_reader_skips(&mut self, index: usize, states: &[FetchState], except: Option<(&str, u32)>) {
+    /// transaction markers. `returned` has the other partitions.
+    fn check_reader_skips(&mut self, index: usize, states: &[FetchState], returned: &[PartitionRecords]) {
         for state in states {
-            if except == Some((&state.topic, state.partition_id.1)) {
+            if returned
+                .iter()
+                .any(|records| records.topic() == state.topic && records.partition() == state.partition_id.1)
+            {
                 continue;
             }
             let Ok(position) = self.reader(index).position((&state.topic, state.partition_id.1)) else { continue };

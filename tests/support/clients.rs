@@ -471,8 +471,7 @@ fn until_empty(poll: impl FnMut() -> Result<ConsumerRecords>) -> impl Iterator<I
 }
 
 fn consumed(records: &ConsumerRecords) -> Vec<ConsumedRecord> {
-    let name = format!("{}-{}", records.topic(), records.partition());
-    records.iter().map(|record| (name.clone(), record.offset().0)).collect()
+    records.iter().map(|record| (format!("{}-{}", record.topic(), record.partition()), record.offset().0)).collect()
 }
 
 /// A consumer or a reader.

@@ -2,8 +2,21 @@
 
 use std::sync::{Arc, Mutex};
 
-use taffrail::consumer::{RebalanceContext, RebalanceListener};
+use taffrail::consumer::{ConsumerRecords, PartitionRecords, RebalanceContext, RebalanceListener};
 use taffrail::{Consumer, Error, Result, TopicPartition};
+
+pub(crate) trait OnePartition {
+    /// Asserts that a poll has returned records from exactly one partition, and returns them.
+    fn one_partition(&self) -> &PartitionRecords;
+}
+
+impl OnePartition for ConsumerRecords {
+    #[track_caller]
+    fn one_partition(&self) -> &PartitionRecords {
+        let [partition] = self.partitions() else { panic!("expected records from one partition, got {self:?}") };
+        partition
+    }
+}
 
 pub(crate) fn assigned_names(consumer: &Consumer) -> Vec<String> {
     consumer.assignment().iter().map(ToString::to_string).collect()

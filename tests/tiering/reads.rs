@@ -25,6 +25,7 @@ use taffrail::{
 use crate::fixture::{Fixture, TOPIC, append, read_all, tiered_topic};
 use crate::support::WATCHDOG;
 use crate::support::cluster::TestCluster;
+use crate::support::consumers::OnePartition as _;
 
 /// The size of a batch of [`fill`].
 const BATCH_BYTES: usize = 1070;
@@ -290,7 +291,7 @@ fn many_partitions_take_turns_within_the_cache_size() {
     let mut kept = Vec::new();
     for _ in 0..RECORDS {
         let records = poll(&log, || reader.try_poll()).unwrap();
-        let position = &mut positions[records.partition() as usize];
+        let position = &mut positions[records.one_partition().partition() as usize];
         assert_eq!(offsets(&records), [*position]);
         *position += 1;
         assert!(positions.iter().max().unwrap() - positions.iter().min().unwrap() <= 8);
@@ -479,7 +480,7 @@ fn hung_download_delays_no_other_read_or_append_and_close_releases_its_readers()
         for _ in 0..2 {
             started.recv_timeout(WATCHDOG).unwrap();
         }
-        assert_eq!(reader(&log).poll(WATCHDOG).unwrap().partition(), 1);
+        assert_eq!(reader(&log).poll(WATCHDOG).unwrap().one_partition().partition(), 1);
         append(&log, 4..5);
         assert_eq!(partition().last().unwrap().unwrap().offset(), Offset(4));
         log.clone().close().unwrap();
@@ -497,10 +498,10 @@ fn poll_does_not_wait_for_the_lookup_of_a_start_time() {
     let mut consumer =
         log.consumer("group").subscribe([TOPIC]).start_offset(StartOffset::Time(Timestamp(2))).open().unwrap();
     let records = consumer.poll(WATCHDOG).unwrap();
-    assert_eq!((records.partition(), offsets(&records)), (1, vec![2, 3]));
+    assert_eq!((records.one_partition().partition(), offsets(&records)), (1, vec![2, 3]));
     drop(release);
     let records = consumer.poll(WATCHDOG).unwrap();
-    assert_eq!((records.partition(), offsets(&records)), (0, vec![2, 3]));
+    assert_eq!((records.one_partition().partition(), offsets(&records)), (0, vec![2, 3]));
 }
 
 #[tokio::test]

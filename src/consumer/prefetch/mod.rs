@@ -112,13 +112,9 @@ impl AssignedPartition for TopicPartitionState {
                 if self.prefetch.use_leader_until.is_some_and(|time| time <= now) {
                     self.prefetch.use_leader_until = None;
                 }
-                let visible_end = match isolation {
-                    IsolationLevel::ReadCommitted => fetched.last_stable_offset,
-                    IsolationLevel::ReadUncommitted => fetched.high_watermark,
-                };
                 let advanced = self.remote_position().is_some_and(|position| fetched.next_offset > position.offset);
                 if advanced {
-                    self.prefetch.can_long_poll = fetched.next_offset >= visible_end;
+                    self.prefetch.can_long_poll = fetched.next_offset >= fetched.max_offset(isolation);
                     self.prefetch.last_served_round = receive_round;
                     self.prefetch.sequential_fetches = self.prefetch.sequential_fetches.saturating_add(1);
                 }

@@ -38,7 +38,8 @@ fn skipping_ends_while_aborted_records_keep_arriving() {
     let fixture = Fixture::new();
     fixture.ensure_topic("t", 1, 1);
     let partition = fixture.partition("t", 0);
-    let mut fetcher = Fetcher::new(Arc::clone(&fixture.node), FetchOptions { max_bytes: 1, ..FetchOptions::default() });
+    let mut fetcher =
+        Fetcher::new(Arc::clone(&fixture.node), FetchOptions { max_bytes: 1, ..FetchOptions::for_reader() });
     fetcher.assignment_mut().assign_topic(&fixture.node.local_topics().get("t").unwrap());
     let first_idle = (0..10).position(|producer| {
         append_transactional(&partition, producer, 1, Timestamp(1));

@@ -96,13 +96,15 @@ impl GroupFixture {
     }
 }
 
-/// Polls until idle and returns the partition and first offset of each poll, sorted.
+/// Polls until idle and returns the first offset of each partition in each poll, sorted.
 fn first_offsets(consumer: &mut Consumer) -> Vec<(u32, u64)> {
     let mut offsets = Vec::new();
     let mut records = consumer.poll(Duration::ZERO).unwrap();
     while !records.is_empty() {
-        let first = records.iter().next().unwrap().offset().0;
-        offsets.push((records.partition(), first));
+        for partition in records.partitions() {
+            let first = partition.iter().next().unwrap().offset().0;
+            offsets.push((partition.partition(), first));
+        }
         records = consumer.try_poll().unwrap();
     }
     offsets.sort_unstable();

@@ -10,6 +10,7 @@ mod waiting;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use super::consumer_records::{ConsumerRecords, PartitionRecords};
 use super::reader::{Reader, ReaderBuilder};
 use crate::clock::{Clock, ManualClock};
 use crate::config::{Durability, PartitionConfig, TopicConfig};
@@ -130,21 +131,37 @@ fn end_transaction(partition: &Partition, producer: i64, result: TransactionResu
     let _ = partition.append_as_follower(&bytes, partition.leader_epoch()).unwrap();
 }
 
-/// Polls once and returns the topic, partition and offsets, or `None` if there were no records.
+/// Asserts that a poll has returned records from exactly one partition, and returns them.
+#[track_caller]
+fn one_partition(records: &ConsumerRecords) -> &PartitionRecords {
+    let [partition] = records.partitions() else { panic!("expected records from one partition, got {records:?}") };
+    partition
+}
+
+/// Polls once and returns the topic, partition and offsets, or `None` if there were no records. They must all be from
+/// one partition.
 fn poll_once(reader: &mut Reader) -> Result<Option<(String, u32, Vec<u64>)>, Error> {
     let records = reader.try_poll()?;
     let offsets: Vec<_> = records.iter().map(|record| record.offset().0).collect();
     assert_eq!(records.is_empty(), offsets.is_empty());
-    Ok((!records.is_empty()).then(|| (records.topic().to_owned(), records.partition(), offsets)))
+    if records.is_empty() {
+        return Ok(None);
+    }
+    let records = one_partition(&records);
+    Ok(Some((records.topic().to_owned(), records.partition(), offsets)))
 }
 
 /// Polls until idle and returns the topic, partition and offset of every record.
 fn drain(reader: &mut Reader) -> Vec<(String, u32, u64)> {
     let mut consumed = Vec::new();
-    while let Some((topic, partition, offsets)) = poll_once(reader).unwrap() {
-        consumed.extend(offsets.into_iter().map(|offset| (topic.clone(), partition, offset)));
+    loop {
+        let records = reader.try_poll().unwrap();
+        if records.is_empty() {
+            return consumed;
+        }
+        consumed
+            .extend(records.iter().map(|record| (record.topic().to_owned(), record.partition(), record.offset().0)));
     }
-    consumed
 }
 
 /// Returns the offsets in `drained` that belong to one partition.

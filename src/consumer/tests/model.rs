@@ -6,12 +6,12 @@
 use proptest::prelude::*;
 
 use super::{Fixture, append_at, append_transactional, end_transaction, is_out_of_range};
-use crate::consumer::{PartitionSelector, Reader, ReaderBuilder};
+use crate::consumer::{ConsumerRecords, PartitionRecords, PartitionSelector, Reader, ReaderBuilder};
 use crate::error::{Error, OtherError};
 use crate::partition::Partition;
 use crate::record::control::TransactionResult;
 use crate::types::{IsolationLevel, Offset, Timestamp};
-use crate::util::collections::SortedMap;
+use crate::util::collections::{SortedMap, SortedSet};
 
 /// A random operation. `partition` and `to` are reduced modulo the range that applies when the step runs. A `partition`
 /// of `None` selects all partitions.
@@ -279,10 +279,6 @@ impl Model {
         match self.reader.position((model.topic, model.index)) {
             Ok(position) if position.offset.0 < model.start => {
                 model.position = ExpectedPosition::At(position.offset.0);
-                if self.max_records.is_some() {
-                    // Discard the records that were fetched before they were deleted.
-                    self.reader.seek((model.topic, model.index), position).unwrap();
-                }
             }
             Ok(_) => {}
             Err(error) => {
@@ -352,24 +348,7 @@ impl Model {
                 false
             }
             Ok(records) => {
-                let offsets: Vec<_> = records.iter().map(|record| record.offset().0).collect();
-                let model = self
-                    .partitions
-                    .iter_mut()
-                    .find(|model| model.topic == records.topic() && model.index == records.partition());
-                let model = model.unwrap();
-                let next = records.next_offset().0;
-                assert!(!model.paused && !model.is_out_of_range());
-                assert_eq!(offsets, model.visible_offsets(model.position(), next, self.isolation), "{model:?}");
-                match self.max_records {
-                    None => assert_eq!(records.high_watermark().0, model.end()),
-                    Some(max_records) => {
-                        assert!((1..=max_records).contains(&offsets.len()));
-                        // The records may come from an earlier fetch, whose high watermark was lower.
-                        assert!((next..=model.end()).contains(&records.high_watermark().0));
-                    }
-                }
-                model.position = ExpectedPosition::At(next);
+                self.check_records(records);
                 true
             }
             Err(Error::OffsetOutOfRange { partition, requested, log_start_offset, log_end_offset }) => {
@@ -397,6 +376,34 @@ impl Model {
         };
         self.sync_positions();
         made_progress
+    }
+
+    fn check_records(&mut self, records: &ConsumerRecords) {
+        assert!(records.len() <= self.max_records.unwrap_or(usize::MAX));
+        let mut returned = SortedSet::new();
+        for partition in records.partitions() {
+            assert!(returned.insert((partition.topic(), partition.partition())), "{records:?} repeats a partition");
+            self.check_partition(partition);
+        }
+    }
+
+    fn check_partition(&mut self, records: &PartitionRecords) {
+        let offsets: Vec<_> = records.iter().map(|record| record.offset().0).collect();
+        let model = self
+            .partitions
+            .iter_mut()
+            .find(|model| model.topic == records.topic() && model.index == records.partition());
+        let model = model.unwrap();
+        let next = records.next_offset().0;
+        assert!(!offsets.is_empty() && !model.paused && !model.is_out_of_range());
+        assert_eq!(offsets, model.visible_offsets(model.position(), next, self.isolation), "{model:?}");
+        if self.max_records.is_some() {
+            // The records may come from an earlier fetch, whose high watermark was lower.
+            assert!((next..=model.end()).contains(&records.high_watermark().0));
+        } else {
+            assert_eq!(records.high_watermark().0, model.end());
+        }
+        model.position = ExpectedPosition::At(next);
     }
 
     fn assert_drained(&self) {

@@ -6,7 +6,7 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use super::{Fixture, append, insert_topic};
+use super::{Fixture, append, insert_topic, one_partition};
 use crate::clock::{Clock, MonotonicTime, SystemClock};
 use crate::consumer::{ConsumerRecords, PartitionSelector, Reader};
 use crate::error::{Error, Result};
@@ -96,7 +96,7 @@ fn append_wakes_poll_at_any_point() {
                 }
             });
             let records = poll_expecting_wakeup(&mut reader).unwrap();
-            assert_eq!((records.is_empty(), records.partition()), (false, index), "{inject_at}");
+            assert_eq!(one_partition(&records).partition(), index, "{inject_at}");
             assert!(reader.listener_count() <= 2, "only the idle partitions keep their listeners");
         }
     }
@@ -119,7 +119,7 @@ fn topic_change_wakes_poll_at_any_point() {
                 fixture.node.local_topics().publish(topics);
             }
         });
-        assert_eq!(poll_expecting_wakeup(&mut reader).unwrap().partition(), 3, "{inject_at}");
+        assert_eq!(one_partition(&poll_expecting_wakeup(&mut reader).unwrap()).partition(), 3, "{inject_at}");
 
         let (clock, fixture, mut reader) = hooked_fixture();
         clock.set_hook(move |read_count| {
@@ -141,7 +141,7 @@ fn partition_added_during_poll_wakes_it() {
         5.. => append(&fixture.partition("t", 3), 1),
         _ => {}
     });
-    assert_eq!(poll_expecting_wakeup(&mut reader).unwrap().partition(), 3);
+    assert_eq!(one_partition(&poll_expecting_wakeup(&mut reader).unwrap()).partition(), 3);
 }
 
 #[test]
@@ -250,7 +250,7 @@ fn blocked_reader_receives_each_record() {
             request_tx.send(index).unwrap();
             let records = poll_expecting_wakeup(&mut reader).unwrap();
             assert!(!records.is_empty(), "round {round}: poll returned no records");
-            assert_eq!(records.partition(), index);
+            assert_eq!(one_partition(&records).partition(), index);
         }
         drop(request_tx);
     });
@@ -325,7 +325,7 @@ fn poll_visits_only_the_partitions_that_changed() {
     // One visit returns the record, and the next finds the partition idle again.
     for index in [43, 17, 99, 0] {
         fixture.append("t", index, 1);
-        assert_eq!(poll_expecting_wakeup(&mut reader).unwrap().partition(), index);
+        assert_eq!(one_partition(&poll_expecting_wakeup(&mut reader).unwrap()).partition(), index);
         assert!(reader.try_poll().unwrap().is_empty());
     }
     assert_eq!(reader.visit_count(), 108);
@@ -346,6 +346,7 @@ fn append_is_noticed_after_new_partitions_shift_assignment_indexes() {
     assert!(reader.try_poll().unwrap().is_empty());
     fixture.append("b", 1, 1);
     let records = reader.try_poll().unwrap();
+    let records = one_partition(&records);
     assert_eq!((records.topic(), records.partition()), ("b", 1));
 }
 

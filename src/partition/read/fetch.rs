@@ -132,6 +132,8 @@ pub struct FetchData {
     leader_epoch: Option<LeaderEpoch>,
     high_watermark: Offset,
     log_start_offset: Offset,
+    /// The offset up to which the read could have continued without a limit on its size.
+    max_offset: Offset,
     batches: Batches,
     /// For each batch, whether it belongs to an aborted transaction. May be empty if none does.
     aborted: Vec<bool>,
@@ -166,8 +168,16 @@ impl FetchData {
     ) -> Result<Self> {
         let (batches, next_offset) = raw.decode(fetch_offset, isolation_level, max_decompressed_bytes)?;
         let RawFetch { high_watermark, log_start_offset, .. } = raw;
-        let mut fetched =
-            Self { fetch_offset, next_offset, high_watermark, log_start_offset, batches, ..Self::default() };
+        let max_offset = raw.max_offset(isolation_level);
+        let mut fetched = Self {
+            fetch_offset,
+            next_offset,
+            high_watermark,
+            log_start_offset,
+            max_offset,
+            batches,
+            ..Self::default()
+        };
         // The sender's epoch applies only if decoding has reached the end of the sender's read.
         let epoch_of_gap = if next_offset == raw.next_offset { raw.leader_epoch } else { None };
         fetched.leader_epoch = last_fetched_epoch(&fetched, || epoch_of_gap);
@@ -185,6 +195,28 @@ impl FetchData {
     #[must_use]
     pub fn next_offset(&self) -> Offset {
         self.next_offset
+    }
+
+    /// Replaces the end of the readable offsets, which [`Self::has_more`] compares with.
+    #[cfg(feature = "tiering")]
+    pub(in crate::partition) fn with_max_offset(self, max_offset: Offset) -> Self {
+        Self { max_offset, ..self }
+    }
+
+    /// Returns `true` if the read ended before the last offset that was readable at the time.
+    pub(crate) fn has_more(&self) -> bool {
+        self.next_offset < self.max_offset
+    }
+
+    /// Returns the number of records in the visible batches, without decoding them. It exceeds the number that
+    /// [`Self::records`] returns only if the read started inside a batch.
+    pub(crate) fn max_record_count(&self) -> usize {
+        let mut visible = self.visible_batches();
+        let mut count = 0;
+        while let Some(batch) = visible.next() {
+            count += batch.header().record_count() as usize;
+        }
+        count
     }
 
     /// Returns the offset that was requested.
@@ -318,6 +350,16 @@ impl FetchSplitter {
         Self { rest: fetched, next_batch: 0 }
     }
 
+    /// Returns the offset at which the next part starts.
+    pub(crate) const fn start_offset(&self) -> Offset {
+        self.rest.fetch_offset
+    }
+
+    /// Returns the stored size of the batches that were fetched, which no part exceeds.
+    pub(crate) fn size_bytes(&self) -> usize {
+        self.rest.batches.size_bytes()
+    }
+
     /// Like [`Self::split`], but the part has only records below `end`.
     pub(crate) fn split_below(mut self, end: Offset, max_records: usize) -> (FetchData, Option<Self>) {
         let count = self.rest.records().take(max_records).take_while(|record| record.offset() < end).count();
@@ -358,6 +400,15 @@ impl FetchSplitter {
             }
             if wanted == 0 {
                 return (part, Some(self));
+            }
+            let batch_count = header.record_count() as usize;
+            // Most batches fit as a whole, and need not be decoded. The last one is decoded, so that a part that has
+            // reached its limit ends right after a record.
+            if header.base_offset() >= part.fetch_offset && batch_count < wanted {
+                part.batches.push_shared(batch);
+                wanted -= batch_count;
+                self.next_batch += 1;
+                continue;
             }
             let moved = self.rest.batches.move_records(self.next_batch, part.fetch_offset, wanted, &mut part.batches);
             let Some((count, last_offset)) = moved else {
@@ -412,6 +463,11 @@ impl fmt::Debug for FetchedRecords<'_> {
 }
 
 impl FetchedRecords<'_> {
+    pub(crate) fn empty() -> Self {
+        let visible = VisibleBatches { batches: BatchIter::empty(), aborted: [].iter() };
+        Self { visible, current: Records::empty(), fetch_offset: Offset::ZERO }
+    }
+
     /// Moves to the next visible batch. Returns `false` if there is none.
     #[inline(never)]
     fn advance(&mut self) -> bool {
@@ -820,6 +876,7 @@ fn read_segments(
         next_offset: offset,
         high_watermark: offsets.high_watermark,
         log_start_offset: view.log_start(),
+        max_offset,
         ..FetchData::default()
     };
     let mut index = view.segment_index(offset);

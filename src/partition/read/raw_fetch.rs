@@ -27,6 +27,14 @@ pub(crate) struct RawFetch {
 }
 
 impl RawFetch {
+    /// Returns the end of the offsets that were readable at `isolation_level`.
+    pub(crate) const fn max_offset(&self, isolation_level: IsolationLevel) -> Offset {
+        match isolation_level {
+            IsolationLevel::ReadCommitted => self.last_stable_offset,
+            IsolationLevel::ReadUncommitted => self.high_watermark,
+        }
+    }
+
     /// Adds an empty batch if a read of `offsets` has found only a gap. Only a batch moves a follower or a Kafka client
     /// forward, so neither could otherwise reach the end of a log that ends in a gap.
     pub(crate) fn fill_gap(&mut self, offsets: Range<Offset>) {
@@ -70,10 +78,7 @@ impl RawFetch {
         isolation_level: IsolationLevel,
         max_decompressed_bytes: usize,
     ) -> Result<(Batches, Offset)> {
-        let max_offset = match isolation_level {
-            IsolationLevel::ReadCommitted => self.last_stable_offset,
-            IsolationLevel::ReadUncommitted => self.high_watermark,
-        };
+        let max_offset = self.max_offset(isolation_level);
         let mut batches = Batches::new(self.records.clone());
         let mut next_offset = fetch_offset;
         while let Some(rest) = self.records.get(batches.size_bytes()..)

@@ -234,13 +234,14 @@ impl RemoteReader<'_> {
 
     fn decode(&self, fetched: RemoteFetch, offset: Offset, options: ReadOptions) -> Result<FetchData> {
         let RemoteFetch { mut raw, chunk } = fetched;
+        let max_offset = raw.max_offset(options.isolation_level);
         // The read has applied its own limit, which can be the log end offset.
         raw.last_stable_offset = Offset::MAX;
         let max_decompressed_bytes = self.partition.inner.settings.max_decompressed_bytes();
         let result = FetchData::from_raw(raw, offset, options.isolation_level, max_decompressed_bytes);
         match (result, chunk) {
             (Err(Error::InvalidBatch { reason, .. }), Some(chunk)) => Err(chunk.corrupt_batch(offset, reason)),
-            (result, _) => result,
+            (result, _) => Ok(result?.with_max_offset(max_offset)),
         }
     }
 

@@ -24,7 +24,7 @@ fn collect_records(records: &ConsumerRecords, received: &mut Received) {
     for record in records {
         let key = String::from_utf8_lossy(record.key().unwrap()).into_owned();
         let sequence = record.value_str().unwrap().parse().unwrap();
-        received.entry((records.partition(), key)).or_default().push(sequence);
+        received.entry((record.partition(), key)).or_default().push(sequence);
     }
 }
 

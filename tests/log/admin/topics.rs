@@ -9,6 +9,7 @@ use taffrail::testkit::{LogTestExt as _, OtherError};
 use taffrail::{BatchBuilder, Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, TopicConfig};
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
+use crate::support::consumers::OnePartition as _;
 use crate::support::{repository, wait_until};
 
 // Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
@@ -116,7 +117,7 @@ fn reader_receives_produced_records_in_order(mode: Mode) {
     let mut received = Vec::new();
     while received.len() < 1001 {
         let records = reader.poll(Duration::from_secs(10)).unwrap();
-        assert_eq!(records.partition(), metadata.partition);
+        assert_eq!(records.one_partition().partition(), metadata.partition);
         received.extend(records.iter().map(|record| record.value_str().unwrap().to_owned()));
     }
     assert_eq!(received[0], "first");

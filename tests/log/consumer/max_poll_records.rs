@@ -10,7 +10,7 @@ use taffrail::types::Compression;
 use taffrail::{Consumer, Error, Offset, Record};
 
 use crate::support::clients::{ClientFixture, Mode, Poll, local_and_remote};
-use crate::support::consumers::{RecordingListener, committed_offset};
+use crate::support::consumers::{OnePartition as _, RecordingListener, committed_offset};
 
 // Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
@@ -67,7 +67,10 @@ fn polls_split_and_span_batches(mode: Mode) {
     for expected in [0..4, 4..8, 8..12, 12..15] {
         let records = expect_poll(&fixture, &mut reader, expected.clone());
         let position = reader.position(("t", 0)).unwrap();
-        assert_eq!((records.next_offset(), position.offset), (Offset(expected.end), Offset(expected.end)));
+        assert_eq!(
+            (records.one_partition().next_offset(), position.offset),
+            (Offset(expected.end), Offset(expected.end))
+        );
         assert!(position.leader_epoch.is_some());
     }
     expect_poll(&fixture, &mut reader, 0..0);
@@ -98,12 +101,13 @@ fn batch_is_decompressed_once(mode: Mode) {
 fn fetch_is_finished_before_the_next_partition(mode: Mode) {
     let fixture = setup(mode, 2);
     let mut reader = fixture.log.reader().topics(["t"]).max_poll_records(6).open().unwrap();
-    let first = expect_poll(&fixture, &mut reader, 0..6).partition();
+    let first = expect_poll(&fixture, &mut reader, 0..6).one_partition().partition();
     fixture.settle();
     send_batch(&fixture, first, 1, Compression::None);
-    assert_eq!(expect_poll(&fixture, &mut reader, 6..10).partition(), first);
-    assert_eq!(expect_poll(&fixture, &mut reader, 0..6).partition(), 1 - first);
-    assert_eq!(fixture.drain(&mut reader).len(), 5);
+    let records = fixture.poll(&mut reader).unwrap();
+    let polled: Vec<_> = records.iter().map(|record| (record.partition(), record.offset().0)).collect();
+    assert_eq!(polled, [(first, 6), (first, 7), (first, 8), (first, 9), (1 - first, 0), (1 - first, 1)]);
+    assert_eq!(fixture.drain(&mut reader).len(), 9);
 }
 
 fn commit_covers_only_returned_records(mode: Mode) {
@@ -162,23 +166,23 @@ fn seek_discards_unreturned_records(mode: Mode) {
 fn seeking_after_every_poll_starves_no_partition(mode: Mode) {
     let fixture = setup(mode, 2);
     let mut consumer = member(&fixture);
-    let first = expect_poll(&fixture, &mut consumer, 0..3).partition();
+    let first = expect_poll(&fixture, &mut consumer, 0..3).one_partition().partition();
     // Let the other partition's records arrive too.
     fixture.settle();
     consumer.seek(("t", first), Offset(1)).unwrap();
-    assert_eq!(expect_poll(&fixture, &mut consumer, 0..3).partition(), 1 - first);
+    assert_eq!(expect_poll(&fixture, &mut consumer, 0..3).one_partition().partition(), 1 - first);
 }
 
 fn pause_withholds_unreturned_records(mode: Mode) {
     let fixture = setup(mode, 2);
     let mut consumer = member(&fixture);
-    let first = expect_poll(&fixture, &mut consumer, 0..3).partition();
+    let first = expect_poll(&fixture, &mut consumer, 0..3).one_partition().partition();
     consumer.pause(("t", first)).unwrap();
     let other = fixture.drain(&mut consumer);
     assert_eq!(other, (0..10).map(|offset| (format!("t-{}", 1 - first), offset)).collect::<Vec<_>>());
     assert_eq!(consumer.position(("t", first)).unwrap().offset, Offset(3));
     consumer.resume("t").unwrap();
-    assert_eq!(expect_poll(&fixture, &mut consumer, 3..6).partition(), first);
+    assert_eq!(expect_poll(&fixture, &mut consumer, 3..6).one_partition().partition(), first);
 }
 
 fn new_owner_continues_inside_the_batch(mode: Mode) {

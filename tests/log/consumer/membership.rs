@@ -11,7 +11,7 @@ use taffrail::storage::{Fault, MemoryStorage};
 use taffrail::testkit::OtherError;
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
-use crate::support::consumers::{RecordingListener, assigned_names, committed_offset};
+use crate::support::consumers::{OnePartition as _, RecordingListener, assigned_names, committed_offset};
 
 // Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
@@ -36,7 +36,8 @@ fn first_poll_waits_for_assignment(mode: Mode) {
     fixture.send("orders", 1, 3);
     let mut consumer = fixture.member("orders").open().unwrap();
     assert_eq!((assigned_names(&consumer).len(), consumer.member_id()), (0, None));
-    let records = fixture.poll(&mut consumer).unwrap();
+    let polled = fixture.poll(&mut consumer).unwrap();
+    let records = polled.one_partition();
     assert_eq!((records.topic(), records.partition(), records.iter().count()), ("orders", 1, 3));
     assert_eq!(assigned_names(&consumer), ["orders-0", "orders-1", "orders-2", "orders-3"]);
     assert!(consumer.member_id().is_some());

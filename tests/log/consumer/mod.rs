@@ -7,6 +7,7 @@ mod leases;
 mod leaving;
 mod max_poll_records;
 mod membership;
+mod polls;
 mod rebalance_listeners;
 mod seeks;
 mod start_offsets;

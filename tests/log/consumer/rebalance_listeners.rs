@@ -14,7 +14,7 @@ use taffrail::storage::{MemoryStorage, OperationKind};
 use taffrail::{Consumer, Error, Log, Offset, Record, Result, Timestamp, TopicConfig, TopicPartition};
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
-use crate::support::consumers::{RecordingListener, assigned_names, committed_offset};
+use crate::support::consumers::{OnePartition as _, RecordingListener, assigned_names, committed_offset};
 use crate::support::wait_until;
 
 // Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
@@ -226,7 +226,7 @@ fn blocked_poll_takes_part_in_rebalance() {
     std::thread::scope(|scope| {
         let poller = scope.spawn(|| {
             let records = first.poll(Duration::MAX).unwrap();
-            sender.send(records.partition()).unwrap();
+            sender.send(records.one_partition().partition()).unwrap();
         });
         let mut second = log.consumer("g").subscribe(["orders"]).open().unwrap();
         let start = std::time::Instant::now();

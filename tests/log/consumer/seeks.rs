@@ -179,7 +179,7 @@ fn poll_does_not_pass_the_input_of_an_aborted_transaction(mode: Mode) {
     let fixture = setup(mode);
     let mut consumer = abort_after_reading(&fixture);
     for _ in 0..2 {
-        let error = fixture.poll(&mut consumer).map(|records| records.next_offset()).unwrap_err();
+        let error = fixture.poll(&mut consumer).unwrap_err();
         assert!(error.to_string().contains("seek_to_committed"), "{error}");
     }
     consumer.seek_to_committed(All).unwrap();

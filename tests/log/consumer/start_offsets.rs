@@ -5,6 +5,7 @@ use std::time::Duration;
 use taffrail::{Consumer, Error, Offset, StartOffset};
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
+use crate::support::consumers::OnePartition as _;
 
 local_and_remote!(
     group_keeps_its_start_without_a_commit,
@@ -73,14 +74,14 @@ fn start_applies_to_the_partitions_of_other_consumers(mode: Mode) {
 fn commit_covers_partitions_that_no_poll_has_reached(mode: Mode) {
     let fixture = ClientFixture::with_topic(mode, "t", 2);
     (0..2).for_each(|partition| fixture.send("t", partition, 2));
-    let mut consumer = open(&fixture, StartOffset::Earliest);
-    let unread = ("t", 1 - fixture.poll(&mut consumer).unwrap().partition());
+    let mut consumer = fixture.member("t").max_poll_records(2).open().unwrap();
+    let unread = ("t", 1 - fixture.poll(&mut consumer).unwrap().one_partition().partition());
     consumer.commit().unwrap();
     consumer.close().unwrap();
 
     fixture.log.delete_records(unread, Offset(1)).unwrap();
     let mut consumer = fixture.log.consumer("g").assign([unread]).open().unwrap();
-    let result = fixture.poll(&mut consumer).map(|records| records.next_offset());
+    let result = fixture.poll(&mut consumer);
     assert!(matches!(result, Err(Error::OffsetOutOfRange { .. })), "{result:?}");
 }
 

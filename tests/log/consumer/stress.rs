@@ -201,17 +201,17 @@ fn process(
     last_sequences: &Mutex<BTreeMap<u32, BTreeMap<u64, u64>>>,
 ) {
     for record in records {
-        let owner = lock(&shared.owners).get(&records.partition()).copied();
+        let owner = lock(&shared.owners).get(&record.partition()).copied();
         assert!(
             owner == Some(worker_id),
             "worker {worker_id} processed partition {}, which is owned by {owner:?}",
-            records.partition()
+            record.partition()
         );
         let text = record.value_str().unwrap();
         let mut fields = text.split(':').map(|field| field.parse::<u64>().unwrap());
         let [key, sequence, record_id] = std::array::from_fn(|_| fields.next().unwrap());
         let mut last_sequences = lock(last_sequences);
-        let last = last_sequences.entry(records.partition()).or_default().insert(key, sequence);
+        let last = last_sequences.entry(record.partition()).or_default().insert(key, sequence);
         assert!(
             last.is_none_or(|last| sequence == last + 1),
             "worker {worker_id} read sequence {sequence} of key {key} after {last:?}"

@@ -7,6 +7,7 @@ use taffrail::{Error, Offset, Reader};
 
 use super::{append, begin_with_records, create_topic};
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
+use crate::support::consumers::OnePartition as _;
 
 local_and_remote!(
     poll_stops_at_any_offset,
@@ -18,7 +19,7 @@ local_and_remote!(
 fn read_to(reader: &mut Reader, end: u64) -> Vec<u64> {
     let mut offsets = Vec::new();
     while let Some(records) = reader.poll_to(("t", 0), Offset(end), Duration::from_secs(5)).unwrap() {
-        assert!(!records.is_empty() && records.partition() == 0);
+        assert_eq!(records.one_partition().partition(), 0);
         offsets.extend(records.iter().map(|record| record.offset().0));
     }
     offsets
@@ -48,7 +49,7 @@ fn poll_stops_at_any_offset(mode: Mode) {
                 reader.seek(("t", 0), reader.position(("t", 0)).unwrap()).unwrap();
             }
             assert_eq!(read_to(&mut reader, 10), above);
-            assert_eq!(reader.poll(Duration::from_secs(5)).unwrap().partition(), 1);
+            assert_eq!(reader.poll(Duration::from_secs(5)).unwrap().one_partition().partition(), 1);
         }
     }
 }

@@ -12,6 +12,7 @@ use taffrail::{Acks, Error, Log, Offset, Record, Timestamp, TopicConfig};
 use super::{append, begin_with_records, create_topic, offsets, poll_once};
 use crate::support::WATCHDOG;
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
+use crate::support::consumers::OnePartition as _;
 
 // Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
@@ -165,7 +166,7 @@ fn poll_fetches_after_an_offset_reset_even_if_its_timeout_has_expired(mode: Mode
     let mut reader =
         fixture.log.reader().topics(["t"]).offset_reset_policy(OffsetResetPolicy::Earliest).open().unwrap();
     reader.seek(("t", 0), Offset(9)).unwrap();
-    assert_eq!(fixture.poll(&mut reader).unwrap().next_offset(), Offset(1));
+    assert_eq!(fixture.poll(&mut reader).unwrap().one_partition().next_offset(), Offset(1));
 }
 
 fn read_committed_stops_at_open_transaction(mode: Mode) {

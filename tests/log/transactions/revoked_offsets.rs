@@ -39,7 +39,7 @@ fn process(fixture: &ClientFixture, consumer: &mut Consumer, transaction: &Trans
     for _ in 0..polls {
         let records = fixture.poll(consumer).unwrap();
         for record in &records {
-            let output = format!("{}-{}", records.partition(), record.offset());
+            let output = format!("{}-{}", record.partition(), record.offset());
             transaction.send("results", Record::new(&output)).unwrap();
             processed += 1;
         }

@@ -102,8 +102,9 @@ fn copy(log: &Log, name: &str, commits: &AtomicU32) {
             transaction.abort().unwrap();
         }
         let transaction = producer.begin().unwrap();
-        for value in records.iter().map(|record| record.value_str().unwrap()) {
-            transaction.send(name, Record::new(value).partition(records.partition())).unwrap();
+        for record in &records {
+            let value = record.value_str().unwrap();
+            transaction.send(name, Record::new(value).partition(record.partition())).unwrap();
             ended += u32::from(value == END);
         }
         transaction.send_offsets(consumer.transaction_offsets()).unwrap();

@@ -124,8 +124,8 @@ pub(super) fn assert_exactly_once(log: &Log, topic: &str, counts: &[u32]) {
     while ended < PARTITIONS {
         let records = reader.poll(WATCHDOG).unwrap();
         assert!(!records.is_empty(), "{topic} ends at {next:?} instead of {counts:?}");
-        let partition = records.partition() as usize;
         for record in &records {
+            let partition = record.partition() as usize;
             if let Some((writer, number)) = record.value_str().unwrap().split_once(' ') {
                 let expected = &mut next[partition][writer.parse::<usize>().unwrap()];
                 assert_eq!(number.parse(), Ok(*expected), "{topic}-{partition} at offset {}", record.offset());
