@@ -399,6 +399,12 @@ impl<T: Into<String>> From<(T, u32)> for TopicPartition {
     }
 }
 
+impl<T: AsRef<str>> From<&(T, u32)> for TopicPartition {
+    fn from((topic, partition): &(T, u32)) -> Self {
+        Self { topic: topic.as_ref().to_owned(), partition: *partition }
+    }
+}
+
 impl From<&TopicPartition> for TopicPartition {
     fn from(topic_partition: &TopicPartition) -> Self {
         topic_partition.clone()

@@ -77,8 +77,8 @@ impl ConsumerBuilder {
     ///
     /// The topics need not exist yet. Topics and partitions that are created later are assigned automatically. The
     /// first poll emits a `tracing` warning for each unknown topic.
-    pub fn subscribe(mut self, topics: impl IntoIterator<Item = impl Into<String>>) -> Self {
-        self.details.subscription.topics.extend(topics.into_iter().map(Into::into));
+    pub fn subscribe(mut self, topics: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
+        self.details.subscription.topics.extend(topics.into_iter().map(|name| name.as_ref().to_owned()));
         self
     }
 

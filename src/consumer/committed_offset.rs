@@ -56,6 +56,25 @@ impl From<Position> for CommittedOffset {
     }
 }
 
+// These three let a commit take a borrowed map of offsets.
+impl From<&Offset> for CommittedOffset {
+    fn from(offset: &Offset) -> Self {
+        Self::from(*offset)
+    }
+}
+
+impl From<&Position> for CommittedOffset {
+    fn from(position: &Position) -> Self {
+        Self::from(*position)
+    }
+}
+
+impl From<&Self> for CommittedOffset {
+    fn from(offset: &Self) -> Self {
+        offset.clone()
+    }
+}
+
 impl From<state_machine::OffsetAndMetadata> for CommittedOffset {
     fn from(
         state_machine::OffsetAndMetadata { offset, leader_epoch, metadata, .. }: state_machine::OffsetAndMetadata,

@@ -646,8 +646,8 @@ impl Consumer {
     /// - [`Error::InvalidName`] if a topic name is invalid.
     /// - [`Error::InvalidConfig`] if `topics` is empty or partitions are assigned manually.
     /// - [`Error::Closed`] if the log is closed.
-    pub fn subscribe(&mut self, topics: impl IntoIterator<Item = impl Into<String>>) -> Result<()> {
-        let topics = topics.into_iter().map(Into::into).collect();
+    pub fn subscribe(&mut self, topics: impl IntoIterator<Item = impl AsRef<str>>) -> Result<()> {
+        let topics = topics.into_iter().map(|name| name.as_ref().to_owned()).collect();
         self.resubscribe(Subscription { topics, ..Subscription::default() })
     }
 

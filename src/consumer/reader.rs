@@ -53,8 +53,8 @@ impl ReaderBuilder {
     ///
     /// Partitions created later are assigned too. They are read from the beginning, regardless of the start offset.
     #[doc(alias = "subscribe")]
-    pub fn topics(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
-        self.topics.extend(names.into_iter().map(Into::into));
+    pub fn topics(mut self, names: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
+        self.topics.extend(names.into_iter().map(|name| name.as_ref().to_owned()));
         self
     }
 

@@ -1,5 +1,6 @@
 //! Tests the standard traits and conversions of the public types.
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::hash::Hash;
 use std::io;
@@ -119,4 +120,21 @@ fn error_converts_to_io_error_and_back() {
         assert_eq!((converted.kind(), converted.to_string()), (kind, error.to_string()));
         assert_eq!(converted.downcast::<Error>().unwrap().kind(), error.kind());
     }
+}
+
+#[test]
+fn clients_accept_borrowed_collections() {
+    let fixture = ClientFixture::with_topic(Mode::Local, "t", 2);
+    let names: &[&str] = &["t"];
+    let partitions: &[(&str, u32)] = &[("t", 0), ("t", 1)];
+    assert_eq!(fixture.log.reader().topics(names).open().unwrap().assignment().len(), 2);
+    assert_eq!(fixture.log.reader().partitions(partitions).open().unwrap().assignment().len(), 2);
+    fixture.log.consumer("subscribed").subscribe(names).open().unwrap().subscribe(names).unwrap();
+
+    let mut consumer = fixture.log.consumer("assigned").assign(partitions).open().unwrap();
+    consumer.commit_offsets(&BTreeMap::from([(("t".to_owned(), 0), Offset(3))])).unwrap();
+    consumer.commit_offsets(&BTreeMap::from([(("t", 1), consumer::Position::from(Offset(4)))])).unwrap();
+    let committed: BTreeMap<_, _> = consumer.committed(partitions).unwrap().into_iter().collect();
+    assert_eq!(committed.values().map(|committed| committed.offset).collect::<Vec<_>>(), [Offset(3), Offset(4)]);
+    consumer.commit_offsets(&committed).unwrap();
 }

@@ -98,8 +98,8 @@ impl<'a> KafkaExport<'a> {
 
     /// Exports only these topics, and only the offsets that were committed for them. Default: empty, which exports all
     /// topics.
-    pub fn topics(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
-        self.options.topics = names.into_iter().map(Into::into).collect();
+    pub fn topics(mut self, names: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
+        self.options.topics = names.into_iter().map(|name| name.as_ref().to_owned()).collect();
         self
     }
 
