@@ -5,14 +5,21 @@ use super::fetcher::FetchOptions;
 use super::position::{OffsetResetPolicy, StartOffset};
 use super::reader::ReaderBuilder;
 use crate::config::settings::{
-    COMMON_CLIENT_PROPERTIES, Lookup, NO_CONNECTIONS, ParseResult, Setter, Unsupported, parse_bool, parse_duration,
-    parse_enum, parse_number, set,
+    Alias, COMMON_CLIENT_PROPERTIES, Lookup, NO_CONNECTIONS, ParseResult, Setter, Unsupported, parse_bool,
+    parse_duration, parse_enum, parse_number, set,
 };
 #[cfg(doc)]
 use crate::error::Error;
 use crate::error::Result;
 use crate::log::group::state_machine::Assignor;
 use crate::types::{IsolationLevel, Named};
+
+/// librdkafka's names for Kafka's properties.
+const ALIASES: &[Alias] = &[
+    ("fetch.message.max.bytes", "max.partition.fetch.bytes"),
+    ("fetch.wait.max.ms", "fetch.max.wait.ms"),
+    ("metadata.broker.list", "bootstrap.servers"),
+];
 
 const FETCH_SETTERS: &[Setter<FetchOptions>] = &[
     ("isolation.level", |options, text| set(&mut options.isolation, parse_enum(IsolationLevel::NAMES, text))),
@@ -83,14 +90,15 @@ const UNSUPPORTED_IN_READERS: &[Unsupported] = &[Unsupported {
     reason: "a reader does not belong to a group; use Log::consumer",
 }];
 
-/// Applies `auto.offset.reset`, which covers both a missing position and one that is out of range.
+/// Applies `auto.offset.reset`, which covers both a missing position and one that is out of range. Also accepts
+/// librdkafka's names for its values.
 fn set_offset_reset(start: &mut StartOffset, options: &mut FetchOptions, text: &str) -> ParseResult<()> {
     match text {
-        "earliest" => {
+        "earliest" | "smallest" | "beginning" => {
             *start = StartOffset::Earliest;
             options.offset_reset_policy = OffsetResetPolicy::Earliest;
         }
-        "latest" => {
+        "latest" | "largest" | "end" => {
             *start = StartOffset::Latest;
             options.offset_reset_policy = OffsetResetPolicy::Latest;
         }
@@ -116,7 +124,8 @@ fn finish(lookup: Lookup<'_>, options: &mut FetchOptions) -> Result<()> {
 }
 
 impl ConsumerBuilder {
-    /// Sets a value by its Kafka property name. The [guide][crate::guide::configuration] lists the keys.
+    /// Sets a value by its Kafka property name, or librdkafka's. The [guide][crate::guide::configuration] lists the
+    /// keys.
     ///
     /// - `auto.offset.reset` sets both [`start_offset`](Self::start_offset) and
     ///   [`offset_reset_policy`](Self::offset_reset_policy). As in Kafka, records that were deleted before they were
@@ -143,7 +152,8 @@ impl ConsumerBuilder {
     ///   checked by [`open`](Self::open).
     #[cfg_attr(not(feature = "cluster"), doc = "", doc = "[crate::guide::configuration]: crate#cargo-features")]
     pub fn set(mut self, key: &str, value: &str) -> Result<Self> {
-        let lookup = Lookup::new("consumer", key, value).setters(CONSUMER_SETTERS.iter().copied(), &mut self);
+        let lookup = Lookup::new("consumer", key, value).aliases(ALIASES);
+        let lookup = lookup.setters(CONSUMER_SETTERS.iter().copied(), &mut self);
         finish(lookup, &mut self.options)?;
         Ok(self)
     }
@@ -170,7 +180,8 @@ impl ReaderBuilder {
     /// - [`Error::InvalidConfig`] if the value is malformed or not supported. Ranges are
     ///   checked by [`open`](Self::open).
     pub fn set(mut self, key: &str, value: &str) -> Result<Self> {
-        let lookup = Lookup::new("reader", key, value).setters(READER_SETTERS.iter().copied(), &mut self);
+        let lookup = Lookup::new("reader", key, value).aliases(ALIASES);
+        let lookup = lookup.setters(READER_SETTERS.iter().copied(), &mut self);
         finish(lookup.unsupported(UNSUPPORTED_IN_READERS), &mut self.options)?;
         Ok(self)
     }

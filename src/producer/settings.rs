@@ -3,13 +3,24 @@
 use super::builder::{BufferFullPolicy, ProducerBuilder, ProducerConfig};
 use super::transaction::TransactionalProducerBuilder;
 use crate::config::settings::{
-    COMMON_CLIENT_PROPERTIES, COMPRESSION_LEVELS, Lookup, NO_CONNECTIONS, Setter, Unsupported, parse_bool,
+    Alias, COMMON_CLIENT_PROPERTIES, COMPRESSION_LEVELS, Lookup, NO_CONNECTIONS, Setter, Unsupported, parse_bool,
     parse_duration, parse_enum, parse_number, set,
 };
 #[cfg(doc)]
 use crate::error::Error;
 use crate::error::Result;
 use crate::types::{Acks, Compression, Named};
+
+/// librdkafka's names for Kafka's properties.
+const ALIASES: &[Alias] = &[
+    ("request.required.acks", "acks"),
+    ("queue.buffering.max.ms", "linger.ms"),
+    ("message.timeout.ms", "delivery.timeout.ms"),
+    ("compression.codec", "compression.type"),
+    ("message.send.max.retries", "retries"),
+    ("max.in.flight", "max.in.flight.requests.per.connection"),
+    ("metadata.broker.list", "bootstrap.servers"),
+];
 
 const SETTERS: &[Setter<ProducerConfig>] = &[
     ("acks", |config, text| set(&mut config.acks, parse_enum(Acks::NAMES, text))),
@@ -22,6 +33,10 @@ const SETTERS: &[Setter<ProducerConfig>] = &[
         set(&mut config.batch_size, parse_number(text, "bytes").map(|bytes: usize| bytes.max(1)))
     }),
     ("buffer.memory", |config, text| set(&mut config.buffer_memory, parse_number(text, "bytes"))),
+    // librdkafka's form of `buffer.memory`.
+    ("queue.buffering.max.kbytes", |config, text| {
+        set(&mut config.buffer_memory, parse_number(text, "KiB").map(|kibibytes: usize| kibibytes.saturating_mul(1024)))
+    }),
     ("max.block.ms", |config, text| {
         set(&mut config.buffer_full_policy, parse_duration(text).map(BufferFullPolicy::Block))
     }),
@@ -92,7 +107,8 @@ fn finish(lookup: Lookup<'_>, config: &mut ProducerConfig) -> Result<()> {
 }
 
 impl ProducerBuilder {
-    /// Sets a value by its Kafka property name. The [guide][crate::guide::configuration] lists the keys.
+    /// Sets a value by its Kafka property name, or librdkafka's. The [guide][crate::guide::configuration] lists the
+    /// keys.
     ///
     /// ```
     /// # let directory = tempfile::tempdir()?;
@@ -109,7 +125,7 @@ impl ProducerBuilder {
     ///   checked by [`open`](Self::open).
     #[cfg_attr(not(feature = "cluster"), doc = "", doc = "[crate::guide::configuration]: crate#cargo-features")]
     pub fn set(mut self, key: &str, value: &str) -> Result<Self> {
-        finish(Lookup::new("producer", key, value), &mut self.config)?;
+        finish(Lookup::new("producer", key, value).aliases(ALIASES), &mut self.config)?;
         Ok(self)
     }
 
@@ -138,7 +154,8 @@ impl TransactionalProducerBuilder {
     /// - [`Error::InvalidConfig`] if the value is malformed or not supported. Ranges are
     ///   checked by [`open`](Self::open).
     pub fn set(mut self, key: &str, value: &str) -> Result<Self> {
-        let lookup = Lookup::new("producer", key, value).setters(TRANSACTIONAL_SETTERS.iter().copied(), &mut self);
+        let lookup = Lookup::new("producer", key, value).aliases(ALIASES);
+        let lookup = lookup.setters(TRANSACTIONAL_SETTERS.iter().copied(), &mut self);
         finish(lookup.unsupported(UNSUPPORTED_IN_TRANSACTIONS), &mut self.producer.config)?;
         Ok(self)
     }

@@ -217,6 +217,38 @@ fn consumer_keys_match_the_typed_methods() {
 }
 
 #[test]
+fn librdkafka_names_match_those_of_kafka() {
+    let log = memory_log();
+    let producer = |settings| log.producer().seed(1).set_all(pairs(settings));
+    let librdkafka = "request.required.acks=1 queue.buffering.max.ms=7 queue.buffering.max.kbytes=3
+        message.timeout.ms=5000 compression.codec=lz4";
+    let kafka = "acks=1 linger.ms=7 buffer.memory=3072 delivery.timeout.ms=5000 compression.type=lz4";
+    assert_same_builder(producer(librdkafka), producer(kafka).unwrap());
+
+    let transactional = |key| log.transactional_producer("id").seed(1).set(key, "5000");
+    assert_same_builder(transactional("message.timeout.ms"), transactional("delivery.timeout.ms").unwrap());
+    assert!(message(transactional("queue.buffering.max.ms")).contains("stays open"));
+
+    let librdkafka = "fetch.message.max.bytes=9 auto.offset.reset=largest";
+    let kafka = "max.partition.fetch.bytes=9 auto.offset.reset=latest";
+    let consumer = |settings| log.consumer("g").set_all(pairs(settings));
+    assert_same_builder(consumer(librdkafka), consumer(kafka).unwrap());
+    assert_same_builder(log.reader().set_all(pairs(librdkafka)), log.reader().set_all(pairs(kafka)).unwrap());
+}
+
+#[test]
+fn suggested_key_is_one_that_can_be_set() {
+    let log = memory_log();
+    for key in ["socket.timeout.ms", "request.timeout", "retry.ms", "metadata.age.ms"] {
+        let Err(Error::Other(OtherError::UnknownSetting { closest, .. })) = log.producer().set(key, "7") else {
+            panic!("{key} is known");
+        };
+        let result = log.producer().set(closest, "7");
+        assert!(result.is_ok(), "{key}: {result:?}");
+    }
+}
+
+#[test]
 fn unknown_key_names_the_closest_valid_key() {
     let log = memory_log();
     let assert_closest = |cases: &str, set: &dyn Fn(&str) -> Option<Error>| {

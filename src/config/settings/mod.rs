@@ -118,6 +118,9 @@ pub(crate) const COMMON_CLIENT_PROPERTIES: &[Unsupported] = &[
     },
 ];
 
+/// Another name for a property, followed by the property's own name.
+pub(crate) type Alias = (&'static str, &'static str);
+
 /// The reason given for rejecting a client's network properties.
 pub(crate) const NO_CONNECTIONS: &str = "clients run inside the log's process and have no connections of their own; \
                                          to connect several logs, pass a Transport to LogBuilder::cluster";
@@ -135,13 +138,21 @@ pub(crate) struct Lookup<'a> {
     key: &'a str,
     value: &'a str,
     outcome: Option<Result<()>>,
-    /// The valid keys in the tables that were searched.
+    /// The keys with a setter in the tables that were searched. Any other suggestion would probably be rejected too.
     valid_keys: Vec<&'static str>,
 }
 
 impl<'a> Lookup<'a> {
     pub(crate) const fn new(kind: &'static str, key: &'a str, value: &'a str) -> Self {
         Self { kind, key, value, outcome: None, valid_keys: Vec::new() }
+    }
+
+    /// Replaces the key if `table` lists it as another name of a property. Call this before searching any table.
+    pub(crate) fn aliases(mut self, table: &[Alias]) -> Self {
+        if let Some((_, property)) = table.iter().find(|(alias, _)| *alias == self.key) {
+            self.key = property;
+        }
+        self
     }
 
     /// Applies the value to `target` if `table` has the key.
@@ -160,9 +171,6 @@ impl<'a> Lookup<'a> {
     pub(crate) fn unsupported(mut self, table: &[Unsupported]) -> Self {
         for Unsupported { keys, reason } in table {
             for &(key, accepted) in *keys {
-                if accepted.is_some() {
-                    self.valid_keys.push(key);
-                }
                 let is_match = if key.ends_with('.') { self.key.starts_with(key) } else { key == self.key };
                 if self.outcome.is_some() || !is_match {
                     continue;
