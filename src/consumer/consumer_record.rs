@@ -52,9 +52,10 @@ impl Deref for ConsumerRecord {
     }
 }
 
+/// Copies the key, value and headers, like the conversion from a [`ConsumerRecordView`].
 impl<'a> From<&'a ConsumerRecord> for Record<'a> {
     fn from(record: &'a ConsumerRecord) -> Self {
-        Self::from(&record.record)
+        copy_for_sending(record.record.view())
     }
 }
 
@@ -93,14 +94,22 @@ impl<'a> Deref for ConsumerRecordView<'a> {
     }
 }
 
+/// Copies the key, value and headers. The copy gets a new timestamp when it is sent, because retention would delete it
+/// at once if it kept an old one.
 impl<'a> From<ConsumerRecordView<'a>> for Record<'a> {
     fn from(record: ConsumerRecordView<'a>) -> Self {
-        Self::from(record.record)
+        copy_for_sending(record.record)
     }
 }
 
 impl<'a> From<&ConsumerRecordView<'a>> for Record<'a> {
     fn from(record: &ConsumerRecordView<'a>) -> Self {
-        Self::from(record.record)
+        copy_for_sending(record.record)
     }
+}
+
+fn copy_for_sending(record: RecordView<'_>) -> Record<'_> {
+    let mut copy = Record::from(record);
+    copy.timestamp = None;
+    copy
 }

@@ -32,8 +32,9 @@ use crate::types::{Compression, LeaderEpoch, Offset, ProducerEpoch, ProducerId, 
 /// # let _ = (record, tombstone, owned);
 /// ```
 ///
-/// To send a consumed record again, use `Record::from(&consumed)`. That keeps its key, value, headers and timestamp,
-/// but not its partition. Retention counts from the timestamp, so consider setting a new one.
+/// To send a consumed record again, use `Record::from(&consumed)`. That keeps its key, value and headers, and the
+/// producer gives it a new partition and timestamp. A copy of a record that was read from a
+/// [`Partition`](crate::Partition) or a segment also keeps its timestamp.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[must_use]
 pub struct Record<'a> {
