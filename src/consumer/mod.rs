@@ -67,6 +67,6 @@ pub use handle::Consumer;
 pub(crate) use membership::MembershipManager;
 pub use position::{OffsetResetPolicy, Position, StartOffset};
 pub use reader::{Reader, ReaderBuilder};
-pub use rebalance::{RebalanceContext, RebalanceListener};
+pub use rebalance::{ListenerResult, RebalanceContext, RebalanceListener};
 pub use subscription_state::PartitionSelector;
 pub use waker::PollWaker;

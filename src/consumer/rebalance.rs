@@ -10,29 +10,32 @@
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::Arc;
 use std::task::{Poll, ready};
 
 use super::committed_offset::{CommittedOffset, to_explicit_offsets};
 use super::core::ConsumerCore;
 use super::position::Position;
 use super::subscription_state::PartitionSelector;
-#[cfg(doc)]
-use crate::error::Error;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::log::close_timer::CloseTimer;
 use crate::log::group::state_machine::{AssignmentChanges, PartitionSet};
 use crate::types::TopicPartition;
+
+/// The result of a [`RebalanceListener`] callback. `?` converts any error type to it.
+pub type ListenerResult = std::result::Result<(), Box<dyn std::error::Error + Send + Sync>>;
 
 /// Callbacks for changes to a [`Consumer`](crate::Consumer)'s assignment. Equivalent to Kafka's
 /// `ConsumerRebalanceListener`.
 ///
 /// The callbacks run during a poll or [`Consumer::close`](crate::Consumer::close), or when a seek or pause joins the
-/// group. An error does not stop the rebalance: the change is applied, and the call then returns the error.
+/// group. An error does not stop the rebalance: the change is applied, and the call then returns the error. It
+/// returns an [`Error`] as it is, and wraps any other type in [`Error::RebalanceListener`].
 ///
 /// ```
 /// use std::time::Duration;
-/// use taffrail::consumer::{RebalanceContext, RebalanceListener};
-/// use taffrail::{Log, Result, TopicConfig, TopicPartition};
+/// use taffrail::consumer::{ListenerResult, RebalanceContext, RebalanceListener};
+/// use taffrail::{Log, TopicConfig, TopicPartition};
 ///
 /// struct CommitOnRevoke;
 ///
@@ -41,16 +44,17 @@ use crate::types::TopicPartition;
 ///         &mut self,
 ///         context: &mut RebalanceContext<'_>,
 ///         _: &[TopicPartition],
-///     ) -> Result<()> {
+///     ) -> ListenerResult {
 ///         // The next owner resumes where this consumer stopped.
-///         context.commit()
+///         context.commit()?;
+///         Ok(())
 ///     }
 ///
 ///     fn on_partitions_lost(
 ///         &mut self,
 ///         _: &mut RebalanceContext<'_>,
 ///         partitions: &[TopicPartition],
-///     ) -> Result<()> {
+///     ) -> ListenerResult {
 ///         println!("too late to commit {partitions:?}");
 ///         Ok(())
 ///     }
@@ -80,7 +84,7 @@ pub trait RebalanceListener: Send {
         &mut self,
         context: &mut RebalanceContext<'_>,
         partitions: &[TopicPartition],
-    ) -> Result<()> {
+    ) -> ListenerResult {
         let _ = (context, partitions);
         Ok(())
     }
@@ -98,7 +102,7 @@ pub trait RebalanceListener: Send {
         &mut self,
         context: &mut RebalanceContext<'_>,
         partitions: &[TopicPartition],
-    ) -> Result<()> {
+    ) -> ListenerResult {
         let _ = (context, partitions);
         Ok(())
     }
@@ -114,7 +118,11 @@ pub trait RebalanceListener: Send {
     /// An error is returned from the poll or close, unless a fatal membership error takes precedence. The partitions
     /// are unassigned regardless.
     #[doc(alias = "onPartitionsLost")]
-    fn on_partitions_lost(&mut self, context: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> Result<()> {
+    fn on_partitions_lost(
+        &mut self,
+        context: &mut RebalanceContext<'_>,
+        partitions: &[TopicPartition],
+    ) -> ListenerResult {
         self.on_partitions_revoked(context, partitions)
     }
 }
@@ -340,11 +348,15 @@ impl Rebalancer {
         }
         let Some(listener) = &mut self.listener else { return Ok(()) };
         let mut context = RebalanceContext { core, is_lost: event == RebalanceEvent::Lost };
-        match event {
+        let result = match event {
             RebalanceEvent::Assigned => listener.on_partitions_assigned(&mut context, partitions),
             RebalanceEvent::Revoked => listener.on_partitions_revoked(&mut context, partitions),
             RebalanceEvent::Lost => listener.on_partitions_lost(&mut context, partitions),
-        }
+        };
+        result.map_err(|error| match error.downcast::<Error>() {
+            Ok(own_error) => *own_error,
+            Err(cause) => Error::RebalanceListener { cause: Arc::from(cause) },
+        })
     }
 }
 

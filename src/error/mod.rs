@@ -966,6 +966,14 @@ pub enum Error {
         /// A description of what happened.
         detail: String,
     },
+    /// A callback of a consumer's rebalance listener returned the application's own error. The assignment has changed
+    /// regardless.
+    #[error("the rebalance listener failed: {cause}")]
+    #[non_exhaustive]
+    RebalanceListener {
+        /// The listener's error. Use `downcast_ref` to get its type.
+        cause: Arc<dyn std::error::Error + Send + Sync>,
+    },
     /// A thread panicked during the operation, or an internal invariant does not hold. The outcome is unknown.
     #[error("internal error: {reason}")]
     #[non_exhaustive]
@@ -1095,6 +1103,7 @@ impl Clone for Error {
             Self::DeliveryUnknown { partition, cause } => {
                 Self::DeliveryUnknown { partition: partition.clone(), cause: Arc::clone(cause) }
             }
+            Self::RebalanceListener { cause } => Self::RebalanceListener { cause: Arc::clone(cause) },
             Self::Internal { reason } => Self::Internal { reason },
             Self::FlushIncomplete { cause } => Self::FlushIncomplete { cause: Arc::clone(cause) },
             Self::Tier { location, problem, detail } => {
@@ -1365,6 +1374,7 @@ impl Error {
             | Self::TransactionTimedOut { .. }
             | Self::TransactionAborted
             | Self::InvalidTransactionState { .. }
+            | Self::RebalanceListener { .. }
             | Self::Internal { .. } => ErrorKind::NonRetriable,
             Self::Tier { problem, .. } => problem.kind(),
             Self::Other(error) => error.kind(),

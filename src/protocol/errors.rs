@@ -175,6 +175,8 @@ macro_rules! error_codes {
                 | Error::Forked
                 | Error::Locked { .. }
                 | Error::Other(OtherError::MetadataNotLoaded) => BROKER_NOT_AVAILABLE,
+                // Only a consumer returns this error, so no node sends it.
+                Error::RebalanceListener { .. } => UNKNOWN_SERVER_ERROR,
                 Error::Other(OtherError::Remote { code: 0, .. }) => UNKNOWN_SERVER_ERROR,
                 Error::Other(OtherError::Remote { code, .. }) => *code,
             }
@@ -189,6 +191,7 @@ macro_rules! error_codes {
                 | Error::Forked
                 | Error::Locked { .. }
                 | Error::Other(OtherError::MetadataNotLoaded)
+                | Error::RebalanceListener { .. }
         }
     };
 }

@@ -9,7 +9,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use taffrail::consumer::{ConsumerBuilder, ConsumerRecordView, ConsumerRecords, RebalanceContext, RebalanceListener};
+use taffrail::consumer::{
+    ConsumerBuilder, ConsumerRecordView, ConsumerRecords, ListenerResult, RebalanceContext, RebalanceListener,
+};
 use taffrail::producer::TransactionalProducer;
 use taffrail::types::IsolationLevel::ReadCommitted;
 use taffrail::{Acks, Consumer, Error, Log, Record, Result, TopicPartition};
@@ -257,14 +259,18 @@ impl Context {
 }
 
 impl RebalanceListener for Recorder {
-    fn on_partitions_assigned(&mut self, _: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> Result<()> {
+    fn on_partitions_assigned(
+        &mut self,
+        _: &mut RebalanceContext<'_>,
+        partitions: &[TopicPartition],
+    ) -> ListenerResult {
         for name in partitions {
             self.record(Event::Assigned { partition: partition_number(&name.topic, name.partition) });
         }
         Ok(())
     }
 
-    fn on_partitions_revoked(&mut self, _: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> Result<()> {
+    fn on_partitions_revoked(&mut self, _: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> ListenerResult {
         for name in partitions {
             self.record(Event::Revoked { partition: partition_number(&name.topic, name.partition) });
         }

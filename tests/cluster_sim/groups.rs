@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use taffrail::consumer::{PartitionRecords, RebalanceContext, RebalanceListener};
+use taffrail::consumer::{ListenerResult, PartitionRecords, RebalanceContext, RebalanceListener};
 use taffrail::types::IsolationLevel::ReadCommitted;
-use taffrail::{Consumer, Log, Offset, Result, TopicPartition};
+use taffrail::{Consumer, Log, Offset, TopicPartition};
 
 use crate::model::{Process, SharedModel, partition_of};
 use crate::plan::{EVENT_PARTITIONS, EVENTS, PartitionId, millis};
@@ -98,17 +98,21 @@ impl Listener {
 }
 
 impl RebalanceListener for Listener {
-    fn on_partitions_assigned(&mut self, _: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> Result<()> {
+    fn on_partitions_assigned(
+        &mut self,
+        _: &mut RebalanceContext<'_>,
+        partitions: &[TopicPartition],
+    ) -> ListenerResult {
         self.record("partitions assigned", partitions, /* is assigned */ true);
         Ok(())
     }
 
-    fn on_partitions_revoked(&mut self, _: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> Result<()> {
+    fn on_partitions_revoked(&mut self, _: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> ListenerResult {
         self.record("partitions revoked", partitions, /* is assigned */ false);
         Ok(())
     }
 
-    fn on_partitions_lost(&mut self, _: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> Result<()> {
+    fn on_partitions_lost(&mut self, _: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> ListenerResult {
         self.record("partitions lost", partitions, /* is assigned */ false);
         Ok(())
     }

@@ -7,8 +7,8 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use futures_core::Stream;
-use taffrail::consumer::{RebalanceContext, RebalanceListener};
-use taffrail::{Error, Offset, Record, Result, TopicPartition};
+use taffrail::consumer::{ListenerResult, RebalanceContext, RebalanceListener};
+use taffrail::{Error, Offset, Record, TopicPartition};
 
 use super::executor::{IS_EXECUTOR, block_on, on_executor, poll_once};
 use super::fixture::Fixture;
@@ -154,9 +154,10 @@ fn slow_receiver_starves_no_partition(fixture: &Fixture) {
 struct CommitOnRevoke;
 
 impl RebalanceListener for CommitOnRevoke {
-    fn on_partitions_revoked(&mut self, context: &mut RebalanceContext<'_>, _: &[TopicPartition]) -> Result<()> {
+    fn on_partitions_revoked(&mut self, context: &mut RebalanceContext<'_>, _: &[TopicPartition]) -> ListenerResult {
         assert!(!IS_EXECUTOR.get());
-        context.commit()
+        context.commit()?;
+        Ok(())
     }
 }
 
@@ -194,7 +195,7 @@ fn fetched_records_are_withheld_once_another_member_owns_them() {
 struct PanicOnAssign;
 
 impl RebalanceListener for PanicOnAssign {
-    fn on_partitions_assigned(&mut self, _: &mut RebalanceContext<'_>, _: &[TopicPartition]) -> Result<()> {
+    fn on_partitions_assigned(&mut self, _: &mut RebalanceContext<'_>, _: &[TopicPartition]) -> ListenerResult {
         panic!("a bug in the listener");
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use taffrail::consumer::{RebalanceContext, RebalanceListener};
+use taffrail::consumer::{ListenerResult, RebalanceContext, RebalanceListener};
 use taffrail::testkit::OtherError;
 use taffrail::{Error, Result, TopicPartition};
 
@@ -61,7 +61,7 @@ impl RebalanceListener for RecordingListener {
         &mut self,
         context: &mut RebalanceContext<'_>,
         partitions: &[TopicPartition],
-    ) -> Result<()> {
+    ) -> ListenerResult {
         self.assigned.extend(partitions.iter().cloned());
         let mut positions = fetch_positions(context, partitions.iter());
         // A lookup that succeeds also initializes the partitions whose lookups had failed. The model must learn those
@@ -78,7 +78,7 @@ impl RebalanceListener for RecordingListener {
         &mut self,
         context: &mut RebalanceContext<'_>,
         partitions: &[TopicPartition],
-    ) -> Result<()> {
+    ) -> ListenerResult {
         let positions = fetch_positions(context, self.assigned.iter());
         let commit_result = if self.commit_on_revoke { Some(context.commit()) } else { None };
         self.assigned.retain(|topic_partition| !partitions.contains(topic_partition));
@@ -86,7 +86,11 @@ impl RebalanceListener for RecordingListener {
         Ok(())
     }
 
-    fn on_partitions_lost(&mut self, context: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> Result<()> {
+    fn on_partitions_lost(
+        &mut self,
+        context: &mut RebalanceContext<'_>,
+        partitions: &[TopicPartition],
+    ) -> ListenerResult {
         let commit_result = context.commit();
         self.assigned.retain(|topic_partition| !partitions.contains(topic_partition));
         self.push(MemberEvent::Lost(partitions.to_vec(), commit_result));

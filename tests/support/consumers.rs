@@ -2,8 +2,8 @@
 
 use std::sync::{Arc, Mutex};
 
-use taffrail::consumer::{ConsumerRecords, PartitionRecords, RebalanceContext, RebalanceListener};
-use taffrail::{Consumer, Error, Result, TopicPartition};
+use taffrail::consumer::{ConsumerRecords, ListenerResult, PartitionRecords, RebalanceContext, RebalanceListener};
+use taffrail::{Consumer, Error, TopicPartition};
 
 pub(crate) trait OnePartition {
     /// Asserts that a poll has returned records from exactly one partition, and returns them.
@@ -50,7 +50,7 @@ impl RebalanceListener for RecordingListener {
         &mut self,
         context: &mut RebalanceContext<'_>,
         partitions: &[TopicPartition],
-    ) -> Result<()> {
+    ) -> ListenerResult {
         self.record("assigned", partitions);
         assert_assigned(context, partitions);
         Ok(())
@@ -60,16 +60,26 @@ impl RebalanceListener for RecordingListener {
         &mut self,
         context: &mut RebalanceContext<'_>,
         partitions: &[TopicPartition],
-    ) -> Result<()> {
+    ) -> ListenerResult {
         self.record("revoked", partitions);
         assert_assigned(context, partitions);
-        if self.should_commit { context.commit() } else { Ok(()) }
+        if self.should_commit {
+            context.commit()?;
+        }
+        Ok(())
     }
 
-    fn on_partitions_lost(&mut self, context: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> Result<()> {
+    fn on_partitions_lost(
+        &mut self,
+        context: &mut RebalanceContext<'_>,
+        partitions: &[TopicPartition],
+    ) -> ListenerResult {
         self.record("lost", partitions);
         assert_assigned(context, partitions);
-        if self.should_commit { context.commit() } else { Ok(()) }
+        if self.should_commit {
+            context.commit()?;
+        }
+        Ok(())
     }
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::group::GroupFixture;
-use crate::consumer::{Consumer, RebalanceContext, RebalanceListener};
+use crate::consumer::{Consumer, ListenerResult, RebalanceContext, RebalanceListener};
 use crate::error::{Error, Result};
 use crate::log::metadata::state_machine::Command as ControllerCommand;
 use crate::types::{Offset, TopicPartition};
@@ -25,12 +25,12 @@ impl Events {
 }
 
 impl RebalanceListener for Events {
-    fn on_partitions_revoked(&mut self, _: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> Result<()> {
+    fn on_partitions_revoked(&mut self, _: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> ListenerResult {
         self.push(format!("{} revoked", partitions.len()));
         Ok(())
     }
 
-    fn on_partitions_lost(&mut self, _: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> Result<()> {
+    fn on_partitions_lost(&mut self, _: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> ListenerResult {
         self.push(format!("{} lost", partitions.len()));
         Ok(())
     }

@@ -6,8 +6,8 @@ use std::time::Duration;
 use super::append;
 use crate::clock::ManualClock;
 use crate::config::{Durability, TopicConfig};
-use crate::consumer::{Consumer, ConsumerBuilder, RebalanceContext, RebalanceListener, StartOffset};
-use crate::error::{Error, OtherError, Result};
+use crate::consumer::{Consumer, ConsumerBuilder, ListenerResult, RebalanceContext, RebalanceListener, StartOffset};
+use crate::error::{Error, OtherError};
 use crate::log::group::state_machine::{
     Command as GroupCommand, HeartbeatIntent, HeartbeatRequest, MemberDetails, MemberReport, OffsetAndMetadata, Reply,
 };
@@ -192,7 +192,11 @@ type CommitAttempts = Vec<(usize, Option<Error>)>;
 struct CommitOnLost(Arc<Mutex<CommitAttempts>>);
 
 impl RebalanceListener for CommitOnLost {
-    fn on_partitions_lost(&mut self, context: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> Result<()> {
+    fn on_partitions_lost(
+        &mut self,
+        context: &mut RebalanceContext<'_>,
+        partitions: &[TopicPartition],
+    ) -> ListenerResult {
         let results = [context.commit(), context.commit_offsets([(("t", 0), Offset(1))])];
         self.0.lock().extend(results.map(|result| (partitions.len(), result.err())));
         Ok(())

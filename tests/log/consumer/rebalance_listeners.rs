@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use taffrail::clock::{Clock, ManualClock, MonotonicTime};
-use taffrail::consumer::{RebalanceContext, RebalanceListener};
+use taffrail::consumer::{ListenerResult, RebalanceContext, RebalanceListener};
 use taffrail::storage::{MemoryStorage, OperationKind};
 use taffrail::{Consumer, Error, Log, Offset, Record, Result, Timestamp, TopicConfig, TopicPartition};
 
@@ -130,21 +130,23 @@ impl RebalanceListener for SeekingListener {
         &mut self,
         context: &mut RebalanceContext<'_>,
         partitions: &[TopicPartition],
-    ) -> Result<()> {
+    ) -> ListenerResult {
         for TopicPartition { topic, partition } in partitions {
             assert_eq!(context.position((topic, *partition))?.offset, Offset(3), "expected the committed offset");
             context.seek((topic, *partition), Offset(1))?;
         }
-        context.pause(("orders", 1))
+        context.pause(("orders", 1))?;
+        Ok(())
     }
 
     fn on_partitions_revoked(
         &mut self,
         context: &mut RebalanceContext<'_>,
         partitions: &[TopicPartition],
-    ) -> Result<()> {
+    ) -> ListenerResult {
         let TopicPartition { topic, partition } = &partitions[0];
-        context.commit_offsets([((topic.as_str(), *partition), Offset(2))])
+        context.commit_offsets([((topic.as_str(), *partition), Offset(2))])?;
+        Ok(())
     }
 }
 
@@ -167,9 +169,29 @@ fn listener_can_seek_pause_and_commit(mode: Mode) {
 struct FailingListener;
 
 impl RebalanceListener for FailingListener {
-    fn on_partitions_assigned(&mut self, _: &mut RebalanceContext<'_>, _: &[TopicPartition]) -> Result<()> {
-        Err(Error::invalid_record("injected listener failure"))
+    fn on_partitions_assigned(&mut self, _: &mut RebalanceContext<'_>, _: &[TopicPartition]) -> ListenerResult {
+        Err(Error::invalid_record("injected listener failure").into())
     }
+}
+
+#[test]
+fn listener_can_return_an_error_of_the_application() {
+    struct ParsesStoredOffset;
+    impl RebalanceListener for ParsesStoredOffset {
+        fn on_partitions_assigned(
+            &mut self,
+            context: &mut RebalanceContext<'_>,
+            _: &[TopicPartition],
+        ) -> ListenerResult {
+            context.seek(("orders", 0), Offset("no number".parse()?))?;
+            Ok(())
+        }
+    }
+    let fixture = ClientFixture::with_topic(Mode::Local, "orders", 1);
+    let mut consumer = fixture.member("orders").rebalance_listener(ParsesStoredOffset).open().unwrap();
+    let error = fixture.poll(&mut consumer).unwrap_err();
+    assert_eq!(error.to_string(), "the rebalance listener failed: invalid digit found in string");
+    assert!(matches!(error, Error::RebalanceListener { cause, .. } if cause.is::<std::num::ParseIntError>()));
 }
 
 fn listener_error_is_returned_and_rebalance_completes(mode: Mode) {
@@ -332,7 +354,7 @@ fn blocked_poll_wakes_for_newly_assigned_partition() {
 fn lost_partitions_are_unassigned_if_listener_panics(mode: Mode) {
     struct PanickingListener;
     impl RebalanceListener for PanickingListener {
-        fn on_partitions_lost(&mut self, _: &mut RebalanceContext<'_>, _: &[TopicPartition]) -> Result<()> {
+        fn on_partitions_lost(&mut self, _: &mut RebalanceContext<'_>, _: &[TopicPartition]) -> ListenerResult {
             panic!("intentional panic in rebalance listener");
         }
     }
@@ -359,7 +381,7 @@ impl RebalanceListener for SlowListener {
         &mut self,
         context: &mut RebalanceContext<'_>,
         partitions: &[TopicPartition],
-    ) -> Result<()> {
+    ) -> ListenerResult {
         self.0.on_partitions_revoked(context, partitions)?;
         for _ in 0..20 {
             self.1.advance(Duration::from_millis(500));
@@ -367,7 +389,11 @@ impl RebalanceListener for SlowListener {
         Ok(())
     }
 
-    fn on_partitions_lost(&mut self, context: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> Result<()> {
+    fn on_partitions_lost(
+        &mut self,
+        context: &mut RebalanceContext<'_>,
+        partitions: &[TopicPartition],
+    ) -> ListenerResult {
         self.0.on_partitions_lost(context, partitions)
     }
 }

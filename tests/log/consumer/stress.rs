@@ -13,7 +13,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use taffrail::config::{Durability, GroupConfig};
-use taffrail::consumer::{ConsumerRecords, RebalanceContext, RebalanceListener};
+use taffrail::consumer::{ConsumerRecords, ListenerResult, RebalanceContext, RebalanceListener};
 use taffrail::{Consumer, Error, Log, Record, Result, TopicConfig, TopicPartition};
 
 use crate::support::{counts, wait_until};
@@ -104,7 +104,11 @@ struct OwnershipListener {
 }
 
 impl RebalanceListener for OwnershipListener {
-    fn on_partitions_assigned(&mut self, _: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> Result<()> {
+    fn on_partitions_assigned(
+        &mut self,
+        _: &mut RebalanceContext<'_>,
+        partitions: &[TopicPartition],
+    ) -> ListenerResult {
         for TopicPartition { partition, .. } in partitions {
             let previous = lock(&self.shared.owners).insert(*partition, self.worker_id);
             if let Some(previous) = previous.filter(|previous| *previous != self.worker_id) {
@@ -120,7 +124,7 @@ impl RebalanceListener for OwnershipListener {
         Ok(())
     }
 
-    fn on_partitions_revoked(&mut self, _: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> Result<()> {
+    fn on_partitions_revoked(&mut self, _: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> ListenerResult {
         let mut owners = lock(&self.shared.owners);
         for TopicPartition { partition, .. } in partitions {
             if owners.get(partition) == Some(&self.worker_id) {

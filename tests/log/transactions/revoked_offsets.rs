@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use taffrail::consumer::{PartitionSelector, RebalanceContext, RebalanceListener};
+use taffrail::consumer::{ListenerResult, PartitionSelector, RebalanceContext, RebalanceListener};
 use taffrail::producer::{Transaction, TransactionalProducer};
 use taffrail::types::IsolationLevel;
-use taffrail::{Consumer, Error, Offset, Record, Result, TopicPartition};
+use taffrail::{Consumer, Error, Offset, Record, TopicPartition};
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
 use crate::support::{sample, scaled};
@@ -54,8 +54,11 @@ impl RebalanceListener for PauseOnAssign {
         &mut self,
         context: &mut RebalanceContext<'_>,
         partitions: &[TopicPartition],
-    ) -> Result<()> {
-        partitions.iter().try_for_each(|assigned| context.pause(assigned))
+    ) -> ListenerResult {
+        for assigned in partitions {
+            context.pause(assigned)?;
+        }
+        Ok(())
     }
 }
 
