@@ -18,6 +18,7 @@
 //! - Whatever the result of a turn, the next one goes to the next partition, also in the next poll. A busy or failing
 //!   partition cannot starve the others. A fetch that exceeds a limit is one turn, although several polls return it.
 //! - A poll that has records returns them. If it meets an error, it leaves that to the next poll.
+//! - After a poll has returned a partition's error, waiting polls give that partition no turn for [`ERROR_BACKOFF`].
 //! - A position advances only past returned records or invisible offsets (transaction markers, aborted records, gaps).
 //!   Errors leave it unchanged. Only a seek, the offset reset policy or a rewind by `async_poller` moves it elsewhere.
 //! - A group member returns records only during its lease: the period in which the coordinator cannot have reassigned
@@ -56,6 +57,9 @@ use crate::util::sync::{self, Signal, signal_waker};
 
 /// How long a commit waits for the start offsets of the partitions that have not been fetched yet.
 const START_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long waiting polls skip a partition after its error. Hundreds of partitions can fail at once, so it is long.
+const ERROR_BACKOFF: Duration = Duration::from_secs(1);
 
 const DEFAULT_FETCH_BYTES: usize = ReadOptions::new().max_bytes;
 
@@ -120,13 +124,22 @@ pub(super) struct Fetcher {
     /// For each partition, the offset at which the current poll stops skipping aborted records and transaction markers.
     /// It is the first high watermark that the poll saw, so that the poll ends even if such records keep arriving.
     skip_limits: SortedMap<PartitionId, Offset>,
+    failed_partitions: FailedPartitions,
     /// The group membership whose lease permits reading. `None` unless the consumer has joined a group.
     membership: Option<Arc<MembershipManager>>,
     /// The partition that caused the last poll's error.
     last_error_partition: Option<TopicPartition>,
+    /// Set if the last poll that could wait has returned an error.
+    reported_error: Option<ReportedError>,
     /// Set while a reader polls up to an offset.
     bound: Option<FetchBound>,
     validator: PositionValidator,
+}
+
+/// When a poll has returned an error, and which partition caused it, if any.
+pub(super) struct ReportedError {
+    pub(super) time: MonotonicTime,
+    pub(super) partition: Option<TopicPartition>,
 }
 
 /// Restricts fetches to the records of one partition that are below `end`.
@@ -152,6 +165,15 @@ pub(super) enum PollScope {
     /// after the first would lose their turns.
     #[cfg_attr(not(feature = "async"), expect(dead_code, reason = "only that feature has streams"))]
     OneFetch,
+}
+
+/// How the current attempt of a poll treats the partitions whose errors were returned less than [`ERROR_BACKOFF`] ago.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum FailedPartitions {
+    /// The poll cannot wait, and an empty result would pass for the end of the log.
+    Retry,
+    /// The poll can wait. `next_retry` is when the first of the skipped partitions is due.
+    Skip { next_retry: Option<MonotonicTime> },
 }
 
 /// The result of one partition's turn.
@@ -196,8 +218,10 @@ impl Fetcher {
             prefetcher,
             remote_lookups: RemoteLookups::default(),
             skip_limits: SortedMap::new(),
+            failed_partitions: FailedPartitions::Retry,
             membership: None,
             last_error_partition: None,
+            reported_error: None,
             bound: None,
             validator: PositionValidator::default(),
         }
@@ -558,6 +582,15 @@ impl Fetcher {
         self.last_error_partition = Some(partition);
     }
 
+    /// Records that the current poll is about to return an error.
+    pub(super) fn note_reported_error(&mut self) {
+        self.reported_error = Some(ReportedError { time: self.now(), partition: self.last_error_partition.clone() });
+    }
+
+    pub(super) fn take_reported_error(&mut self) -> Option<ReportedError> {
+        self.reported_error.take()
+    }
+
     pub(super) fn now(&self) -> MonotonicTime {
         self.node.clock().monotonic()
     }
@@ -569,9 +602,18 @@ impl Fetcher {
 
     /// Returns when an idle poll must fetch again even without a signal. Never later than `deadline`.
     pub(super) fn next_check(&self, deadline: MonotonicTime) -> MonotonicTime {
+        let deadline = self.next_retry().map_or(deadline, |next_retry| next_retry.min(deadline));
         match &self.prefetcher {
             Some(prefetcher) => prefetcher.next_check(deadline),
             None => deadline,
+        }
+    }
+
+    /// If the current attempt has skipped failed partitions, returns when the first of them is due.
+    pub(super) fn next_retry(&self) -> Option<MonotonicTime> {
+        match self.failed_partitions {
+            FailedPartitions::Retry => None,
+            FailedPartitions::Skip { next_retry } => next_retry,
         }
     }
 
@@ -647,8 +689,10 @@ impl Fetcher {
         self.assignment.index_of(&partition.topic, partition.partition) != Some(index)
     }
 
-    pub(super) fn clear_skip_limits(&mut self) {
+    /// Resets the state that lasts until a poll returns or waits.
+    pub(super) fn begin_attempt(&mut self, failed_partitions: FailedPartitions) {
         self.skip_limits.clear();
+        self.failed_partitions = failed_partitions;
     }
 
     /// Fetches from the ready partitions without waiting, up to the limits of one poll.
@@ -686,6 +730,11 @@ impl Fetcher {
             if self.is_outside_bound(index) {
                 continue;
             }
+            if let Some(retry_at) = self.backoff_end(index) {
+                let next_retry = self.next_retry().map_or(retry_at, |earlier| earlier.min(retry_at));
+                self.failed_partitions = FailedPartitions::Skip { next_retry: Some(next_retry) };
+                continue;
+            }
             match self.take_turn(index, &mut collector)? {
                 TurnOutcome::Records(records) => collector.add(index, records),
                 TurnOutcome::Retry => without_records = FetchOutcome::Retry,
@@ -710,6 +759,13 @@ impl Fetcher {
             return Ok(FetchOutcome::Idle);
         }
         Ok(FetchOutcome::Records(records))
+    }
+
+    /// Returns when a partition that has failed gets its next turn, or `None` if it need not wait.
+    fn backoff_end(&self, index: usize) -> Option<MonotonicTime> {
+        let retry_at = self.assignment.states()[index].prefetch.retry_at?;
+        let must_wait = self.failed_partitions != FailedPartitions::Retry && self.now() < retry_at;
+        if must_wait { Some(retry_at) } else { None }
     }
 
     fn poll_limits(&self) -> PollLimits {
@@ -742,6 +798,7 @@ impl Fetcher {
             Ok(outcome) => {
                 let state = self.assignment.state_mut(index);
                 state.stop_listening_to_appends();
+                state.prefetch.retry_at = None;
                 if state.prefetch.has_remainder() || matches!(outcome, TurnOutcome::NoRoom) {
                     // The turn continues in the next poll.
                     self.assignment.set_next_fetch_index(index);
@@ -769,7 +826,10 @@ impl Fetcher {
 
     /// Records that the poll returns the error of a partition.
     fn end_failed_turn(&mut self, index: usize, error: &Error) {
-        self.assignment.state_mut(index).listener = None;
+        let retry_at = self.now().after(ERROR_BACKOFF);
+        let state = self.assignment.state_mut(index);
+        state.listener = None;
+        state.prefetch.retry_at = Some(retry_at);
         self.assignment.set_next_fetch_index(index + 1);
         self.last_error_partition = Some(self.assignment.states()[index].topic_partition());
         if matches!(error, Error::UnknownTopic { .. }) {

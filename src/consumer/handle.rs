@@ -194,6 +194,8 @@ impl Consumer {
     ///
     /// # Errors
     ///
+    /// Like [`Reader::poll`](crate::Reader::poll), this waits for up to a second before it repeats an error.
+    ///
     /// - The per-partition errors of [`Reader::poll`](crate::Reader::poll); [`Consumer::last_error_partition`]
     ///   identifies the partition. Deleting a subscribed topic is not an error: the group revokes its partitions.
     /// - [`Error::FencedInstanceId`] if another consumer took over the instance id, or another non-retriable error if
@@ -207,7 +209,6 @@ impl Consumer {
     /// - Any error from an automatic commit (see [`Consumer::commit`]) or from the rebalance listener.
     /// - [`Error::Closed`] if the log is closed.
     pub fn poll(&mut self, timeout: Duration) -> Result<ConsumerRecords> {
-        self.join_local_coordinator()?;
         poll_waiter::poll(self, timeout)
     }
 
@@ -284,6 +285,10 @@ impl Consumer {
 impl Pollable for Consumer {
     fn fetcher(&mut self) -> &mut Fetcher {
         &mut self.core.fetcher
+    }
+
+    fn begin_poll(&mut self) -> Result<()> {
+        self.join_local_coordinator()
     }
 
     fn poll_once(&mut self) -> Result<FetchOutcome> {

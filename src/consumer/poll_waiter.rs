@@ -7,19 +7,30 @@
 //! A poll whose timeout has expired still skips aborted records and transaction markers to reach the records after
 //! them. It skips only up to the first high watermark that it sees, so it returns even if aborted records keep
 //! arriving.
+//!
+//! A loop that ignores errors must not spin, so a poll waits before it repeats an error. The fetcher skips a partition
+//! that has failed, which lets the others continue. Any other error stops the whole client, so the poll just sleeps.
 
 use std::time::Duration;
 
 use super::consumer_records::ConsumerRecords;
-use super::fetcher::{FetchBound, FetchOutcome, Fetcher};
+use super::fetcher::{FailedPartitions, FetchBound, FetchOutcome, Fetcher};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::log::runtime::clock_driver::ClockDriver;
 use crate::log::runtime::scheduler::NodeListenerGuard;
 
+/// The least time between two errors from the same source, if the poll can wait. Kafka: `retry.backoff.ms`.
+const MIN_ERROR_INTERVAL: Duration = Duration::from_millis(100);
+
 /// A client that the poll loop can drive.
 pub(super) trait Pollable {
     fn fetcher(&mut self) -> &mut Fetcher;
+
+    /// Does the work that a waiting poll needs before its first attempt.
+    fn begin_poll(&mut self) -> Result<()> {
+        Ok(())
+    }
 
     /// Makes one fetch attempt without waiting for records.
     fn poll_once(&mut self) -> Result<FetchOutcome>;
@@ -80,10 +91,41 @@ pub(super) fn poll_to(fetcher: &mut Fetcher, bound: &FetchBound, timeout: Durati
 /// Polls until records are available, `timeout` expires or the waker interrupts the wait.
 pub(super) fn poll(client: &mut impl Pollable, timeout: Duration) -> Result<ConsumerRecords> {
     let deadline = client.fetcher().now().after(timeout);
+    let previous_error = client.fetcher().take_reported_error();
+    let result = poll_until(client, deadline);
+    if result.is_ok() {
+        return result;
+    }
+    if let Some(previous) = previous_error
+        && previous.partition.as_ref() == client.fetcher().last_error_partition()
+    {
+        let wake_at = client.next_wakeup(previous.time.after(MIN_ERROR_INTERVAL).min(deadline));
+        sleep(client.fetcher(), wake_at);
+    }
+    client.fetcher().note_reported_error();
+    result
+}
+
+/// Waits until `wake_at`, or until the waker interrupts the wait.
+fn sleep(fetcher: &Fetcher, wake_at: MonotonicTime) {
+    while fetcher.now() < wake_at {
+        let was_woken = fetcher.waker().take_wakeup();
+        if was_woken {
+            return;
+        }
+        let was_signalled = fetcher.node().scheduler().wait(fetcher.signal(), wake_at);
+        if !was_signalled {
+            return;
+        }
+    }
+}
+
+fn poll_until(client: &mut impl Pollable, deadline: MonotonicTime) -> Result<ConsumerRecords> {
+    client.begin_poll()?;
     let mut driver = ClockDriver::until(deadline);
     let mut listener: Option<NodeListener> = None;
     loop {
-        client.fetcher().clear_skip_limits();
+        client.fetcher().begin_attempt(FailedPartitions::Skip { next_retry: None });
         match client.poll_once()? {
             FetchOutcome::Records(records) => return Ok(records),
             FetchOutcome::Retry => {
@@ -93,7 +135,8 @@ pub(super) fn poll(client: &mut impl Pollable, timeout: Duration) -> Result<Cons
             }
             FetchOutcome::Idle => {
                 if client.fetcher().now() >= deadline {
-                    return Ok(ConsumerRecords::default());
+                    let has_skipped_errors = client.fetcher().next_retry().is_some();
+                    return if has_skipped_errors { try_poll(client) } else { Ok(ConsumerRecords::default()) };
                 }
                 let was_woken = client.fetcher().waker().take_wakeup();
                 if was_woken {
@@ -116,7 +159,7 @@ pub(super) fn poll(client: &mut impl Pollable, timeout: Duration) -> Result<Cons
 
 /// Polls until records are available or all partitions are idle.
 pub(super) fn try_poll(client: &mut impl Pollable) -> Result<ConsumerRecords> {
-    client.fetcher().clear_skip_limits();
+    client.fetcher().begin_attempt(FailedPartitions::Retry);
     loop {
         match client.poll_once()? {
             FetchOutcome::Records(records) => return Ok(records),

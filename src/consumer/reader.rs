@@ -231,8 +231,11 @@ impl Reader {
     /// Returns [`Error::Closed`] if the log is closed.
     ///
     /// All other errors concern one partition, identified by [`Reader::last_error_partition`]. No records are skipped:
-    /// the error repeats on every fetch from that partition until you seek or pause it. A poll that has already found
-    /// records returns them, and the next poll returns the error.
+    /// the error repeats until you seek or pause that partition. A poll that has already found records returns them,
+    /// and the next poll returns the error.
+    ///
+    /// Before it repeats such an error, a poll waits until a second has passed since the last one, or `timeout`
+    /// expires. The records of other partitions end that wait.
     ///
     /// - [`Error::OffsetOutOfRange`] if the position is outside the log, unless [`ReaderBuilder::offset_reset_policy`]
     ///   resets it.

@@ -124,7 +124,8 @@ pub(super) enum Listener {
     Commits { listener_id: usize, _guard: NotifyGuard },
 }
 
-/// The state of a partition's background requests since its last seek. A standalone log uses only `buffered`.
+/// The state of a partition's background requests since its last seek. A standalone log uses only `buffered` and
+/// `retry_at`.
 #[derive(Debug, Default)]
 pub(super) struct Prefetch {
     /// The fetch result for the current position.
@@ -140,6 +141,8 @@ pub(super) struct Prefetch {
     /// Changes with each seek, so that the result of an identical offset lookup from before the seek is discarded.
     pub(super) lookup_id: u64,
     pub(super) has_lookup_failed: bool,
+    /// Set when a poll returns the partition's error. Until this time, polls that can wait do not read the partition.
+    pub(super) retry_at: Option<MonotonicTime>,
     /// A position that the leader of this epoch has confirmed.
     pub(super) validated: Option<(Position, LeaderEpoch)>,
     /// While this is set, the partition is fetched from its leader, because a fetch from a follower has failed. The

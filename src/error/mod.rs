@@ -499,7 +499,7 @@ pub enum Error {
     /// The requested offset is outside the range of the log.
     #[error(
         "offset {requested} is out of range for {partition} (log start offset {log_start_offset}, log end offset \
-         {log_end_offset})"
+         {log_end_offset}); use an offset in that range (a consumer or reader can `seek`, or set `offset_reset_policy`)"
     )]
     #[non_exhaustive]
     OffsetOutOfRange {

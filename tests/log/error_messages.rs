@@ -71,7 +71,8 @@ fn high_watermark_is_not_reported_as_the_log_end() {
     assert_message(partition.advance_log_start_offset(Offset(8)), uncommitted);
     assert_message(
         partition.delete_records(Some(Offset(11))),
-        "offset 11 is out of range for a-0 (log start offset 0, log end offset 10)",
+        "offset 11 is out of range for a-0 (log start offset 0, log end offset 10); use an offset in that range (a \
+         consumer or reader can `seek`, or set `offset_reset_policy`)",
     );
     assert_message(
         partition.truncate_to(Offset(3), TruncateMode::UncommittedOnly),

@@ -1,9 +1,10 @@
-//! Tests which records one poll returns, when several partitions have some.
+//! Tests which records and errors one poll returns, when several partitions have some.
 
 use std::time::Duration;
 
+use taffrail::clock::Clock as _;
 use taffrail::consumer::ConsumerRecords;
-use taffrail::{Error, Offset, Record};
+use taffrail::{Consumer, Error, Offset, Record};
 
 use crate::support::clients::{ClientFixture, Mode, Poll, local_and_remote};
 use crate::support::consumers::committed_offset;
@@ -15,7 +16,10 @@ local_and_remote!(
     error_loses_no_record_of_the_partitions_before_it,
     error_is_reported_while_other_partitions_stay_busy,
     group_with_many_slow_jobs_advances,
+    repeated_error_is_paced_while_other_partitions_continue,
 );
+
+const LONG: Duration = Duration::from_secs(10);
 
 /// Sends `count` records of `bytes` each, in as few batches as the producer's defaults allow.
 fn send_many(fixture: &ClientFixture, partition: u32, count: usize, bytes: usize) {
@@ -124,4 +128,44 @@ fn group_with_many_slow_jobs_advances(mode: Mode) {
     }
     consumer.commit().unwrap();
     assert_eq!(committed_offset(&consumer, "t", 0), Some(500));
+}
+
+/// Polls like a loop that only logs its errors. Returns the last error, and the whole seconds that the polls took.
+fn ignore_errors(fixture: &ClientFixture, consumer: &mut Consumer, polls: usize) -> (Error, u64) {
+    let started_at = fixture.clock.monotonic();
+    let mut errors: Vec<_> = (0..polls).map(|_| consumer.poll(LONG).unwrap_err()).collect();
+    (errors.pop().unwrap(), fixture.clock.monotonic().since(started_at).as_secs())
+}
+
+fn repeated_error_is_paced_while_other_partitions_continue(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode.without_tier(), "t", 3);
+    let mut consumer = fixture.log.consumer("g").assign([("t", 0), ("t", 1), ("t", 2)]).open().unwrap();
+    for partition in [0, 1] {
+        fixture.send("t", partition, 2);
+        fixture.log.delete_records(("t", partition), Offset(1)).unwrap();
+        consumer.seek(("t", partition), Offset(0)).unwrap();
+    }
+    // Each of the two partitions reports its error at once, and then every second.
+    let (error, seconds) = ignore_errors(&fixture, &mut consumer, 8);
+    assert!((3..5).contains(&seconds), "{seconds}");
+    assert!(error.to_string().contains("`seek`, or set `offset_reset_policy`"), "{error}");
+
+    fixture.send("t", 2, 1);
+    assert_eq!(by_partition(&consumer.poll(LONG).unwrap()), [(2, vec![0])]);
+    // A poll that cannot wait must not look as if it had reached the end.
+    fixture.settle();
+    assert!(consumer.poll(Duration::ZERO).is_err());
+    consumer.pause(("t", 1)).unwrap();
+    consumer.seek(("t", 0), Offset(1)).unwrap();
+    assert_eq!(by_partition(&consumer.poll(LONG / 20).unwrap()), [(0, vec![1])]);
+}
+
+#[test]
+fn repeated_error_of_the_whole_consumer_is_paced() {
+    let fixture = ClientFixture::with_topic(Mode::Local, "t", 1);
+    let mut consumer = fixture.member("t").open().unwrap();
+    fixture.log.clone().close().unwrap();
+    let (error, seconds) = ignore_errors(&fixture, &mut consumer, 31);
+    assert!(matches!(error, Error::Closed { .. }), "{error}");
+    assert_eq!(seconds, 3);
 }
