@@ -109,7 +109,7 @@ impl ClientTier {
     }
 
     fn run_due_work(&self, log: &Log) {
-        // A closed log keeps its deadlines, so the number of ticks needs a limit.
+        // The limit keeps a task that is always due from hanging the test.
         for _ in 0..1_000 {
             match log.next_tick() {
                 Some(tick) if tick <= self.clock.monotonic() => log.tick(),

@@ -409,6 +409,8 @@ impl Scheduler {
             let sleep = |timeout| self.wait_or_receive(signal, timeout);
             let was_raised = match self.env.clock().as_manual() {
                 Some(clock) => driver.step(clock, now, wake_at, &sleep),
+                // A simulated clock advances only while its node receives frames, which a closed node does not do.
+                None if self.env.check_open().is_err() => return sleep(deadline.since(now)),
                 None => sleep(wake_at.since(now)),
             };
             if was_raised {
@@ -498,7 +500,7 @@ impl Scheduler {
     /// Returns the next time at which [`Self::tick`] has work.
     pub(crate) fn next_tick(&self) -> Option<MonotonicTime> {
         let tasks = self.node_tasks.get()?;
-        if self.env.failure().is_some() {
+        if self.env.check_open().is_err() {
             return None;
         }
         let mut next = earlier(tasks.flush_queue.next_deadline(), self.next_timer_deadline());
