@@ -5,7 +5,7 @@
 
 use std::iter::FusedIterator;
 use std::sync::Arc;
-use std::{slice, vec};
+use std::{fmt, slice, vec};
 
 use super::consumer_record::{ConsumerRecord, ConsumerRecordView};
 use super::position::Position;
@@ -41,7 +41,7 @@ use crate::types::Offset;
 /// }
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 #[doc(alias = "poll")]
 pub struct ConsumerRecords {
     partitions: Vec<PartitionRecords>,
@@ -86,6 +86,12 @@ impl ConsumerRecords {
     }
 }
 
+impl fmt::Debug for ConsumerRecords {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ConsumerRecords").field("partitions", &self.partitions.len()).finish_non_exhaustive()
+    }
+}
+
 impl<'a> IntoIterator for &'a ConsumerRecords {
     type Item = ConsumerRecordView<'a>;
     type IntoIter = ConsumerRecordsIter<'a>;
@@ -105,7 +111,7 @@ impl IntoIterator for ConsumerRecords {
 }
 
 /// The part of [`ConsumerRecords`] that is from one partition. It has at least one record.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct PartitionRecords {
     topic: Arc<str>,
     partition: u32,
@@ -180,6 +186,16 @@ impl PartitionRecords {
     }
 }
 
+impl fmt::Debug for PartitionRecords {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PartitionRecords")
+            .field("topic", &self.topic)
+            .field("partition", &self.partition)
+            .field("offsets", &(self.start.offset..self.next_offset()))
+            .finish_non_exhaustive()
+    }
+}
+
 impl<'a> IntoIterator for &'a PartitionRecords {
     type Item = ConsumerRecordView<'a>;
     type IntoIter = ConsumerRecordsIter<'a>;
@@ -199,7 +215,7 @@ impl IntoIterator for PartitionRecords {
 }
 
 /// A borrowing iterator over [`ConsumerRecords`] or [`PartitionRecords`].
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[must_use = "iterators are lazy and do nothing unless consumed"]
 pub struct ConsumerRecordsIter<'a> {
     topic: &'a str,
@@ -270,8 +286,14 @@ impl<'a> Iterator for ConsumerRecordsIter<'a> {
 
 impl FusedIterator for ConsumerRecordsIter<'_> {}
 
+impl fmt::Debug for ConsumerRecordsIter<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ConsumerRecordsIter").finish_non_exhaustive()
+    }
+}
+
 /// An owning iterator over [`ConsumerRecords`] or [`PartitionRecords`].
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[must_use = "iterators are lazy and do nothing unless consumed"]
 pub struct IntoConsumerRecords {
     topic: Arc<str>,
@@ -323,3 +345,9 @@ impl Iterator for IntoConsumerRecords {
 }
 
 impl FusedIterator for IntoConsumerRecords {}
+
+impl fmt::Debug for IntoConsumerRecords {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("IntoConsumerRecords").finish_non_exhaustive()
+    }
+}

@@ -35,7 +35,6 @@ mod committed_offset;
 mod consumer_record;
 mod consumer_records;
 mod core;
-mod fetch_collector;
 mod fetcher;
 mod group_session;
 mod handle;

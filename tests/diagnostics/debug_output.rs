@@ -97,7 +97,7 @@ fn check_clients(log: &Log) {
     assert!(!records.is_empty());
     let offsets = consumer.transaction_offsets();
     assert_summaries(&[&reader, &consumer, &consumer.waker(), &offsets]);
-    assert_summaries(&[&records, &records.iter(), &records.clone().into_iter()]);
+    assert_summaries(&[&records, &records.partitions()[0], &records.iter(), &records.clone().into_iter()]);
 
     let mut transactional = log.transactional_producer("checkout").open().unwrap();
     let transaction = transactional.begin().unwrap();

@@ -4,7 +4,7 @@
 
 use std::collections::VecDeque;
 
-use super::consumer_records::{ConsumerRecords, PartitionRecords};
+use crate::consumer::consumer_records::{ConsumerRecords, PartitionRecords};
 use crate::partition::FetchData;
 use crate::util::collections::SortedMap;
 

@@ -28,12 +28,14 @@
 //! - At most one partition has a remainder: records that were fetched but exceeded the poll's limits or a
 //!   [`FetchBound`].
 
+mod collector;
+
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use self::collector::{FetchCollector, PollLimits};
 use super::consumer_records::{ConsumerRecords, PartitionRecords};
-use super::fetch_collector::{FetchCollector, PollLimits};
 use super::membership::MembershipManager;
 use super::position::{FetchPosition, OffsetResetPolicy, Position, StartOffset};
 use super::prefetch::position_validation::{self, PositionValidator};
