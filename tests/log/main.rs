@@ -14,6 +14,7 @@ mod footprint;
 mod idle;
 mod naive_application;
 mod producer;
+mod read_only;
 mod reader;
 mod settings;
 mod time;
@@ -25,8 +26,6 @@ mod hangs;
 mod histories;
 #[cfg(feature = "slow-tests")]
 mod large_records;
-#[cfg(feature = "slow-tests")]
-mod read_only;
 #[cfg(feature = "slow-tests")]
 mod reading_writes_nothing;
 #[cfg(feature = "slow-tests")]
