@@ -28,7 +28,7 @@ fn short_attack_does_not_disturb_a_server() {
 }
 
 #[test]
-#[ignore = "takes minutes; `.ci/soak all_features` runs it"]
+#[ignore = "takes minutes; `.ci/soak processes` runs it"]
 fn long_attack_does_not_disturb_a_server() {
     // One run takes as long as thousands of seeds of other tests.
     for seed in counts::FEATURE_SEEDS.seeds().step_by(2000) {
@@ -37,13 +37,13 @@ fn long_attack_does_not_disturb_a_server() {
 }
 
 #[test]
-#[ignore = "takes minutes; `.ci/soak all_features` runs it"]
+#[ignore = "takes minutes; `.ci/soak processes` runs it"]
 fn long_attack_does_not_disturb_a_cluster() {
     run(3, counts::first_seed(), Length::Long);
 }
 
 #[test]
-#[ignore = "needs an otherwise idle machine; `.ci/soak all_features` runs it"]
+#[ignore = "needs an otherwise idle machine; `.ci/soak processes` runs it"]
 fn short_attack_does_not_disturb_a_cluster() {
     run(3, counts::first_seed(), Length::Short);
 }
