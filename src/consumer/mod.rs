@@ -26,9 +26,7 @@
 // which report the partitions owned at the last poll.
 
 #[cfg(feature = "async")]
-mod async_consumer;
-#[cfg(feature = "async")]
-mod async_poller;
+mod asynchronous;
 mod builder;
 mod commit_manager;
 mod committed_offset;
@@ -44,7 +42,6 @@ mod position;
 mod position_initializer;
 mod prefetch;
 mod reader;
-mod ready_set;
 mod rebalance;
 mod settings;
 mod subscription_state;
@@ -56,7 +53,7 @@ mod tests;
 
 pub use crate::log::group::state_machine::{Assignor, TransactionOffsets};
 #[cfg(feature = "async")]
-pub use async_consumer::{AsyncConsumer, AsyncReader};
+pub use asynchronous::{AsyncConsumer, AsyncReader};
 pub use builder::ConsumerBuilder;
 pub use committed_offset::CommittedOffset;
 pub use consumer_record::{ConsumerRecord, ConsumerRecordView};

@@ -20,7 +20,7 @@
 //! - A poll that has records returns them. If it meets an error, it leaves that to the next poll.
 //! - After a poll has returned a partition's error, waiting polls give that partition no turn for [`ERROR_BACKOFF`].
 //! - A position advances only past returned records or invisible offsets (transaction markers, aborted records, gaps).
-//!   Errors leave it unchanged. Only a seek, the offset reset policy or a rewind by `async_poller` moves it elsewhere.
+//!   Errors leave it unchanged. Only a seek, the offset reset policy or a rewind moves it elsewhere.
 //! - A group member returns records only during its lease: the period in which the coordinator cannot have reassigned
 //!   its partitions to another member.
 //! - A fetch tries only the partitions that may have changed since they were last found empty. These are the *ready*
@@ -29,18 +29,19 @@
 //!   [`FetchBound`].
 
 mod collector;
+mod ready_set;
 
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
 use self::collector::{FetchCollector, PollLimits};
+use self::ready_set::ReadySet;
 use super::consumer_records::{ConsumerRecords, PartitionRecords};
 use super::membership::MembershipManager;
 use super::position::{FetchPosition, OffsetResetPolicy, Position, StartOffset};
 use super::prefetch::position_validation::{self, PositionValidator};
 use super::prefetch::remote_lookups::RemoteLookups;
-use super::ready_set::ReadySet;
 use super::subscription_state::{Buffered, PartitionSelector, ReturnedRecords, SubscriptionState, TopicPartitionState};
 use super::waker::PollWaker;
 use crate::clock::MonotonicTime;

@@ -1,5 +1,7 @@
 //! A consumer and a reader for `async` code.
 
+mod poller;
+
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -9,7 +11,7 @@ use std::time::Duration;
 
 use futures_core::Stream;
 
-use super::async_poller::{AsyncPoller, BlockingClient};
+use self::poller::{AsyncPoller, BlockingClient};
 use super::builder::ConsumerBuilder;
 use super::committed_offset::CommittedOffset;
 use super::consumer_record::ConsumerRecord;

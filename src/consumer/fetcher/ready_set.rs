@@ -10,7 +10,7 @@
 //!
 //! A listener outlives the poll that registered it.
 
-use super::subscription_state::SubscriptionState;
+use crate::consumer::subscription_state::SubscriptionState;
 use crate::util::collections::SortedSet;
 use crate::util::sync::Signal;
 
