@@ -10,7 +10,7 @@ use crate::clock::{Clock, MonotonicTime, SystemClock};
 #[cfg(doc)]
 use crate::config::ClusterConfig;
 use crate::config::{CleanerConfig, CorruptionPolicy, DiskQuota, GroupConfig, JournalConfig, TopicConfig};
-use crate::consumer::{ConsumerBuilder, PartitionSelector, ReaderBuilder};
+use crate::consumer::{CommittedOffset, ConsumerBuilder, PartitionSelector, Position, ReaderBuilder};
 use crate::error::{CloseReason, Error, Result};
 use crate::lag::{GroupLag, LagMonitorBuilder, MonitorRegistry, group_lag};
 use crate::log::manager::disk_reserve::DEFAULT_RESERVE_BYTES;
@@ -18,13 +18,14 @@ use crate::log::manager::scrubber::ScrubOptions;
 use crate::log::metadata::state_machine::{Command, Reply, is_internal};
 use crate::log::node::Node;
 use crate::log::startup::NodeOptions;
-use crate::partition::{CompactionReport, Partition, RecoveryReport};
+use crate::partition::{CompactionReport, FetchData, Partition, ReadOptions, RecoveryReport};
 use crate::producer::{AppenderBuilder, ProducerBuilder, TransactionalProducerBuilder};
 use crate::storage::{FileStorage, Storage};
 use crate::types::{Offset, PartitionState, TopicId, TopicPartition};
 use crate::util::random::Random;
 use crate::util::sync::ProcessLocal;
 
+use super::admin::fetch;
 use super::admin::groups::{self, GroupDescription, GroupListing, OffsetResetTarget};
 use super::admin::partition_handle::PartitionHandle;
 use super::admin::records;
@@ -682,6 +683,79 @@ impl Log {
         Ok(names)
     }
 
+    /// Returns a partition's committed records from `position` onwards, and the position for the next fetch.
+    ///
+    /// The call keeps no state and works on any node, so a service can offer it to its own clients. To follow
+    /// partitions in this process, prefer a [reader](Log::reader), which fetches ahead. Equivalent to Kafka's `Fetch`
+    /// request for one partition.
+    ///
+    /// `position` is an [`Offset`] or a [`Position`]. Pass the whole position that the previous fetch has returned, so
+    /// that a topic that was created again or a truncated log causes an error. By default, `options` hides open and
+    /// aborted transactions, does not wait for new records, and limits the result to 256 KiB of stored batches. The
+    /// first batch is returned even if it is larger. In a cluster, a limit above 16 MiB counts as 16 MiB.
+    ///
+    /// The result is [empty](FetchData::is_empty) only if the returned position is at the end: past every record that
+    /// was visible before the call. Otherwise it has at least one record. The call skips transaction markers and
+    /// aborted records, and waits for downloads from an object store. The position can thus advance without records.
+    ///
+    /// In a cluster, an empty result costs as much as [`Log::end_offset`], because the leader must confirm it. To wait
+    /// for new records, set [`ReadOptions::max_wait`] instead of calling this in a tight loop.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use taffrail::{Log, Offset, ReadOptions, Record, TopicConfig};
+    /// # let directory = tempfile::tempdir()?;
+    /// # let log = Log::open(directory.path().join("data"))?;
+    /// # log.ensure_topic("orders", TopicConfig::new())?;
+    /// # log.producer().open()?.send("orders", Record::new("placed"))?.wait()?;
+    /// let options = ReadOptions::new().max_bytes(64 << 10);
+    /// let (fetched, next) = log.fetch(("orders", 0), Offset(0), options)?;
+    /// for record in &fetched {
+    ///     println!("{} {:?}", record.offset(), record.value_str());
+    /// }
+    /// let (fetched, _) = log.fetch(("orders", 0), next, options)?;
+    /// assert!(fetched.is_empty());
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist.
+    /// - [`Error::OffsetOutOfRange`], with the valid range, if the offset is outside the log.
+    /// - [`Error::TopicIdMismatch`] if the position is from another topic, such as an earlier one with this name.
+    /// - [`Error::LogTruncation`] if the log has lost the record before the position.
+    /// - [`Error::InvalidConfig`] if `options` asks for uncommitted records with [`ReadOptions::up_to`].
+    /// - [`Error::Closed`] if the log is closed.
+    /// - The errors of [`Partition::read`] if a batch cannot be read.
+    /// - In a cluster, a retriable error if the call makes no progress for [`ClusterConfig::api_timeout()`] in addition
+    ///   to `max_wait`. Until then, it follows leader changes.
+    pub fn fetch(
+        &self,
+        partition: impl Into<TopicPartition>,
+        position: impl Into<Position>,
+        options: ReadOptions,
+    ) -> Result<(FetchData, Position)> {
+        let call = fetch::fetch(Arc::clone(self.node()), partition.into(), position.into(), options);
+        self.node().scheduler().block_on(call)?
+    }
+
+    /// Like [`Self::fetch`], for `async` code. The future can be dropped at any time.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Self::fetch`], or [`Error::InvalidConfig`] without background threads.
+    #[cfg(feature = "async")]
+    pub async fn fetch_async(
+        &self,
+        partition: impl Into<TopicPartition>,
+        position: impl Into<Position>,
+        options: ReadOptions,
+    ) -> Result<(FetchData, Position)> {
+        let call = fetch::fetch(Arc::clone(self.node()), partition.into(), position.into(), options);
+        self.node().scheduler().run_for_client(call).await?
+    }
+
     /// Returns a partition's high watermark: the offset after its last committed record.
     ///
     /// The result covers every record that was committed before the call, on whichever node. The leader confirms that
@@ -735,7 +809,8 @@ impl Log {
 
     /// Returns a handle for reading, inspecting and maintaining a partition.
     ///
-    /// In a cluster, the handle refers to this node's replica, which may be a follower.
+    /// In a cluster, the handle refers to this node's replica, which may be a follower. [`Log::fetch`] reads on any
+    /// node.
     ///
     /// # Errors
     ///
@@ -827,6 +902,119 @@ impl Log {
     #[doc(alias = "describeConsumerGroups")]
     pub fn describe_group(&self, name: &str) -> Result<GroupDescription> {
         groups::describe(self.node(), name)
+    }
+
+    /// Commits the offset at which a group resumes in a partition, without a consumer. The group must have no members,
+    /// and is created if it does not exist.
+    ///
+    /// `offset` is that of the next record to read. It is an [`Offset`], the [`Position`] that [`Log::fetch`] has
+    /// returned, or a [`CommittedOffset`] with metadata. It is not compared with the partition's offsets or with the
+    /// previous commit, so the last commit wins. When this returns, the offset is stored as safely as after
+    /// [`Consumer::commit`](crate::Consumer::commit).
+    ///
+    /// Works on any node. Equivalent to Kafka's `alterConsumerGroupOffsets`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use taffrail::{Log, Offset, ReadOptions, TopicConfig};
+    /// # let directory = tempfile::tempdir()?;
+    /// # let log = Log::open(directory.path().join("data"))?;
+    /// # log.ensure_topic("orders", TopicConfig::new())?;
+    /// let (fetched, next) = log.fetch(("orders", 0), Offset(0), ReadOptions::new())?;
+    /// // Process the records, and then:
+    /// log.commit_offset("billing", ("orders", 0), next)?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The committed offset is unchanged after these errors:
+    ///
+    /// - [`Error::GroupNotEmpty`] if the group has members. Close its consumers first, or use another group.
+    /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist.
+    /// - [`Error::TopicIdMismatch`] if the position is from another topic, such as an earlier one with this name.
+    /// - [`Error::InvalidName`] if the group id is invalid.
+    /// - A non-retriable error if the offset is 2^63 or greater, or its metadata exceeds 4,096 bytes.
+    ///
+    /// Also fails if the log is closed or `__consumer_offsets` cannot be written.
+    /// In a cluster, returns a retriable error if a node that the call needs stays unavailable for
+    /// [`ClusterConfig::api_timeout()`]. The outcome is then unknown.
+    #[doc(alias = "alterConsumerGroupOffsets", alias = "OffsetCommit")]
+    pub fn commit_offset(
+        &self,
+        group: &str,
+        partition: impl Into<TopicPartition>,
+        offset: impl Into<CommittedOffset>,
+    ) -> Result<()> {
+        let commit = groups::commit_offset(Arc::clone(self.node()), group.to_owned(), partition.into(), offset.into());
+        self.node().scheduler().block_on(commit)?
+    }
+
+    /// Like [`Self::commit_offset`], for `async` code. If the future is dropped, the offset may still be committed.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Self::commit_offset`], or [`Error::InvalidConfig`] without background threads.
+    #[cfg(feature = "async")]
+    pub async fn commit_offset_async(
+        &self,
+        group: &str,
+        partition: impl Into<TopicPartition>,
+        offset: impl Into<CommittedOffset>,
+    ) -> Result<()> {
+        let commit = groups::commit_offset(Arc::clone(self.node()), group.to_owned(), partition.into(), offset.into());
+        self.node().scheduler().run_for_client(commit).await?
+    }
+
+    /// Returns a group's committed offset for a partition, or `None` if it has none or the group does not exist.
+    ///
+    /// The result covers every commit that finished before the call, on whichever node, whereas the offsets of
+    /// [`Log::describe_group`] can be out of date during a failover. It does not include the offsets of an open
+    /// transaction. Equivalent to Kafka's `listConsumerGroupOffsets`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use taffrail::{Log, Offset, TopicConfig};
+    /// # let directory = tempfile::tempdir()?;
+    /// # let log = Log::open(directory.path().join("data"))?;
+    /// # log.ensure_topic("orders", TopicConfig::new())?;
+    /// assert_eq!(log.committed_offset("billing", ("orders", 0))?, None);
+    /// log.commit_offset("billing", ("orders", 0), Offset(40))?;
+    /// assert_eq!(log.committed_offset("billing", ("orders", 0))?, Some(Offset(40).into()));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist,
+    /// [`Error::Closed`] if the log is closed, or a storage error if `__consumer_offsets` cannot be loaded.
+    /// In a cluster, returns a retriable error if the group's coordinator stays unavailable for
+    /// [`ClusterConfig::api_timeout()`].
+    #[doc(alias = "listConsumerGroupOffsets", alias = "OffsetFetch")]
+    pub fn committed_offset(
+        &self,
+        group: &str,
+        partition: impl Into<TopicPartition>,
+    ) -> Result<Option<CommittedOffset>> {
+        let lookup = groups::committed_offset(Arc::clone(self.node()), group.to_owned(), partition.into());
+        self.node().scheduler().block_on(lookup)?
+    }
+
+    /// Like [`Self::committed_offset`], for `async` code. The future can be dropped at any time.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Self::committed_offset`], or [`Error::InvalidConfig`] without background threads.
+    #[cfg(feature = "async")]
+    pub async fn committed_offset_async(
+        &self,
+        group: &str,
+        partition: impl Into<TopicPartition>,
+    ) -> Result<Option<CommittedOffset>> {
+        let lookup = groups::committed_offset(Arc::clone(self.node()), group.to_owned(), partition.into());
+        self.node().scheduler().run_for_client(lookup).await?
     }
 
     /// Resets the committed offsets of a group that has no members, and returns the new offsets.

@@ -23,11 +23,8 @@ pub(crate) struct Replica {
 impl Replica {
     pub(crate) fn standalone(partition: Partition) -> Arc<Self> {
         let changed = Notify::default();
-        // Only the fetches of Kafka clients wait for a standalone replica.
-        if cfg!(feature = "wire") {
-            let changed = changed.clone();
-            partition.replication().set_observer(Box::new(move || changed.notify()));
-        }
+        let observed = changed.clone();
+        partition.replication().set_observer(Box::new(move || observed.notify()));
         partition.remote().notify_after_downloads(&changed);
         Arc::new(Self { partition, changed, role: None })
     }
@@ -105,8 +102,7 @@ impl Replica {
     }
 
     /// Returns a notification that fires when the log start offset, the high watermark, the last stable offset, the
-    /// role or the ISR changes, when the replica fails or is repaired, and after a download that a reader needs. A
-    /// standalone replica needs the `wire` feature for this.
+    /// role or the ISR changes, when the replica fails or is repaired, and after a download that a reader needs.
     pub(crate) const fn changed(&self) -> &Notify {
         &self.changed
     }

@@ -16,6 +16,7 @@ mod naive_application;
 mod producer;
 mod read_only;
 mod reader;
+mod remote_clients;
 mod settings;
 mod time;
 mod transactions;

@@ -11,9 +11,10 @@ use crate::config::ClusterConfig;
 use crate::error::{Error, OtherError, Result};
 use crate::log::fetch::partition_client::{PartitionClient, RetryPolicy};
 use crate::log::fetch::prefetcher::{PrefetchOptions, Prefetcher};
-use crate::log::fetch::read_service::{LeaderStats, LocateSpec, OffsetSpec, PartitionQuery};
+use crate::log::fetch::read_service::{FetchSpec, LeaderStats, LocateSpec, OffsetSpec, PartitionQuery};
 use crate::log::leader::{Leader, LeaderCall, is_routing_error};
 use crate::log::runtime::executor::{BoxFuture, join_all, race};
+use crate::partition::FetchData;
 use crate::protocol::AdvanceLogStartRequest;
 use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset};
 use crate::util::collections::SortedMap;
@@ -39,6 +40,29 @@ pub(crate) struct ClusterPartitionClient {
 }
 
 impl PartitionClient for ClusterPartitionClient {
+    fn fetch(
+        &self,
+        query: PartitionQuery<FetchSpec>,
+        isolation: IsolationLevel,
+        max_wait: Duration,
+        deadline: MonotonicTime,
+    ) -> BoxFuture<'_, Result<FetchData>> {
+        Box::pin(async move {
+            let router = &self.reads.router;
+            let topics = self.reads.local.topics();
+            let max_decompressed_bytes = topics.get_by_id(query.topic_id)?.config.partition.max_decompressed_bytes;
+            let max_wait = self.long_poll_duration(max_wait);
+            let attempt = move |leader: Leader| {
+                let query = PartitionQuery { leader_epoch: Some(leader.epoch), ..query };
+                self.reads.fetch_partition(leader.node, query, isolation, max_wait)
+            };
+            let raw = router.call_leader(topics, query.topic_id, query.partition, deadline, attempt).await?;
+            // Decompression can take too long for the executor's thread.
+            let decode = move || FetchData::from_raw(raw, query.spec.offset, isolation, max_decompressed_bytes);
+            router.executor().run_scan(decode).await
+        })
+    }
+
     fn list_offsets<'a>(
         &'a self,
         queries: &'a [PartitionQuery<OffsetSpec>],
@@ -98,6 +122,15 @@ impl PartitionClient for ClusterPartitionClient {
 }
 
 impl ClusterPartitionClient {
+    /// Returns how long one request waits on the leader, if the caller can wait for `max_wait`.
+    fn long_poll_duration(&self, max_wait: Duration) -> Duration {
+        if max_wait.is_zero() {
+            return Duration::ZERO;
+        }
+        // A request has whole milliseconds. If its wait were rounded down to zero, the caller would spin.
+        max_wait.min(self.config.max_fetch_wait).max(Duration::from_millis(1))
+    }
+
     /// Sends each query to its leader with `attempt`, with retries. Returns the results in the order of `queries`.
     async fn call_leaders<T: Copy + Send + Sync, R: Clone + Send + Sync>(
         &self,

@@ -100,6 +100,30 @@ impl ReadClient {
         }
     }
 
+    /// Makes one attempt to fetch a partition from `node`, without a session. Waits up to `max_wait` for records.
+    pub(super) async fn fetch_partition(
+        &self,
+        node: NodeId,
+        query: PartitionQuery<FetchSpec>,
+        isolation: IsolationLevel,
+        max_wait: Duration,
+    ) -> Result<RawFetch> {
+        let mut request = FetchRequest { max_wait, ..fetch_request(&[query], isolation) };
+        loop {
+            let response = self.router.call(node, &request, self.router.env().request_deadline()).await?;
+            check_error_field(response.error)?;
+            let mut partitions = response.responses.into_iter().flat_map(|topic| topic.partitions);
+            if let Some(data) = partitions.next() {
+                return fetch_result(data);
+            }
+            if request.max_wait.is_zero() {
+                return Err(Error::Other(OtherError::RequestTimedOut { node }));
+            }
+            // Only a request that does not wait receives a routing error, or the offsets of an idle partition.
+            request.max_wait = Duration::ZERO;
+        }
+    }
+
     /// Makes one attempt to close a fetch session on `node`.
     pub(super) async fn close_session(self: Arc<Self>, node: NodeId, session_id: i32) {
         let request = FetchRequest { session_id, session_epoch: FINAL_EPOCH, ..FetchRequest::default() };

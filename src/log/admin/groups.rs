@@ -1,5 +1,8 @@
-//! Consumer group administration: describing groups and resetting their offsets.
+//! Consumer group administration: describing groups, and committing and resetting their offsets.
 
+use std::sync::Arc;
+
+use super::records::find_topic_id;
 use crate::clock::MonotonicTime;
 use crate::consumer::{CommittedOffset, PartitionSelector};
 use crate::error::{Error, OtherError, Result};
@@ -156,6 +159,38 @@ pub(crate) fn describe(node: &Node, name: &str) -> Result<GroupDescription> {
     }
     let topics = node.local_topics().snapshot();
     Ok(group_description(description, &TopicNames::new(&topics), offsets))
+}
+
+/// Implements `Log::commit_offset`.
+pub(crate) async fn commit_offset(
+    node: Arc<Node>,
+    group: String,
+    partition: TopicPartition,
+    offset: CommittedOffset,
+) -> Result<()> {
+    let deadline = node.env().api_deadline();
+    let topic_id = find_topic_id(&node, &partition, offset.position(), deadline).await?;
+    let offsets = vec![(partition, offset.into())];
+    match node.groups().commit_as_non_member(&group, (offsets, &[topic_id]), deadline).await {
+        // The coordinator's error tells a consumer to subscribe, but the caller has no consumer.
+        Err(Error::UnknownMemberId { .. }) => Err(Error::GroupNotEmpty { group }),
+        result => result,
+    }
+}
+
+/// Implements `Log::committed_offset`.
+pub(crate) async fn committed_offset(
+    node: Arc<Node>,
+    group: String,
+    partition: TopicPartition,
+) -> Result<Option<CommittedOffset>> {
+    let deadline = node.env().api_deadline();
+    node.find_topic_async(&partition.topic, Some(partition.partition), deadline).await?;
+    // Naming the partition makes the coordinator confirm its leadership.
+    let partitions = Some(vec![partition]);
+    let mut offsets =
+        node.groups().fetch_offsets_async(&group, partitions, /* require_stable */ false, deadline).await?;
+    Ok(offsets.pop().map(|(_, commit)| commit.value.into()))
 }
 
 /// Implements `Log::reset_group_offsets`: computes the new offset of each selected partition, and commits them all.

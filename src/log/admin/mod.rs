@@ -1,5 +1,6 @@
-//! Administration of topics and consumer groups, and statistics.
+//! The calls of `Log` that need no client: administration of topics and consumer groups, fetches and statistics.
 
+pub(crate) mod fetch;
 pub(crate) mod groups;
 pub(crate) mod partition_handle;
 pub(crate) mod records;

@@ -3,18 +3,18 @@
 use std::sync::Arc;
 
 use super::partition_handle::check_records_deletable;
+use crate::clock::MonotonicTime;
 use crate::error::{Error, OtherError, Result};
+use crate::log::fetch::position::Position;
 use crate::log::fetch::read_service::{OffsetSpec, PartitionQuery};
 use crate::log::node::Node;
-use crate::types::{IsolationLevel, Offset, TopicPartition};
+use crate::types::{IsolationLevel, Offset, TopicId, TopicPartition};
 
 /// Implements [`crate::Log::end_offset`].
 pub(crate) async fn end_offset(node: Arc<Node>, partition: TopicPartition) -> Result<Offset> {
     let deadline = node.env().api_deadline();
     let topic_id = node.find_topic_async(&partition.topic, Some(partition.partition), deadline).await?.id;
-    let queries = [PartitionQuery::new(topic_id, partition.partition, OffsetSpec::Latest)];
-    let mut results = node.partitions().list_offsets(&queries, IsolationLevel::ReadUncommitted, deadline).await;
-    let result = results.pop().ok_or(Error::Internal { reason: "an offset lookup has no result" })?;
+    let result = look_up_end(&node, topic_id, partition.partition, IsolationLevel::ReadUncommitted, deadline).await;
     result.map_err(|error| name_deleted_topic(error, partition.topic))
 }
 
@@ -28,7 +28,39 @@ pub(crate) async fn delete(node: Arc<Node>, partition: TopicPartition, before: O
     result.map_err(|error| name_deleted_topic(error, partition.topic))
 }
 
-fn name_deleted_topic(error: Error, name: String) -> Error {
+/// Returns the offset after the last visible record, from a leader that has confirmed its leadership.
+pub(super) async fn look_up_end(
+    node: &Node,
+    topic_id: TopicId,
+    partition: u32,
+    isolation: IsolationLevel,
+    deadline: MonotonicTime,
+) -> Result<Offset> {
+    let queries = [PartitionQuery::new(topic_id, partition, OffsetSpec::Latest)];
+    let mut results = node.partitions().list_offsets(&queries, isolation, deadline).await;
+    results.pop().ok_or(Error::Internal { reason: "an offset lookup has no result" })?
+}
+
+/// Returns the id of the topic of `partition`. Fails if `position` is from another topic.
+pub(super) async fn find_topic_id(
+    node: &Node,
+    partition: &TopicPartition,
+    position: Position,
+    deadline: MonotonicTime,
+) -> Result<TopicId> {
+    let TopicPartition { topic: name, partition: index } = partition;
+    let known_id = node.find_topic_async(name, Some(*index), deadline).await?.id;
+    if position.check_topic(name, known_id).is_ok() {
+        return Ok(known_id);
+    }
+    // The position may come from a node with newer metadata.
+    node.controller().sync_metadata(deadline).await?;
+    let current_id = node.find_known_topic(name, Some(*index))?.id;
+    position.check_topic(name, current_id)?;
+    Ok(current_id)
+}
+
+pub(super) fn name_deleted_topic(error: Error, name: String) -> Error {
     match error {
         Error::Other(OtherError::UnknownTopicId { .. }) => Error::UnknownTopic { name },
         other => other,

@@ -1,16 +1,28 @@
 //! The interface through which clients query the leaders of partitions.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::prefetcher::{PrefetchOptions, Prefetcher};
-use super::read_service::{LeaderStats, LocateSpec, OffsetSpec, PartitionQuery, ReadService};
+use super::read_service::{FetchSpec, LeaderStats, LocateSpec, OffsetSpec, PartitionQuery, ReadService};
 use crate::clock::MonotonicTime;
 use crate::error::Result;
 use crate::log::runtime::executor::BoxFuture;
+use crate::partition::FetchData;
 use crate::types::{IsolationLevel, Offset};
 
 /// The client of every node's [`ReadService`]. Results are in the order of the queries.
 pub(crate) trait PartitionClient: Send + Sync {
+    /// Reads from the current leader, which does not confirm its leadership. If the read cannot advance, waits for at
+    /// most `max_wait`. The wait can end early.
+    fn fetch(
+        &self,
+        query: PartitionQuery<FetchSpec>,
+        isolation: IsolationLevel,
+        max_wait: Duration,
+        deadline: MonotonicTime,
+    ) -> BoxFuture<'_, Result<FetchData>>;
+
     /// Looks up offsets on the current leaders.
     fn list_offsets<'a>(
         &'a self,
@@ -46,10 +58,20 @@ pub(crate) enum RetryPolicy {
 }
 
 /// The client of a standalone log, which leads all partitions. Results are ready on the first poll, unless they need
-/// the object store.
+/// the object store or wait for new records.
 pub(crate) struct LocalPartitionClient(pub(crate) Arc<ReadService>);
 
 impl PartitionClient for LocalPartitionClient {
+    fn fetch(
+        &self,
+        query: PartitionQuery<FetchSpec>,
+        isolation: IsolationLevel,
+        max_wait: Duration,
+        _deadline: MonotonicTime,
+    ) -> BoxFuture<'_, Result<FetchData>> {
+        Box::pin(self.0.fetch_standalone(query, isolation, max_wait))
+    }
+
     fn list_offsets<'a>(
         &'a self,
         queries: &'a [PartitionQuery<OffsetSpec>],

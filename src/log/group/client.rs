@@ -192,6 +192,17 @@ impl GroupClient {
         )
     }
 
+    /// Commits offsets for a caller that is not a member. The coordinator rejects them if the group has members.
+    pub(crate) async fn commit_as_non_member(
+        &self,
+        group: &str,
+        offsets: NewOffsets<'_>,
+        deadline: MonotonicTime,
+    ) -> Result<()> {
+        self.send(commit_request(group, None, offsets, None), deadline).await?;
+        Ok(())
+    }
+
     /// Adds offsets to a producer's transaction.
     pub(crate) fn commit_txn_offsets(
         &self,

@@ -26,7 +26,7 @@ use crate::segment::{AbortedRange, AbortedTransaction, Decoding, ReadBounds, Seg
 use crate::types::{IsolationLevel, LeaderEpoch, Offset, ProducerId, Timestamp, TopicPartition};
 use crate::util::sync;
 
-/// Options for [`Partition::read`].
+/// Options for [`Partition::read`] and `Log::fetch`.
 ///
 /// ```
 /// use std::time::Duration;
@@ -120,7 +120,7 @@ pub struct OffsetAndTimestamp {
     pub leader_epoch: Option<LeaderEpoch>,
 }
 
-/// The batches returned by [`Partition::read`].
+/// The batches returned by [`Partition::read`] and `Log::fetch`.
 ///
 /// The batches are already validated, so iteration cannot fail. Their bytes remain valid and unchanged even if the log
 /// is truncated, compacted or closed.
@@ -201,6 +201,11 @@ impl FetchData {
     #[cfg(feature = "tiering")]
     pub(in crate::partition) fn with_max_offset(self, max_offset: Offset) -> Self {
         Self { max_offset, ..self }
+    }
+
+    /// Drops the batches, and keeps the offsets.
+    pub(crate) fn without_batches(self) -> Self {
+        Self { batches: Batches::default(), aborted: Vec::new(), segment: None, ..self }
     }
 
     /// Returns `true` if the read ended before the last offset that was readable at the time.

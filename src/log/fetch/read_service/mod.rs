@@ -1,4 +1,4 @@
-//! Serves clients' reads from the partitions that this node leads: offset lookups and statistics.
+//! Serves clients' reads from the partitions that this node leads: fetches, offset lookups and statistics.
 //!
 //! A leader does not learn at once that it has been replaced. The records that it returns are still committed, but its
 //! end offsets are out of date. Before it returns a result that depends on those offsets, it therefore *confirms* its
@@ -22,7 +22,7 @@ use crate::log::metadata::controller_client::{ConfirmationWait, ControllerClient
 use crate::log::replica::Replica;
 use crate::log::runtime::executor::{BoxFuture, Executor};
 use crate::log::runtime::scheduler::Scheduler;
-use crate::partition::Partition;
+use crate::partition::{FetchData, Partition, ReadOptions};
 use crate::types::{IsolationLevel, LeaderEpoch, Offset, Timestamp, TopicId};
 use crate::util::mutants;
 
@@ -150,6 +150,34 @@ impl ReadService {
 
     pub(crate) const fn losses(&self) -> &Arc<LossHistory> {
         &self.losses
+    }
+
+    /// Reads from a standalone log, on the calling thread. If the read cannot advance, waits up to `max_wait` for new
+    /// records or a download.
+    pub(crate) async fn fetch_standalone(
+        &self,
+        query: PartitionQuery<FetchSpec>,
+        isolation: IsolationLevel,
+        max_wait: Duration,
+    ) -> Result<FetchData> {
+        let FetchSpec { offset, last_epoch, max_bytes, .. } = query.spec;
+        let options = ReadOptions::new().isolation_level(isolation).max_bytes(max_bytes);
+        let read =
+            || query.read(&self.topics, |leader| leader.partition().try_read_with_epoch(offset, last_epoch, options));
+        let leader = query.leader(&self.topics)?;
+        let read_or_request_sync = || match read() {
+            Ok(fetched) if fetched.next_offset() == offset => {
+                // The partition may have records that stay invisible until they are synced.
+                leader.partition().flusher().expedite_flush();
+                None
+            }
+            result => Some(result),
+        };
+        let deadline = self.executor.now().after(max_wait);
+        match self.executor.timeout_at(deadline, leader.changed().until(read_or_request_sync)).await {
+            Some(result) => result,
+            None => read(),
+        }
     }
 
     /// Looks up an offset for each query, like Kafka's `ListOffsets`.
