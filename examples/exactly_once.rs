@@ -14,13 +14,14 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use taffrail::{Consumer, ConsumerRecords, IsolationLevel, Log, Record, TopicConfig, TransactionalProducer};
+use taffrail::consumer::ConsumerTransaction;
+use taffrail::{ConsumerRecords, IsolationLevel, Log, Record, TopicConfig};
 
 type AppResult<T> = Result<T, Box<dyn std::error::Error>>;
 
 const FLIGHTS_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/data/flights.jsonl");
-/// The input bytes per transaction. The value is small, so that there are many transactions to interrupt.
-const BATCH_BYTES: usize = 2048;
+/// The flights per transaction. The value is small, so that there are many transactions to interrupt.
+const BATCH_RECORDS: usize = 10;
 const ROUNDS: u32 = 12;
 
 /// The total of each carrier.
@@ -49,42 +50,35 @@ fn main() -> ExitCode {
 /// Processes all flights after the group's committed offsets.
 pub(crate) fn process(directory: &Path) -> AppResult<()> {
     let log = Log::open(directory)?;
-    // Open the producer first. That fences the previous instance and aborts its open transaction, so the consumer
-    // starts from stable offsets.
+    // This fences the previous instance and aborts its open transaction.
     let mut producer = log.transactional_producer("count-delays-1").open()?;
-    let mut consumer = log.consumer("count-delays").subscribe(["flights"]).max_bytes(BATCH_BYTES).open()?;
+    let mut consumer = log.consumer("count-delays").subscribe(["flights"]).max_poll_records(BATCH_RECORDS).open()?;
     loop {
-        // The input is complete, so an empty poll means that everything has been read.
-        let records = consumer.poll(Duration::ZERO)?;
+        let mut transaction = consumer.begin_transaction(&mut producer)?;
+        let records = transaction.poll(Duration::ZERO)?;
+        // The input is complete and the log is standalone, so an empty poll means that everything has been read.
         if records.is_empty() {
             break;
         }
-        process_batch(&mut producer, &mut consumer, &records)?;
+        send_totals(&transaction, &records)?;
+        transaction.commit()?;
     }
     consumer.close()?;
     log.close()?;
     Ok(())
 }
 
-/// Commits the totals of `records` and the consumed offsets in one transaction.
-pub(crate) fn process_batch(
-    producer: &mut TransactionalProducer,
-    consumer: &mut Consumer,
-    records: &ConsumerRecords,
-) -> AppResult<()> {
+/// Adds the totals of `records` to the transaction.
+pub(crate) fn send_totals(transaction: &ConsumerTransaction<'_>, records: &ConsumerRecords) -> AppResult<()> {
     let mut totals = Totals::new();
     for record in records {
         let flight = serde_json::from_slice(record.value().unwrap_or_default())?;
         add_flight(&mut totals, &flight)?;
     }
-
-    let transaction = producer.begin()?;
     for (carrier, total) in &totals {
         let value = json!({ "flights": total.flights, "minutes": total.minutes }).to_string();
         transaction.send("delays", Record::new(&value).key(carrier))?;
     }
-    transaction.send_offsets(consumer.transaction_offsets())?;
-    transaction.commit()?;
     Ok(())
 }
 
@@ -137,8 +131,7 @@ pub(crate) fn publish(directory: &Path) -> AppResult<Totals> {
     log.create_topic("flights", TopicConfig::new().partitions(4))?;
     log.create_topic("delays", TopicConfig::new().partitions(2))?;
 
-    // A poll returns whole batches, so the batches must be small too.
-    let producer = log.producer().batch_size(BATCH_BYTES).open()?;
+    let producer = log.producer().open()?;
     let mut totals = Totals::new();
     for line in text.lines() {
         producer.send("flights", Record::new(line))?;
@@ -168,11 +161,7 @@ pub(crate) fn read_results(log: &Log, isolation: IsolationLevel) -> AppResult<(T
     let mut reader = log.reader().topics(["delays"]).isolation_level(isolation).open()?;
     let mut totals = Totals::new();
     let mut count = 0;
-    loop {
-        let records = reader.try_poll()?;
-        if records.is_empty() {
-            return Ok((totals, count));
-        }
+    while let Some(records) = reader.poll_to_end(Duration::from_secs(30))? {
         for record in &records {
             let carrier = record.key_str().ok_or("a result has no key")?;
             let result: Value = serde_json::from_slice(record.value().unwrap_or_default())?;
@@ -182,4 +171,5 @@ pub(crate) fn read_results(log: &Log, isolation: IsolationLevel) -> AppResult<(T
             count += 1;
         }
     }
+    Ok((totals, count))
 }

@@ -190,9 +190,10 @@ impl Group {
         Ok(())
     }
 
-    /// Closes the consumer, which commits its offsets.
+    /// Commits the last poll, and closes the consumer.
     fn stop(&mut self) -> AppResult<()> {
-        if let Some(consumer) = self.consumer.take() {
+        if let Some(mut consumer) = self.consumer.take() {
+            consumer.commit()?;
             consumer.close()?;
         }
         Ok(())

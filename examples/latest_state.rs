@@ -10,6 +10,7 @@
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use taffrail::{CleanupPolicy, Log, Record, TopicConfig};
 
@@ -98,15 +99,11 @@ fn publish(log: &Log, path: &str) -> AppResult<State> {
 fn rebuild(log: &Log) -> AppResult<State> {
     let mut reader = log.reader().topics([TOPIC]).open()?;
     let mut state = State::default();
-    loop {
-        // In a standalone log, an empty result means that the reader has reached the end.
-        let records = reader.try_poll()?;
-        if records.is_empty() {
-            return Ok(state);
-        }
+    while let Some(records) = reader.poll_to_end(Duration::from_secs(30))? {
         for record in &records {
             let key = record.key_str().ok_or("a record has no key")?;
             state.apply(key, record.value_str());
         }
     }
+    Ok(state)
 }

@@ -139,6 +139,7 @@ async fn consume(
         };
         processed.send_modify(|count| *count += orders.len() as u64);
     }
-    // Commits the processed orders, and passes the partitions on to the other members.
+    consumer.commit().await?;
+    // Passes the partitions on to the other members.
     consumer.close().await
 }

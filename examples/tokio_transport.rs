@@ -202,7 +202,8 @@ async fn bill_orders(
             ledger.lock().billed.insert(order);
         }
     }
-    // Commits the billed orders, and passes the partitions on to the other members.
+    consumer.commit().await?;
+    // Passes the partitions on to the other members.
     Ok(consumer.close().await?)
 }
 

@@ -12,6 +12,7 @@ use super::handle::Consumer;
 use super::position::{OffsetResetPolicy, StartOffset};
 use super::position_initializer::PositionInitializer;
 use super::position_initializer::group_start::GroupStart;
+use super::processing_manager::ProcessingManager;
 use super::rebalance::RebalanceListener;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
@@ -186,14 +187,16 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Enables automatic commits of the offsets consumed by earlier polls.
+    /// Enables automatic commits of the records that the application has processed.
     ///
     /// The consumer commits at the start of a poll once `interval` has elapsed, before partitions are revoked, and in
     /// [`Consumer::close`]. In a standalone log, both `poll` and `close` block until the commit is durable. In a
     /// cluster, only `close` does.
     ///
-    /// Polling again marks all earlier records as processed. Leave this disabled if you pass records to other threads
-    /// or commit offsets in transactions, because records could be lost.
+    /// The records of [`Consumer::poll`] count as processed once you poll again, and those of
+    /// [`Consumer::poll_pending`] once you mark them as done. Closing does not count, because the handler may have
+    /// failed, so the group receives the last poll's records again unless you [commit](Consumer::commit) them. Kafka's
+    /// `close` would skip them.
     ///
     /// Default: disabled. Kafka: `enable.auto.commit` and `auto.commit.interval.ms` (default: every 5 seconds).
     #[doc(alias = "enable.auto.commit")]
@@ -213,7 +216,10 @@ impl ConsumerBuilder {
     /// records. To skip them, seek or call [`Log::reset_group_offsets`](crate::Log::reset_group_offsets). To start at
     /// the end in every run, use a [`Reader`](crate::Reader).
     ///
-    /// [`StartOffset::Time`] applies to every partition without a committed offset, including those added later.
+    /// With the other values, the first poll commits each partition's start before it returns records from there. The
+    /// group therefore gets an error if retention deletes records that it has not processed, even before its own first
+    /// commit. [`StartOffset::Time`] applies to every partition without a committed offset, including those added
+    /// later.
     ///
     /// Default: [`StartOffset::Earliest`]. Kafka: `auto.offset.reset` (default: `latest`).
     #[doc(alias = "auto.offset.reset")]
@@ -312,7 +318,8 @@ impl ConsumerBuilder {
         let commits = CommitManager::new(self.enabled_auto_commit_interval(), fetcher.now());
         let keep_alive = self.node.groups().keep_alive(&self.group);
         let session = GroupSession::new(self.group, settings, keep_alive);
-        let core = ConsumerCore { fetcher, session, commits, initializer };
+        let processing = ProcessingManager::new(&fetcher, self.max_poll_interval);
+        let core = ConsumerCore { fetcher, session, commits, processing, initializer, group_description: None };
         Ok(Consumer::new(core, self.listener))
     }
 

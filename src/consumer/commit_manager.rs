@@ -9,6 +9,7 @@
 //!
 //! Invariants:
 //!
+//! - A commit covers only processed records (see `processing`), and only a transaction commits its own input.
 //! - A consumer's commits take effect in the order they were made.
 //! - A new commit omits offsets that are in flight, and includes those whose commit failed.
 //! - Offsets are committed only under the member id that their partitions were assigned to.
@@ -30,8 +31,9 @@ use super::committed_offset::{CommittedOffset, ExplicitOffsets, PartitionOffsets
 use super::fetcher::Fetcher;
 use super::group_session::{GroupSession, Wait};
 use super::membership::MembershipManager;
-use super::subscription_state::{ReturnedRecords, SubscriptionState};
-use super::txn_offset_tracker::TxnOffsetTracker;
+use super::position::Position;
+use super::processing::ProcessingTracker;
+use super::subscription_state::{SubscriptionState, TopicPartitionState};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, MembershipProblem, Result};
 use crate::log::close_timer::{close_timed_out, list_partitions};
@@ -64,7 +66,8 @@ pub(super) struct CommitManager {
     /// The error of a failed automatic commit that ran in the background. The next poll returns it.
     auto_commit_error: Option<Error>,
     revocation: Revocation,
-    pub(super) txn_offsets: TxnOffsetTracker,
+    /// Set while a transaction is open. It has the offsets that were last passed to that transaction.
+    transaction: Option<PartitionOffsets>,
 }
 
 /// The progress of the commits that must finish before partitions are revoked.
@@ -87,12 +90,17 @@ impl CommitManager {
             pending: VecDeque::new(),
             auto_commit_error: None,
             revocation: Revocation::Idle,
-            txn_offsets: TxnOffsetTracker::default(),
+            transaction: None,
         }
     }
 
     pub(super) fn next_auto_commit(&self) -> Option<MonotonicTime> {
         if self.auto_commit_interval.is_some() { Some(self.next_auto_commit) } else { None }
+    }
+
+    /// Returns `true` if an automatic commit would store anything now.
+    pub(super) fn has_offsets_to_commit(&self, assignment: &SubscriptionState) -> bool {
+        !self.is_in_transaction() && assignment.any_uncommitted(|state| state.uncommitted_position().is_some())
     }
 
     pub(super) fn has_pending(&self) -> bool {
@@ -141,7 +149,7 @@ impl CommitManager {
         }
     }
 
-    /// Commits the changed fetch positions and waits for the result.
+    /// Commits the changed positions and waits for the result.
     pub(super) fn commit(&mut self, fetcher: &mut Fetcher, session: &GroupSession) -> Result<()> {
         let deadline = fetcher.node().env().api_deadline();
         // Wait first, so that this commit includes the offsets of any earlier commits that fail.
@@ -149,9 +157,7 @@ impl CommitManager {
         fetcher.refresh_metadata()?;
         fetcher.resolve_start_positions();
         let offsets = self.uncommitted_offsets(fetcher.assignment_mut());
-        self.send_commit_and_wait(fetcher, session, offsets, deadline)?;
-        self.txn_offsets.clear_revoked();
-        Ok(())
+        self.send_commit_and_wait(fetcher, session, offsets, deadline)
     }
 
     pub(super) fn commit_offsets(
@@ -162,10 +168,22 @@ impl CommitManager {
     ) -> Result<()> {
         let deadline = fetcher.node().env().api_deadline();
         self.wait_for_pending(fetcher, session);
-        self.txn_offsets.apply_outcome(fetcher.assignment_mut());
         let offsets = resolve_topic_ids(fetcher, offsets, deadline)?;
         fetcher.refresh_metadata()?;
-        self.send_commit_and_wait(fetcher, session, offsets, deadline)
+        let mut confirmed = Vec::new();
+        for (partition, offset) in &offsets.offsets {
+            let Some(tracker) = tracker_of(fetcher.assignment(), partition) else { continue };
+            if let Some(unfinished) = tracker.first_unfinished().filter(|unfinished| *unfinished < offset.offset) {
+                let reason = "no commit may pass it until it is marked as done";
+                return Err(Error::UnfinishedRecord { partition: partition.clone(), offset: unfinished, reason });
+            }
+            confirmed.push((tracker.clone(), Position::new(offset.offset, offset.leader_epoch)));
+        }
+        self.send_commit_and_wait(fetcher, session, offsets, deadline)?;
+        for (tracker, position) in confirmed {
+            tracker.confirm_up_to(position);
+        }
+        Ok(())
     }
 
     /// Invokes the callbacks of completed commits, then starts a new one.
@@ -247,10 +265,6 @@ impl CommitManager {
         if self.revocation != Revocation::AwaitingAutoCommit {
             self.revocation = Revocation::AwaitingEarlierCommits;
             if !self.has_pending() && self.auto_commit_interval.is_some() {
-                if let Err(error) = self.txn_offsets.check_no_aborted_input(fetcher) {
-                    self.end_revocation();
-                    return Poll::Ready(Err(error));
-                }
                 self.revocation = Revocation::AwaitingAutoCommit;
                 self.begin_auto_commit(fetcher, session);
             }
@@ -276,50 +290,51 @@ impl CommitManager {
         if self.auto_commit_interval.is_none() {
             return Ok(());
         }
-        self.txn_offsets.check_no_aborted_input(fetcher)?;
         self.commit(fetcher, session)
     }
 
-    /// Returns the changed fetch positions for a transaction to commit, and tracks their outcome.
+    pub(super) const fn is_in_transaction(&self) -> bool {
+        self.transaction.is_some()
+    }
+
+    pub(super) fn begin_transaction(&mut self) {
+        self.transaction = Some(PartitionOffsets::new());
+    }
+
+    /// Returns the offsets that were last passed to the transaction, or `None` if no transaction is open.
+    pub(super) const fn end_transaction(&mut self) -> Option<PartitionOffsets> {
+        self.transaction.take()
+    }
+
+    /// Returns the changed fetch positions for the open transaction to commit.
     pub(super) fn transaction_offsets(&mut self, fetcher: &mut Fetcher, session: &GroupSession) -> TransactionOffsets {
         // Wait first, because a retried commit could overwrite the transaction's offsets.
         self.wait_for_pending(fetcher, session);
         // The refresh fails only if the log is closed, and then nothing can be committed anyway.
         let _ = fetcher.refresh_metadata();
-        fetcher.resolve_start_positions();
-        let member = session.identity_for_transaction();
-        let OffsetsWithTopicIds { offsets, topic_ids } = self.uncommitted_offsets(fetcher.assignment_mut());
-        fetcher.assignment_mut().mark_records_in_transaction();
+        let indexes = fetcher.assignment_mut().uncommitted_indexes();
+        let OffsetsWithTopicIds { offsets, topic_ids } =
+            collect_offsets(fetcher.assignment(), indexes, TopicPartitionState::uncommitted_fetch_position);
+        self.transaction = Some(offsets.clone());
         TransactionOffsets {
             group: session.group().to_owned(),
-            member,
+            member: session.identity_for_transaction(),
             // `member` is the current member id and epoch. If a rebalance makes that epoch stale, the transaction gets
             // the new epoch through the `owner` handle.
             owner: session.membership().map(MembershipManager::offsets_owner),
             membership_error: session.member_identity().err(),
-            status: self.txn_offsets.track(offsets.clone()),
             offsets,
             topic_ids,
-            auto_commit: self.auto_commit_interval.is_some(),
-            revoked_before_commit: self.txn_offsets.revoked_before_commit().cloned(),
         }
     }
 
-    /// Returns the positions that differ from the committed offsets, with their topic ids.
-    fn uncommitted_offsets(&mut self, assignment: &mut SubscriptionState) -> OffsetsWithTopicIds {
-        self.txn_offsets.apply_outcome(assignment);
-        let mut uncommitted = OffsetsWithTopicIds::default();
-        for index in assignment.uncommitted_indexes() {
-            let state = &assignment.states()[index];
-            if let Some(position) = state.uncommitted_position() {
-                uncommitted.push(OffsetEntry {
-                    partition: state.topic_partition(),
-                    offset: CommittedOffset::from(position).into(),
-                    topic_id: state.topic_id(),
-                });
-            }
+    /// Returns the processed positions that differ from the committed offsets, unless a transaction will commit them.
+    fn uncommitted_offsets(&self, assignment: &mut SubscriptionState) -> OffsetsWithTopicIds {
+        if self.is_in_transaction() {
+            return OffsetsWithTopicIds::default();
         }
-        uncommitted
+        let indexes = assignment.uncommitted_indexes();
+        collect_offsets(assignment, indexes, TopicPartitionState::uncommitted_position)
     }
 
     /// Invokes the callbacks of completed commits without blocking.
@@ -654,7 +669,32 @@ fn resolve_topic_ids(
 /// Returns the topic from which polls have returned the records of `partition`, if they have returned any.
 fn polled_topic_id(assignment: &SubscriptionState, partition: &TopicPartition) -> Option<TopicId> {
     let state = &assignment.states()[assignment.index_of(&partition.topic, partition.partition)?];
-    if state.returned_records == ReturnedRecords::None { None } else { Some(state.topic_id()) }
+    if state.processing.is_some() { Some(state.topic_id()) } else { None }
+}
+
+fn tracker_of<'a>(assignment: &'a SubscriptionState, partition: &TopicPartition) -> Option<&'a ProcessingTracker> {
+    let index = assignment.index_of(&partition.topic, partition.partition)?;
+    assignment.states()[index].processing.as_ref()
+}
+
+/// Returns the offsets to commit for those of the given partitions for which `position_of` returns a position.
+fn collect_offsets(
+    assignment: &SubscriptionState,
+    indexes: impl IntoIterator<Item = usize>,
+    position_of: fn(&TopicPartitionState) -> Option<Position>,
+) -> OffsetsWithTopicIds {
+    let mut offsets = OffsetsWithTopicIds::default();
+    for index in indexes {
+        let state = &assignment.states()[index];
+        if let Some(position) = position_of(state) {
+            offsets.push(OffsetEntry {
+                partition: state.topic_partition(),
+                offset: CommittedOffset::from(position).into(),
+                topic_id: state.topic_id(),
+            });
+        }
+    }
+    offsets
 }
 
 /// Splits a commit into requests that fit within `MAX_REQUEST_BYTES`.

@@ -148,12 +148,9 @@ impl PartitionRecords {
         Position::new(self.next_offset(), self.last_fetch().leader_epoch())
     }
 
-    /// Returns the fetch position after the record at `offset`.
-    #[cfg(feature = "async")]
-    pub(super) fn position_after(&self, offset: Offset) -> Position {
-        let fetches = std::iter::once(&self.first_fetch).chain(&self.later_fetches);
-        let batch = fetches.flat_map(FetchData::batches).find(|batch| batch.header().last_offset() >= offset);
-        Position::new(offset.plus(1), batch.and_then(|batch| batch.header().leader_epoch()))
+    /// Returns the records, each with the positions around it.
+    pub(super) fn into_positioned(self) -> PositionedRecords {
+        PositionedRecords { position: self.start, records: self.into_iter() }
     }
 
     /// Returns the topic name.
@@ -349,5 +346,29 @@ impl FusedIterator for IntoConsumerRecords {}
 impl fmt::Debug for IntoConsumerRecords {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("IntoConsumerRecords").finish_non_exhaustive()
+    }
+}
+
+/// A record, and the fetch positions before and after it.
+pub(super) struct PositionedRecord {
+    pub(super) record: ConsumerRecord,
+    pub(super) start: Position,
+    pub(super) end: Position,
+}
+
+/// An owning iterator over the [`PositionedRecord`]s of one partition.
+pub(super) struct PositionedRecords {
+    records: IntoConsumerRecords,
+    position: Position,
+}
+
+impl Iterator for PositionedRecords {
+    type Item = PositionedRecord;
+
+    fn next(&mut self) -> Option<PositionedRecord> {
+        let record = self.records.next()?;
+        let start = self.position;
+        self.position = Position::new(record.offset().plus(1), self.records.records.leader_epoch());
+        Some(PositionedRecord { record, start, end: self.position })
     }
 }

@@ -1,23 +1,41 @@
 //! Consumer state that is separate from the rebalance listener, so that listener callbacks can borrow it mutably.
 
+use std::sync::Arc;
+use std::task::Poll;
+
 use super::commit_manager::CommitManager;
 use super::committed_offset::ExplicitOffsets;
 use super::fetcher::Fetcher;
 use super::group_session::{GroupSession, Wait};
-use super::position::Position;
+use super::position::{FetchPosition, Position};
 use super::position_initializer::PositionInitializer;
-use super::subscription_state::PartitionSelector;
+use super::prefetch::background_call::BackgroundCall;
+use super::processing_manager::ProcessingManager;
+use super::subscription_state::{PartitionSelector, TopicPartitionState};
 use crate::clock::MonotonicTime;
-use crate::error::{Error, OtherError, Result};
-use crate::log::group::state_machine::PartitionSet;
+use crate::error::{Error, MembershipProblem, OtherError, Result};
+use crate::log::group::state_machine::{GroupSnapshot, PartitionSet, TransactionOffsets};
 use crate::types::TopicPartition;
+use crate::util::sync::signal_waker;
+
+/// What has happened to the offsets of a transaction's input.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum InputOutcome {
+    Committed,
+    Aborted,
+    /// The transaction may or may not have committed.
+    InDoubt,
+}
 
 /// A consumer's components, and the operations that involve several of them.
 pub(super) struct ConsumerCore {
     pub(super) fetcher: Fetcher,
     pub(super) session: GroupSession,
     pub(super) commits: CommitManager,
+    pub(super) processing: ProcessingManager,
     pub(super) initializer: PositionInitializer,
+    /// The request of [`Self::has_target_assignment`], while it is in flight.
+    pub(super) group_description: Option<BackgroundCall<Result<GroupSnapshot>>>,
 }
 
 impl ConsumerCore {
@@ -44,8 +62,6 @@ impl ConsumerCore {
         // The lookup of committed offsets must see the commits that are still in flight.
         self.wait_for_pending_commits();
         self.fetcher.clear_positions(selector)?;
-        // Assume that the application has aborted any transaction whose input partitions were revoked.
-        self.commits.txn_offsets.clear_revoked();
         self.initializer.schedule_now();
         Ok(())
     }
@@ -63,7 +79,6 @@ impl ConsumerCore {
     }
 
     fn initialize_positions(&mut self, wait: Wait) -> Result<()> {
-        self.commits.txn_offsets.apply_outcome(self.fetcher.assignment_mut());
         self.initializer.initialize(&mut self.fetcher, self.session.group(), wait)
     }
 
@@ -83,10 +98,107 @@ impl ConsumerCore {
         self.commits.wait_for_pending(&mut self.fetcher, &self.session);
     }
 
-    /// Removes `partitions` from the assignment. First notes whether they have consumed but uncommitted records,
-    /// because a transaction must not commit the output of such records without their offsets.
+    /// Records that the application polls again, which shows that it has processed the records of earlier polls. In a
+    /// transaction, only the commit shows that.
+    pub(super) fn confirm_previous_poll(&mut self) {
+        if !self.commits.is_in_transaction() {
+            self.processing.confirm_all();
+        }
+    }
+
+    /// Records that the application commits, which shows that it has processed the records before the fetch positions.
+    /// An async consumer may have returned later records since the application made that call.
+    pub(super) fn confirm_positions(&mut self) {
+        for index in self.fetcher.assignment_mut().uncommitted_indexes() {
+            let state = &self.fetcher.assignment().states()[index];
+            if let (Some(tracker), Some(position)) = (&state.processing, state.resolved_position()) {
+                tracker.confirm_up_to(position);
+            }
+        }
+    }
+
+    /// Makes the records of the following polls the input of a transaction.
+    pub(super) fn begin_transaction(&mut self) -> Result<()> {
+        self.wait_for_pending_commits();
+        for index in self.fetcher.assignment_mut().uncommitted_indexes() {
+            let state = &self.fetcher.assignment().states()[index];
+            if state.has_uncommitted_records() {
+                return Err(Error::Other(OtherError::InputNotCommitted { partition: state.topic_partition() }));
+            }
+        }
+        self.processing.confirm_all();
+        self.commits.begin_transaction();
+        Ok(())
+    }
+
+    pub(super) fn transaction_offsets(&mut self) -> TransactionOffsets {
+        self.commits.transaction_offsets(&mut self.fetcher, &self.session)
+    }
+
+    /// Makes each partition continue with its first record that has not taken effect. Does nothing if no transaction is
+    /// open.
+    pub(super) fn end_transaction(&mut self, outcome: InputOutcome) {
+        let Some(offsets) = self.commits.end_transaction() else { return };
+        let now = self.now();
+        let assignment = self.fetcher.assignment_mut();
+        match outcome {
+            InputOutcome::Committed => assignment.cache_committed(&offsets),
+            InputOutcome::Aborted => assignment.rewind_to_unconfirmed(now),
+            InputOutcome::InDoubt => {
+                // The group reports these committed offsets only once the transaction has ended (KIP-447).
+                for (partition, _) in &offsets {
+                    if let Some(index) = assignment.index_of(&partition.topic, partition.partition) {
+                        assignment.seek(index, FetchPosition::Uninitialized);
+                    }
+                }
+                self.initializer.schedule_now();
+            }
+        }
+        self.processing.confirm_all();
+    }
+
+    /// Returns whether the consumer has all the partitions that its group means to give it. Returns `false`
+    /// until the coordinator has answered, which raises the poll's signal.
+    pub(super) fn has_target_assignment(&mut self) -> Result<bool> {
+        let Some(membership) = self.session.membership() else { return Ok(true) };
+        let Some(identity) = membership.identity().filter(|_| !self.session.is_joining()) else { return Ok(false) };
+        let description = self.group_description.take().unwrap_or_else(|| self.describe_group());
+        let Poll::Ready(result) = description.poll(&signal_waker(self.fetcher.signal())) else {
+            self.group_description = Some(description);
+            return Ok(false);
+        };
+        let group = result?;
+        let Some(member) = group.members.iter().find(|member| member.member_id == identity.member_id) else {
+            return Ok(false);
+        };
+        let owned_count = self.fetcher.assignment().states_in(&member.target).count();
+        Ok(group.target_epoch == group.epoch && owned_count == member.target.count())
+    }
+
+    fn describe_group(&self) -> BackgroundCall<Result<GroupSnapshot>> {
+        let node = Arc::clone(self.fetcher.node());
+        let group = self.session.group().to_owned();
+        BackgroundCall::new(async move { node.groups().describe_async(&group, node.env().api_deadline()).await })
+    }
+
+    /// Fails if `lost` has processed records that an automatic commit has missed, because the application was too slow.
+    /// Without this error, such a consumer would process the same records forever.
+    pub(super) fn check_no_progress_is_lost(&self, lost: &PartitionSet) -> Result<()> {
+        let mut states = self.fetcher.assignment().states_in(lost);
+        let commits_automatically = self.commits.next_auto_commit().is_some() && !self.commits.is_in_transaction();
+        if !commits_automatically || !states.any(TopicPartitionState::has_uncommitted_records) {
+            return Ok(());
+        }
+        match self.session.not_a_member_error() {
+            error @ Error::UnknownMemberId {
+                reason: MembershipProblem::MaxPollInterval { .. } | MembershipProblem::RebalanceTimeout { .. },
+                ..
+            } => Err(error),
+            _ => Ok(()),
+        }
+    }
+
     pub(super) fn unassign(&mut self, partitions: &PartitionSet) {
-        self.commits.txn_offsets.track_revoked(self.fetcher.assignment_mut(), |state| state.is_in(partitions));
         if !partitions.is_empty() {
             self.session.remove_unresolved(partitions);
             self.commits.cancel_retries(&self.fetcher.assigned_among(partitions));
@@ -95,7 +207,6 @@ impl ConsumerCore {
     }
 
     pub(super) fn unassign_all(&mut self) {
-        self.commits.txn_offsets.track_revoked(self.fetcher.assignment_mut(), |_| true);
         self.session.clear_unresolved();
         self.commits.cancel_retries(&self.fetcher.assignment().partitions());
         self.fetcher.assignment_mut().clear();

@@ -7,9 +7,10 @@ use std::time::Duration;
 use super::committed_offset::{CommittedOffset, to_explicit_offsets};
 use super::consumer_records::ConsumerRecords;
 use super::core::ConsumerCore;
-use super::fetcher::{FetchOutcome, Fetcher};
+use super::fetcher::{FetchBound, FetchOutcome, Fetcher};
 use super::poll_waiter::{self, Pollable};
 use super::position::Position;
+use super::processing::PendingRecord;
 use super::rebalance::{RebalanceListener, Rebalancer};
 use super::subscription_state::PartitionSelector;
 use super::waker::PollWaker;
@@ -17,7 +18,7 @@ use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::log::close_timer::{CloseTimer, close_timed_out};
 use crate::log::fetch::read_service::OffsetSpec;
-use crate::log::group::state_machine::{Subscription, TransactionOffsets};
+use crate::log::group::state_machine::Subscription;
 use crate::types::{Timestamp, TopicPartition};
 use crate::util::collections::SortedMap;
 use crate::util::sync::ProcessLocal;
@@ -110,46 +111,14 @@ use crate::util::sync::ProcessLocal;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 ///
-/// [`auto_commit`](crate::consumer::ConsumerBuilder::auto_commit) is at-least-once if all records are processed before
-/// the next poll. It gives neither guarantee if records are passed to other threads, because an offset may then be
-/// committed before its record is processed.
+/// [`auto_commit`](crate::consumer::ConsumerBuilder::auto_commit) is at-least-once too: it commits the records of a
+/// poll only after you have polled again.
 ///
-/// **Exactly-once** processing is possible when the output goes to the same log. Commit the offsets in the transaction
-/// that writes the output, so that both take effect atomically:
+/// To process records **concurrently**, use [`Consumer::poll_pending`], and mark each record as done when its handler
+/// has finished. No commit then passes an unfinished record.
 ///
-/// ```
-/// # use std::time::Duration;
-/// # use taffrail::{Log, Record, TopicConfig};
-/// # let directory = tempfile::tempdir()?;
-/// # let path = directory.path().join("data");
-/// let log = Log::open(&path)?;
-/// log.ensure_topic("orders", TopicConfig::new())?;
-/// log.ensure_topic("invoices", TopicConfig::new())?;
-/// log.producer().open()?.send("orders", Record::new("placed").key("customer-7"))?.wait()?;
-///
-/// for crash_before_commit in [true, false] {
-///     // Fences any earlier producer with this transactional id.
-///     let mut producer = log.transactional_producer("billing-1").open()?;
-///     let mut consumer = log.consumer("billing").subscribe(["orders"]).open()?;
-///     let orders = consumer.poll(Duration::from_secs(1))?;
-///     let transaction = producer.begin()?;
-///     for order in &orders {
-///         transaction.send("invoices", Record::new("12.50").key(order.key().unwrap_or_default()))?;
-///     }
-///     transaction.send_offsets(consumer.transaction_offsets())?;
-///     if !crash_before_commit {
-///         transaction.commit()?;
-///     }
-/// }
-///
-/// let mut invoices = log.reader().topics(["invoices"]).open()?;
-/// assert_eq!(invoices.poll(Duration::from_secs(1))?.iter().count(), 1);
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
-///
-/// A transaction may span several polls. If a later poll revokes a partition that an earlier poll read from,
-/// [`Transaction::send_offsets`](crate::producer::Transaction::send_offsets) returns
-/// [`Error::RevokedBeforeCommit`]. Abort the transaction and call [`Consumer::seek_to_committed`].
+/// For **exactly-once** processing, use [`Consumer::begin_transaction`]. It commits the offsets together with the
+/// output, which must go to the same log.
 ///
 /// If the output goes to an external system, store the position there together with the output, and seek to it when the
 /// partition is assigned.
@@ -178,6 +147,9 @@ impl Consumer {
     /// The result is empty if the timeout expires or the [waker](Self::waker) interrupts the wait. `Duration::MAX`
     /// waits indefinitely.
     ///
+    /// The records count as processed once you poll again or commit. If they go to other threads, use
+    /// [`Consumer::poll_pending`] instead.
+    ///
     /// The first poll joins the group. In a standalone log, it writes the join itself, so even `poll(Duration::ZERO)`
     /// returns any available records. The timeout does not interrupt such disk operations. Partitions owned by other
     /// members arrive only after those members have polled. A blocked poll wakes up for assignment changes and for the
@@ -194,7 +166,8 @@ impl Consumer {
     ///
     /// # Errors
     ///
-    /// Like [`Reader::poll`](crate::Reader::poll), this waits for up to a second before it repeats an error.
+    /// Before a poll repeats an error, it waits for up to a second if the error concerns one partition, and for up to
+    /// 100 ms otherwise.
     ///
     /// - The per-partition errors of [`Reader::poll`](crate::Reader::poll); [`Consumer::last_error_partition`]
     ///   identifies the partition. Deleting a subscribed topic is not an error: the group revokes its partitions.
@@ -205,11 +178,51 @@ impl Consumer {
     ///   cluster, a retriable error instead, once the coordinator has been unavailable for
     ///   [`api_timeout`](crate::config::ClusterConfig::api_timeout()). The consumer keeps trying, and these errors
     ///   recur until it succeeds.
-    /// - A non-retriable error after a transaction has failed to commit its [offsets](Self::transaction_offsets).
-    /// - Any error from an automatic commit (see [`Consumer::commit`]) or from the rebalance listener.
+    /// - [`Error::UnfinishedRecord`] if a [`PendingRecord`] has stopped its partition.
+    /// - Any error from an automatic commit (see [`Consumer::commit`]) or from the rebalance listener. That includes
+    ///   [`Error::UnknownMemberId`] if processing took so long that the group has removed the consumer.
     /// - [`Error::Closed`] if the log is closed.
     pub fn poll(&mut self, timeout: Duration) -> Result<ConsumerRecords> {
-        poll_waiter::poll(self, timeout)
+        self.core.confirm_previous_poll();
+        let records = poll_waiter::poll(self, timeout)?;
+        self.add_unconfirmed(&records)?;
+        Ok(records)
+    }
+
+    /// Polls like [`Consumer::poll`], but returns records that count as processed only when you mark them as done.
+    ///
+    /// Use this if handlers run on other threads. Each partition's records are adjacent and in offset order. See
+    /// [`PendingRecord`] for an example, and for what happens if a handler fails.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Consumer::poll`].
+    pub fn poll_pending(&mut self, timeout: Duration) -> Result<Vec<PendingRecord>> {
+        self.core.confirm_previous_poll();
+        let records = poll_waiter::poll(self, timeout)?;
+        let ConsumerCore { fetcher, processing, .. } = &mut *self.core;
+        processing.add_pending(fetcher, records)
+    }
+
+    /// Returns the next records, or `None` once each of this consumer's partitions has been read up to the end that it
+    /// had at the start. See [`Reader::poll_to_end`](crate::Reader::poll_to_end).
+    ///
+    /// This does not finish while other members still hold partitions that the group means to give to this consumer. A
+    /// partition that arrives after the first call is read up to the end that it has on arrival.
+    ///
+    /// # Errors
+    ///
+    /// Returns any error of [`Reader::poll_to_end`](crate::Reader::poll_to_end) or [`Consumer::poll`].
+    pub fn poll_to_end(&mut self, timeout: Duration) -> Result<Option<ConsumerRecords>> {
+        self.core.confirm_previous_poll();
+        let Some(records) = poll_waiter::poll_to(self, &FetchBound::EndOffsets, timeout)? else { return Ok(None) };
+        self.add_unconfirmed(&records)?;
+        Ok(Some(records))
+    }
+
+    pub(super) fn add_unconfirmed(&mut self, records: &ConsumerRecords) -> Result<()> {
+        let ConsumerCore { fetcher, processing, .. } = &mut *self.core;
+        processing.add_unconfirmed(fetcher, records)
     }
 
     /// Returns the available records, without waiting for records or for an assignment.
@@ -221,7 +234,10 @@ impl Consumer {
     ///
     /// Returns the same errors as [`Consumer::poll`].
     pub fn try_poll(&mut self) -> Result<ConsumerRecords> {
-        poll_waiter::try_poll(self)
+        self.core.confirm_previous_poll();
+        let records = poll_waiter::try_poll(self)?;
+        self.add_unconfirmed(&records)?;
+        Ok(records)
     }
 
     /// Returns a handle that interrupts a blocked poll from another thread.
@@ -237,9 +253,11 @@ impl Consumer {
         core.fetcher.refresh_metadata()?;
         core.commits.poll_pending(&mut core.fetcher, &core.session);
         self.rebalancer.rebalance(core)?;
-        core.commits.txn_offsets.check_no_aborted_input(&mut core.fetcher)?;
         core.commits.maybe_auto_commit(&mut core.fetcher, &core.session)?;
-        core.maybe_initialize_positions()
+        core.maybe_initialize_positions()?;
+        core.initializer.start_commits.poll(&mut core.fetcher, core.session.group());
+        core.processing.update_stalls(&mut core.fetcher);
+        Ok(())
     }
 
     /// If the consumer has no partitions, joins the group and takes those that the coordinator can assign at once.
@@ -291,10 +309,16 @@ impl Pollable for Consumer {
         self.join_local_coordinator()
     }
 
-    fn poll_once(&mut self) -> Result<FetchOutcome> {
+    fn poll_once(&mut self, bound: Option<&FetchBound>) -> Result<FetchOutcome> {
         self.prepare_fetch()?;
         // The positions must not advance while a revocation waits for offset commits.
-        let outcome = if self.core.commits.is_revoking() { FetchOutcome::Idle } else { self.core.fetcher.fetch()? };
+        let mut outcome =
+            if self.core.commits.is_revoking() { FetchOutcome::Idle } else { self.core.fetcher.fetch(bound)? };
+        if !matches!(outcome, FetchOutcome::BoundReached) {
+            self.core.group_description = None;
+        } else if !self.core.has_target_assignment()? {
+            outcome = FetchOutcome::Idle;
+        }
         if matches!(outcome, FetchOutcome::Idle)
             && let Some(membership) = self.core.session.membership()
         {
@@ -305,7 +329,7 @@ impl Pollable for Consumer {
 
     fn next_wakeup(&self, deadline: MonotonicTime) -> MonotonicTime {
         let now = self.core.now();
-        let ConsumerCore { fetcher, session, commits, initializer } = &*self.core;
+        let ConsumerCore { fetcher, session, commits, processing, initializer, .. } = &*self.core;
         let mut wake_at = deadline;
         // Wake up in time to report a poll to the group, so that waiting does not exceed `max_poll_interval`.
         if let Some(interval) = session.max_poll_interval() {
@@ -318,10 +342,17 @@ impl Pollable for Consumer {
         if let Some(due) = commits.next_auto_commit()
             && due < deadline
         {
-            let is_due_soon = due <= now.after(MIN_AUTO_COMMIT_WAIT);
-            if !is_due_soon || fetcher.assignment().has_uncommitted_offsets() {
+            let soonest = now.after(MIN_AUTO_COMMIT_WAIT);
+            let assignment = fetcher.assignment();
+            if due > soonest || commits.has_offsets_to_commit(assignment) {
                 wake_at = wake_at.min(due);
+            } else if assignment.any_uncommitted(|state| state.uncommitted_fetch_position().is_some()) {
+                // Marking a record as done does not wake the poll.
+                wake_at = wake_at.min(soonest);
             }
+        }
+        if let Some(next_check) = processing.next_check() {
+            wake_at = wake_at.min(next_check);
         }
         if let Some(next_attempt) = initializer.next_attempt() {
             wake_at = wake_at.min(next_attempt);
@@ -332,7 +363,9 @@ impl Pollable for Consumer {
 
 /// Offset commits.
 impl Consumer {
-    /// Commits every fetch position that has changed since the last commit.
+    /// Commits the records that polls have returned, so that the group continues after them.
+    ///
+    /// If a partition has a [`PendingRecord`] that is not done, the commit stops before that record.
     ///
     /// Waits for earlier asynchronous commits, then blocks until the offsets are durable according to the durability
     /// setting of `__consumer_offsets` ([`Durability::Auto`](crate::config::Durability::Auto) by default).
@@ -344,9 +377,6 @@ impl Consumer {
     /// second.
     ///
     /// If no position has changed, nothing is sent and group membership is not checked.
-    ///
-    /// Do not call this while a transaction is processing this consumer's records, because it makes the consumer forget
-    /// earlier revocations. The transaction would then not fail with [`Error::RevokedBeforeCommit`].
     ///
     /// Equivalent to Kafka's `commitSync`.
     ///
@@ -372,12 +402,13 @@ impl Consumer {
     /// - [`Error::Closed`] if the log is closed.
     #[doc(alias = "commitSync")]
     pub fn commit(&mut self) -> Result<()> {
+        self.core.confirm_positions();
         self.core.commit()
     }
 
     /// Commits like [`Consumer::commit`], but does not wait for the result.
     ///
-    /// `callback` receives the result during a later poll or commit, [`Consumer::transaction_offsets`],
+    /// `callback` receives the result during a later poll or commit, [`Consumer::begin_transaction`],
     /// [`Consumer::seek_to_committed`] or [`Consumer::close`]. It is not called if the consumer is dropped first.
     ///
     /// If the commit fails, the next commit includes its partitions again. A poll waits for pending commits before it
@@ -388,6 +419,7 @@ impl Consumer {
     #[doc(alias = "commitAsync")]
     pub fn commit_async(&mut self, callback: impl FnOnce(Result<()>) + Send + 'static) {
         let core = &mut *self.core;
+        core.confirm_positions();
         core.commits.commit_async(&mut core.fetcher, &core.session, Box::new(callback));
     }
 
@@ -421,6 +453,7 @@ impl Consumer {
     /// - [`Error::TopicIdMismatch`] if a topic was created again after the position was taken, or after the last poll.
     /// - A non-retriable error if the metadata exceeds the size limit.
     /// - [`Error::InvalidRecord`] if an offset is 2^63 or greater.
+    /// - [`Error::UnfinishedRecord`] if an offset is past a [`PendingRecord`] that is not done.
     /// - Any error of [`Consumer::commit`].
     #[doc(alias = "commitSync")]
     pub fn commit_offsets(
@@ -461,33 +494,6 @@ impl Consumer {
         }
         Ok(sorted.into_iter().collect())
     }
-
-    /// Returns the offsets that [`Consumer::commit`] would commit, for use with
-    /// [`Transaction::send_offsets`](crate::producer::Transaction::send_offsets).
-    ///
-    /// The transaction commits the offsets atomically with its records. It rejects them if:
-    ///
-    /// - The consumer has left the group or was replaced.
-    /// - [`auto_commit`](crate::consumer::ConsumerBuilder::auto_commit) is enabled, because that commits outside the
-    ///   transaction.
-    /// - A partition was revoked or lost before its consumed offsets were committed
-    ///   ([`Error::RevokedBeforeCommit`]). Its new owner reads those records again,
-    ///   so the transaction must abort. Any poll can revoke partitions, so this affects transactions that span several
-    ///   polls.
-    ///
-    /// This method waits for pending asynchronous commits. The consumer learns the transaction's outcome only for the
-    /// offsets from the latest call. Offsets from earlier calls still count as uncommitted, so a later commit can
-    /// repeat them.
-    ///
-    /// If the transaction does not commit after it was given these offsets, polls fail instead of passing over its
-    /// input. To read the records again, call [`Consumer::seek_to_committed`]. To continue after them, send the offsets
-    /// to another transaction, commit or seek. The consumer cannot notice a transaction that ends before
-    /// `send_offsets`, so call `seek_to_committed` after every abort.
-    #[doc(alias = "sendOffsetsToTransaction")]
-    pub fn transaction_offsets(&mut self) -> TransactionOffsets {
-        let core = &mut *self.core;
-        core.commits.transaction_offsets(&mut core.fetcher, &core.session)
-    }
 }
 
 /// Seeking and pausing.
@@ -521,6 +527,9 @@ impl Consumer {
     ///
     /// The next fetch checks that the position is in range, and the next commit includes it. The position is discarded
     /// if the partition is unassigned first.
+    ///
+    /// The last poll's records from other partitions still count as processed when you poll again. To repeat a whole
+    /// poll after a handler has failed, use [`Consumer::seek_to_committed`].
     ///
     /// # Errors
     ///
@@ -582,12 +591,8 @@ impl Consumer {
     /// Seeks to the group's committed offsets, or to the
     /// [`start_offset`](crate::consumer::ConsumerBuilder::start_offset) for partitions that have none.
     ///
-    /// Use this to read records again after aborting a transaction. A partition with a pending transactional offset
+    /// Use this to read records again after a handler has failed. A partition with a pending transactional offset
     /// commit is not read until that transaction ends.
-    ///
-    /// Abort the transaction first. This call makes the consumer forget earlier revocations of all partitions, so an
-    /// open transaction could then commit output for a revoked partition instead of failing with
-    /// [`Error::RevokedBeforeCommit`].
     ///
     /// # Errors
     ///
@@ -601,6 +606,9 @@ impl Consumer {
     /// They stay assigned and keep their positions. [`PartitionSelector::All`] also pauses the partitions that the
     /// group assigns before the next `resume`, so the consumer can poll to stay in its group without receiving records.
     /// With any other selector, a partition that is revoked and assigned again is no longer paused.
+    ///
+    /// Such polls confirm the earlier records like any others. Receive records that you are still working on with
+    /// [`Consumer::poll_pending`].
     ///
     /// # Errors
     ///
@@ -715,6 +723,9 @@ impl Consumer {
     /// Waits for pending commits and invokes their callbacks, commits if auto-commit is enabled, and notifies the
     /// listener that all partitions are revoked. Other members can take them over immediately, except that a static
     /// member's partitions stay reserved for one session timeout.
+    ///
+    /// Closing does not show that the records of the last poll were processed, so neither the automatic commit nor the
+    /// listener's includes them. [`Consumer::commit`] does.
     ///
     /// If too few nodes of a cluster are left, this gives up after
     /// [`shutdown_timeout`](crate::config::ClusterConfig::shutdown_timeout()). That is an error only if a commit is

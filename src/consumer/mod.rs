@@ -8,6 +8,9 @@
 //! Each poll returns [`ConsumerRecords`] from all partitions that have some, up to its limits on records and bytes, and
 //! advances the positions past them. Between seeks, a partition's records are returned in order and without duplicates.
 //!
+//! A consumer commits only records that the application has shown to be processed: by polling again, by committing, or
+//! by marking a [`PendingRecord`] as done. A [`ConsumerTransaction`] commits its input together with its output.
+//!
 //! By default, records are never skipped silently. An out-of-range position, corruption or log truncation fails every
 //! fetch from that partition until the application seeks. Other partitions are unaffected. [`OffsetResetPolicy`] can
 //! reset out-of-range positions automatically.
@@ -21,9 +24,9 @@
 #![cfg_attr(not(feature = "cluster"), doc = "", doc = "[crate::guide::async_services]: crate#cargo-features")]
 
 // Both clients read through a `Fetcher` and block in `poll_waiter`. A consumer adds a `GroupSession`, a
-// `CommitManager`, a `PositionInitializer` and a `Rebalancer`. The consumer does not read a partition if the group
-// could have reassigned it, or if its position is not initialized yet. The scheduler sends the consumer's heartbeats,
-// which report the partitions owned at the last poll.
+// `CommitManager`, a `ProcessingManager`, a `PositionInitializer` and a `Rebalancer`. The consumer does not read a
+// partition if the group could have reassigned it, or if its position is not initialized yet. The scheduler sends the
+// consumer's heartbeats, which report the partitions owned at the last poll.
 
 #[cfg(feature = "async")]
 mod asynchronous;
@@ -41,19 +44,21 @@ mod poll_waiter;
 mod position;
 mod position_initializer;
 mod prefetch;
+mod processing;
+mod processing_manager;
 mod reader;
 mod rebalance;
 mod settings;
 mod subscription_state;
-mod txn_offset_tracker;
+mod transaction;
 mod waker;
 
 #[cfg(all(test, not(loom)))]
 mod tests;
 
-pub use crate::log::group::state_machine::{Assignor, TransactionOffsets};
+pub use crate::log::group::state_machine::Assignor;
 #[cfg(feature = "async")]
-pub use asynchronous::{AsyncConsumer, AsyncReader};
+pub use asynchronous::{AsyncConsumer, AsyncConsumerTransaction, AsyncReader};
 pub use builder::ConsumerBuilder;
 pub use committed_offset::CommittedOffset;
 pub use consumer_record::{ConsumerRecord, ConsumerRecordView};
@@ -62,7 +67,9 @@ pub use handle::Consumer;
 #[cfg(all(test, not(loom)))]
 pub(crate) use membership::MembershipManager;
 pub use position::{OffsetResetPolicy, Position, StartOffset};
+pub use processing::PendingRecord;
 pub use reader::{Reader, ReaderBuilder};
 pub use rebalance::{ListenerResult, RebalanceContext, RebalanceListener};
 pub use subscription_state::PartitionSelector;
+pub use transaction::ConsumerTransaction;
 pub use waker::PollWaker;

@@ -33,7 +33,7 @@ pub(super) trait Pollable {
     }
 
     /// Makes one fetch attempt without waiting for records.
-    fn poll_once(&mut self) -> Result<FetchOutcome>;
+    fn poll_once(&mut self, bound: Option<&FetchBound>) -> Result<FetchOutcome>;
 
     /// Returns when an idle poll must wake up even if no records arrive. Never later than `deadline`.
     fn next_wakeup(&self, deadline: MonotonicTime) -> MonotonicTime {
@@ -46,64 +46,71 @@ impl Pollable for Fetcher {
         self
     }
 
-    fn poll_once(&mut self) -> Result<FetchOutcome> {
-        self.fetch()
+    fn poll_once(&mut self, bound: Option<&FetchBound>) -> Result<FetchOutcome> {
+        self.fetch(bound)
     }
 }
 
-/// A reader's poll that ends, without records, when the position reaches a bound.
-struct BoundedPoll<'a> {
-    fetcher: &'a mut Fetcher,
-    bound: &'a FetchBound,
+/// Polls until records are available, `timeout` expires or the waker interrupts the wait.
+pub(super) fn poll(client: &mut impl Pollable, timeout: Duration) -> Result<ConsumerRecords> {
+    client.fetcher().clear_end_offsets();
+    let deadline = client.fetcher().now().after(timeout);
+    let records = poll_paced(client, None, deadline)?;
+    Ok(records.unwrap_or_default())
 }
 
-impl Pollable for BoundedPoll<'_> {
-    fn fetcher(&mut self) -> &mut Fetcher {
-        self.fetcher
-    }
-
-    fn poll_once(&mut self) -> Result<FetchOutcome> {
-        self.fetcher.fetch_to(self.bound)
-    }
+/// Polls until records are available or all partitions are idle.
+pub(super) fn try_poll(client: &mut impl Pollable) -> Result<ConsumerRecords> {
+    client.fetcher().clear_end_offsets();
+    let records = poll_without_waiting(client, None)?;
+    Ok(records.unwrap_or_default())
 }
 
-/// Implements [`Reader::poll_to`](super::Reader::poll_to).
-pub(super) fn poll_to(fetcher: &mut Fetcher, bound: &FetchBound, timeout: Duration) -> Result<Option<ConsumerRecords>> {
-    fetcher.clear_error_partition();
-    fetcher.refresh_metadata()?;
-    if fetcher.has_reached(bound)? {
+/// Like [`poll`], but returns `None` once the end of `bound` is reached, and fails if `timeout` expires.
+pub(super) fn poll_to(
+    client: &mut impl Pollable,
+    bound: &FetchBound,
+    timeout: Duration,
+) -> Result<Option<ConsumerRecords>> {
+    let deadline = client.fetcher().now().after(timeout);
+    let Some(records) = poll_paced(client, Some(bound), deadline)? else {
+        client.fetcher().clear_end_offsets();
         return Ok(None);
-    }
-    let deadline = fetcher.now().after(timeout);
-    fetcher.set_bound(Some(bound.clone()));
-    let result = poll(&mut BoundedPoll { fetcher, bound }, timeout);
-    fetcher.set_bound(None);
-    let records = result?;
-    if records.is_empty() && fetcher.has_reached(bound)? {
-        return Ok(None);
-    }
-    if records.is_empty() && fetcher.now() >= deadline {
+    };
+    if records.is_empty() && client.fetcher().now() >= deadline {
         return Err(Error::TimedOut);
     }
     Ok(Some(records))
 }
 
-/// Polls until records are available, `timeout` expires or the waker interrupts the wait.
-pub(super) fn poll(client: &mut impl Pollable, timeout: Duration) -> Result<ConsumerRecords> {
-    let deadline = client.fetcher().now().after(timeout);
-    let previous_error = client.fetcher().take_reported_error();
-    let result = poll_until(client, deadline);
-    if result.is_ok() {
-        return result;
+fn poll_paced(
+    client: &mut impl Pollable,
+    bound: Option<&FetchBound>,
+    deadline: MonotonicTime,
+) -> Result<Option<ConsumerRecords>> {
+    let result = poll_until(client, bound, deadline);
+    match result {
+        Ok(_) => client.fetcher().clear_reported_error(),
+        Err(_) => delay_repeated_error(client, deadline),
     }
-    if let Some(previous) = previous_error
-        && previous.partition.as_ref() == client.fetcher().last_error_partition()
-    {
-        let wake_at = client.next_wakeup(previous.time.after(MIN_ERROR_INTERVAL).min(deadline));
-        sleep(client.fetcher(), wake_at);
+    result
+}
+
+/// Returns the error of a call that has no timeout, but first waits if it repeats the previous error.
+pub(super) fn pace_error(client: &mut impl Pollable, error: Error) -> Error {
+    let deadline = client.fetcher().now().after(MIN_ERROR_INTERVAL);
+    client.fetcher().clear_error_partition();
+    delay_repeated_error(client, deadline);
+    error
+}
+
+/// Records that the client is about to return an error. First waits if the previous one had the same source.
+fn delay_repeated_error(client: &mut impl Pollable, deadline: MonotonicTime) {
+    if let Some(previous) = client.fetcher().previous_report_time() {
+        // The client's own timers do not shorten this wait, because the error may keep it from serving them.
+        sleep(client.fetcher(), previous.after(MIN_ERROR_INTERVAL).min(deadline));
     }
     client.fetcher().note_reported_error();
-    result
 }
 
 /// Waits until `wake_at`, or until the waker interrupts the wait.
@@ -120,27 +127,36 @@ fn sleep(fetcher: &Fetcher, wake_at: MonotonicTime) {
     }
 }
 
-fn poll_until(client: &mut impl Pollable, deadline: MonotonicTime) -> Result<ConsumerRecords> {
+/// Returns `None` only if the end of `bound` is reached.
+fn poll_until(
+    client: &mut impl Pollable,
+    bound: Option<&FetchBound>,
+    deadline: MonotonicTime,
+) -> Result<Option<ConsumerRecords>> {
     client.begin_poll()?;
     let mut driver = ClockDriver::until(deadline);
     let mut listener: Option<NodeListener> = None;
     loop {
         client.fetcher().begin_attempt(FailedPartitions::Skip { next_retry: None });
-        match client.poll_once()? {
-            FetchOutcome::Records(records) => return Ok(records),
+        match client.poll_once(bound)? {
+            FetchOutcome::Records(records) => return Ok(Some(records)),
+            FetchOutcome::BoundReached => return Ok(None),
             FetchOutcome::Retry => {
                 if client.fetcher().now() >= deadline {
-                    return try_poll(client);
+                    return poll_without_waiting(client, bound);
                 }
             }
             FetchOutcome::Idle => {
                 if client.fetcher().now() >= deadline {
                     let has_skipped_errors = client.fetcher().next_retry().is_some();
-                    return if has_skipped_errors { try_poll(client) } else { Ok(ConsumerRecords::default()) };
+                    if has_skipped_errors {
+                        return poll_without_waiting(client, bound);
+                    }
+                    return Ok(Some(ConsumerRecords::default()));
                 }
                 let was_woken = client.fetcher().waker().take_wakeup();
                 if was_woken {
-                    return Ok(ConsumerRecords::default());
+                    return Ok(Some(ConsumerRecords::default()));
                 }
                 let wake_at = client.next_wakeup(deadline);
                 let fetcher = &*client.fetcher();
@@ -157,14 +173,14 @@ fn poll_until(client: &mut impl Pollable, deadline: MonotonicTime) -> Result<Con
     }
 }
 
-/// Polls until records are available or all partitions are idle.
-pub(super) fn try_poll(client: &mut impl Pollable) -> Result<ConsumerRecords> {
+fn poll_without_waiting(client: &mut impl Pollable, bound: Option<&FetchBound>) -> Result<Option<ConsumerRecords>> {
     client.fetcher().begin_attempt(FailedPartitions::Retry);
     loop {
-        match client.poll_once()? {
-            FetchOutcome::Records(records) => return Ok(records),
+        match client.poll_once(bound)? {
+            FetchOutcome::Records(records) => return Ok(Some(records)),
+            FetchOutcome::BoundReached => return Ok(None),
             FetchOutcome::Retry => {}
-            FetchOutcome::Idle => return Ok(ConsumerRecords::default()),
+            FetchOutcome::Idle => return Ok(Some(ConsumerRecords::default())),
         }
     }
 }

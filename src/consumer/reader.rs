@@ -191,15 +191,11 @@ impl fmt::Debug for ReaderBuilder {
 ///     # break;
 /// }
 ///
-/// // Read to the end of all partitions without waiting.
+/// // Read all partitions again, up to their current ends.
 /// reader.seek_to_beginning("orders")?;
 /// let mut count = 0;
-/// loop {
-///     let records = reader.try_poll()?;
-///     if records.is_empty() {
-///         break;
-///     }
-///     count += records.iter().count();
+/// while let Some(records) = reader.poll_to_end(Duration::from_secs(30))? {
+///     count += records.len();
 /// }
 /// assert_eq!(count, 1);
 ///
@@ -287,15 +283,59 @@ impl Reader {
         end: Offset,
         timeout: Duration,
     ) -> Result<Option<ConsumerRecords>> {
-        poll_waiter::poll_to(&mut self.fetcher, &FetchBound { partition: partition.into(), end }, timeout)
+        poll_waiter::poll_to(
+            &mut *self.fetcher,
+            &FetchBound::OnePartition { partition: partition.into(), end },
+            timeout,
+        )
+    }
+
+    /// Returns the next records of all partitions, or `None` once each one has been read up to the end that it had at
+    /// the first call. Use this to load a compacted topic before a service starts.
+    ///
+    /// The first call looks up the ends, like [`Log::end_offset`](crate::Log::end_offset), so the loop returns every
+    /// record that was acknowledged before it began. It waits for the outcome of transactions that were open then.
+    /// Later records are left to later polls, so the loop finishes even while producers keep writing.
+    ///
+    /// Paused partitions are left out. After `None`, or after an ordinary poll, the next call looks up new ends. The
+    /// records are empty only if the [waker](Self::waker) interrupted the wait.
+    ///
+    /// ```
+    /// use std::collections::HashMap;
+    /// use std::time::Duration;
+    /// # let directory = tempfile::tempdir()?;
+    /// # let log = taffrail::Log::open(directory.path())?;
+    /// # log.ensure_topic("prices", taffrail::TopicConfig::new().partitions(4))?;
+    /// # log.producer().open()?.send("prices", taffrail::Record::new("12.50").key("tea"))?.wait()?;
+    /// let mut reader = log.reader().topics(["prices"]).open()?;
+    /// let mut prices = HashMap::new();
+    /// while let Some(records) = reader.poll_to_end(Duration::from_secs(30))? {
+    ///     for record in &records {
+    ///         prices.insert(record.key().map(<[u8]>::to_vec), record.value().map(<[u8]>::to_vec));
+    ///     }
+    /// }
+    /// // `prices` is now complete, and `reader.poll` returns the changes.
+    /// # assert_eq!(prices.len(), 1);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The call can be repeated after an error, and keeps its ends.
+    ///
+    /// - [`Error::TimedOut`] if no record arrives within `timeout`, for example because a leader is unreachable or a
+    ///   transaction is still open.
+    /// - Any error of [`Reader::poll`] or [`Reader::seek_to_end`].
+    pub fn poll_to_end(&mut self, timeout: Duration) -> Result<Option<ConsumerRecords>> {
+        poll_waiter::poll_to(&mut *self.fetcher, &FetchBound::EndOffsets, timeout)
     }
 
     /// Returns the available records without waiting. The result is empty if no unpaused partition has visible records
     /// left.
     ///
     /// In a cluster, this never waits for another node. It returns records that have already arrived and requests more,
-    /// so an empty result does not mean that the end of the log was reached. The same applies to records that must be
-    /// downloaded from an object store.
+    /// as it does for records in an object store. To find out when all records have been read, use
+    /// [`Reader::poll_to_end`].
     ///
     /// # Errors
     ///

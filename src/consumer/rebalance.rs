@@ -135,7 +135,8 @@ pub struct RebalanceContext<'c> {
 }
 
 impl RebalanceContext<'_> {
-    /// Commits the current positions, like [`Consumer::commit`](crate::Consumer::commit).
+    /// Commits the records that the application has processed, like an
+    /// [automatic commit](crate::consumer::ConsumerBuilder::auto_commit).
     ///
     /// # Errors
     ///
@@ -160,7 +161,7 @@ impl RebalanceContext<'_> {
         self.core.commit_offsets(to_explicit_offsets(offsets))
     }
 
-    /// Returns a partition's fetch position.
+    /// Returns the position that [`Self::commit`] would store: the one before the partition's first unprocessed record.
     ///
     /// # Errors
     ///
@@ -168,7 +169,13 @@ impl RebalanceContext<'_> {
     pub fn position(&mut self, partition: impl Into<TopicPartition>) -> Result<Position> {
         let TopicPartition { topic, partition } = partition.into();
         let deadline = self.core.fetcher.node().env().api_deadline();
-        self.core.position(&topic, partition, deadline)
+        let fetch_position = self.core.position(&topic, partition, deadline)?;
+        let assignment = self.core.fetcher.assignment();
+        let index = assignment.index_of(&topic, partition);
+        match index.and_then(|index| assignment.states()[index].processed_position()) {
+            Some(position) => self.core.fetcher.identify(&topic, partition, position),
+            None => Ok(fetch_position),
+        }
     }
 
     /// Sets a partition's fetch position.
@@ -268,7 +275,9 @@ impl Rebalancer {
         revoked: &PartitionSet,
     ) -> Result<()> {
         let lost = core.fetcher.assigned_among(&changes.lost.difference(revoked));
-        let lost_result = self.handle_lost_partitions(core, &lost, |core| core.unassign(&changes.lost));
+        let commit_result = core.check_no_progress_is_lost(&changes.lost);
+        let listener_result = self.handle_lost_partitions(core, &lost, |core| core.unassign(&changes.lost));
+        let lost_result = commit_result.and(listener_result);
         core.unassign(&changes.revoked);
         let assigned = core.session.assign(&mut core.fetcher, &changes.assigned);
         if assigned.is_empty() {

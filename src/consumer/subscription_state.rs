@@ -15,15 +15,19 @@
 //!   removed. If they were assigned individually, every fetch from them fails with `UnknownPartition`.
 //! - A consumer in a group does not report deletions. Its entries are removed when the group revokes the partitions.
 //! - A partition assigned by a group has no position until its committed offset has been fetched.
+//! - If there is no committed offset, the partition returns no records until its start offset has been committed.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::committed_offset::PartitionOffsets;
 use super::position::{FetchPosition, Position};
+use super::processing::ProcessingTracker;
 use crate::clock::MonotonicTime;
 use crate::config::Durability;
 use crate::error::{Error, OtherError, Result};
+use crate::ids::PartitionId;
+use crate::log::fetch::read_service::is_beyond_log;
 use crate::log::group::state_machine::PartitionSet;
 use crate::log::manager::local_topics::{Route, Target, Topic, Topics};
 use crate::partition::{FetchSplitter, ListenerGuard, RawFetch};
@@ -37,6 +41,9 @@ const FOLLOWER_BACKOFF: Duration = Duration::from_secs(1);
 /// Replaces [`FOLLOWER_BACKOFF`] if the follower did not respond. This backoff is longer, because each further attempt
 /// could stall the partition until the request times out.
 const UNREACHABLE_FOLLOWER_BACKOFF: Duration = Duration::from_secs(60);
+/// How long waiting polls skip a partition whose records have failed to be processed, so that a handler that always
+/// fails does not spin.
+const REDELIVERY_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Selects the partitions that an operation applies to.
 ///
@@ -84,14 +91,41 @@ impl PartitionSelector<'_> {
     }
 }
 
-/// The records of a partition that polls have returned since the last seek.
+/// The progress of the request that stores where a group starts in a partition. See `start_commits`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ReturnedRecords {
-    None,
-    /// All were returned before the consumer last passed its offsets to a transaction.
-    InTransaction,
-    /// Some were returned since.
-    New,
+pub(super) enum StartCommit {
+    NotNeeded,
+    /// The next poll sends the commit, once the position has been resolved to an offset.
+    Due,
+    InFlight,
+}
+
+/// The offset at which the current `poll_to_end` loop stops reading a partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum EndOffset {
+    Unknown,
+    Requested,
+    Known(Offset),
+}
+
+/// A partition is not fetched, because a pending record is unfinished.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Stall {
+    /// The offset of the first unfinished record.
+    pub(super) offset: Offset,
+    pub(super) since: MonotonicTime,
+    pub(super) phase: StallPhase,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum StallPhase {
+    Short,
+    /// The consumer has logged a warning.
+    Long,
+    /// The stall has lasted for `max_poll_interval`.
+    Expired,
+    /// The record was dropped.
+    Dropped,
 }
 
 /// Fetch state of one assigned partition.
@@ -103,7 +137,11 @@ pub(super) struct TopicPartitionState {
     topic_id: TopicId,
     source: PartitionSource,
     pub(super) fetch_position: FetchPosition,
-    pub(super) returned_records: ReturnedRecords,
+    /// Set once a consumer has fetched records since the last seek. Always `None` for a reader.
+    pub(super) processing: Option<ProcessingTracker>,
+    pub(super) stall: Option<Stall>,
+    pub(super) start_commit: StartCommit,
+    pub(super) end_offset: EndOffset,
     /// The group's committed offset, if known.
     pub(super) committed: Option<Position>,
     pub(super) paused: bool,
@@ -141,7 +179,7 @@ pub(super) struct Prefetch {
     /// Changes with each seek, so that the result of an identical offset lookup from before the seek is discarded.
     pub(super) lookup_id: u64,
     pub(super) has_lookup_failed: bool,
-    /// Set when a poll returns the partition's error. Until this time, polls that can wait do not read the partition.
+    /// Set after the partition's error or a failed handler. Until this time, polls that can wait skip the partition.
     pub(super) retry_at: Option<MonotonicTime>,
     /// A position that the leader of this epoch has confirmed.
     pub(super) validated: Option<(Position, LeaderEpoch)>,
@@ -210,12 +248,7 @@ pub(super) enum Buffered {
 impl Buffered {
     /// Wraps a fetch error. The error starts as unconfirmed if a stale leader could have caused it.
     pub(super) fn error(error: Error) -> Self {
-        let is_beyond_log = match &error {
-            Error::OffsetOutOfRange { requested, log_end_offset, .. } => requested > log_end_offset,
-            Error::LogTruncation { .. } => true,
-            _ => false,
-        };
-        if is_beyond_log {
+        if is_beyond_log(&error) {
             mutants::inject!(CLUSTER_TRUSTS_STALE_LEADER, return Self::Ready(Err(error)));
             Self::UnconfirmedError(error)
         } else {
@@ -264,6 +297,10 @@ impl TopicPartitionState {
 
     pub(super) const fn topic_id(&self) -> TopicId {
         self.topic_id
+    }
+
+    pub(super) const fn partition_id(&self) -> PartitionId {
+        PartitionId::new(self.topic_id, self.partition_index)
     }
 
     /// Returns the route, or an error if the partition no longer exists.
@@ -350,13 +387,70 @@ impl TopicPartitionState {
         !matches!(self.source, PartitionSource::Open { .. })
     }
 
-    /// Returns the fetch position if it differs from the committed offset.
-    pub(super) fn uncommitted_position(&self) -> Option<Position> {
-        let FetchPosition::At(position) = self.fetch_position else { return None };
-        if self.is_deleted() || self.committed == Some(position) {
-            return None;
+    /// Returns `true` if the partition is paused or stalled.
+    pub(super) const fn is_suspended(&self) -> bool {
+        self.paused || self.stall.is_some()
+    }
+
+    /// Releases what a partition does not need while it is suspended.
+    pub(super) fn stop_fetching(&mut self) {
+        self.prefetch.sequential_fetches = 0;
+        // The buffered result is discarded, unless it is a remainder. If remainders were discarded too, an application
+        // that pauses between polls would have the same batch decompressed repeatedly.
+        if !self.prefetch.has_remainder() {
+            self.prefetch.buffered = None;
         }
-        Some(position)
+        self.listener = None;
+    }
+
+    /// Fails if the partition is stalled, and the application must be told.
+    pub(super) fn check_stall(&self) -> Result<()> {
+        let Some(stall) = self.stall else { return Ok(()) };
+        let reason = match stall.phase {
+            StallPhase::Short | StallPhase::Long => return Ok(()),
+            StallPhase::Expired => "it has stopped the partition for longer than `max_poll_interval`",
+            StallPhase::Dropped => "it was dropped without a call of `done`, which has stopped the partition",
+        };
+        Err(Error::UnfinishedRecord { partition: self.topic_partition(), offset: stall.offset, reason })
+    }
+
+    /// Returns the fetch position, if it is an offset in a partition that exists.
+    pub(super) fn resolved_position(&self) -> Option<Position> {
+        match self.fetch_position {
+            FetchPosition::At(position) if !self.is_deleted() => Some(position),
+            _ => None,
+        }
+    }
+
+    /// Returns the position before the first returned record that the application has not processed yet.
+    pub(super) fn processed_position(&self) -> Option<Position> {
+        let position = self.resolved_position()?;
+        Some(self.processing.as_ref().map_or(position, |tracker| tracker.processed_position(position)))
+    }
+
+    /// Returns the processed position if it differs from the committed offset.
+    pub(super) fn uncommitted_position(&self) -> Option<Position> {
+        self.processed_position().filter(|position| self.committed != Some(*position))
+    }
+
+    /// Returns the fetch position if it differs from the committed offset.
+    pub(super) fn uncommitted_fetch_position(&self) -> Option<Position> {
+        self.resolved_position().filter(|position| self.committed != Some(*position))
+    }
+
+    /// Returns `true` if the application has received records that are not committed yet.
+    pub(super) fn has_uncommitted_records(&self) -> bool {
+        let Some(position) = self.resolved_position() else { return false };
+        let Some(returned_end) = self.processing.as_ref().and_then(ProcessingTracker::returned_end) else {
+            return false;
+        };
+        self.committed.is_none_or(|committed| committed.offset < returned_end.min(position.offset))
+    }
+
+    /// Forgets the records that were returned so far, so that they no longer affect commits.
+    fn forget_returned_records(&mut self) {
+        self.processing = None;
+        self.stall = None;
     }
 
     pub(super) fn is_in(&self, partitions: &PartitionSet) -> bool {
@@ -410,7 +504,9 @@ impl TopicPartitionState {
         self.topic_id = topic.id;
         self.source = PartitionSource::open(topic, route);
         self.fetch_position = FetchPosition::Earliest;
-        self.returned_records = ReturnedRecords::None;
+        self.forget_returned_records();
+        self.start_commit = StartCommit::NotNeeded;
+        self.end_offset = EndOffset::Unknown;
         self.prefetch = Prefetch::default();
         self.committed = None;
     }
@@ -434,6 +530,7 @@ pub(super) struct SubscriptionState {
     received: Vec<usize>,
     /// The indexes of the only partitions whose positions can differ from their committed offsets. `None` means all.
     maybe_uncommitted: Option<SortedSet<usize>>,
+    has_due_start_commits: bool,
 }
 
 impl SubscriptionState {
@@ -463,21 +560,81 @@ impl SubscriptionState {
         &mut self.states[index]
     }
 
-    /// Records that the offsets of all returned records were passed to a transaction.
-    pub(super) fn mark_records_in_transaction(&mut self) {
-        for state in &mut self.states {
-            if state.returned_records == ReturnedRecords::New {
-                state.returned_records = ReturnedRecords::InTransaction;
-            }
-        }
-    }
-
-    /// Like `set_position`, but also clears `returned_records`. The next commit includes the position even if this
+    /// Like `set_position`, but also forgets the returned records. The next commit includes the position even if this
     /// consumer has committed it before, because another client may have overwritten that commit.
     pub(super) fn seek(&mut self, index: usize, position: FetchPosition) {
         self.set_position(index, position);
-        self.states[index].returned_records = ReturnedRecords::None;
-        self.states[index].committed = None;
+        let state = &mut self.states[index];
+        if let Some(stall) = state.stall {
+            state.prefetch.retry_at = Some(stall.since.after(REDELIVERY_BACKOFF));
+        }
+        state.forget_returned_records();
+        state.committed = None;
+        state.start_commit = StartCommit::NotNeeded;
+    }
+
+    /// Moves each position back to its first unconfirmed record.
+    pub(super) fn rewind_to_unconfirmed(&mut self, now: MonotonicTime) {
+        for index in 0..self.states.len() {
+            let tracker = self.states[index].processing.as_ref();
+            let Some(start) = tracker.and_then(ProcessingTracker::first_unconfirmed) else { continue };
+            self.set_position(index, FetchPosition::At(start));
+            self.states[index].forget_returned_records();
+            self.states[index].prefetch.retry_at = Some(now.after(REDELIVERY_BACKOFF));
+        }
+    }
+
+    pub(super) fn set_stall(&mut self, index: usize, stall: Option<Stall>) {
+        let state = &mut self.states[index];
+        let old_phase = state.stall.map(|stall| stall.phase);
+        state.stall = stall;
+        if old_phase == stall.map(|stall| stall.phase) {
+            return;
+        }
+        if stall.is_some() {
+            state.stop_fetching();
+        }
+        self.bump_revision();
+    }
+
+    /// Returns `true` if a partition may be waiting for the commit of its start offset to be sent.
+    pub(super) const fn has_due_start_commits(&self) -> bool {
+        self.has_due_start_commits
+    }
+
+    pub(super) fn require_start_commit(&mut self, index: usize) {
+        self.states[index].start_commit = StartCommit::Due;
+        self.has_due_start_commits = true;
+    }
+
+    /// Marks the start commits that can be sent now as in flight, and returns the indexes of their partitions.
+    pub(super) fn take_due_start_commits(&mut self) -> Vec<usize> {
+        let mut indexes = Vec::new();
+        self.has_due_start_commits = false;
+        for (index, state) in self.states.iter_mut().enumerate() {
+            if state.start_commit != StartCommit::Due {
+                continue;
+            }
+            if state.fetch_position.is_awaiting_lookup() {
+                self.has_due_start_commits = true;
+            } else {
+                state.start_commit = StartCommit::InFlight;
+                indexes.push(index);
+            }
+        }
+        indexes
+    }
+
+    /// Lets `partitions` be read, because the commit of their start offsets has succeeded or failed.
+    pub(super) fn finish_start_commits(&mut self, partitions: &[TopicPartition]) {
+        for partition in partitions {
+            if let Some(index) = self.index_of(&partition.topic, partition.partition)
+                && self.states[index].start_commit == StartCommit::InFlight
+            {
+                self.states[index].start_commit = StartCommit::NotNeeded;
+                self.bump_revision();
+            }
+        }
     }
 
     /// Moves a position, and discards what was fetched for the old one.
@@ -506,10 +663,11 @@ impl SubscriptionState {
         self.index_of(&partition.topic, partition.partition).is_some_and(|index| self.states[index].paused)
     }
 
-    pub(super) fn has_uncommitted_offsets(&self) -> bool {
+    /// Returns `true` if `predicate` holds for a partition whose position may differ from its committed offset.
+    pub(super) fn any_uncommitted(&self, predicate: impl Fn(&TopicPartitionState) -> bool) -> bool {
         match &self.maybe_uncommitted {
-            Some(indexes) => indexes.iter().any(|&index| self.states[index].uncommitted_position().is_some()),
-            None => self.states.iter().any(|state| state.uncommitted_position().is_some()),
+            Some(indexes) => indexes.iter().any(|&index| predicate(&self.states[index])),
+            None => self.states.iter().any(predicate),
         }
     }
 
@@ -518,7 +676,7 @@ impl SubscriptionState {
         let indexes = self.maybe_uncommitted.get_or_insert_with(|| (0..self.states.len()).collect());
         indexes.retain(|&index| {
             let state = &self.states[index];
-            state.uncommitted_position().is_some() || state.fetch_position.unresolved().is_some()
+            state.uncommitted_fetch_position().is_some() || state.fetch_position.unresolved().is_some()
         });
         indexes.clone()
     }
@@ -667,7 +825,10 @@ impl SubscriptionState {
             topic_id: topic.id,
             source: PartitionSource::open(topic, route),
             fetch_position,
-            returned_records: ReturnedRecords::None,
+            processing: None,
+            stall: None,
+            start_commit: StartCommit::NotNeeded,
+            end_offset: EndOffset::Unknown,
             committed: None,
             paused: false,
             prefetch: Prefetch::default(),

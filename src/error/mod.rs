@@ -777,21 +777,22 @@ pub enum Error {
         /// The instance id.
         instance: String,
     },
-    /// A partition was revoked or lost before the offsets consumed from it were committed, so another consumer will
-    /// process the same records.
+    /// A pending record has not been marked as done, so its partition cannot advance.
     ///
-    /// Abort the transaction that contains the results of processing those records, then call
-    /// `Consumer::seek_to_committed`.
+    /// Seek to `offset` to receive the record again, or to the next offset to skip it. Either way, the later records of
+    /// the partition are delivered again too.
     #[error(
-        "{partition} was revoked or lost before its consumed offsets were committed (group {group:?}); abort \
-         the transaction"
+        "the record at offset {offset} of {partition} is unfinished: {reason}; `seek` to that offset to receive it \
+         again, or to the next one to skip it"
     )]
     #[non_exhaustive]
-    RevokedBeforeCommit {
-        /// The group id.
-        group: String,
-        /// The affected partition.
+    UnfinishedRecord {
+        /// The record's partition.
         partition: TopicPartition,
+        /// The offset of the partition's first unfinished record.
+        offset: Offset,
+        /// Why this is an error.
+        reason: &'static str,
     },
     /// A topic with this name already exists.
     #[error("topic {name:?} already exists")]
@@ -1070,8 +1071,8 @@ impl Clone for Error {
             Self::FencedInstanceId { group, instance } => {
                 Self::FencedInstanceId { group: group.clone(), instance: instance.clone() }
             }
-            Self::RevokedBeforeCommit { group, partition } => {
-                Self::RevokedBeforeCommit { group: group.clone(), partition: partition.clone() }
+            Self::UnfinishedRecord { partition, offset, reason } => {
+                Self::UnfinishedRecord { partition: partition.clone(), offset: *offset, reason }
             }
             Self::TopicExists { name } => Self::TopicExists { name: name.clone() },
             Self::BufferExhausted { limit } => Self::BufferExhausted { limit: *limit },
@@ -1367,7 +1368,7 @@ impl Error {
             | Self::InvalidPartitions { .. }
             | Self::UnknownMemberId { .. }
             | Self::FencedMemberEpoch { .. }
-            | Self::RevokedBeforeCommit { .. }
+            | Self::UnfinishedRecord { .. }
             | Self::FencedInstanceId { .. }
             | Self::GroupNotEmpty { .. }
             | Self::InvalidProducerIdMapping { .. }

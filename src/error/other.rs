@@ -105,10 +105,10 @@ pub enum OtherError {
          `Log::reset_group_offsets`"
     )]
     NothingAssigned,
-    /// A poll would continue after records whose transaction did not commit.
+    /// A consumer's transaction would commit records that it has not polled.
     #[error(
-        "a transaction failed to commit the records that were read from {partition}; call \
-         `Consumer::seek_to_committed` to read them again, or `Consumer::commit` to skip them"
+        "records of {partition} were polled outside a transaction, and are not committed; begin the transaction \
+         first and call its `poll`, or end that input with `commit` or `seek_to_committed`"
     )]
     InputNotCommitted { partition: TopicPartition },
     /// An appender accepts no more batches, because one of them has failed.

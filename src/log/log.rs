@@ -947,8 +947,7 @@ impl Log {
         partition: impl Into<TopicPartition>,
         offset: impl Into<CommittedOffset>,
     ) -> Result<()> {
-        let commit = groups::commit_offset(Arc::clone(self.node()), group.to_owned(), partition.into(), offset.into());
-        self.node().scheduler().block_on(commit)?
+        groups::commit_offset(self.node(), group, partition.into(), offset.into())
     }
 
     /// Like [`Self::commit_offset`], for `async` code. If the future is dropped, the offset may still be committed.
@@ -963,7 +962,8 @@ impl Log {
         partition: impl Into<TopicPartition>,
         offset: impl Into<CommittedOffset>,
     ) -> Result<()> {
-        let commit = groups::commit_offset(Arc::clone(self.node()), group.to_owned(), partition.into(), offset.into());
+        let commit =
+            groups::commit_offset_async(Arc::clone(self.node()), group.to_owned(), partition.into(), offset.into());
         self.node().scheduler().run_for_client(commit).await?
     }
 

@@ -225,6 +225,16 @@ impl RecordAccumulator {
         }
     }
 
+    /// Starts to write all open batches, without waiting for a sync or for other nodes.
+    pub(super) fn start_flush(&self) {
+        if self.context.sends_in_background() {
+            // The batches are sent even if nothing awaits the future.
+            drop(self.send_all());
+        } else {
+            self.flush_open_batches();
+        }
+    }
+
     /// Sends the open batches of a producer in a cluster as soon as possible. Returns a future that waits until those
     /// and all earlier batches are acknowledged or have failed.
     pub(super) fn send_all(&self) -> impl Future<Output = ()> + use<> {

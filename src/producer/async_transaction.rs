@@ -8,11 +8,13 @@ use std::fmt;
 use std::mem::ManuallyDrop;
 use std::sync::Arc;
 
+use crossbeam_channel::{Receiver, bounded};
+
 use super::Producer;
 use super::async_producer::{AsyncProducer, DeliveryFuture};
 #[cfg(doc)]
 use super::transaction::Transaction;
-use super::transaction::{TransactionalProducer, TransactionalProducerBuilder};
+use super::transaction::{CommitFailure, TransactionalProducer, TransactionalProducerBuilder, is_fenced_or_aborted};
 use super::transaction_manager::TransactionManager;
 #[cfg(doc)]
 use crate::error::Error;
@@ -124,27 +126,43 @@ impl AsyncTransaction<'_> {
     ///
     /// If the future is dropped before it completes, the record is not sent, and the transaction can still commit.
     pub async fn send(&self, topic: &str, record: Record<'_>) -> Result<DeliveryFuture> {
-        let AsyncTransactionalProducer { producer, txn_manager, .. } = &*self.producer;
-        txn_manager.check_not_failed()?;
-        txn_manager.fail_on_error(producer.send(topic, record).await)
+        let AsyncTransactionalProducer { producer, txn_manager, thread } = &*self.producer;
+        let result = match txn_manager.check_not_failed() {
+            Ok(()) => txn_manager.fail_on_error(producer.send(topic, record).await),
+            Err(error) => Err(error),
+        };
+        match result {
+            Err(error) if is_fenced_or_aborted(&error) => {
+                thread.call(|owner| Err(owner.explain_send_error(error))).await
+            }
+            result => result,
+        }
     }
 
-    /// Adds a consumer's offsets to the transaction, like [`Transaction::send_offsets`].
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Transaction::send_offsets`].
-    ///
-    /// # Cancellation safety
-    ///
-    /// Once polled, the call continues if the future is dropped. A later commit includes the offsets, or fails.
-    pub async fn send_offsets(&self, offsets: TransactionOffsets) -> Result<()> {
+    /// Adds a consumer's offsets to the transaction. Once polled, the call continues if the future is dropped.
+    pub(crate) async fn send_offsets(&self, offsets: TransactionOffsets) -> Result<()> {
         let send_offsets = |producer: &mut TransactionalProducer| {
             // Dropping the blocking `Transaction` would abort it.
             let transaction = ManuallyDrop::new(producer.open_transaction());
             transaction.send_offsets(offsets)
         };
         self.producer.thread.call(send_offsets).await
+    }
+
+    /// Queues the commit of the transaction together with a consumer's offsets. The result goes to the receiver.
+    pub(crate) fn start_commit_with(
+        self,
+        offsets: TransactionOffsets,
+    ) -> Receiver<std::result::Result<(), CommitFailure>> {
+        let (sender, receiver) = bounded(1);
+        // The job ends the transaction, so `drop` must not abort it.
+        let transaction = ManuallyDrop::new(self);
+        transaction.producer.thread.submit(move |producer| {
+            let result = producer.open_transaction().commit_with(offsets);
+            // The send fails only if the consumer's thread has ended, and then nobody needs the result.
+            let _ = sender.send(result);
+        });
+        receiver
     }
 
     /// Commits the transaction, like [`Transaction::commit`].
@@ -156,9 +174,7 @@ impl AsyncTransaction<'_> {
     /// # Cancellation safety
     ///
     /// Dropping the future before its first poll aborts the transaction. After that, the commit continues and is still
-    /// atomic, but its result is not reported. If the transaction included a consumer's offsets, that consumer must
-    /// then [seek to its committed offsets](crate::Consumer::seek_to_committed), once the next
-    /// [`begin`](AsyncTransactionalProducer::begin) has completed.
+    /// atomic, but its result is not reported.
     pub async fn commit(self) -> Result<()> {
         self.end(|producer| producer.open_transaction().commit()).await
     }

@@ -85,6 +85,7 @@ pub use async_transaction::{AsyncTransaction, AsyncTransactionalProducer};
 pub use builder::{BufferFullPolicy, ProducerBuilder};
 pub use delivery::{Delivery, RecordMetadata};
 pub use partitioner::{DefaultPartitioner, KeySpreadPartitioner, Partitioner, PartitionerContext};
+pub(crate) use transaction::CommitFailure;
 pub use transaction::{Transaction, TransactionalProducer, TransactionalProducerBuilder};
 
 use accumulator::RecordAccumulator;

@@ -10,6 +10,14 @@
 //! are durable, and asks the coordinator to end the transaction. The coordinator then writes the transaction
 //! markers, which the commit does not wait for.
 //!
+//! A transaction with a consumer's offsets takes these steps in a row. Each needs a sync in a standalone log, and
+//! replication in a cluster:
+//!
+//! 1. The markers of the previous transaction. This step overlaps with the poll and the processing.
+//! 2. The coordinator adds the partitions of the records and the offsets, so that it can end the transaction in them.
+//! 3. The records and the offsets, which are written at the same time.
+//! 4. The decision to commit, which must not be durable before them.
+//!
 //! In a standalone log, a transaction that consists of one batch, its *sole batch*, saves a sync. The batch is synced
 //! together with the marker, after the coordinator has stored its decision to commit. A power loss in between keeps the
 //! whole batch or none of it, and the commit has not returned yet, so either outcome is valid.
@@ -24,18 +32,17 @@ use super::delivery::{Delivery, RecordMetadata};
 use super::partition_queue::PartitionQueue;
 use super::partitioner::Partitioner;
 use super::standalone_sender::{StandaloneSender, SyncOutcome};
-use super::transaction_manager::{TransactionManager, abortable_error};
+use super::transaction_manager::{TransactionManager, TxnPartition, abortable_error};
 use super::{BufferFullPolicy, Producer};
 use crate::error::{Error, Result};
 use crate::log::coordinator::keep_alive::KeepAlive;
-use crate::log::group::state_machine::{TransactionOffsets, TxnOffsetsStatus};
+use crate::log::group::state_machine::TransactionOffsets;
 use crate::log::node::Node;
 use crate::log::state_machine::ProducerIdentity;
 use crate::partition::AppendTicket;
 use crate::record::builder::Record;
 use crate::record::control::TransactionResult;
 use crate::types::{Compression, ProducerEpoch, ProducerId};
-use crate::util::sync::Mutex;
 use crate::util::trace;
 
 /// Builder for a [`TransactionalProducer`], created by
@@ -146,7 +153,6 @@ impl TransactionalProducerBuilder {
             timeout,
             state: SessionState::Ready,
             sole_batch: None,
-            offset_statuses: Mutex::default(),
             _keep_alive: keep_alive,
         })
     }
@@ -199,9 +205,6 @@ pub struct TransactionalProducer {
     /// The only batch of the transaction that is being committed, if its sync was left until after the coordinator's
     /// decision to commit.
     sole_batch: Option<(Arc<PartitionQueue>, AppendTicket)>,
-    /// One handle for each successful `send_offsets` call in the open transaction. A commit uses them to tell the
-    /// consumers that their offsets are committed.
-    offset_statuses: Mutex<Vec<TxnOffsetsStatus>>,
     _keep_alive: KeepAlive,
 }
 
@@ -255,7 +258,6 @@ impl TransactionalProducer {
         self.state = SessionState::Ready;
         self.sole_batch = None;
         self.txn_manager.begin(identity);
-        self.offset_statuses.lock().clear();
         Ok(self.open_transaction())
     }
 
@@ -296,9 +298,6 @@ impl TransactionalProducer {
         let next_identity = self.node().txn_client().end_transaction(&self.txn_manager.id, producer, outcome)?;
         if outcome == TransactionResult::Committed {
             self.sync_sole_batch()?;
-            for status in self.offset_statuses.lock().drain(..) {
-                status.mark_committed();
-            }
         }
         Ok(next_identity)
     }
@@ -312,15 +311,31 @@ impl TransactionalProducer {
         result
     }
 
+    /// Calls `send`, unless the transaction has failed. An error fails the transaction.
+    fn try_send<T>(&self, send: impl FnOnce(&Producer) -> Result<T>) -> Result<T> {
+        let result = match self.txn_manager.check_not_failed() {
+            Ok(()) => self.txn_manager.fail_on_error(send(&self.producer)),
+            Err(error) => Err(error),
+        };
+        result.map_err(|error| self.explain_send_error(error))
+    }
+
+    /// Replaces a partition's claim that the producer is fenced, if the transaction has only timed out.
+    pub(super) fn explain_send_error(&self, error: Error) -> Error {
+        if !is_fenced_or_aborted(&error) {
+            return error;
+        }
+        match self.verify_identity() {
+            Err(timeout @ Error::TransactionTimedOut { .. }) => abortable_error(&timeout),
+            _ => error,
+        }
+    }
+
     /// Returns the error to report for a failed commit, and updates `self.state`.
     ///
     /// A partition cannot distinguish fencing from a timeout, so the coordinator is asked for the actual reason.
     fn handle_commit_failure(&mut self, cause: Error) -> Error {
-        let has_txn_ended = match &cause {
-            Error::TransactionAbortable { cause } => is_fenced_or_aborted(cause),
-            other => is_fenced_or_aborted(other),
-        };
-        if !has_txn_ended {
+        if !is_fenced_or_aborted(&cause) {
             return self.on_commit_rejected(cause);
         }
         let coordinator_error = self.verify_identity().err();
@@ -347,8 +362,8 @@ impl TransactionalProducer {
         self.node().txn_client().add_partitions(&self.txn_manager.id, self.txn_manager.producer(), &[])
     }
 
-    /// Adds all partitions that have an open batch to the transaction in one request.
-    fn add_pending_partitions(&self) -> Result<()> {
+    /// Returns the partitions of a standalone log that have an open batch, and are not part of the transaction yet.
+    fn pending_partitions(&self) -> Vec<TxnPartition> {
         let identity = self.txn_manager.producer();
         let mut partitions = Vec::new();
         for queue in self.producer.metadata.queues() {
@@ -359,12 +374,34 @@ impl TransactionalProducer {
                 partitions.push(sender.txn_partition());
             }
         }
+        partitions
+    }
+
+    /// Adds all partitions that have an open batch to the transaction in one request.
+    fn add_pending_partitions(&self) -> Result<()> {
+        let partitions = self.pending_partitions();
         // Each partition is otherwise added when its batch is appended. For a single partition, adding it here would
         // save no request.
         if partitions.len() < 2 {
             return Ok(());
         }
-        self.txn_manager.add_partitions(self.node(), identity, &partitions)
+        self.txn_manager.add_partitions(self.node(), self.txn_manager.producer(), &partitions)
+    }
+
+    /// Starts to write the remaining records, so that they become durable while the offsets of `group` are stored.
+    fn start_flush(&self, group: &str) -> Result<()> {
+        let pending = self.pending_partitions();
+        if !pending.is_empty() {
+            // One write of the coordinator adds the partitions of both the records and the offsets. The requests that
+            // follow find them in the transaction, and write nothing.
+            let mut partitions = vec![self.node().groups().offsets_partition(group)?];
+            partitions.extend(pending.iter().map(TxnPartition::name));
+            let identity = self.txn_manager.prepare_implicit_add()?;
+            self.node().txn_client().add_partitions(&self.txn_manager.id, identity, &partitions)?;
+            self.add_pending_partitions()?;
+        }
+        self.producer.accumulator.start_flush();
+        Ok(())
     }
 
     /// If the whole transaction is one unsent batch for a standalone log, appends it and leaves its sync to
@@ -404,23 +441,23 @@ impl TransactionalProducer {
         self.producer.flush()
     }
 
-    fn commit(&mut self) -> Result<()> {
+    fn commit(&mut self) -> std::result::Result<(), CommitFailure> {
         if let Some(cause) = self.txn_manager.failure() {
-            return Err(self.handle_commit_failure(cause));
+            return Err(CommitFailure::Aborted(self.handle_commit_failure(cause)));
         }
         if let Err(error) = self.flush() {
             self.txn_manager.record_failure(&error);
-            return Err(self.handle_commit_failure(error));
+            return Err(CommitFailure::Aborted(self.handle_commit_failure(error)));
         }
         if !self.txn_manager.has_partitions() {
             // There is nothing to write, but success tells the application that it still owns the transactional id.
             if let Err(error) = self.verify_identity() {
-                return Err(self.on_commit_rejected(error));
+                return Err(CommitFailure::Aborted(self.on_commit_rejected(error)));
             }
             self.txn_manager.end();
             return Ok(());
         }
-        let identity = self.end_transaction(TransactionResult::Committed)?;
+        let identity = self.end_transaction(TransactionResult::Committed).map_err(CommitFailure::InDoubt)?;
         self.txn_manager.end();
         self.txn_manager.set_producer(identity);
         Ok(())
@@ -428,15 +465,7 @@ impl TransactionalProducer {
 
     fn send_offsets(&self, txn_offsets: TransactionOffsets) -> Result<()> {
         self.txn_manager.check_not_failed()?;
-        let TransactionOffsets { group, mut member, offsets, topic_ids, auto_commit, revoked_before_commit, .. } =
-            txn_offsets;
-        if auto_commit {
-            let reason = "must be disabled for a consumer whose offsets are committed in transactions";
-            return Err(Error::InvalidConfig { setting: "auto_commit", reason: reason.to_owned() });
-        }
-        if let Some(partition) = revoked_before_commit {
-            return Err(Error::RevokedBeforeCommit { group, partition });
-        }
+        let TransactionOffsets { group, mut member, offsets, topic_ids, .. } = txn_offsets;
         if offsets.is_empty() {
             return Ok(());
         }
@@ -464,8 +493,9 @@ impl TransactionalProducer {
             let Some(current) = owner.next_identity(stale, deadline) else { break result };
             member = Some(current);
         };
-        // The coordinator does not say why it removed the member, so prefer the consumer's own error.
-        if matches!(result, Err(Error::UnknownMemberId { .. }))
+        // The coordinator does not say why it removed the member, so prefer the consumer's own error. A removed static
+        // member even looks fenced to the coordinator, because its instance id stays reserved.
+        if matches!(result, Err(Error::UnknownMemberId { .. } | Error::FencedInstanceId { .. }))
             && let Some(error @ Error::UnknownMemberId { .. }) = txn_offsets.membership_error
         {
             return Err(error);
@@ -475,9 +505,6 @@ impl TransactionalProducer {
 
     /// Discards the unwritten records. Returns `true` if the coordinator has to abort the transaction.
     fn prepare_abort(&mut self) -> Result<bool> {
-        for status in self.offset_statuses.lock().iter() {
-            status.mark_aborted();
-        }
         self.txn_manager.end();
         self.producer.accumulator.abort_batches();
         // Check only now, because an append that was running on another thread may have added its partition.
@@ -535,7 +562,25 @@ impl fmt::Debug for TransactionalProducer {
     }
 }
 
+/// Why a transaction's commit has failed.
+pub(crate) enum CommitFailure {
+    /// The coordinator was never asked to commit.
+    Aborted(Error),
+    /// The coordinator was asked to commit, so only it knows the outcome for certain.
+    InDoubt(Error),
+}
+
+impl CommitFailure {
+    fn into_error(self) -> Error {
+        match self {
+            Self::Aborted(error) | Self::InDoubt(error) => error,
+        }
+    }
+}
+
 /// An open transaction. It is aborted when dropped. In a cluster, that abort finishes in the background.
+///
+/// To commit a consumer's offsets too, use [`Consumer::begin_transaction`](crate::Consumer::begin_transaction).
 #[must_use = "a transaction is aborted when dropped"]
 pub struct Transaction<'p> {
     producer: &'p mut TransactionalProducer,
@@ -553,9 +598,7 @@ impl Transaction<'_> {
     /// Returns the same errors as [`Producer::send`], or [`Error::TransactionAbortable`] if the transaction has already
     /// failed. After any error, the transaction can only be aborted.
     pub fn send<'r>(&self, topic: &str, record: impl Borrow<Record<'r>>) -> Result<Delivery> {
-        let TransactionalProducer { producer, txn_manager, .. } = &*self.producer;
-        txn_manager.check_not_failed()?;
-        txn_manager.fail_on_error(producer.send(topic, record))
+        self.producer.try_send(|producer| producer.send(topic, record))
     }
 
     /// Sends a record as part of the transaction, like [`Producer::send_with_callback`].
@@ -572,69 +615,31 @@ impl Transaction<'_> {
         record: impl Borrow<Record<'r>>,
         callback: impl FnOnce(Result<RecordMetadata>) + Send + 'static,
     ) -> Result<()> {
-        let TransactionalProducer { producer, txn_manager, .. } = &*self.producer;
-        txn_manager.check_not_failed()?;
-        txn_manager.fail_on_error(producer.send_with_callback(topic, record, callback))
+        self.producer.try_send(|producer| producer.send_with_callback(topic, record, callback))
     }
 
-    /// Adds a consumer's offsets to the transaction, like Kafka's `sendOffsetsToTransaction`.
-    ///
-    /// The offsets come from [`Consumer::transaction_offsets`](crate::Consumer::transaction_offsets). They are
-    /// committed only if the transaction commits, which makes consuming the input and producing the output atomic. A
-    /// consumer that takes over one of the partitions waits until the transaction ends (KIP-447).
-    ///
-    /// ```
-    /// use std::time::Duration;
-    /// use taffrail::{Log, Record, TopicConfig};
-    /// # let directory = tempfile::tempdir()?;
-    /// # let log = Log::open(directory.path().join("data"))?;
-    /// # log.ensure_topic("orders", TopicConfig::new().partitions(4))?;
-    /// # log.ensure_topic("invoices", TopicConfig::new().partitions(4))?;
-    /// # log.producer().open()?.send("orders", Record::new("placed").key("customer-7"))?.wait()?;
-    /// let mut input = log.consumer("billing").subscribe(["orders"]).open()?;
-    /// let mut output = log.transactional_producer("billing-1").open()?;
-    ///
-    /// let orders = input.poll(Duration::from_secs(1))?;
-    /// let transaction = output.begin()?;
-    /// for order in &orders {
-    ///     transaction.send("invoices", Record::new("12.50").key(order.key().unwrap_or_default()))?;
-    /// }
-    /// transaction.send_offsets(input.transaction_offsets())?;
-    /// transaction.commit()?;
-    /// # assert_eq!(orders.iter().count(), 1);
-    /// # let offsets = log.describe_group("billing")?.offsets;
-    /// # assert_eq!(offsets.iter().map(|entry| entry.committed.offset.0).sum::<u64>(), 1);
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// After any error, the transaction can only be aborted, and the consumer has to resume from its committed offsets.
-    ///
-    /// - [`Error::UnknownMemberId`], [`Error::FencedMemberEpoch`] or [`Error::FencedInstanceId`] if the
-    ///   consumer was removed from the group or replaced.
-    /// - [`Error::StaleMemberEpoch`] if the consumer has released a partition since the offsets were taken. Other
-    ///   rebalances do not affect the transaction.
-    /// - [`Error::RevokedBeforeCommit`] if a later poll revoked a partition that the consumer had read from.
-    /// - [`Error::UnknownTopic`] if one of the topics was deleted or belongs to another log.
-    /// - [`Error::InvalidConfig`] if the consumer uses
-    ///   [`ConsumerBuilder::auto_commit`](crate::consumer::ConsumerBuilder::auto_commit).
-    /// - Any error that [`Transaction::send`] returns.
-    #[doc(alias = "sendOffsetsToTransaction")]
-    pub fn send_offsets(&self, txn_offsets: TransactionOffsets) -> Result<()> {
-        let status = txn_offsets.status.clone();
-        let result = self.producer.send_offsets(txn_offsets);
-        match &result {
-            Ok(()) => {
-                status.mark_accepted();
-                self.producer.offset_statuses.lock().push(status);
-            }
-            Err(error) => {
-                status.mark_rejected();
-                self.producer.txn_manager.record_failure(error);
-            }
+    /// Adds a consumer's offsets to the transaction. After an error, the transaction can only be aborted.
+    pub(crate) fn send_offsets(&self, offsets: TransactionOffsets) -> Result<()> {
+        self.producer.txn_manager.fail_on_error(self.producer.send_offsets(offsets))
+    }
+
+    /// Commits the transaction together with a consumer's offsets.
+    pub(crate) fn commit_with(mut self, offsets: TransactionOffsets) -> std::result::Result<(), CommitFailure> {
+        if !offsets.offsets.is_empty()
+            && let Err(error) = self.producer.start_flush(&offsets.group)
+        {
+            self.producer.txn_manager.record_failure(&error);
         }
-        result
+        // After any failure other than the group's rejection, the commit finds the best explanation.
+        if self.producer.txn_manager.failure().is_none()
+            && let Err(error) = self.send_offsets(offsets)
+            && rejects_offsets(&error)
+        {
+            return Err(CommitFailure::Aborted(error));
+        }
+        self.producer.commit()?;
+        self.is_ended = true;
+        Ok(())
     }
 
     /// Returns the producer id and epoch that identify this transaction's records.
@@ -669,7 +674,7 @@ impl Transaction<'_> {
     #[doc(alias = "commitTransaction")]
     pub fn commit(mut self) -> Result<()> {
         // If the commit fails, `drop` cleans up.
-        self.producer.commit()?;
+        self.producer.commit().map_err(CommitFailure::into_error)?;
         self.is_ended = true;
         Ok(())
     }
@@ -726,8 +731,23 @@ const fn has_lost_transactional_id(error: &Error) -> bool {
 }
 
 /// Returns `true` if a partition reports that the transaction has ended. Only the coordinator knows why.
-const fn is_fenced_or_aborted(error: &Error) -> bool {
-    matches!(error, Error::ProducerFenced { .. } | Error::TransactionAborted)
+pub(super) fn is_fenced_or_aborted(error: &Error) -> bool {
+    let cause = match error {
+        Error::TransactionAbortable { cause } => cause,
+        other => other,
+    };
+    matches!(cause, Error::ProducerFenced { .. } | Error::TransactionAborted)
+}
+
+/// Returns `true` if `error` means that the consumer may not commit these offsets.
+const fn rejects_offsets(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::UnknownMemberId { .. }
+            | Error::FencedMemberEpoch { .. }
+            | Error::FencedInstanceId { .. }
+            | Error::UnknownTopic { .. }
+    )
 }
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);

@@ -24,7 +24,7 @@ use crate::ids::PartitionId;
 use crate::log::node::Node;
 use crate::log::produce::StandaloneLeader;
 use crate::log::state_machine::ProducerIdentity;
-use crate::types::TopicId;
+use crate::types::{TopicId, TopicPartition};
 use crate::util::collections::SortedSet;
 use crate::util::sync::Mutex;
 
@@ -210,6 +210,10 @@ impl State {
 }
 
 impl TxnPartition {
+    pub(super) fn name(&self) -> (TopicId, TopicPartition) {
+        (self.topic_id, self.leader.name().clone())
+    }
+
     const fn key(&self) -> PartitionId {
         PartitionId::new(self.topic_id, self.index)
     }

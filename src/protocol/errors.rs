@@ -206,6 +206,7 @@ error_codes! {
         NotAssigned { topic, partition } in Other = 104,
         NothingAssigned in Other = 210,
         InputNotCommitted { partition } in Other = 211,
+        UnfinishedRecord { partition, offset, reason } = 139,
         UnknownProducerId { producer_id } in Other = 213,
         BufferExhausted { limit } = 105,
         ProducerIdsExhausted in Other = 106,
@@ -250,7 +251,6 @@ error_codes! {
     NOT_ENOUGH_REPLICAS = 19: NotEnoughReplicas { partition, in_sync, required } in Other = 137;
     NOT_ENOUGH_REPLICAS_AFTER_APPEND = 20: NotEnoughReplicasAfterAppend { partition, in_sync, required } in Other = 138;
     ILLEGAL_GENERATION = 22:
-        RevokedBeforeCommit { group, partition } = 139,
         IllegalGeneration { group, generation } in Other = 140;
     INCONSISTENT_GROUP_PROTOCOL = 23: InconsistentGroupProtocol { group, reason } in Other = 141;
     UNKNOWN_MEMBER_ID = 25:

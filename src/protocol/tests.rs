@@ -300,7 +300,7 @@ fn variant_codes_are_stable() {
          RequestTimedOut CommitOutcomeUnknown DeliveryTimedOut DeliveryUnknown WaitTimedOut NodeUnavailable
          ReplicaUnderRepair DecompressedSizeExceeded BatchTooLarge RequestTooLarge RecordTooLarge
          OffsetMetadataTooLarge CoordinatorLoading NotCoordinator InvalidName TopicNameCollision NotEnoughReplicas
-         NotEnoughReplicasAfterAppend RevokedBeforeCommit IllegalGeneration InconsistentGroupProtocol UnknownMemberId
+         NotEnoughReplicasAfterAppend UnfinishedRecord IllegalGeneration InconsistentGroupProtocol UnknownMemberId
          UnknownInstanceId InvalidSessionTimeout RebalanceInProgress InvalidTimestamp UnsupportedProtocol TopicExists
          DuplicateTopicId InvalidPartitions InvalidReplicationFactor InvalidReassignment InvalidConfig UnknownSetting
          NotController QuorumUnavailable QuorumStopped InvalidRequest InvalidVoterChange LegacyFormat OffsetPinned

@@ -9,10 +9,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use taffrail::consumer::ConsumerTransaction;
 use taffrail::consumer::{
     ConsumerBuilder, ConsumerRecordView, ConsumerRecords, ListenerResult, RebalanceContext, RebalanceListener,
 };
-use taffrail::producer::TransactionalProducer;
 use taffrail::types::IsolationLevel::ReadCommitted;
 use taffrail::{Acks, Consumer, Error, Log, Record, Result, TopicPartition};
 
@@ -210,14 +210,10 @@ impl Context {
         let mut consumer = self.consumer("pipeline").subscribe([INPUT]).open()?;
         while self.is_consuming.load(Ordering::Relaxed) {
             thread::sleep(POLL_INTERVAL);
-            let records = consumer.try_poll()?;
+            let mut transaction = consumer.begin_transaction(&mut producer)?;
+            let records = transaction.poll(Duration::ZERO)?;
             if !records.is_empty() {
-                if fastrand::u8(..5) == 0 {
-                    self.transact(&mut producer, &mut consumer, &records, /* should commit */ false)?;
-                    consumer.seek_to_committed(INPUT)?;
-                } else {
-                    self.transact(&mut producer, &mut consumer, &records, /* should commit */ true)?;
-                }
+                self.transact(transaction, &records, /* should commit */ fastrand::u8(..5) > 0)?;
             }
             self.recorder.record(Event::Processed);
         }
@@ -226,21 +222,13 @@ impl Context {
     }
 
     /// Writes the records and the consumer's offsets in one transaction, and commits or aborts it.
-    fn transact(
-        &self,
-        producer: &mut TransactionalProducer,
-        consumer: &mut Consumer,
-        records: &ConsumerRecords,
-        should_commit: bool,
-    ) -> Result<()> {
-        let open = producer.begin()?;
+    fn transact(&self, open: ConsumerTransaction<'_>, records: &ConsumerRecords, should_commit: bool) -> Result<()> {
         let transaction = self.new_id();
         let mut deliveries = Vec::new();
         for record in records {
             let value = format!("{} {transaction}", decode(record).id);
             deliveries.push(open.send(OUTPUT, Record::new(&value).partition(record.partition()))?);
         }
-        open.send_offsets(consumer.transaction_offsets())?;
         if !should_commit {
             // Wait until the records are in the log, because an abort discards those that are still buffered.
             deliveries.pop().unwrap().wait()?;

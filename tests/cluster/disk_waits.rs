@@ -21,13 +21,12 @@ fn use_new_topic(cluster: &TestCluster, log: &Log, topic: &str, durability: Dura
         producer.send(topic, Record::new(&"v".repeat(600)).partition(index)).unwrap().wait().unwrap();
     }
     let mut consumer = log.consumer(topic).subscribe([topic]).open().unwrap();
-    assert!(!consumer.poll(30 * SECOND).unwrap().is_empty());
     let mut transactional = log.transactional_producer("id").open().unwrap();
-    let transaction = transactional.begin().unwrap();
+    let mut transaction = consumer.begin_transaction(&mut transactional).unwrap();
+    assert!(!transaction.poll(30 * SECOND).unwrap().is_empty());
     for index in 0..3 {
         transaction.send(topic, Record::new("v").partition(index)).unwrap();
     }
-    transaction.send_offsets(consumer.transaction_offsets()).unwrap();
     transaction.commit().unwrap();
     consumer.commit().unwrap();
 

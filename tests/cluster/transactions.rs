@@ -413,10 +413,11 @@ fn late_offset_commit_leaves_no_hanging_transaction() {
     let (fixture, mut producer) = start();
     begin(&mut producer, "input").commit().unwrap();
     let mut consumer = fixture.cluster.log(0).consumer("group").subscribe([TOPIC]).open().unwrap();
-    assert!(!consumer.poll(10 * SECOND).unwrap().is_empty());
-    let transaction = begin(&mut producer, "output");
+    let mut transaction = consumer.begin_transaction(&mut producer).unwrap();
+    assert!(!transaction.poll(10 * SECOND).unwrap().is_empty());
+    send(&transaction, "output");
     open(&fixture.cluster, 1);
-    let result = transaction.send_offsets(consumer.transaction_offsets());
+    let result = transaction.commit();
     assert!(matches!(result, Err(Error::ProducerFenced { .. })), "{result:?}");
     fixture.assert_committed(&["input"]);
     assert!(fixture.is_stable("__consumer_offsets", 0));
@@ -435,12 +436,14 @@ fn consume_transform_produce_is_exactly_once_over_a_lossy_network() {
         source.send("input", Record::new(value)).unwrap().wait().unwrap();
         // Each consumer resumes from the offsets of the last committed transaction.
         let mut consumer = log.consumer("group").subscribe(["input"]).open().unwrap();
-        let records = consumer.poll(60 * SECOND).unwrap();
-        let transaction = producer.begin().unwrap();
-        for record in &records {
+        let mut transaction = consumer.begin_transaction(&mut producer).unwrap();
+        for record in &transaction.poll(60 * SECOND).unwrap() {
             send(&transaction, record.value_str().unwrap());
         }
-        transaction.send_offsets(consumer.transaction_offsets()).unwrap();
+        // The second poll sends the offsets of the first.
+        for record in &transaction.poll(Duration::ZERO).unwrap() {
+            send(&transaction, record.value_str().unwrap());
+        }
         match round {
             3 => cluster.restart(cluster.leader(STATE_TOPIC, 0)),
             6 => cluster.kill(cluster.leader("__consumer_offsets", 0)),
@@ -456,33 +459,21 @@ fn consume_transform_produce_is_exactly_once_over_a_lossy_network() {
 }
 
 #[test]
-fn rebalance_fails_an_offset_commit_only_if_the_consumer_released_a_partition() {
-    for releases_partition in [false, true] {
-        let (Fixture { cluster, .. }, mut producer) = start();
-        cluster.create_topic("other", topic_config());
-        begin(&mut producer, "a").commit().unwrap();
-        let subscribe = |topic| cluster.log(0).consumer("g").subscribe([topic]).open().unwrap();
-        let mut consumer = subscribe(TOPIC);
-        assert!(!consumer.poll(30 * SECOND).unwrap().is_empty());
-        let offsets = consumer.transaction_offsets();
+fn offsets_are_committed_after_a_rebalance_has_advanced_the_member_epoch() {
+    let (Fixture { cluster, .. }, mut producer) = start();
+    cluster.create_topic("other", topic_config());
+    begin(&mut producer, "a").commit().unwrap();
+    let subscribe = |topic| cluster.log(0).consumer("g").subscribe([topic]).open().unwrap();
+    let mut consumer = subscribe(TOPIC);
+    let mut transaction = consumer.begin_transaction(&mut producer).unwrap();
+    assert!(!transaction.poll(30 * SECOND).unwrap().is_empty());
 
-        let mut other = subscribe(if releases_partition { TOPIC } else { "other" });
-        for _ in 0..10 {
-            other.try_poll().unwrap();
-            consumer.try_poll().unwrap();
-            cluster.run_for(SECOND);
-        }
-        let transaction = producer.begin().unwrap();
-        let result = transaction.send_offsets(offsets);
-        if releases_partition {
-            assert!(matches!(result, Err(Error::StaleMemberEpoch { .. })), "{result:?}");
-        } else {
-            result.unwrap();
-            transaction.commit().unwrap();
-            cluster.run_for(SECOND);
-            assert!(
-                cluster.log(0).describe_group("g").unwrap().offsets.iter().any(|entry| entry.committed.offset.0 > 0)
-            );
-        }
+    let mut other = subscribe("other");
+    for _ in 0..10 {
+        other.try_poll().unwrap();
+        cluster.run_for(SECOND);
     }
+    transaction.commit().unwrap();
+    cluster.run_for(SECOND);
+    assert!(cluster.log(0).describe_group("g").unwrap().offsets.iter().any(|entry| entry.committed.offset.0 > 0));
 }

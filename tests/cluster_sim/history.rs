@@ -113,6 +113,11 @@ impl History {
         self.transactions.len() - 1
     }
 
+    /// Adds the records that a further poll has returned to a transaction's inputs.
+    pub(crate) fn add_inputs(&mut self, transaction: usize, inputs: &[usize]) {
+        self.transactions[transaction].inputs.extend_from_slice(inputs);
+    }
+
     pub(crate) fn request_commit(&mut self, transaction: usize) {
         self.transactions[transaction].is_commit_requested = true;
     }

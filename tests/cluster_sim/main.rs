@@ -22,7 +22,8 @@
 //!   record. `scenarios` adds directed faults, also beyond that limit. `outage` restarts only a majority at the end.
 //! - Checks: `observer` and `replicas` build one `committed_log` per partition and compare all replicas with it.
 //!   `history` compares the committed logs with the clients' results, like Jepsen's Kafka workload. `quorum_observer`
-//!   and `metadata` check the metadata quorum. `model` holds all this state.
+//!   and `metadata` check the metadata quorum. `model` holds all this state. `group_model` checks committed offsets,
+//!   and `end_offsets` checks `poll_to_end`.
 //!
 //! `lasting_faults` replaces the random faults with one disk that stays broken, for a quarter as many seeds.
 //!
@@ -46,8 +47,10 @@ mod admin;
 mod appenders;
 mod committed_log;
 mod corruption;
+mod end_offsets;
 mod episodes;
 mod faults;
+mod group_model;
 mod groups;
 mod hints;
 mod history;
@@ -125,6 +128,8 @@ const COMMON_EVENTS: &[&str] = &[
     "transactional offset commits",
     "offset commits",
     "partitions assigned",
+    "records finished out of order",
+    "polls that reached the end",
     "metadata snapshots",
     "reassignments started",
     "replicas deleted",
@@ -164,6 +169,10 @@ const RARE_EVENTS: &[&str] = &[
     "producers fenced",
     "deletions from any node",
     "partitions lost",
+    "records finished after a seek or rebalance",
+    "unfinished record errors",
+    "closes with unprocessed records",
+    "transactions with several polls",
     "reader out-of-range errors",
     "compacted records",
     "topics deleted",

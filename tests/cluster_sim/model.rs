@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::Range;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 use taffrail::consumer::PartitionRecords;
+use taffrail::record::RecordView;
 use taffrail::storage::MemoryStorage;
 use taffrail::testkit::LogTestExt as _;
 use taffrail::types::{IsolationLevel, NodeId};
@@ -129,13 +131,24 @@ impl Model {
 
     /// Checks the result of a poll from `position`.
     pub(crate) fn check_poll(&mut self, position: Offset, records: &PartitionRecords, isolation: IsolationLevel) {
+        let views: Vec<RecordView<'_>> = records.iter().map(|record| *record).collect();
+        self.check_records(partition_of(records), position..records.next_offset(), &views, isolation);
+    }
+
+    /// Checks that `records` are what a poll must return for the offsets in `range`.
+    pub(crate) fn check_records(
+        &mut self,
+        id: PartitionId,
+        range: Range<Offset>,
+        records: &[RecordView<'_>],
+        isolation: IsolationLevel,
+    ) {
         self.check();
-        let id = partition_of(records);
-        let offsets: Vec<_> = records.iter().map(|record| record.offset()).collect();
-        self.partitions[&id].check_read(position..records.next_offset(), &offsets, isolation);
+        let offsets: Vec<_> = records.iter().map(RecordView::offset).collect();
+        self.partitions[&id].check_read(range, &offsets, isolation);
         for record in records {
             let (entry, _) = self.partitions[&id].log.get(record.offset()).unwrap();
-            assert_eq!(record_id(&record), entry.id, "inconsistent offsets: a poll of {id:?} at {}", entry.offset);
+            assert_eq!(record_id(record), entry.id, "inconsistent offsets: a poll of {id:?} at {}", entry.offset);
         }
         self.trace.count("polls with records");
     }

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use taffrail::consumer::Position;
 use taffrail::types::IsolationLevel;
-use taffrail::{Error, Offset, Partition, Reader};
+use taffrail::{ConsumerRecords, Error, Offset, ReadOptions, Reader, Result};
 
+use crate::end_offsets::{EndOffsets, visible_end};
 use crate::model::{Process, partition_of};
 use crate::plan::{CLEANED, EVENTS, PartitionId, USER_PARTITIONS, millis};
 use crate::rng::Rng;
@@ -24,6 +25,8 @@ struct Session {
     process: Process,
     isolation: IsolationLevel,
     positions: BTreeMap<PartitionId, Offset>,
+    /// Set until a `poll_to_end` loop finishes.
+    end_offsets: Option<EndOffsets>,
 }
 
 impl Actor for ReaderActor {
@@ -41,6 +44,10 @@ impl Actor for ReaderActor {
             Some(session) if world.is_fault_phase() && rng.one_in(6) => {
                 let id = rng.pick(&USER_PARTITIONS);
                 session.reposition(world, rng, id);
+            }
+            Some(session) if world.is_fault_phase() && rng.one_in(8) => {
+                let id = rng.pick(&USER_PARTITIONS);
+                session.fetch(world, rng, id);
             }
             Some(session) => while session.poll(world, rng).is_some() {},
             None => self.session = world.random_process(rng).and_then(|process| Session::open(world, rng, process)),
@@ -82,8 +89,13 @@ impl Session {
         let builder = process.log.reader().topics([EVENTS, CLEANED]).isolation_level(isolation);
         let result = builder.max_bytes(rng.pick(&[500, 100_000])).open();
         let reader = world.success(&process, format_args!("reader opens with {isolation:?}"), result)?;
-        let mut session =
-            Self { reader, process, isolation, positions: USER_PARTITIONS.map(|id| (id, Offset::ZERO)).into() };
+        let mut session = Self {
+            reader,
+            process,
+            isolation,
+            positions: USER_PARTITIONS.map(|id| (id, Offset::ZERO)).into(),
+            end_offsets: None,
+        };
         // Set an explicit position, so that the reader reports records that retention deleted instead of skipping them.
         session.seek(world, (CLEANED, 0), Offset::ZERO)?;
         Some(session)
@@ -92,22 +104,7 @@ impl Session {
     /// Either seeks to a visible offset in a partition, or checks the result of `seek_to_end` and then seeks back to
     /// the previous position.
     fn reposition(&mut self, world: &World, rng: &mut Rng, id: PartitionId) -> Option<()> {
-        let max_over_replicas = |offset: fn(&Partition) -> Offset| {
-            let model = world.model.lock();
-            model.partitions[&id]
-                .replicas
-                .values()
-                .filter(|replica| replica.is_healthy())
-                .map(|replica| offset(&replica.partition))
-                .max()
-        };
-        // A follower's last stable offset can exceed its leader's, if the records of an open transaction were deleted
-        // before the follower copied them. The model's last stable offset therefore caps the result.
-        let last_stable = world.model.lock().partitions[&id].log.last_stable_offset();
-        let visible_end = match self.isolation {
-            IsolationLevel::ReadCommitted => max_over_replicas(Partition::last_stable_offset)?.min(last_stable),
-            _ => max_over_replicas(Partition::high_watermark)?,
-        };
+        let visible_end = visible_end(world, id, self.isolation)?;
         match rng.below(5) {
             0 => self.seek(world, id, Offset(rng.between(0, visible_end.0))),
             // This tests a seek past the high watermark of a former leader, if the reader still fetches from one.
@@ -134,9 +131,39 @@ impl Session {
         Some(())
     }
 
+    /// Calls `Log::fetch` at the reader's position, without moving the reader. An empty result must be past all records
+    /// that were visible before the call.
+    fn fetch(&self, world: &World, rng: &mut Rng, id: PartitionId) -> Option<()> {
+        let from = self.positions[&id];
+        let visible_end = visible_end(world, id, self.isolation)?;
+        let options = ReadOptions::new().isolation_level(self.isolation).max_bytes(rng.pick(&[1, 100_000]));
+        let result = self.process.log.fetch(id, from, options.max_wait(millis(rng.pick(&[0, 10]))));
+        if let Err(Error::OffsetOutOfRange { requested, log_start_offset, .. }) = &result
+            && world.plan.has_retention(id.0)
+            && requested < log_start_offset
+        {
+            return None;
+        }
+        let (fetched, next) = world.success(&self.process, format_args!("fetch of {id:?} at {from}"), result)?;
+        let offsets: Vec<_> = fetched.iter().map(|record| record.offset()).collect();
+        world.model.lock().partitions[&id].check_read(from..next.offset, &offsets, self.isolation);
+        assert!(
+            !offsets.is_empty() || next.offset >= visible_end,
+            "an empty fetch of {id:?} ends at {}, before {visible_end}",
+            next.offset
+        );
+        Some(())
+    }
+
     /// Returns `None` if the poll made no progress.
     fn poll(&mut self, world: &World, rng: &mut Rng) -> Option<()> {
-        let result = if rng.one_in(20) { self.reader.poll(millis(10)) } else { self.reader.try_poll() };
+        let is_in_loop = self.end_offsets.is_some();
+        let result = if world.is_fault_phase() && (is_in_loop || rng.one_in(15)) {
+            self.poll_to_end(world)
+        } else {
+            self.end_offsets = None;
+            if rng.one_in(20) { self.reader.poll(millis(10)) } else { self.reader.try_poll() }
+        };
         let records = match result {
             Ok(records) if records.is_empty() => return None,
             Err(Error::OffsetOutOfRange { partition, requested, log_start_offset, .. })
@@ -152,5 +179,25 @@ impl Session {
             world.model.lock().check_poll(position, partition, self.isolation);
         }
         Some(())
+    }
+
+    /// Returns no records once the loop has finished.
+    fn poll_to_end(&mut self, world: &World) -> Result<ConsumerRecords> {
+        let ends = self.end_offsets.get_or_insert_with(|| EndOffsets::new(world, &USER_PARTITIONS, self.isolation));
+        let records = self.reader.poll_to_end(millis(20))?;
+        if !self.process.is_alive() {
+            return Ok(ConsumerRecords::default());
+        }
+        world.model.lock().check();
+        if let Some(records) = records {
+            ends.check_records(world, &records);
+            return Ok(records);
+        }
+        for (id, position) in &self.positions {
+            ends.check_finished(world, *id, *position);
+        }
+        world.count("polls that reached the end");
+        self.end_offsets = None;
+        Ok(ConsumerRecords::default())
     }
 }

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use taffrail::producer::TransactionalProducer;
+use taffrail::consumer::ConsumerTransaction;
+use taffrail::producer::{Transaction, TransactionalProducer};
 use taffrail::types::IsolationLevel::ReadCommitted;
-use taffrail::{Consumer, Error, Offset, Record};
+use taffrail::{Consumer, Error, Offset, Record, Result};
 
 use crate::committed_log::record_id;
 use crate::groups::final_offsets;
@@ -33,6 +34,46 @@ struct Session {
     is_fenced: bool,
 }
 
+/// The open transaction of a [`Session`].
+enum OpenTransaction<'a> {
+    WithoutInput(Transaction<'a>),
+    WithInput(ConsumerTransaction<'a>),
+}
+
+impl OpenTransaction<'_> {
+    fn output(&self) -> &Transaction<'_> {
+        match self {
+            Self::WithoutInput(transaction) => transaction,
+            Self::WithInput(transaction) => transaction,
+        }
+    }
+
+    /// Polls once and returns the ids of the records, or `None` if the poll failed or the process died.
+    fn poll(&mut self, world: &World, process: &Process, timeout: Duration) -> Option<Vec<usize>> {
+        let Self::WithInput(transaction) = self else { return Some(Vec::new()) };
+        let records = world.success(process, format_args!("processor polls"), transaction.poll(timeout))?;
+        for partition in records.partitions() {
+            let first = partition.iter().next().unwrap();
+            world.model.lock().check_poll(first.offset(), partition, ReadCommitted);
+        }
+        Some(records.iter().filter_map(|record| record_id(&record)).collect())
+    }
+
+    fn commit(self) -> Result<()> {
+        match self {
+            Self::WithoutInput(transaction) => transaction.commit(),
+            Self::WithInput(transaction) => transaction.commit(),
+        }
+    }
+
+    fn abort(self) -> Result<()> {
+        match self {
+            Self::WithoutInput(transaction) => transaction.abort(),
+            Self::WithInput(transaction) => transaction.abort(),
+        }
+    }
+}
+
 impl TransactionActor {
     pub(crate) fn new(index: u64) -> Self {
         Self { index, session: None, has_recovered: false }
@@ -53,8 +94,6 @@ impl Actor for TransactionActor {
             Some(session) => {
                 if session.transact(world, rng).is_some() {
                     self.has_recovered = !is_fault_phase;
-                } else {
-                    session.rewind();
                 }
             }
             None => {
@@ -93,11 +132,18 @@ impl Session {
         Some(Self { id, producer, consumer, process, in_doubt: None, is_fenced: false })
     }
 
-    /// Runs one transaction. Returns `None` unless it is known to have committed.
+    /// Runs one transaction. Returns `None` unless it is known to have committed. The consumer must then move back by
+    /// itself.
     fn transact(&mut self, world: &World, rng: &mut Rng) -> Option<()> {
         let process = &self.process;
         let decide = |id, is_commit| world.model.lock().history.decide(id, is_commit);
-        let result = world.outcome(process, format_args!("producer {:x} begins", self.id), self.producer.begin())?;
+        let has_partitions = self.consumer.as_ref().is_some_and(|consumer| !consumer.assignment().is_empty());
+        let poll_timeout = if has_partitions { millis(15) } else { Duration::ZERO };
+        let result = match &mut self.consumer {
+            Some(consumer) => consumer.begin_transaction(&mut self.producer).map(OpenTransaction::WithInput),
+            None => self.producer.begin().map(OpenTransaction::WithoutInput),
+        };
+        let result = world.outcome(process, format_args!("producer {:x} begins", self.id), result)?;
         match &result {
             Ok(_) | Err(Error::TransactionAborted | Error::TransactionTimedOut { .. }) => {
                 // `begin` reveals the result of an in-doubt commit: it succeeds only if that transaction committed.
@@ -111,15 +157,12 @@ impl Session {
             }
             Err(_) => {}
         }
-        let transaction = result.ok()?;
-        let inputs = match &mut self.consumer {
-            Some(consumer) => poll(world, process, consumer)?,
-            None => Vec::new(),
-        };
+        let mut transaction = result.ok()?;
+        let mut inputs = transaction.poll(world, process, poll_timeout)?;
         let id = world.model.lock().history.begin(inputs.clone());
-        world.log(format_args!("transaction {id} has {:?} and the inputs {inputs:?}", transaction.identity()));
+        world.log(format_args!("transaction {id} has {:?} and the inputs {inputs:?}", transaction.output().identity()));
         for partition in world.pick_partitions(rng) {
-            let send_in_transaction = |topic: &str, record: Record<'_>| transaction.send(topic, record);
+            let send_in_transaction = |topic: &str, record: Record<'_>| transaction.output().send(topic, record);
             let (record, sent) = world.send(rng, partition, (self.id, Some(id)), &send_in_transaction);
             let result = sent.and_then(|delivery| {
                 if rng.one_in(3) {
@@ -129,12 +172,22 @@ impl Session {
             });
             world.success(process, format_args!("transaction {id} sends record {record} to {partition:?}"), result)?;
         }
-        if !inputs.is_empty()
-            && let Some(consumer) = &mut self.consumer
-        {
-            let result = transaction.send_offsets(consumer.transaction_offsets());
-            world.success(process, format_args!("transaction {id} sends offsets"), result)?;
-            world.count("transactional offset commits");
+        while has_partitions && world.is_fault_phase() && rng.one_in(2) {
+            // The other actors run meanwhile, so that the next poll can find a rebalance.
+            world.cluster.run_for(millis(rng.below(60)));
+            let Some(more_inputs) = transaction.poll(world, process, poll_timeout) else {
+                // The transaction may still be able to commit its earlier input.
+                if process.is_alive() && rng.one_in(2) {
+                    break;
+                }
+                return None;
+            };
+            world.log(format_args!("transaction {id} has the further inputs {more_inputs:?}"));
+            world.model.lock().history.add_inputs(id, &more_inputs);
+            if !inputs.is_empty() {
+                world.count("transactions with several polls");
+            }
+            inputs.extend(more_inputs);
         }
         if world.is_fault_phase() && rng.one_in(4) {
             world.cluster.run_for(millis(rng.below(150)));
@@ -156,31 +209,11 @@ impl Session {
         }
         result.ok()?;
         world.count("transactions committed");
+        if !inputs.is_empty() {
+            world.count("transactional offset commits");
+        }
         Some(())
     }
-
-    /// Seeks back to the committed offsets after a failed transaction. Drops the consumer if a seek fails.
-    fn rewind(&mut self) {
-        let Some(consumer) = &mut self.consumer else { return };
-        for name in consumer.assignment() {
-            let result = consumer.seek_to_committed((EVENTS, name.partition));
-            if result.is_err() {
-                self.consumer = None;
-                return;
-            }
-        }
-    }
-}
-
-/// Polls once and returns the ids of the records, or `None` if the poll failed or the process died.
-fn poll(world: &World, process: &Process, consumer: &mut Consumer) -> Option<Vec<usize>> {
-    let result = if consumer.assignment().is_empty() { consumer.try_poll() } else { consumer.poll(millis(15)) };
-    let records = world.success(process, format_args!("processor polls"), result)?;
-    for partition in records.partitions() {
-        let first = partition.iter().next().unwrap();
-        world.model.lock().check_poll(first.offset(), partition, ReadCommitted);
-    }
-    Some(records.iter().filter_map(|record| record_id(&record)).collect())
 }
 
 /// Checks that committed transactions consumed exactly the records below the committed offsets.

@@ -138,6 +138,7 @@ fn is_unexpected(error: &Error) -> bool {
         | Error::OutOfOrderSequence { .. }
         | Error::Other(
             OtherError::CorruptCoordinatorState { .. }
+            | OtherError::InputNotCommitted { .. }
             | OtherError::InvalidRequest { .. }
             | OtherError::ReplicationViolation { .. }
             | OtherError::UnsupportedProtocol { .. }

@@ -95,11 +95,14 @@ fn check_clients(log: &Log) {
     let mut consumer = log.consumer("billing").subscribe(["orders"]).open().unwrap();
     let records = consumer.poll(TIMEOUT).unwrap();
     assert!(!records.is_empty());
-    let offsets = consumer.transaction_offsets();
-    assert_summaries(&[&reader, &consumer, &consumer.waker(), &offsets]);
+    consumer.seek_to_beginning("orders").unwrap();
+    let pending = consumer.poll_pending(TIMEOUT).unwrap();
+    assert_summaries(&[&reader, &consumer, &consumer.waker(), &pending[0]]);
     assert_summaries(&[&records, &records.partitions()[0], &records.iter(), &records.clone().into_iter()]);
 
     let mut transactional = log.transactional_producer("checkout").open().unwrap();
+    consumer.seek_to_end("orders").unwrap();
+    assert_summaries(&[&consumer.begin_transaction(&mut transactional).unwrap()]);
     let transaction = transactional.begin().unwrap();
     let delivery = transaction.send("orders", record()).unwrap();
     assert_summaries(&[&transaction, &delivery]);

@@ -8,7 +8,7 @@ use taffrail::producer::TransactionalProducer;
 use taffrail::types::IsolationLevel;
 use taffrail::{Consumer, Log, Record};
 
-use crate::programs::exactly_once::{process, process_batch, publish, read_results, run_and_kill};
+use crate::programs::exactly_once::{process, publish, read_results, run_and_kill, send_totals};
 use crate::support::{child, counts};
 
 /// One in this many transactions is preceded by an aborted one.
@@ -47,16 +47,18 @@ fn flights_are_counted_exactly_once_across_kills() {
 fn process_with_aborts(directory: &Path, max_batches: usize) {
     let log = Log::open(directory).unwrap();
     let mut producer = log.transactional_producer("count-delays-1").open().unwrap();
-    let mut consumer = log.consumer("count-delays").subscribe(["flights"]).max_bytes(2048).open().unwrap();
+    let mut consumer = log.consumer("count-delays").subscribe(["flights"]).max_poll_records(10).open().unwrap();
     for batch in 0..max_batches {
-        let records = consumer.poll(Duration::ZERO).unwrap();
-        if records.is_empty() {
-            break;
-        }
         if batch % ABORT_EVERY == 0 {
             write_aborted_transaction(&mut producer, &mut consumer);
         }
-        process_batch(&mut producer, &mut consumer, &records).unwrap();
+        let mut transaction = consumer.begin_transaction(&mut producer).unwrap();
+        let records = transaction.poll(Duration::ZERO).unwrap();
+        if records.is_empty() {
+            break;
+        }
+        send_totals(&transaction, &records).unwrap();
+        transaction.commit().unwrap();
     }
     consumer.close().unwrap();
     log.close().unwrap();
@@ -64,9 +66,11 @@ fn process_with_aborts(directory: &Path, max_batches: usize) {
 
 /// Sends a wrong result and the offsets, then aborts. The abort must discard both.
 fn write_aborted_transaction(producer: &mut TransactionalProducer, consumer: &mut Consumer) {
-    let transaction = producer.begin().unwrap();
+    let mut transaction = consumer.begin_transaction(producer).unwrap();
+    transaction.poll(Duration::ZERO).unwrap();
     let value = r#"{"flights":1000000,"minutes":1000000}"#;
     transaction.send("delays", Record::new(value).key("aborted")).unwrap().wait().unwrap();
-    transaction.send_offsets(consumer.transaction_offsets()).unwrap();
+    // The second poll sends the offsets of the first.
+    transaction.poll(Duration::ZERO).unwrap();
     transaction.abort().unwrap();
 }

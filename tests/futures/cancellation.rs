@@ -112,14 +112,22 @@ fn offsets(records: &ConsumerRecords) -> impl Iterator<Item = u64> {
 fn dropped_consumer_futures_lose_no_record_and_commit_no_unread_offset(fixture: &Fixture) {
     /// Runs one future. Returns the offsets that it read, or `None` if it was dropped.
     type Operation = fn(&mut AsyncConsumer, &str, DropPoint) -> Option<Vec<u64>>;
-    let operations: [Operation; 6] = [
+    let operations: [Operation; 7] = [
         |consumer, _, point| Some(offsets(&run_until(point, consumer.poll())?.unwrap()).collect()),
         |consumer, _, point| Some(vec![run_until(point, consumer.recv())?.unwrap().offset().0]),
         |consumer, _, point| run_until(point, consumer.commit()).map(|_| Vec::new()),
         |consumer, topic, point| {
             run_until(point, consumer.commit_offsets([((topic, 0), Offset(0))])).map(|_| Vec::new())
         },
-        |consumer, _, point| run_until(point, consumer.transaction_offsets()).map(|_| Vec::new()),
+        |consumer, _, point| {
+            let record = run_until(point, consumer.recv_pending())?.unwrap();
+            let offset = record.offset().0;
+            record.done();
+            Some(vec![offset])
+        },
+        |consumer, _, point| {
+            Some(run_until(point, consumer.poll_to_end())?.unwrap().iter().flat_map(offsets).collect())
+        },
         |consumer, _, point| run_until(point, consumer.call(taffrail::Consumer::commit)).map(|_| Vec::new()),
     ];
     let topic = fixture.topic_with_records(RECORDS);
@@ -154,8 +162,8 @@ fn dropped_close_commits_no_unread_offset(fixture: &Fixture) {
             let closed = run_until(point, consumer.close()).map(Result::unwrap);
             wait_until("the member leaves", || !fixture.has_members(&group));
             let committed = fixture.committed(&group, &topic);
-            let read = read.len() as u64;
-            assert!(committed == read || (closed.is_none() && committed < read), "{start:?}, {point:?}");
+            // Nothing has shown that the last record was processed.
+            assert!(committed <= read.last().copied().unwrap_or(0), "{start:?}, {point:?}");
             closed.is_some()
         });
     }
@@ -168,16 +176,18 @@ fn dropped_transaction_futures_keep_transactions_atomic(fixture: &Fixture) {
         for_each_drop_point(|point| {
             let outputs = [fixture.create_topic(1), fixture.create_topic(1)];
             let group = fixture.new_name();
-            let mut consumer = block_on(fixture.log.consumer(&group).subscribe([&input]).open_async()).unwrap();
-            block_on(consumer.recv()).unwrap();
+            let builder = fixture.log.consumer(&group).subscribe([&input]).max_poll_records(1);
+            let mut consumer = block_on(builder.open_async()).unwrap();
 
-            let has_begun = on_executor(|| run_until(point, producer.begin()).map(Result::unwrap).is_some());
-            let transaction = block_on(producer.begin()).unwrap();
+            let has_begun = on_executor(|| {
+                run_until(point, consumer.begin_transaction(&mut producer)).map(Result::unwrap).is_some()
+            });
+            let mut transaction = block_on(consumer.begin_transaction(&mut producer)).unwrap();
+            block_on(transaction.poll()).unwrap();
             for topic in &outputs {
                 run_until(point, block_on(transaction.send(topic, Record::new("a"))).unwrap()).transpose().unwrap();
             }
-            let offsets = block_on(consumer.transaction_offsets()).unwrap();
-            let has_sent_offsets = run_until(point, transaction.send_offsets(offsets)).map(Result::unwrap).is_some();
+            let has_polled_again = run_until(point, transaction.poll()).map(Result::unwrap).is_some();
             let ended =
                 if commits { run_until(point, transaction.commit()) } else { run_until(point, transaction.abort()) };
 
@@ -185,14 +195,13 @@ fn dropped_transaction_futures_keep_transactions_atomic(fixture: &Fixture) {
             let next = block_on(producer.begin()).unwrap();
             block_on(next.send(&outputs[0], Record::new("next"))).unwrap();
             block_on(next.commit()).unwrap();
-            // A commit that has been polled once completes even if its future is dropped.
-            let is_committed = commits && point.polls > 0;
+            // A commit whose future is dropped may still complete.
+            let is_committed = !fixture.values(&outputs[1]).is_empty();
+            assert!(if ended.is_some() { is_committed == commits } else { commits || !is_committed }, "{point:?}");
             assert_eq!(fixture.values(&outputs[0]), ["a", "next"][usize::from(!is_committed)..], "{point:?}");
-            assert_eq!(fixture.values(&outputs[1]).len(), usize::from(is_committed), "{point:?}");
-            let topic = input.clone();
-            block_on(consumer.call(move |consumer| consumer.seek_to_committed(topic.as_str()))).unwrap();
-            assert_eq!(block_on(consumer.recv()).unwrap().offset().0, u64::from(is_committed), "{point:?}");
-            has_begun && has_sent_offsets && ended.map(Result::unwrap).is_some()
+            let next_offset = if is_committed { 1 + u64::from(has_polled_again) } else { 0 };
+            assert_eq!(block_on(consumer.recv()).unwrap().offset().0, next_offset, "{point:?}");
+            has_begun && has_polled_again && ended.map(Result::unwrap).is_some()
         });
     }
 }

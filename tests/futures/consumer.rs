@@ -22,6 +22,10 @@ in_every_setup!(
     rebalance_commits_only_returned_records,
     abandoned_poll_of_many_partitions_is_neither_committed_nor_lost,
     slow_receiver_starves_no_partition,
+    poll_to_end_advances_although_each_future_is_polled_only_once,
+    close_commits_only_records_after_which_another_was_requested,
+    commits_stop_at_the_first_unfinished_pending_record,
+    poll_to_end_finishes_at_the_ends_of_the_start,
     slow_receiver_commits_before_its_fetch_is_used_up,
 );
 
@@ -208,4 +212,73 @@ fn listener_panic_reaches_the_task_and_the_consumer_continues() {
     let panic = on_executor(|| catch_unwind(AssertUnwindSafe(|| block_on(consumer.recv())))).unwrap_err();
     assert_eq!(panic.downcast_ref(), Some(&"a bug in the listener"));
     assert_eq!(block_on(consumer.recv()).unwrap().offset(), Offset(0));
+}
+
+fn close_commits_only_records_after_which_another_was_requested(fixture: &Fixture) {
+    let topic = fixture.topic_with_records(20);
+    for commits_in_between in [false, true] {
+        let group = fixture.new_name();
+        block_on(async {
+            let builder = fixture.log.consumer(&group).subscribe([&topic]).auto_commit(WATCHDOG);
+            let mut consumer = builder.open_async().await.unwrap();
+            for _ in 0..9 {
+                consumer.recv().await.unwrap();
+            }
+            if commits_in_between {
+                consumer.commit().await.unwrap();
+            }
+            // The handler of this record fails.
+            assert_eq!(consumer.recv().await.unwrap().offset(), Offset(9));
+            consumer.close().await.unwrap();
+        });
+        assert_eq!(fixture.committed(&group, &topic), 9);
+    }
+}
+
+fn commits_stop_at_the_first_unfinished_pending_record(fixture: &Fixture) {
+    let topic = fixture.topic_with_records(20);
+    let group = fixture.new_name();
+    let builder = fixture.log.consumer(&group).subscribe([&topic]).auto_commit(WATCHDOG);
+    let mut consumer = block_on(builder.open_async()).unwrap();
+    let mut stream = consumer.pending_records();
+    let mut records: Vec<_> = (0..6).map(|_| block_on(next(&mut stream)).unwrap().unwrap()).collect();
+    drop(stream);
+    let unfinished = records.remove(2);
+    for record in records.into_iter().rev() {
+        record.done();
+    }
+    block_on(consumer.commit()).unwrap();
+    assert_eq!(fixture.committed(&group, &topic), 2);
+    unfinished.done();
+    block_on(consumer.recv_pending()).unwrap().done();
+    block_on(consumer.close()).unwrap();
+    assert_eq!(fixture.committed(&group, &topic), 7);
+}
+
+fn poll_to_end_finishes_at_the_ends_of_the_start(fixture: &Fixture) {
+    let topic = fixture.topic_with_records(5);
+    let producer = fixture.log.producer().open().unwrap();
+    let mut reader = block_on(fixture.log.reader().topics([&topic]).max_poll_records(2).open_async()).unwrap();
+    let mut count = 0;
+    while let Some(records) = block_on(reader.poll_to_end()).unwrap() {
+        count += records.len();
+        producer.send(&topic, Record::new("later")).unwrap().wait().unwrap();
+    }
+    assert_eq!(count, 5);
+    assert_eq!(block_on(reader.recv()).unwrap().offset(), Offset(5));
+}
+
+fn poll_to_end_advances_although_each_future_is_polled_only_once(fixture: &Fixture) {
+    let topic = fixture.topic_with_records(5);
+    let mut reader = block_on(fixture.log.reader().topics([&topic]).max_poll_records(2).open_async()).unwrap();
+    let mut count = 0;
+    wait_until("the reader has reached the end", || match poll_once(reader.poll_to_end()).map(Result::unwrap) {
+        Some(Some(records)) => {
+            count += records.len();
+            false
+        }
+        Some(None) => true,
+        None => false,
+    });
+    assert_eq!(count, 5);
 }

@@ -208,19 +208,18 @@ fn transactions_copy_a_topic_exactly_once(fixture: &Fixture) {
     let output = fixture.create_topic(1);
     let name = fixture.new_name();
     block_on(async {
-        let mut consumer = fixture.log.consumer(&name).subscribe([&input]).open_async().await.unwrap();
+        let mut consumer =
+            fixture.log.consumer(&name).subscribe([&input]).max_poll_records(1).open_async().await.unwrap();
         let mut producer = fixture.log.transactional_producer(&name).open_async().await.unwrap();
         for commits in [true, true, false, true, true, false, true, true] {
-            let record = consumer.recv().await.unwrap();
-            let transaction = producer.begin().await.unwrap();
-            transaction.send(&output, Record::new(record.value().unwrap())).await.unwrap().await.unwrap();
-            transaction.send_offsets(consumer.transaction_offsets().await.unwrap()).await.unwrap();
+            let mut transaction = consumer.begin_transaction(&mut producer).await.unwrap();
+            for record in transaction.poll().await.unwrap() {
+                transaction.send(&output, Record::from(&record)).await.unwrap().await.unwrap();
+            }
             if commits {
                 transaction.commit().await.unwrap();
             } else {
                 transaction.abort().await.unwrap();
-                let input = input.clone();
-                consumer.call(move |consumer| consumer.seek_to_committed(input.as_str())).await.unwrap();
             }
         }
     });

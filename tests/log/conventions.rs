@@ -29,7 +29,7 @@ fn handles_and_results_can_move_between_threads() {
         taffrail::admin::PartitionHandle, taffrail::cluster::Cluster, taffrail::ClusterConfig, tools::BackupOptions,
         taffrail::Log, taffrail::Partition, consumer::PollWaker, consumer::ConsumerRecords, consumer::ConsumerRecord,
         consumer::PartitionRecords,
-        consumer::TransactionOffsets, partition::FetchData, record::Batches, record::RecordView<'_>,
+        partition::FetchData, record::Batches, record::RecordView<'_>,
         taffrail::Record<'_>, transport::Frame, transport::InProcessNetwork, storage::MemoryStorage,
         consumer::ConsumerRecordView<'_>,
     );
@@ -38,11 +38,12 @@ fn handles_and_results_can_move_between_threads() {
         producer::TransactionalProducerBuilder, producer::Transaction<'_>, taffrail::Reader, consumer::ReaderBuilder,
         taffrail::Segment, taffrail::OffsetIndex, partition::PartitionBuilder, partition::RetentionPin,
         partition::AppendInfo<'_>, tools::ReadOnlyLog, lag::LagMonitor, storage::FileStorage, clock::ManualClock,
+        consumer::PendingRecord,
     );
     // These hold callbacks or codec state that need not be `Sync`.
     assert_impl!([Send + Debug]
         taffrail::Consumer, consumer::ConsumerBuilder, taffrail::LogBuilder, taffrail::BatchBuilder,
-        lag::LagMonitorBuilder,
+        lag::LagMonitorBuilder, consumer::ConsumerTransaction<'_>,
     );
 }
 

@@ -140,8 +140,15 @@ fn slow_consumer_learns_that_it_exceeded_max_poll_interval(mode: Mode) {
     );
     fixture.poll_for(&mut [], 5);
     assert_message(consumer.commit(), &expected);
+    consumer.seek_to_committed("a").unwrap();
     let mut producer = fixture.log.transactional_producer("t").open().unwrap();
-    assert_message(producer.begin().unwrap().send_offsets(consumer.transaction_offsets()), &expected);
+    let mut transaction = consumer.begin_transaction(&mut producer).unwrap();
+    while fixture.poll(&mut transaction).unwrap().is_empty() {
+        fixture.tick();
+    }
+    fixture.poll_for(&mut [], 5);
+    let result = transaction.commit();
+    assert!(result.as_ref().is_err_and(|error| error.to_string().ends_with("or raise the interval")), "{result:?}");
 }
 
 fn consumer_that_never_joined_learns_why_it_cannot_commit(mode: Mode) {

@@ -82,9 +82,7 @@ fn transactions_leave_neither_state_nor_markers_behind() {
     let mut producer = fixture.log.transactional_producer(&name).open().unwrap();
     for offset in 1..=300 {
         consumer.seek(("t", 0), Offset(offset)).unwrap();
-        let transaction = producer.begin().unwrap();
-        transaction.send_offsets(consumer.transaction_offsets()).unwrap();
-        transaction.commit().unwrap();
+        consumer.begin_transaction(&mut producer).unwrap().commit().unwrap();
         fixture.tick();
     }
     let sizes = ["__consumer_offsets", "__transaction_state"].map(|topic| size_of_topic(&fixture.log, topic));

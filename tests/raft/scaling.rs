@@ -60,13 +60,13 @@ impl Workload {
 
     /// Copies one poll's records to `output` in a transaction, and calls `before_commit` while the transaction is open.
     fn copy<T>(&mut self, before_commit: impl FnOnce() -> T) -> T {
-        let records = self.consumer.poll(self.poll_timeout).unwrap();
-        let transaction = self.pipeline.begin().unwrap();
-        for record in &records {
+        let mut transaction = self.consumer.begin_transaction(&mut self.pipeline).unwrap();
+        // The second poll sends the offsets of the first.
+        let polls = [self.poll_timeout, Duration::ZERO].map(|timeout| transaction.poll(timeout).unwrap());
+        for record in polls.iter().flatten() {
             transaction.send("output", Record::new(record.value_str().unwrap()).partition(record.partition())).unwrap();
             self.backlog -= 1;
         }
-        transaction.send_offsets(self.consumer.transaction_offsets()).unwrap();
         let result = before_commit();
         transaction.commit().unwrap();
         result

@@ -265,7 +265,7 @@ fn rolling_restart_shows_no_error_to_any_client() {
     let mut under_load = |action: &dyn Fn()| {
         let value = expected.len().to_string();
         let started_at = cluster.now();
-        let transaction = transactional.begin().unwrap();
+        let mut transaction = consumer.begin_transaction(&mut transactional).unwrap();
         transaction.send("output", Record::new(&value)).unwrap().wait().unwrap();
         let deliveries = [0, 1, 2].map(|index| producer.send("t", Record::new(&value).partition(index)).unwrap());
         action();
@@ -274,14 +274,13 @@ fn rolling_restart_shows_no_error_to_any_client() {
         }
         let mut copied = 0;
         while copied < 3 {
-            let records = consumer.poll(MINUTE).unwrap();
+            let records = transaction.poll(MINUTE).unwrap();
             assert!(!records.is_empty());
             for record in &records {
                 transaction.send("output", Record::new(record.value_str().unwrap())).unwrap().wait().unwrap();
                 copied += 1;
             }
         }
-        transaction.send_offsets(consumer.transaction_offsets()).unwrap();
         transaction.commit().unwrap();
         expected.extend(std::iter::repeat_n(value, 4));
         cluster.now().since(started_at)

@@ -3,19 +3,23 @@
 
 use taffrail::TopicPartition;
 use taffrail::clock::Clock;
-use taffrail::consumer::StartOffset;
+use taffrail::consumer::{OffsetResetPolicy, StartOffset};
 use taffrail::types::IsolationLevel;
 
-use super::group_model::CommitOutcome;
+use super::group_model::{CommitOutcome, OffsetValue};
 use super::listener::{MemberEvent, Positions};
 use super::members::{AssignedPartition, CommitMode, ExpectedPosition};
 use super::model::PartitionId;
+use super::progress::OffsetSpan;
 use super::world::World;
 
 impl World {
     /// Checks the member's fetch positions against the model, and records the positions that the model did not know
-    /// yet.
+    /// yet. Does nothing while a transaction has borrowed the consumer.
     pub(super) fn check_member_positions(&mut self, group_index: usize, member_index: usize) {
+        if self.groups[group_index].members[member_index].transaction.is_some() {
+            return;
+        }
         let keys: Vec<_> = self.groups[group_index].members[member_index].assignment.keys().cloned().collect();
         let consumer = self.groups[group_index].members[member_index].consumer();
         let mut look_up =
@@ -91,8 +95,10 @@ impl World {
                 self.trace_rebalance(group_index, member_index, "revokes", &partitions);
                 self.advance_before_revocation(group_index, member_index, &positions);
                 self.record_auto_commit_on_revoke(group_index, member_index);
-                if let Some(result) = commit_result {
-                    self.groups[group_index].members[member_index].revoked_uncommitted.definitely = false;
+                if self.groups[group_index].members[member_index].transaction.is_some() {
+                    // The listener's commit stores nothing during a transaction.
+                    self.trace.count("rebalances during a transaction");
+                } else if let Some(result) = commit_result {
                     let commit = self.begin_commit(group_index, member_index, /* include unchanged */ true);
                     self.on_commit_result(group_index, member_index, &commit, &result, /* has offsets */ false);
                 }
@@ -118,12 +124,20 @@ impl World {
     }
 
     /// Advances the expected positions past the aborted records and transaction markers that the poll skipped before
-    /// the revocation callback ran.
+    /// the revocation callback ran. If a partition has unprocessed records, the callback must see the position before
+    /// them instead.
     fn advance_before_revocation(&mut self, group_index: usize, member_index: usize, positions: &Positions) {
         for state in self.member_fetch_states(group_index, member_index) {
             let position = positions.iter().find(|(topic_partition, _)| *topic_partition == state.topic_partition);
-            if let Some(next) = position.and_then(|(_, next)| *next) {
-                self.check_member_skip(group_index, member_index, &state, next);
+            let Some(next) = position.and_then(|(_, next)| *next) else { continue };
+            let member = &self.groups[group_index].members[member_index];
+            match member.unprocessed_start(&state.topic_partition) {
+                Some(start) => assert!(
+                    start.contains(next),
+                    "the listener of {member} sees {next} in {}, but the unprocessed records begin at {start:?}",
+                    state.topic_partition
+                ),
+                None => self.check_member_skip(group_index, member_index, &state, next),
             }
         }
     }
@@ -173,18 +187,8 @@ impl World {
             if owners.get(&partition_id) == Some(&id) {
                 owners.remove(&partition_id);
             }
-            let topic_exists =
-                self.describe_topic(&topic_partition.topic).is_some_and(|topic| topic.id == assigned.topic);
-            let member = &self.groups[group_index].members[member_index];
-            let is_committed = match assigned.position {
-                ExpectedPosition::Offset(offset) => {
-                    assigned.committed == Some(offset) || self.was_committed_in_txn(member, partition_id, offset)
-                }
-                ExpectedPosition::LogStart(_) | ExpectedPosition::Unknown => false,
-            };
-            let revoked = &mut self.groups[group_index].members[member_index].revoked_uncommitted;
-            revoked.possibly |= assigned.consumed_since_seek;
-            revoked.definitely |= assigned.consumed_since_commit && topic_exists && !is_committed;
+            let member = &mut self.groups[group_index].members[member_index];
+            member.progress.remove(topic_partition);
         }
     }
 
@@ -198,15 +202,7 @@ impl World {
         let topic = self
             .describe_topic(&topic_partition.topic)
             .unwrap_or_else(|| panic!("{topic_partition} was assigned, but does not exist"));
-        let assigned = AssignedPartition {
-            topic: topic.id,
-            position: ExpectedPosition::Unknown,
-            committed: None,
-            possibly_committed: None,
-            may_be_truncated: false,
-            consumed_since_seek: false,
-            consumed_since_commit: false,
-        };
+        let assigned = AssignedPartition::new(topic.id);
         let partition_id = (topic.id, topic_partition.partition);
         self.check_no_active_owner(group_index, member_index, partition_id);
         let member = &mut self.groups[group_index].members[member_index];
@@ -215,7 +211,72 @@ impl World {
         self.model.groups[group_index].owners.insert(partition_id, id);
         if offset.is_some() {
             self.check_initial_position(group_index, member_index, topic_partition, offset);
+            self.allow_start_commit(group_index, member_index, topic_partition);
         }
+    }
+
+    /// Registers the start offset that a poll stores for a partition, if the group may have no offset for it.
+    pub(super) fn allow_start_commit(
+        &mut self,
+        group_index: usize,
+        member_index: usize,
+        topic_partition: &TopicPartition,
+    ) {
+        let assigned = self.assigned_partition(group_index, member_index, topic_partition);
+        let partition_id = (assigned.topic, topic_partition.partition);
+        let Some(partition) = self.partition(&topic_partition.topic, partition_id.0, partition_id.1) else { return };
+        let offset = match assigned.position {
+            ExpectedPosition::Offset(offset) | ExpectedPosition::LogStart(offset) if assigned.may_store_start => offset,
+            // A fault has kept the position from loading, and the poll tries again.
+            ExpectedPosition::Unknown if self.errors_allowed => partition.log_start_offset().0,
+            _ => return,
+        };
+        let query = self.offset_query(&topic_partition.topic, /* require stable */ false);
+        let may_have_no_commit = self.model.is_possible_offset(group_index, topic_partition, query, None)
+            || self.may_have_expired(group_index, topic_partition)
+            || self.model.groups[group_index].is_corrupt;
+        if !may_have_no_commit {
+            return;
+        }
+        let value = OffsetValue {
+            topic: assigned.topic,
+            span: OffsetSpan::exactly(offset),
+            durable: self.model.survives_power_loss(partition_id),
+            may_be_truncated: assigned.may_be_truncated,
+        };
+        let request = self.model.begin_offset_commit(group_index, vec![(topic_partition.clone(), Some(value))]);
+        self.model.end_offset_commit(group_index, &request, CommitOutcome::Unknown);
+    }
+
+    /// Checks that a successful poll has stored the start offsets of the partitions that had no committed offset.
+    pub(super) fn check_start_commits(&mut self, group_index: usize, member_index: usize) {
+        let mut started = Vec::new();
+        for ((topic, index), assigned) in &mut self.groups[group_index].members[member_index].assignment {
+            if assigned.may_store_start {
+                started.push((TopicPartition { topic: topic.clone(), partition: *index }, assigned.topic));
+            }
+            assigned.may_store_start = false;
+        }
+        started.retain(|(name, topic)| self.partition(&name.topic, *topic, name.partition).is_some());
+        if started.is_empty() {
+            return;
+        }
+        self.observe_group(group_index);
+        let member = &self.groups[group_index].members[member_index];
+        if self.errors_allowed || self.model.groups[group_index].is_corrupt || member.may_be_fenced() {
+            return;
+        }
+        for (topic_partition, _) in started {
+            let query = self.offset_query(&topic_partition.topic, /* require stable */ false);
+            let is_missing = self.model.is_possible_offset(group_index, &topic_partition, query, None);
+            assert!(!is_missing, "the group has no offset for {topic_partition} after its first poll");
+            self.trace.count("start offsets stored");
+        }
+    }
+
+    /// Returns whether a poll may move the position back to the log start offset, because records were lost.
+    pub(super) fn may_reset_after_truncation(&self, group_index: usize, assigned: AssignedPartition) -> bool {
+        assigned.may_be_truncated && self.groups[group_index].reset_policy == OffsetResetPolicy::Earliest
     }
 
     /// Checks that no other active member still owns the partition.
@@ -299,13 +360,25 @@ impl World {
             may_be_truncated = false;
             committed = None;
         }
+        let may_have_expired = self.may_have_expired(group_index, topic_partition);
         let group = &mut self.model.groups[group_index];
+        if may_have_expired {
+            group.rewound.insert(topic_partition.clone());
+        }
         if may_be_truncated {
             group.allow_skip_below(partition_id, offset);
         }
         let member = &mut self.groups[group_index].members[member_index];
         let possibly_committed = if is_ambiguous { Some(offset) } else { None };
-        let assigned = AssignedPartition { position, committed, possibly_committed, may_be_truncated, ..assigned };
+        let may_store_start = committed.is_none();
+        let assigned = AssignedPartition {
+            position,
+            committed,
+            possibly_committed,
+            may_be_truncated,
+            may_store_start,
+            ..assigned
+        };
         member.assignment.insert((topic_partition.topic.clone(), topic_partition.partition), assigned);
         let line = format!("{member} starts {topic_partition} at {position:?}");
         self.trace.log(line);

@@ -5,17 +5,17 @@ use taffrail::{Error, Offset, TopicPartition};
 
 use super::group_model::{CommitOutcome, CommitRequest, OffsetValue};
 use super::listener::MemberEvent;
-use super::members::{Commit, CommitMode, ExpectedPosition, InstanceFenced, MemberActor, RevokedUncommitted};
-use super::model::PartitionId;
-use super::txn_model::TxnState;
+use super::members::{Commit, CommitMode, ExpectedPosition, InstanceFenced};
+use super::progress::OffsetSpan;
 use super::world::World;
 
 /// The offsets that a member's next commit covers.
-struct OffsetsToCommit {
+#[derive(Default)]
+pub(super) struct OffsetsToCommit {
     /// The offsets that the commit definitely includes.
-    definite: Vec<(TopicPartition, Option<OffsetValue>)>,
+    pub(super) definite: Vec<(TopicPartition, Option<OffsetValue>)>,
     /// The offsets that the commit might include.
-    optional: Vec<(TopicPartition, Option<OffsetValue>)>,
+    pub(super) optional: Vec<(TopicPartition, Option<OffsetValue>)>,
 }
 
 impl World {
@@ -33,54 +33,52 @@ impl World {
                 continue;
             }
             let durable = self.model.survives_power_loss((assigned.topic, *partition));
-            let value = |offset| {
-                Some(OffsetValue {
-                    topic: assigned.topic,
-                    offset,
-                    durable,
-                    may_be_truncated: assigned.may_be_truncated,
-                })
+            let value = |span| {
+                Some(OffsetValue { topic: assigned.topic, span, durable, may_be_truncated: assigned.may_be_truncated })
             };
             let topic_partition = TopicPartition { topic: topic.clone(), partition: *partition };
-            match assigned.position {
-                ExpectedPosition::Offset(offset) if include_unchanged || assigned.committed != Some(offset) => {
-                    let was_committed_in_txn = self.was_committed_in_txn(member, (assigned.topic, *partition), offset);
-                    let may_be_left_out = was_committed_in_txn
-                        || assigned.committed == Some(offset)
-                        || assigned.possibly_committed == Some(offset);
-                    if (was_committed_in_txn && !include_unchanged) || (may_be_left_out && may_be_replaced) {
-                        optional.push((topic_partition, value(offset)));
-                    } else {
-                        definite.push((topic_partition, value(offset)));
-                    }
+            let span = match assigned.position {
+                ExpectedPosition::Offset(offset) => {
+                    member.unprocessed_start(&topic_partition).unwrap_or(OffsetSpan::exactly(offset))
                 }
-                ExpectedPosition::LogStart(offset) => optional.push((topic_partition, value(offset))),
-                ExpectedPosition::Offset(_) | ExpectedPosition::Unknown => {}
+                ExpectedPosition::LogStart(offset) => {
+                    let span = member.unprocessed_start(&topic_partition).unwrap_or(OffsetSpan::exactly(offset));
+                    optional.push((topic_partition, value(span)));
+                    continue;
+                }
+                ExpectedPosition::Unknown => continue,
+            };
+            let may_be_left_out = match span.exact() {
+                Some(offset) if !include_unchanged && assigned.committed == Some(offset) => continue,
+                Some(offset) => {
+                    may_be_replaced
+                        && (assigned.committed == Some(offset) || assigned.possibly_committed == Some(offset))
+                }
+                // The model cannot tell whether the offset has changed.
+                None => may_be_replaced || !include_unchanged,
+            };
+            if may_be_left_out {
+                optional.push((topic_partition, value(span)));
+            } else {
+                definite.push((topic_partition, value(span)));
             }
         }
         OffsetsToCommit { definite, optional }
     }
 
-    /// Returns whether a transaction has committed this offset for the member. The consumer leaves such an offset out
-    /// of its next commit if it has learned the outcome.
-    pub(super) fn was_committed_in_txn(&self, member: &MemberActor, partition_id: PartitionId, offset: u64) -> bool {
-        member.txn_offsets.iter().any(|&(txn_index, sent_partition, sent_offset)| {
-            sent_partition == partition_id
-                && sent_offset == offset
-                && self.model.transactions[txn_index].state == TxnState::Committed
-        })
+    /// Registers an in-flight commit of the member's processed positions in the model. If `include_unchanged` is set,
+    /// the commit also covers positions that the member has already committed.
+    pub(super) fn begin_commit(&mut self, group_index: usize, member_index: usize, include_unchanged: bool) -> Commit {
+        let offsets = self.offsets_to_commit(group_index, member_index, include_unchanged);
+        for assigned in self.groups[group_index].members[member_index].assignment.values_mut() {
+            assigned.returned.begin_commit();
+        }
+        self.register_commit(group_index, offsets)
     }
 
-    /// Registers an in-flight commit of the member's positions in the model. If `include_unchanged` is set, the commit
-    /// also covers positions that the member has already committed.
-    pub(super) fn begin_commit(&mut self, group_index: usize, member_index: usize, include_unchanged: bool) -> Commit {
-        let OffsetsToCommit { definite, optional } =
-            self.offsets_to_commit(group_index, member_index, include_unchanged);
-        let optional = self.model.begin_offset_commit(group_index, optional);
-        let definite = self.model.begin_offset_commit(group_index, definite);
-        for assigned in self.groups[group_index].members[member_index].assignment.values_mut() {
-            assigned.consumed_since_commit = false;
-        }
+    pub(super) fn register_commit(&mut self, group_index: usize, offsets: OffsetsToCommit) -> Commit {
+        let optional = self.model.begin_offset_commit(group_index, offsets.optional);
+        let definite = self.model.begin_offset_commit(group_index, offsets.definite);
         Commit { definite, optional }
     }
 
@@ -99,7 +97,7 @@ impl World {
             let key = (topic_partition.topic.clone(), topic_partition.partition);
             let Some(assigned) = member.assignment.get_mut(&key) else { continue };
             if assigned.topic == value.topic {
-                assigned.committed = if is_committed { Some(value.offset) } else { None };
+                assigned.committed = if is_committed { value.span.exact() } else { None };
                 assigned.possibly_committed = None;
             }
         }
@@ -110,13 +108,16 @@ impl World {
             let key = (topic_partition.topic.clone(), topic_partition.partition);
             let Some(assigned) = member.assignment.get_mut(&key) else { continue };
             if is_committed && assigned.topic == value.topic {
-                assigned.possibly_committed = Some(value.offset);
+                assigned.possibly_committed = value.span.exact();
             }
         }
     }
 
     pub(super) fn commit_member(&mut self, group_index: usize, member_index: usize) {
         self.check_member_positions(group_index, member_index);
+        if self.rng.one_in(10) {
+            self.commit_past_unfinished_record(group_index, member_index);
+        }
         match self.groups[group_index].members[member_index].commit_mode {
             CommitMode::Async => {
                 if self.rng.one_in(5) {
@@ -125,7 +126,7 @@ impl World {
                     self.commit_async(group_index, member_index);
                 }
             }
-            CommitMode::Transactional => self.commit_in_transaction(group_index, member_index),
+            CommitMode::Transactional => self.end_member_txn(group_index, member_index),
             CommitMode::Auto(..) => {
                 self.poll_member(group_index, member_index);
             }
@@ -152,12 +153,13 @@ impl World {
         let changed = self.offsets_to_commit(group_index, member_index, /* include unchanged */ false).definite;
         changed.iter().any(|(topic_partition, value)| {
             let assigned = &member.assignment[&(topic_partition.topic.clone(), topic_partition.partition)];
-            value.is_some_and(|value| assigned.possibly_committed != Some(value.offset))
+            value.is_some_and(|value| assigned.possibly_committed != value.span.exact())
         })
     }
 
     /// Commits the member's positions and returns whether that succeeded.
     pub(super) fn commit_sync(&mut self, group_index: usize, member_index: usize) -> bool {
+        self.groups[group_index].members[member_index].confirm_records();
         let has_offsets = self.has_changed_position(group_index, member_index);
         let commit = self.begin_commit(group_index, member_index, /* include unchanged */ true);
         let member = &mut self.groups[group_index].members[member_index];
@@ -167,9 +169,6 @@ impl World {
         // Handle the results of earlier asynchronous commits first, because they complete before this commit.
         self.process_member_events(group_index, member_index);
         self.on_commit_result(group_index, member_index, &commit, &outcome, has_offsets);
-        if outcome.is_ok() {
-            self.groups[group_index].members[member_index].revoked_uncommitted = RevokedUncommitted::default();
-        }
         outcome.is_ok()
     }
 
@@ -182,10 +181,12 @@ impl World {
         let index = self.rng.index(offsets.len());
         let (topic_partition, value) = offsets.swap_remove(index);
         let Some(value) = value else { return };
-        let offset = value.offset.saturating_sub(self.rng.below(5));
+        let offset = value.span.min.saturating_sub(self.rng.below(5));
+        let span = OffsetSpan::exactly(offset);
+        self.model.groups[group_index].rewound.insert(topic_partition.clone());
         let definite = self
             .model
-            .begin_offset_commit(group_index, vec![(topic_partition.clone(), Some(OffsetValue { offset, ..value }))]);
+            .begin_offset_commit(group_index, vec![(topic_partition.clone(), Some(OffsetValue { span, ..value }))]);
         let commit = Commit { definite, optional: CommitRequest::default() };
         let member = &mut self.groups[group_index].members[member_index];
         let outcome = member.consumer().commit_offsets([(topic_partition, Offset(offset))]);
@@ -196,6 +197,7 @@ impl World {
     }
 
     fn commit_async(&mut self, group_index: usize, member_index: usize) {
+        self.groups[group_index].members[member_index].confirm_records();
         let commit = self.begin_commit(group_index, member_index, /* include unchanged */ false);
         let commit_id = commit.definite.commit_id;
         let member = &mut self.groups[group_index].members[member_index];
@@ -271,7 +273,7 @@ impl World {
 
     /// Checks that the member is not fenced and that no other member owns the committed partitions. Checks nothing if
     /// the group's state may be corrupt.
-    fn check_commit_ownership(&self, group_index: usize, member_index: usize, commit: &Commit) {
+    pub(super) fn check_commit_ownership(&self, group_index: usize, member_index: usize, commit: &Commit) {
         let member = &self.groups[group_index].members[member_index];
         let group = &self.model.groups[group_index];
         if group.is_corrupt {
@@ -314,68 +316,10 @@ impl World {
             }
         }
     }
-
-    /// Sends the member's positions to a transaction.
-    fn commit_in_transaction(&mut self, group_index: usize, member_index: usize) {
-        let offsets = self.groups[group_index].members[member_index].consumer().transaction_offsets();
-        let commit = self.begin_commit(group_index, member_index, /* include unchanged */ false);
-        let attempt = self.send_offsets_to_txn(offsets, !commit.definite.offsets.is_empty());
-        let line = format!(
-            "{} commits {} in a transaction: {attempt:?}",
-            self.groups[group_index].members[member_index],
-            format_commit(&commit)
-        );
-        self.trace.log(line);
-        if let Some((_, result)) = &attempt {
-            self.check_revoked_before_commit(group_index, member_index, result);
-        }
-        let outcome = match attempt {
-            Some((txn_index, Ok(()))) => {
-                // An empty commit never reaches the coordinator, so it is not validated.
-                if !commit.definite.offsets.is_empty() {
-                    self.check_commit_ownership(group_index, member_index, &commit);
-                }
-                let member = &mut self.groups[group_index].members[member_index];
-                for (topic_partition, value) in commit.definite.offsets.iter().chain(&commit.optional.offsets) {
-                    if let Some(value) = value {
-                        member.txn_offsets.push((txn_index, (value.topic, topic_partition.partition), value.offset));
-                    }
-                }
-                self.trace.count("transactional offset commits");
-                CommitOutcome::InTxn(txn_index)
-            }
-            Some((_, Err(_))) | None => CommitOutcome::Rejected,
-        };
-        self.model.end_offset_commit(group_index, &commit.definite, outcome);
-        let optional =
-            if let CommitOutcome::InTxn(txn_index) = outcome { CommitOutcome::MaybeInTxn(txn_index) } else { outcome };
-        self.model.end_offset_commit(group_index, &commit.optional, optional);
-    }
-
-    /// Checks the result of sending a member's offsets to a transaction. If the member lost a partition with consumed
-    /// but uncommitted records, the call must fail. Otherwise, the call must not return `RevokedBeforeCommit`.
-    fn check_revoked_before_commit(&mut self, group_index: usize, member_index: usize, result: &taffrail::Result<()>) {
-        let member = &mut self.groups[group_index].members[member_index];
-        let revoked = std::mem::take(&mut member.revoked_uncommitted);
-        match result {
-            Ok(()) => assert!(
-                !revoked.definitely,
-                "{member} lost a partition with uncommitted records, but the transaction accepted its offsets"
-            ),
-            Err(Error::RevokedBeforeCommit { partition, .. }) => {
-                assert!(
-                    revoked.possibly,
-                    "{member} got RevokedBeforeCommit for {partition} without having consumed from it"
-                );
-                self.trace.count("revoked-before-commit errors");
-            }
-            Err(_) => {}
-        }
-    }
 }
 
 /// Returns whether `error` means that the commit certainly did not take effect.
-fn is_rejection(error: &Error) -> bool {
+pub(super) fn is_rejection(error: &Error) -> bool {
     matches!(
         error,
         Error::UnknownMemberId { .. }
@@ -388,7 +332,10 @@ fn is_rejection(error: &Error) -> bool {
 
 fn format_commit(commit: &Commit) -> String {
     let format_offset = |(topic_partition, value): &(TopicPartition, Option<OffsetValue>)| match value {
-        Some(value) => format!("{topic_partition}@{}", value.offset),
+        Some(OffsetValue { span: OffsetSpan { min, max }, .. }) if min < max => {
+            format!("{topic_partition}@{min}..={max}")
+        }
+        Some(value) => format!("{topic_partition}@{}", value.span.min),
         None => format!("{topic_partition}@none"),
     };
     let offsets: Vec<_> = commit.definite.offsets.iter().map(format_offset).collect();

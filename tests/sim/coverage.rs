@@ -43,7 +43,9 @@ const COMMON_TIER_EVENTS: &[&str] = &[
 ];
 
 const RARE_EVENTS: &[&str] = &[
-    "revoked-before-commit errors",
+    "transactions rejected for uncommitted input",
+    "commits rejected for an unfinished record",
+    "rebalances during a transaction",
     "in-doubt transaction commits",
     "fenced instance id errors",
     "group offset resets",
@@ -91,6 +93,15 @@ const COMMON_EVENTS: &[&str] = &[
     "async commits",
     "automatic commits",
     "transactional offset commits",
+    "consumer transactions committed",
+    "transactions with several polls",
+    "consumers moved back by an abort",
+    "records finished out of order",
+    "records finished after a seek or rebalance",
+    "unfinished record errors",
+    "closes with unprocessed records",
+    "start offsets stored",
+    "polls that reached the end",
     "rejected commits",
     "failed commits",
     "consumers dropped",

@@ -8,6 +8,8 @@ use taffrail::TopicPartition;
 use taffrail::consumer::PartitionSelector;
 
 use super::members::{CommitMode, ExpectedPosition, InstanceFenced};
+use super::progress::Progress;
+use super::txn_model::TxnState;
 use super::world::World;
 
 /// Extra time allowed after all member timeouts have elapsed.
@@ -16,11 +18,13 @@ const SLACK_SECS: u64 = 20;
 const MAX_POLL_INTERVAL_SECS: u64 = 30;
 
 impl World {
-    /// Completes all pending commits by committing synchronously on every member. Also polls, which reports the
-    /// failures of other requests that ran in the background.
+    /// Ends the members' transactions and handlers, and completes all pending commits by committing synchronously. Also
+    /// polls, which reports the failures of other requests that ran in the background.
     pub(super) fn drain_commits(&mut self) {
         for group_index in 0..self.groups.len() {
             for member_index in 0..self.groups[group_index].members.len() {
+                self.end_member_txn(group_index, member_index);
+                self.finish_all_records(group_index, member_index);
                 self.check_member_positions(group_index, member_index);
                 self.commit_sync(group_index, member_index);
             }
@@ -44,6 +48,7 @@ impl World {
             }
             self.observe_group(group_index);
             self.check_at_least_once(group_index);
+            self.check_exactly_once(group_index);
         }
     }
 
@@ -109,7 +114,11 @@ impl World {
             for index in (0..).take(topic.partitions.len()) {
                 let Some(partition) = self.partition(name, topic.id, index) else { continue };
                 let end = partition.high_watermark().0;
-                let members = self.groups[group_index].members.iter().filter(|member| !member.is_stalled);
+                let topic_partition = TopicPartition::from((*name, index));
+                let members = self.groups[group_index].members.iter().filter(|member| {
+                    let progress = member.progress.get(&topic_partition);
+                    !member.is_stalled && !progress.is_some_and(Progress::has_dropped_record)
+                });
                 let mut assigned = members.filter_map(|member| member.assignment.get(&((*name).to_owned(), index)));
                 let is_caught_up = assigned.any(|assigned| {
                     assigned.topic == topic.id
@@ -126,7 +135,23 @@ impl World {
         lagging
     }
 
-    /// Checks that every visible record was delivered to some member, unless it was legitimately skipped.
+    /// Checks that no record is the input of two committed transactions, unless the group was moved back.
+    fn check_exactly_once(&self, group_index: usize) {
+        let group = &self.model.groups[group_index];
+        if group.is_corrupt {
+            return;
+        }
+        for ((topic_partition, serial), transactions) in &group.txn_inputs {
+            let is_committed = |txn_index: &&usize| self.model.transactions[**txn_index].state == TxnState::Committed;
+            let committed: Vec<_> = transactions.iter().filter(is_committed).collect();
+            assert!(
+                committed.len() <= 1 || group.rewound.contains(topic_partition),
+                "transactions {committed:?} all consumed record {serial} of {topic_partition}"
+            );
+        }
+    }
+
+    /// Checks that every visible record was processed by some member, unless it was legitimately skipped.
     fn check_at_least_once(&mut self, group_index: usize) {
         for name in self.topic_names() {
             let Some(topic) = self.describe_topic(name) else { continue };
@@ -139,16 +164,20 @@ impl World {
                 let Some(snapshot) = self.read_and_check(partition_id, &partition) else { continue };
                 let group = &self.model.groups[group_index];
                 let first_required = group.first_required_offsets.get(&partition_id).copied().unwrap_or(0);
+                let topic_partition = TopicPartition { topic: topic.name.clone(), partition: index };
                 let was_skipped = |(offset, serial): &(u64, u64)| {
                     let is_hidden =
                         self.model.is_aborted(*serial) || self.model.may_have_lost_marker(partition_id, *serial);
-                    *offset >= first_required && !is_hidden && !group.delivered.contains(serial)
+                    let mut transactions =
+                        group.txn_inputs.get(&(topic_partition.clone(), *serial)).into_iter().flatten();
+                    let is_processed = group.processed.contains(serial)
+                        || transactions.any(|txn_index| self.model.transactions[*txn_index].state != TxnState::Aborted);
+                    *offset >= first_required && !is_hidden && !is_processed
                 };
                 let skipped = snapshot.records().find(was_skipped);
-                let topic_partition = TopicPartition { topic: topic.name.clone(), partition: index };
                 assert!(
                     skipped.is_none(),
-                    "no member of {} received {skipped:?} of {topic_partition}",
+                    "no member of {} processed {skipped:?} of {topic_partition}",
                     self.groups[group_index].name
                 );
             }

@@ -17,6 +17,7 @@ use taffrail::types::TopicId;
 use taffrail::{Timestamp, TopicPartition};
 
 use super::model::{Model, PartitionId};
+use super::progress::OffsetSpan;
 use super::txn_model::TxnState;
 
 /// The expected state of one consumer group.
@@ -24,7 +25,7 @@ use super::txn_model::TxnState;
 pub(super) struct GroupModel {
     candidates: BTreeMap<TopicPartition, Vec<Candidate>>,
     /// Every offset ever sent in a commit.
-    sent_offsets: BTreeSet<(TopicPartition, TopicId, u64)>,
+    sent_offsets: BTreeSet<(TopicPartition, OffsetSpan)>,
     /// The last time that the group had an active member.
     pub(super) last_active: Timestamp,
     /// Offsets committed up to this time may have expired while the group had no active member.
@@ -33,8 +34,12 @@ pub(super) struct GroupModel {
     pub(super) is_corrupt: bool,
     /// The id of the member that was last assigned each partition and has not released it.
     pub(super) owners: BTreeMap<PartitionId, u64>,
-    /// The serial numbers of the records delivered to any member.
-    pub(super) delivered: BTreeSet<u64>,
+    /// The serial numbers of the records that any member has processed outside a transaction, or chosen to skip.
+    pub(super) processed: BTreeSet<u64>,
+    /// For the partition and serial number of each record, the indexes of the transactions that received it as input.
+    pub(super) txn_inputs: BTreeMap<(TopicPartition, u64), Vec<usize>>,
+    /// The partitions in which the group may have moved back, for example by a seek, and so may process records again.
+    pub(super) rewound: BTreeSet<TopicPartition>,
     /// Per partition, the offset below which records may legitimately have been skipped, for example by a seek.
     pub(super) first_required_offsets: BTreeMap<PartitionId, u64>,
 }
@@ -54,7 +59,7 @@ struct Candidate {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct OffsetValue {
     pub(super) topic: TopicId,
-    pub(super) offset: u64,
+    pub(super) span: OffsetSpan,
     /// Whether the records before the offset must survive a power loss.
     pub(super) durable: bool,
     /// Whether a power loss may have dropped records before the offset.
@@ -112,7 +117,11 @@ impl Candidate {
     }
 
     fn matches(&self, query: OffsetQuery, observed: Option<u64>) -> bool {
-        self.visible_value(query).map(|value| value.offset) == observed
+        match (self.visible_value(query), observed) {
+            (Some(value), Some(offset)) => value.span.contains(offset),
+            (None, None) => true,
+            _ => false,
+        }
     }
 }
 
@@ -129,7 +138,7 @@ impl Model {
             let candidate =
                 Candidate { commit_id, value: *value, sent_at: self.wall_time, state: CandidateState::InFlight };
             let model = &mut self.groups[group];
-            model.sent_offsets.extend(value.map(|value| (topic_partition.clone(), value.topic, value.offset)));
+            model.sent_offsets.extend(value.map(|value| (topic_partition.clone(), value.span)));
             let candidates = &mut model.candidates;
             candidates.entry(topic_partition.clone()).or_insert_with(|| vec![NO_OFFSET]).push(candidate);
         }
@@ -209,6 +218,9 @@ impl Model {
         };
         candidates.retain(is_still_possible);
         candidates[0].state = CandidateState::Committed;
+        if let (Some(value), Some(offset)) = (&mut candidates[0].value, observed) {
+            value.span = OffsetSpan::exactly(offset);
+        }
         let value = matching.iter().find_map(|candidate| candidate.visible_value(query));
         let may_be_truncated =
             matching.iter().filter_map(|candidate| candidate.visible_value(query)).any(|value| value.may_be_truncated);
@@ -228,12 +240,17 @@ impl Model {
     ) -> Option<OffsetValue> {
         let model = &mut self.groups[group];
         let value = observed.zip(query.topic);
-        let is_match = |(partition, _, offset): &(TopicPartition, TopicId, u64)| {
-            partition == topic_partition && Some(*offset) == observed
+        let is_match = |(partition, span): &(TopicPartition, OffsetSpan)| {
+            partition == topic_partition && observed.is_some_and(|offset| span.contains(offset))
         };
         let was_sent = value.is_none() || model.sent_offsets.iter().any(is_match);
         assert!(was_sent, "group {group} has offset {observed:?} for {topic_partition}, which was never committed");
-        let value = value.map(|(offset, topic)| OffsetValue { topic, offset, durable: false, may_be_truncated: true });
+        let value = value.map(|(offset, topic)| OffsetValue {
+            topic,
+            span: OffsetSpan::exactly(offset),
+            durable: false,
+            may_be_truncated: true,
+        });
         let candidates = model.candidates.entry(topic_partition.clone()).or_default();
         let sent_at = candidates.iter().map(|candidate| candidate.sent_at).min().unwrap_or_default();
         candidates.retain(|candidate| !matches!(candidate.state, CandidateState::Committed | CandidateState::Unknown));
@@ -243,6 +260,7 @@ impl Model {
 
     /// Records that the committed offset has expired.
     pub(super) fn expire_offset(&mut self, group: usize, topic_partition: &TopicPartition) {
+        self.groups[group].rewound.insert(topic_partition.clone());
         let transactions = &self.transactions;
         let Some(candidates) = self.groups[group].candidates.get_mut(topic_partition) else { return };
         candidates.retain(|candidate| match candidate.state {

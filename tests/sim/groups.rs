@@ -13,6 +13,7 @@ use taffrail::{Error, Offset, Timestamp, TopicPartition};
 use super::group_model::{CommitOutcome, CommitRequest, OffsetQuery, OffsetValue};
 use super::members::MemberActor;
 use super::plan::Plan;
+use super::progress::OffsetSpan;
 use super::rng::Rng;
 use super::world::World;
 
@@ -94,6 +95,9 @@ impl World {
         }
         self.maybe_commit_as_zombie(group_index);
         let member_index = self.rng.index(count);
+        if self.rng.one_in(2) {
+            self.step_handlers(group_index, member_index);
+        }
         match self.rng.below(32) {
             0..=2 if count < self.groups[group_index].max_consumers => self.open_member(group_index),
             3 => self.close_member(group_index, member_index),
@@ -126,6 +130,9 @@ impl World {
         let should_commit = self.rng.one_in(2);
         if !should_commit {
             return;
+        }
+        if self.groups[group_index].members[member_index].transaction.is_some() {
+            return self.end_member_txn(group_index, member_index);
         }
         self.check_member_positions(group_index, member_index);
         if self.rng.one_in(2) {
@@ -191,12 +198,17 @@ impl World {
                 let end = if reads_uncommitted { partition.high_watermark() } else { partition.last_stable_offset() };
                 let offset = end.max(partition.log_start_offset()).0;
                 let durable = self.model.survives_power_loss((topic.id, index));
-                let value = OffsetValue { topic: topic.id, offset, durable, may_be_truncated: false };
+                let value = OffsetValue {
+                    topic: topic.id,
+                    span: OffsetSpan::exactly(offset),
+                    durable,
+                    may_be_truncated: false,
+                };
                 offsets.push((TopicPartition::from((*name, index)), value));
             }
         }
         for (name, value) in &offsets {
-            self.model.groups[group_index].allow_skip_below((value.topic, name.partition), value.offset);
+            self.model.groups[group_index].allow_skip_below((value.topic, name.partition), value.span.max);
         }
         let offsets = offsets.into_iter().map(|(name, value)| (name, Some(value))).collect();
         Some((self.model.begin_offset_commit(group_index, offsets), outcome))
@@ -375,7 +387,12 @@ impl World {
             let partition_id = (description.id, topic_partition.partition);
             self.model.groups[group_index].allow_skip_below(partition_id, offset.0);
             let durable = self.model.survives_power_loss(partition_id);
-            let value = OffsetValue { topic: description.id, offset: offset.0, durable, may_be_truncated: false };
+            let value = OffsetValue {
+                topic: description.id,
+                span: OffsetSpan::exactly(offset.0),
+                durable,
+                may_be_truncated: false,
+            };
             offsets.push((topic_partition, Some(value)));
         }
         self.on_admin_offset_change(group_index, offsets, result.is_ok(), "group offset resets");
@@ -413,6 +430,7 @@ impl World {
         succeeded: bool,
         counter: &'static str,
     ) {
+        self.model.groups[group_index].rewound.extend(offsets.iter().map(|(partition, _)| partition.clone()));
         let request = self.model.begin_offset_commit(group_index, offsets);
         if succeeded && !self.storage.has_lost_power() {
             self.check_group_empty(group_index);

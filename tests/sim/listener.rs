@@ -13,8 +13,8 @@ use taffrail::{Error, Result, TopicPartition};
 pub(super) enum MemberEvent {
     /// The newly assigned partitions with their initial positions.
     Assigned(Positions),
-    /// The revoked partitions, the positions of all assigned partitions, and the result of the callback's commit, if
-    /// any.
+    /// The revoked partitions, the processed positions of all assigned partitions, and the result of the callback's
+    /// commit, if any.
     Revoked(Vec<TopicPartition>, Positions, Option<Result<()>>),
     /// The lost partitions, and the result of the commit that the callback attempted.
     Lost(Vec<TopicPartition>, Result<()>),
@@ -49,6 +49,17 @@ impl RecordingListener {
     /// Returns whether the queue contains a [`MemberEvent::Lost`].
     pub(super) fn has_lost_partitions(&self) -> bool {
         self.lock().iter().any(|event| matches!(event, MemberEvent::Lost(..)))
+    }
+
+    /// Returns the partitions that the queued events report as newly assigned.
+    pub(super) fn assigned_partitions(&self) -> Vec<TopicPartition> {
+        let mut assigned = Vec::new();
+        for event in self.lock().iter() {
+            if let MemberEvent::Assigned(positions) = event {
+                assigned.extend(positions.iter().map(|(topic_partition, _)| topic_partition.clone()));
+            }
+        }
+        assigned
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<MemberEvent>> {

@@ -17,10 +17,10 @@
 //!
 //! - Actors: `producers`, `transactions`, `readers`, `groups`, `admin`, `retention` and `compaction`.
 //!   Two of every seven seeds also run `appenders`, as do all from 10,000,000,000 on.
-//! - Group members: `members`, `polls`, `commits`, `txn_offsets`, `assignment` and `listener`.
+//! - Group members: `members`, `polls`, `pending`, `commits`, `consumer_txns`, `assignment` and `listener`.
 //! - Faults: `faults` and `restart`.
 //! - Days and months without any calls: `idle` and `idle_clients`.
-//! - Models: `model`, `topic_model`, `txn_model` and `group_model`.
+//! - Models: `model`, `topic_model`, `txn_model`, `group_model`, `progress` and `end_offsets`.
 //! - Checks: `invariants` after every step, `scan` on whole partitions, and `liveness` and `group_liveness` after
 //!   faults stop. `disk_full` then fills the disk and recovers from that.
 //! - Tiered storage has its own steps, faults and checks in `tiering`.
@@ -33,10 +33,12 @@ mod appenders;
 mod assignment;
 mod commits;
 mod compaction;
+mod consumer_txns;
 #[path = "../support/counts.rs"]
 mod counts;
 mod coverage;
 mod disk_full;
+mod end_offsets;
 mod faults;
 mod group_liveness;
 mod group_model;
@@ -48,9 +50,11 @@ mod listener;
 mod liveness;
 mod members;
 mod model;
+mod pending;
 mod plan;
 mod polls;
 mod producers;
+mod progress;
 mod readers;
 mod record;
 mod restart;
@@ -64,7 +68,6 @@ mod trace;
 mod transactions;
 mod txn_driver;
 mod txn_model;
-mod txn_offsets;
 mod world;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};

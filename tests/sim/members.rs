@@ -4,14 +4,17 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use taffrail::Consumer;
 use taffrail::clock::{Clock, MonotonicTime};
 use taffrail::types::TopicId;
+use taffrail::{Consumer, TopicPartition};
 
+use super::consumer_txns::MemberTxn;
+use super::end_offsets::EndOffsets;
 use super::group_model::{CommitOutcome, CommitRequest};
 use super::groups::Subscription;
 use super::listener::RecordingListener;
-use super::model::PartitionId;
+use super::pending::HeldRecord;
+use super::progress::{OffsetSpan, Progress};
 use super::world::World;
 
 /// A consumer in a group, with the state that the model expects it to have.
@@ -19,7 +22,7 @@ pub(super) struct MemberActor {
     /// Unique within a run.
     pub(super) id: u64,
     group: &'static str,
-    /// `None` only while the consumer is being closed or dropped.
+    /// `None` while a transaction has borrowed the consumer, and while it is being closed or dropped.
     consumer: Option<Consumer>,
     instance_id: Option<&'static str>,
     pub(super) commit_mode: CommitMode,
@@ -33,18 +36,23 @@ pub(super) struct MemberActor {
     member_id: Option<String>,
     /// The run-wide sequence number of the poll that first observed `member_id`.
     joined_poll_seq: u64,
-    /// The run-wide sequence number of this member's latest poll.
+    /// The run-wide sequence number of the latest poll after which the member id was observed.
     last_poll_seq: u64,
     pub(super) fenced: InstanceFenced,
     /// Commits with a greater commit id were made after the member was fenced.
     pub(super) fenced_after_commit_id: u64,
     pub(super) listener: RecordingListener,
     pub(super) assignment: BTreeMap<(String, u32), AssignedPartition>,
-    pub(super) revoked_uncommitted: RevokedUncommitted,
+    pub(super) progress: BTreeMap<TopicPartition, Progress>,
     /// Asynchronous commits that have not completed, oldest first.
     pub(super) pending_commits: Vec<Commit>,
-    /// The offsets that transactions have accepted from this member, each with the index of its transaction.
-    pub(super) txn_offsets: Vec<(usize, PartitionId, u64)>,
+    /// Whether the member usually calls `poll_pending`.
+    pub(super) has_handlers: bool,
+    pub(super) held_records: Vec<HeldRecord>,
+    /// The number of pending records that the member has received.
+    pub(super) pending_record_count: u64,
+    pub(super) end_offsets: EndOffsets,
+    pub(super) transaction: Option<MemberTxn>,
 }
 
 /// An in-flight offset commit.
@@ -86,17 +94,41 @@ pub(super) struct AssignedPartition {
     pub(super) possibly_committed: Option<u64>,
     /// Whether records before the position may have been lost.
     pub(super) may_be_truncated: bool,
-    /// Whether a poll has returned records since the last seek or assignment.
-    pub(super) consumed_since_seek: bool,
-    /// Whether a poll has returned records since the last commit, seek or assignment.
-    pub(super) consumed_since_commit: bool,
+    pub(super) returned: ReturnedRecords,
+    /// Whether the consumer may have found no committed offset, so that its next poll stores the position.
+    pub(super) may_store_start: bool,
 }
 
-/// Whether a member lost a partition from which it had consumed records without committing them.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct RevokedUncommitted {
-    pub(super) possibly: bool,
-    pub(super) definitely: bool,
+/// The records that polls have returned since the last seek or assignment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ReturnedRecords {
+    None,
+    /// A commit has begun since the last of them. It may have failed.
+    BeforeCommit,
+    SinceCommit,
+}
+
+impl ReturnedRecords {
+    pub(super) fn begin_commit(&mut self) {
+        if *self == Self::SinceCommit {
+            *self = Self::BeforeCommit;
+        }
+    }
+}
+
+impl AssignedPartition {
+    /// Returns the state of a partition that has no position yet.
+    pub(super) const fn new(topic: TopicId) -> Self {
+        Self {
+            topic,
+            position: ExpectedPosition::Unknown,
+            committed: None,
+            possibly_committed: None,
+            may_be_truncated: false,
+            returned: ReturnedRecords::None,
+            may_store_start: false,
+        }
+    }
 }
 
 /// The fetch position that the model expects.
@@ -127,6 +159,30 @@ impl MemberActor {
     pub(super) fn consumer(&mut self) -> &mut Consumer {
         self.consumer.as_mut().unwrap()
     }
+
+    pub(super) fn lend_consumer(&mut self) -> Consumer {
+        self.consumer.take().unwrap()
+    }
+
+    pub(super) fn return_consumer(&mut self, consumer: Consumer) {
+        self.consumer = Some(consumer);
+    }
+
+    pub(super) fn progress(&mut self, topic_partition: &TopicPartition) -> &mut Progress {
+        self.progress.entry(topic_partition.clone()).or_default()
+    }
+
+    /// Returns the position before the first record that the member has received but not processed.
+    pub(super) fn unprocessed_start(&self, topic_partition: &TopicPartition) -> Option<OffsetSpan> {
+        self.progress.get(topic_partition)?.unprocessed_start()
+    }
+
+    /// Records that the member polls or commits, which shows that it has processed the records of ordinary polls.
+    pub(super) fn confirm_records(&mut self) {
+        for progress in self.progress.values_mut() {
+            progress.unconfirmed = None;
+        }
+    }
 }
 
 impl World {
@@ -134,7 +190,7 @@ impl World {
         let commit_mode = self.random_commit_mode();
         let instance_id = if self.rng.one_in(2) { Some(self.rng.pick(&["one", "two"])) } else { None };
         let max_poll_interval = Duration::from_secs(self.rng.pick(&[2, 5, 5, 30]));
-        let commit_on_revoke = self.rng.one_in(2) && matches!(commit_mode, CommitMode::Sync | CommitMode::Async);
+        let commit_on_revoke = self.rng.one_in(2) && !matches!(commit_mode, CommitMode::Auto(..));
         let is_successor = instance_id.is_some()
             && self.groups[group_index].members.iter().any(|member| member.instance_id == instance_id);
         let member_count = self.groups[group_index].members.len();
@@ -230,9 +286,13 @@ impl World {
             fenced_after_commit_id: 0,
             listener,
             assignment: BTreeMap::new(),
-            revoked_uncommitted: RevokedUncommitted::default(),
+            progress: BTreeMap::new(),
             pending_commits: Vec::new(),
-            txn_offsets: Vec::new(),
+            has_handlers: commit_mode != CommitMode::Transactional && self.rng.one_in(2),
+            held_records: Vec::new(),
+            pending_record_count: 0,
+            end_offsets: EndOffsets::default(),
+            transaction: None,
         };
         self.trace.log(format_args!(
             "{member} opens with instance id {instance_id:?}, {commit_mode:?}, {max_poll_interval:?}"
@@ -252,7 +312,12 @@ impl World {
         let member = &mut self.groups[group_index].members[member_index];
         let previous_poll_seq = member.last_poll_seq;
         let member_id = member.consumer.as_ref().and_then(Consumer::member_id);
-        member.last_poll_seq = poll_seq;
+        if member.transaction.is_none() {
+            member.last_poll_seq = poll_seq;
+        } else if member.fenced == InstanceFenced::Yes {
+            // A transaction hides the member id, so the member may have joined again.
+            member.fenced = InstanceFenced::Maybe;
+        }
         if member_id.is_some() && member_id == member.member_id {
             return;
         }
@@ -308,6 +373,7 @@ impl World {
     }
 
     pub(super) fn drop_member(&mut self, group_index: usize, member_index: usize) {
+        self.end_member_txn(group_index, member_index);
         self.trace.log(format_args!("{} is dropped", self.groups[group_index].members[member_index]));
         self.groups[group_index].members[member_index].consumer = None;
         self.remove_member(group_index, member_index);
@@ -315,7 +381,9 @@ impl World {
     }
 
     pub(super) fn close_member(&mut self, group_index: usize, member_index: usize) {
+        self.end_member_txn(group_index, member_index);
         self.check_member_positions(group_index, member_index);
+        // Closing confirms no records.
         let commit = self.begin_commit(group_index, member_index, /* include unchanged */ true);
         let member = &mut self.groups[group_index].members[member_index];
         let consumer = member.consumer.take().unwrap();
@@ -323,6 +391,9 @@ impl World {
         let line = format!("{member} closes: {result:?}");
         let is_automatic = matches!(member.commit_mode, CommitMode::Auto(..));
         self.trace.log(line);
+        if is_automatic && member.progress.values().any(|progress| progress.unprocessed_start().is_some()) {
+            self.trace.count("closes with unprocessed records");
+        }
         let outcome = match &result {
             _ if !is_automatic => CommitOutcome::Rejected,
             Ok(()) if !self.storage.has_lost_power() && !self.has_lost_partitions(group_index, member_index) => {
@@ -336,6 +407,7 @@ impl World {
         }
         self.remove_member(group_index, member_index);
         self.trace.count("consumers closed");
+        self.observe_group(group_index);
     }
 
     /// Returns whether an unprocessed event reports lost partitions.

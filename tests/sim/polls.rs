@@ -3,15 +3,19 @@
 
 use std::ops::Range;
 use std::path::Path;
+use std::time::Duration;
 
 use taffrail::clock::{Clock, MonotonicTime};
-use taffrail::consumer::{OffsetResetPolicy, PartitionRecords, PartitionSelector};
+use taffrail::consumer::{OffsetResetPolicy, PartitionSelector, PendingRecord};
 use taffrail::testkit::OtherError;
-use taffrail::{Error, Offset, TopicPartition};
+use taffrail::{Consumer, ConsumerRecord, ConsumerRecords, Error, Offset, Result, TopicPartition};
 
+use super::end_offsets::PollToEnd;
 use super::group_model::CommitOutcome;
-use super::members::{AssignedPartition, CommitMode, ExpectedPosition};
+use super::members::{AssignedPartition, CommitMode, ExpectedPosition, ReturnedRecords};
 use super::model::PartitionId;
+use super::pending::partition_of;
+use super::progress::OffsetSpan;
 use super::world::World;
 
 /// A member's expected position in a partition before a poll, with the partition's offset range.
@@ -31,12 +35,95 @@ struct PolledOffsets {
     from: u64,
     /// The offset of each returned record.
     delivered: Vec<u64>,
+    /// The serial number of each returned record.
+    serials: Vec<u64>,
+}
+
+/// The ways in which a member can poll.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PollCall {
+    Ordinary,
+    Pending,
+    ToEnd,
+    InTransaction,
+}
+
+/// The records that one poll returned from one partition.
+pub(super) struct PolledRecords {
+    topic_partition: TopicPartition,
+    records: Vec<ConsumerRecord>,
+    /// The handles of the same records, if they are pending.
+    pending: Vec<PendingRecord>,
+    /// The fetch position after the poll.
+    next_offset: u64,
+}
+
+impl PolledRecords {
+    fn from_poll(records: &ConsumerRecords) -> Vec<Self> {
+        let mut partitions = Vec::new();
+        for partition in records.partitions() {
+            partitions.push(Self {
+                topic_partition: (partition.topic(), partition.partition()).into(),
+                records: partition.clone().into_iter().collect(),
+                pending: Vec::new(),
+                next_offset: partition.next_offset().0,
+            });
+        }
+        partitions
+    }
+
+    fn from_pending(records: Vec<PendingRecord>, consumer: &mut Consumer) -> Vec<Self> {
+        let mut partitions: Vec<Self> = Vec::new();
+        for record in records {
+            let topic_partition = partition_of(&record);
+            if partitions.last().is_none_or(|last| last.topic_partition != topic_partition) {
+                let next_offset = consumer.position(&topic_partition).unwrap().offset.0;
+                partitions.push(Self { topic_partition, records: Vec::new(), pending: Vec::new(), next_offset });
+            }
+            let partition = partitions.last_mut().unwrap();
+            partition.records.push(ConsumerRecord::clone(&record));
+            partition.pending.push(record);
+        }
+        partitions
+    }
 }
 
 impl World {
     /// Polls once and checks the result. Returns whether more records may be available.
-    pub(super) fn poll_member(&mut self, group_index: usize, member_index: usize) -> bool {
+    pub(crate) fn poll_member(&mut self, group_index: usize, member_index: usize) -> bool {
+        let call = self.choose_poll_call(group_index, member_index);
+        self.poll_member_with(group_index, member_index, call)
+    }
+
+    fn choose_poll_call(&mut self, group_index: usize, member_index: usize) -> PollCall {
+        let member = &self.groups[group_index].members[member_index];
+        if member.commit_mode == CommitMode::Transactional {
+            let is_in_txn = self.prepare_txn_poll(group_index, member_index);
+            return if is_in_txn { PollCall::InTransaction } else { PollCall::Ordinary };
+        }
+        let has_handlers = member.has_handlers;
+        if self.should_poll_to_end(member.end_offsets.is_in_loop()) {
+            PollCall::ToEnd
+        } else if has_handlers && !self.is_final_phase() && !self.rng.one_in(10) {
+            PollCall::Pending
+        } else {
+            PollCall::Ordinary
+        }
+    }
+
+    fn poll_member_with(&mut self, group_index: usize, member_index: usize, call: PollCall) -> bool {
         self.check_member_positions(group_index, member_index);
+        let member = &mut self.groups[group_index].members[member_index];
+        if call != PollCall::InTransaction {
+            member.confirm_records();
+        }
+        if call != PollCall::ToEnd {
+            member.end_offsets.clear();
+        }
+        let assigned: Vec<_> = member.assignment.keys().map(|(topic, index)| (topic, *index).into()).collect();
+        for topic_partition in &assigned {
+            self.allow_start_commit(group_index, member_index, topic_partition);
+        }
         let now = self.clock.monotonic();
         let auto_commit = match self.groups[group_index].members[member_index].commit_mode {
             CommitMode::Auto(interval, deadline) => {
@@ -45,10 +132,13 @@ impl World {
             }
             _ => None,
         };
+        let result = self.call_poll(group_index, member_index, call);
         let member = &mut self.groups[group_index].members[member_index];
-        let result = member.consumer().try_poll();
         member.last_poll_was_late = member.may_have_timed_out(now);
-        member.last_poll_time = now;
+        // A transaction can fail before it polls.
+        if call != PollCall::InTransaction || result.is_ok() {
+            member.last_poll_time = now;
+        }
         self.track_membership(group_index, member_index);
         let lost_partitions = self.groups[group_index].members[member_index].listener.has_lost_partitions();
         self.process_member_events(group_index, member_index);
@@ -67,6 +157,9 @@ impl World {
             }
             self.clear_cached_commits(group_index, member_index);
         }
+        if call == PollCall::InTransaction {
+            return self.on_txn_poll(group_index, member_index, result);
+        }
         self.check_assignment(group_index, member_index);
         // If a fault kept the position from loading before the poll, this error is the first to reveal it.
         if let Err(Error::OffsetOutOfRange { partition, requested, .. }) = &result {
@@ -77,17 +170,9 @@ impl World {
         }
         let states = self.member_fetch_states(group_index, member_index);
         match result {
-            Ok(records) if records.is_empty() => {
-                self.trace.log(format_args!("{} polls no records", self.groups[group_index].members[member_index]));
-                self.check_member_skips(group_index, member_index, &states, &[]);
-                false
-            }
-            Ok(records) => {
-                self.check_member_skips(group_index, member_index, &states, records.partitions());
-                for partition in records.partitions() {
-                    self.on_member_records(group_index, member_index, partition);
-                }
-                true
+            Ok(partitions) => {
+                self.check_member_skips(group_index, member_index, &states, &partitions);
+                self.on_successful_poll(group_index, member_index, partitions)
             }
             Err(error) => {
                 self.trace
@@ -96,6 +181,77 @@ impl World {
                 self.on_member_poll_error(group_index, member_index, &states, &error)
             }
         }
+    }
+
+    fn call_poll(&mut self, group_index: usize, member_index: usize, call: PollCall) -> Result<Vec<PolledRecords>> {
+        let records = match call {
+            PollCall::Ordinary => self.groups[group_index].members[member_index].consumer().try_poll()?,
+            PollCall::Pending => {
+                let consumer = self.groups[group_index].members[member_index].consumer();
+                let records = consumer.poll_pending(Duration::ZERO)?;
+                return Ok(PolledRecords::from_pending(records, consumer));
+            }
+            PollCall::ToEnd => self.poll_member_to_end(group_index, member_index)?,
+            PollCall::InTransaction => self.poll_in_txn(group_index, member_index)?,
+        };
+        Ok(PolledRecords::from_poll(&records))
+    }
+
+    fn poll_member_to_end(&mut self, group_index: usize, member_index: usize) -> Result<ConsumerRecords> {
+        let ends_before = self.visible_ends();
+        let member = &mut self.groups[group_index].members[member_index];
+        let result = member.consumer().poll_to_end(Duration::ZERO);
+        for name in member.listener.assigned_partitions() {
+            member.end_offsets.on_assigned(&name);
+        }
+        let client = member.to_string();
+        let consumer = member.consumer();
+        let paused = consumer.paused();
+        let mut positions = Vec::new();
+        for name in consumer.assignment().into_iter().filter(|name| !paused.contains(name)) {
+            // A lookup can initialize a position, so it must be left to the model until the loop has finished.
+            let position = if matches!(result, Ok(None)) { consumer.position(&name).ok() } else { None };
+            positions.push((name, position.map(|position| position.offset)));
+        }
+        let call = PollToEnd { ends_before, ends_after: self.visible_ends(), positions, result };
+        self.trace_poll_to_end(&client, &call);
+        self.groups[group_index].members[member_index].end_offsets.check(call)
+    }
+
+    /// Checks the result of a poll in a transaction. Returns whether more records may be available.
+    fn on_txn_poll(&mut self, group_index: usize, member_index: usize, result: Result<Vec<PolledRecords>>) -> bool {
+        self.allow_unobserved_skips(group_index, member_index);
+        match result {
+            Ok(partitions) => {
+                let has_records = self.on_successful_poll(group_index, member_index, partitions);
+                if has_records {
+                    self.maybe_send_output(group_index, member_index);
+                }
+                has_records
+            }
+            Err(error) => {
+                let member = &self.groups[group_index].members[member_index];
+                self.trace.log(format_args!("{member} fails to poll in its transaction: {error}"));
+                let needs_seek = self.on_txn_poll_error(group_index, member_index, &error);
+                // An ordinary poll repeats the error, and can then check it fully and seek.
+                needs_seek
+                    && !self.has_crashed()
+                    && self.poll_member_with(group_index, member_index, PollCall::Ordinary)
+            }
+        }
+    }
+
+    /// Checks the records of a poll, and returns whether there are any.
+    fn on_successful_poll(&mut self, group_index: usize, member_index: usize, partitions: Vec<PolledRecords>) -> bool {
+        let has_records = !partitions.is_empty();
+        if !has_records {
+            self.trace.log(format_args!("{} polls no records", self.groups[group_index].members[member_index]));
+        }
+        for partition in partitions {
+            self.on_member_records(group_index, member_index, partition);
+        }
+        self.check_start_commits(group_index, member_index);
+        has_records
     }
 
     /// Clears the offsets that the member believes to be committed, since an auto-commit may have changed them.
@@ -122,8 +278,11 @@ impl World {
         states
     }
 
-    fn on_member_records(&mut self, group_index: usize, member_index: usize, records: &PartitionRecords) {
-        let topic_partition = TopicPartition { topic: records.topic().to_owned(), partition: records.partition() };
+    fn on_member_records(&mut self, group_index: usize, member_index: usize, records: PolledRecords) {
+        let topic_partition = records.topic_partition.clone();
+        let member = &mut self.groups[group_index].members[member_index];
+        let is_stopped = member.progress(&topic_partition).has_dropped_record();
+        assert!(!is_stopped, "{member} read {topic_partition} after it dropped a pending record");
         let assigned = self.assigned_partition(group_index, member_index, &topic_partition);
         let partition_id = (assigned.topic, topic_partition.partition);
         let id = self.groups[group_index].members[member_index].id;
@@ -133,25 +292,45 @@ impl World {
             owner == Some(id) || is_corrupt,
             "{topic_partition} was read by member {id}, but is owned by {owner:?}"
         );
-        let PolledOffsets { from, delivered } =
-            self.check_member_records(group_index, member_index, &topic_partition, assigned, records);
+        let PolledOffsets { from, delivered, serials } =
+            self.check_member_records(group_index, member_index, &topic_partition, assigned, &records);
         if matches!(assigned.position, ExpectedPosition::Offset(offset) if offset != from) {
             // The poll has reset the position. Before it fetched again, it may have revoked a deleted topic, of which
             // the listener does not hear.
             self.set_expected_position(group_index, member_index, &topic_partition, ExpectedPosition::Offset(from));
             self.record_auto_commit_on_revoke(group_index, member_index);
         }
-        let next = records.next_offset().0;
+        let next = records.next_offset;
         self.check_member_visibility(group_index, member_index, &topic_partition, partition_id, from..next, &delivered);
         self.trace.log(format_args!(
             "{} reads {topic_partition} from {from} to {next}",
             self.groups[group_index].members[member_index]
         ));
         self.set_expected_position(group_index, member_index, &topic_partition, ExpectedPosition::Offset(next));
+        if self.may_reset_after_truncation(group_index, assigned) {
+            self.model.groups[group_index].rewound.insert(topic_partition.clone());
+        }
+        let is_start_uncertain =
+            assigned.position == ExpectedPosition::Unknown || self.may_reset_after_truncation(group_index, assigned);
+        let mut start = OffsetSpan { min: if is_start_uncertain { 0 } else { from }, max: delivered[0] };
         let member = &mut self.groups[group_index].members[member_index];
-        if let Some(assigned) = member.assignment.get_mut(&(topic_partition.topic, topic_partition.partition)) {
-            assigned.consumed_since_seek = true;
-            assigned.consumed_since_commit = true;
+        if let Some(assigned) = member.assignment.get_mut(&(topic_partition.topic.clone(), topic_partition.partition)) {
+            assigned.returned = ReturnedRecords::SinceCommit;
+        }
+        if records.pending.is_empty() {
+            member.progress(&topic_partition).unconfirmed.get_or_insert(start);
+            if member.transaction.is_some() {
+                self.on_txn_input(group_index, member_index, &topic_partition, serials);
+            } else {
+                self.model.groups[group_index].processed.extend(serials);
+            }
+            return;
+        }
+        for (record, serial) in records.pending.into_iter().zip(serials) {
+            let offset = record.offset().0;
+            start.max = offset;
+            self.hold_record(group_index, member_index, record, serial, start);
+            start.min = offset + 1;
         }
     }
 
@@ -162,14 +341,14 @@ impl World {
         member_index: usize,
         topic_partition: &TopicPartition,
         assigned: AssignedPartition,
-        records: &PartitionRecords,
+        records: &PolledRecords,
     ) -> PolledOffsets {
         let partition_id = (assigned.topic, topic_partition.partition);
         let start = match self.partition(&topic_partition.topic, partition_id.0, partition_id.1) {
             Some(partition) => partition.log_start_offset().0,
             None => 0,
         };
-        let first = match records.iter().next() {
+        let first = match records.records.first() {
             Some(record) => record.offset().0,
             None => 0,
         };
@@ -184,20 +363,21 @@ impl World {
         };
         let durable = self.model.survives_power_loss(partition_id);
         let may_use_append_time = self.model.may_use_append_time(partition_id.0);
-        let next = records.next_offset().0;
+        let next = records.next_offset;
         let mut delivered = Vec::new();
-        for record in records {
+        let mut serials = Vec::new();
+        for record in &records.records {
             let offset = record.offset().0;
             let is_duplicate_or_earlier = delivered.last().is_some_and(|last| *last >= offset);
             let is_ordered = (from..next).contains(&offset) && !is_duplicate_or_earlier;
             let member = &self.groups[group_index].members[member_index];
             assert!(is_ordered, "{member} got offset {offset} of {topic_partition} out of order, fetching from {from}");
-            let serial = self.model.observe_read(partition_id, &record, durable, may_use_append_time);
-            self.model.groups[group_index].delivered.insert(serial);
+            let serial = self.model.observe_read(partition_id, &record.view(), durable, may_use_append_time);
+            serials.push(serial);
             delivered.push(offset);
             self.trace.count("records read in groups");
         }
-        PolledOffsets { from, delivered }
+        PolledOffsets { from, delivered, serials }
     }
 
     /// Checks that `delivered` holds exactly the records in `range` that the member should see.
@@ -218,16 +398,15 @@ impl World {
 
     /// Checks the partitions that returned no records. Their positions may have advanced past aborted records and
     /// transaction markers. `returned` has the other partitions.
-    fn check_member_skips(
+    pub(super) fn check_member_skips(
         &mut self,
         group_index: usize,
         member_index: usize,
         states: &[FetchState],
-        returned: &[PartitionRecords],
+        returned: &[PolledRecords],
     ) {
         for state in states {
-            let TopicPartition { topic, partition } = &state.topic_partition;
-            if returned.iter().any(|records| records.topic() == topic && records.partition() == *partition) {
+            if returned.iter().any(|records| records.topic_partition == state.topic_partition) {
                 continue;
             }
             let consumer = self.groups[group_index].members[member_index].consumer();
@@ -271,7 +450,7 @@ impl World {
     }
 
     /// Checks a poll error and handles it as an application would. Returns whether more records may be available.
-    fn on_member_poll_error(
+    pub(super) fn on_member_poll_error(
         &mut self,
         group_index: usize,
         member_index: usize,
@@ -310,12 +489,9 @@ impl World {
             Error::Corrupt { path, offsets, .. } => {
                 self.on_member_corruption(group_index, member_index, path, offsets.start.0..offsets.end.0);
             }
-            Error::Other(OtherError::InputNotCommitted { partition }) => {
-                let has_consumed = self.assigned_partition(group_index, member_index, partition).consumed_since_seek;
-                let member = &self.groups[group_index].members[member_index];
-                assert!(has_consumed && matches!(member.commit_mode, CommitMode::Transactional), "{member}: {error}");
-                self.trace.count("polls after aborted input");
-                self.seek_member_to_beginning(group_index, member_index, partition);
+            Error::UnfinishedRecord { partition, offset, .. } => {
+                self.member_error_state(group_index, member_index, states, partition);
+                self.on_unfinished_record_error(group_index, member_index, partition, offset.0);
             }
             Error::FencedInstanceId { .. } => {
                 let member = &self.groups[group_index].members[member_index];
@@ -357,12 +533,24 @@ impl World {
     }
 
     fn on_member_corruption(&mut self, group_index: usize, member_index: usize, path: &Path, offsets: Range<u64>) {
+        let topic_partition = self.observe_member_corruption(group_index, member_index, path, &offsets);
+        self.seek_member_to(group_index, member_index, &topic_partition, offsets.end);
+    }
+
+    /// Checks that a fault explains a corrupt batch, and returns the batch's partition.
+    pub(super) fn observe_member_corruption(
+        &mut self,
+        group_index: usize,
+        member_index: usize,
+        path: &Path,
+        offsets: &Range<u64>,
+    ) -> TopicPartition {
         let directory = path.parent().and_then(Path::file_name).and_then(|name| name.to_str()).unwrap_or_default();
         let topic_partition = TopicPartition::from_directory_name(directory).unwrap();
         let assigned = self.assigned_partition(group_index, member_index, &topic_partition);
-        self.model.observe_corruption((assigned.topic, topic_partition.partition), &offsets);
+        self.model.observe_corruption((assigned.topic, topic_partition.partition), offsets);
         self.trace.count("corrupt batch errors");
-        self.seek_member_to(group_index, member_index, &topic_partition, offsets.end);
+        topic_partition
     }
 
     pub(super) fn seek_member_to_beginning(
@@ -379,9 +567,7 @@ impl World {
         if result.is_ok() {
             let topic = self.assigned_partition(group_index, member_index, topic_partition).topic;
             let partition = self.partition(&topic_partition.topic, topic, topic_partition.partition).unwrap();
-            let start = ExpectedPosition::Offset(partition.log_start_offset().0);
-            self.set_expected_position(group_index, member_index, topic_partition, start);
-            self.on_member_seek(group_index, member_index, topic_partition);
+            self.on_member_seek(group_index, member_index, topic_partition, partition.log_start_offset().0);
         }
     }
 
@@ -404,20 +590,34 @@ impl World {
             if !matches!(assigned.position, ExpectedPosition::Offset(current) if target <= current) {
                 self.model.groups[group_index].allow_skip_below((assigned.topic, topic_partition.partition), target);
             }
-            self.set_expected_position(group_index, member_index, topic_partition, ExpectedPosition::Offset(target));
-            self.on_member_seek(group_index, member_index, topic_partition);
+            self.on_member_seek(group_index, member_index, topic_partition, target);
         }
     }
 
-    /// Clears the state that describes records consumed before the seek.
-    fn on_member_seek(&mut self, group_index: usize, member_index: usize, topic_partition: &TopicPartition) {
+    /// Moves the expected position, and clears the state that describes records consumed before the seek.
+    fn on_member_seek(
+        &mut self,
+        group_index: usize,
+        member_index: usize,
+        topic_partition: &TopicPartition,
+        target: u64,
+    ) {
+        let position = self.assigned_partition(group_index, member_index, topic_partition).position;
+        let group = &mut self.model.groups[group_index];
+        if !matches!(position, ExpectedPosition::Offset(current) if target >= current) {
+            group.rewound.insert(topic_partition.clone());
+        }
         let member = &mut self.groups[group_index].members[member_index];
+        let forgotten = member.progress.remove(topic_partition).unwrap_or_default();
+        let skipped = forgotten.unfinished.values().filter(|record| record.offset < target);
+        group.processed.extend(skipped.map(|record| record.serial));
         let key = (topic_partition.topic.clone(), topic_partition.partition);
         if let Some(assigned) = member.assignment.get_mut(&key) {
+            assigned.position = ExpectedPosition::Offset(target);
+            assigned.may_store_start = false;
             assigned.committed = None;
             assigned.may_be_truncated = false;
-            assigned.consumed_since_seek = false;
-            assigned.consumed_since_commit = false;
+            assigned.returned = ReturnedRecords::None;
         }
     }
 
@@ -439,6 +639,7 @@ impl World {
     }
 
     pub(super) fn seek_member(&mut self, group_index: usize, member_index: usize) {
+        self.end_member_txn(group_index, member_index);
         let Some((topic_partition, partition_id)) = self.random_assigned_partition(group_index, member_index) else {
             return;
         };
@@ -452,6 +653,7 @@ impl World {
     }
 
     pub(super) fn pause_member(&mut self, group_index: usize, member_index: usize) {
+        self.end_member_txn(group_index, member_index);
         let Some((topic_partition, _)) = self.random_assigned_partition(group_index, member_index) else { return };
         let should_resume = self.rng.one_in(2);
         let consumer = self.groups[group_index].members[member_index].consumer();

@@ -4,12 +4,14 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
+use std::time::Duration;
 
 use taffrail::clock::Clock;
 use taffrail::consumer::{PartitionRecords, Position, StartOffset};
 use taffrail::types::{IsolationLevel, TopicId};
-use taffrail::{Error, Offset, Reader, Timestamp, TopicPartition};
+use taffrail::{ConsumerRecords, Error, Offset, ReadOptions, Reader, Timestamp, TopicPartition};
 
+use super::end_offsets::{EndOffsets, PollToEnd};
 use super::model::PartitionId;
 use super::rng::Rng;
 use super::world::World;
@@ -22,6 +24,7 @@ pub(super) struct ReaderActor {
     /// The expected position by topic and partition. A partition without an entry starts at its log start offset.
     expected_offsets: BTreeMap<(String, u32), u64>,
     saved_positions: BTreeMap<PartitionId, SavedPosition>,
+    end_offsets: EndOffsets,
 }
 
 /// A position that the application has stored outside the log.
@@ -38,13 +41,21 @@ impl ReaderActor {
     pub(super) fn new(rng: &mut Rng) -> Self {
         let max_bytes = rng.pick(&[1, 300, 2_000, 256 << 10]);
         let isolation = rng.pick(&[IsolationLevel::ReadCommitted, IsolationLevel::ReadUncommitted]);
-        Self { reader: None, max_bytes, isolation, expected_offsets: BTreeMap::new(), saved_positions: BTreeMap::new() }
+        Self {
+            reader: None,
+            max_bytes,
+            isolation,
+            expected_offsets: BTreeMap::new(),
+            saved_positions: BTreeMap::new(),
+            end_offsets: EndOffsets::default(),
+        }
     }
 
     /// Drops the reader, keeping the saved positions.
     pub(super) fn close(&mut self) {
         self.reader = None;
         self.expected_offsets.clear();
+        self.end_offsets.clear();
     }
 
     pub(super) fn on_power_loss(&mut self) {
@@ -79,6 +90,7 @@ impl World {
                 self.trace.log(format_args!("reader {index} closes"));
                 self.readers[index].close();
             }
+            3 => self.fetch_without_reader(index),
             _ => {
                 for _ in 0..self.rng.between(1, 3) {
                     self.poll_reader(index);
@@ -163,6 +175,36 @@ impl World {
         }
     }
 
+    /// Calls `Log::fetch` with the reader's settings, at a random offset in one of the reader's partitions.
+    fn fetch_without_reader(&mut self, index: usize) {
+        let assigned = self.reader_assignment(index);
+        let topic_partition = self.rng.pick(&assigned);
+        let Some(partition_id) = self.partition_id(&topic_partition) else { return };
+        let Some(partition) = self.partition(&topic_partition.topic, partition_id.0, partition_id.1) else { return };
+        let from = self.rng.between(partition.log_start_offset().0, partition.high_watermark().0);
+        // A wait for a download would let time pass, in which the log could change.
+        #[cfg(feature = "tiering")]
+        if from < partition.local_log_start_offset().0 {
+            return;
+        }
+        let ReaderActor { max_bytes, isolation, .. } = self.readers[index];
+        let options = ReadOptions::new().max_bytes(max_bytes).isolation_level(isolation);
+        let (fetched, next) = match self.log().fetch(&topic_partition, Offset(from), options) {
+            Ok(result) => result,
+            Err(error) => return self.check_read_error(&error),
+        };
+        self.trace.log(format_args!("fetch reads {topic_partition} from {from} to {}", next.offset));
+        let delivered: Vec<_> = fetched.iter().map(|record| record.offset().0).collect();
+        assert!(
+            !delivered.is_empty() || next.offset >= partition.last_stable_offset(),
+            "an empty fetch stopped before the end of {topic_partition}"
+        );
+        if from < next.offset.0 {
+            let name = topic_partition.topic.as_str();
+            self.check_visibility("a fetch", isolation, (name, partition_id), from..next.offset.0, &delivered);
+        }
+    }
+
     fn reset_reader(&mut self, index: usize, topic_partition: &TopicPartition, target: StartOffset) {
         let selector = (topic_partition.topic.as_str(), topic_partition.partition);
         let reader = self.reader(index);
@@ -233,12 +275,12 @@ impl World {
     }
 
     /// Polls once and checks the result. Returns whether more records may be available.
-    pub(super) fn poll_reader(&mut self, index: usize) -> bool {
+    pub(crate) fn poll_reader(&mut self, index: usize) -> bool {
         if self.readers[index].reader.is_none() && !self.open_reader(index) {
             return false;
         }
         let states = self.reader_fetch_states(index);
-        match self.reader(index).try_poll() {
+        match self.call_reader_poll(index) {
             Ok(records) if records.is_empty() => {
                 self.trace.log(format_args!("reader {index} polls no records"));
                 self.check_reader_skips(index, &states, &[]);
@@ -261,6 +303,25 @@ impl World {
                 self.on_reader_poll_error(index, &states, &error)
             }
         }
+    }
+
+    fn call_reader_poll(&mut self, index: usize) -> taffrail::Result<ConsumerRecords> {
+        if !self.should_poll_to_end(self.readers[index].end_offsets.is_in_loop()) {
+            self.readers[index].end_offsets.clear();
+            return self.reader(index).try_poll();
+        }
+        let ends_before = self.visible_ends();
+        let reader = self.reader(index);
+        let result = reader.poll_to_end(Duration::ZERO);
+        let paused = reader.paused();
+        let mut positions = Vec::new();
+        for name in reader.assignment().into_iter().filter(|name| !paused.contains(name)) {
+            let position = reader.position(&name).ok();
+            positions.push((name, position.map(|position| position.offset)));
+        }
+        let call = PollToEnd { ends_before, ends_after: self.visible_ends(), positions, result };
+        self.trace_poll_to_end(&format!("reader {index}"), &call);
+        self.readers[index].end_offsets.check(call)
     }
 
     fn reader_fetch_states(&mut self, index: usize) -> Vec<FetchState> {

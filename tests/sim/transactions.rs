@@ -12,6 +12,8 @@ use taffrail::testkit::OtherError;
 use taffrail::types::Compression;
 use taffrail::{Acks, Error};
 
+use super::commits::is_rejection;
+use super::consumer_txns::TxnEnd;
 use super::plan::random_compression;
 use super::producers::LogState;
 use super::record::OutgoingRecord;
@@ -182,12 +184,22 @@ impl World {
     }
 
     /// Begins a transaction and returns whether that succeeded.
-    pub(super) fn begin_txn(&mut self, actor_index: usize, instance_index: usize) -> bool {
+    fn begin_txn(&mut self, actor_index: usize, instance_index: usize) -> bool {
+        self.request_begin(actor_index, instance_index, Request::Begin).is_ok()
+    }
+
+    /// Sends a request that begins a transaction, and returns the transaction's index in the model.
+    pub(super) fn request_begin(
+        &mut self,
+        actor_index: usize,
+        instance_index: usize,
+        request: Request,
+    ) -> taffrail::Result<usize> {
         let id = self.txn_producers[actor_index].transactional_id;
         let timeout = self.txn_producers[actor_index].timeout;
         let now = self.clock.monotonic();
         let instance = &mut self.txn_producers[actor_index].instances[instance_index];
-        let Response::Begin(result) = instance.driver.call(Request::Begin) else { panic!("expected a Begin response") };
+        let Response::Begin(result) = instance.driver.call(request) else { panic!("expected a Begin response") };
         let in_doubt = instance.in_doubt_txn;
         let fenced = instance.fenced;
         self.trace.log(format_args!("{id}/{instance_index} begins: {result:?}"));
@@ -201,7 +213,14 @@ impl World {
                 if let Some(in_doubt) = in_doubt {
                     self.resolve_txn(in_doubt, TxnState::Committed);
                 }
-                true
+                Ok(self.model.transactions.len() - 1)
+            }
+            // Only the consumer has rejected the transaction, after the producer had begun it.
+            Err(error @ Error::Other(OtherError::InputNotCommitted { .. })) => {
+                if let Some(in_doubt) = instance.in_doubt_txn.take() {
+                    self.resolve_txn(in_doubt, TxnState::Committed);
+                }
+                Err(error)
             }
             Err(error) => {
                 instance.begin_failures += 1;
@@ -228,7 +247,7 @@ impl World {
                     !is_stuck || is_fencing_error,
                     "{id}/{instance_index} keeps failing to begin a transaction: {error}"
                 );
-                false
+                Err(error)
             }
         }
     }
@@ -251,7 +270,12 @@ impl World {
     }
 
     /// Sends a record in the open transaction, to `target` or to a random topic.
-    fn send_txn_record(&mut self, actor_index: usize, instance_index: usize, target: Option<(&'static str, u32)>) {
+    pub(super) fn send_txn_record(
+        &mut self,
+        actor_index: usize,
+        instance_index: usize,
+        target: Option<(&'static str, u32)>,
+    ) {
         let name = match target {
             Some((name, _)) => name,
             None => self.random_topic_name(),
@@ -313,7 +337,6 @@ impl World {
             | Error::FencedMemberEpoch { .. }
             | Error::FencedInstanceId { .. }
             | Error::StaleMemberEpoch { .. }
-            | Error::RevokedBeforeCommit { .. }
             | Error::UnknownTopic { .. }
             | Error::UnknownPartition { .. }
             | Error::OutOfOrderSequence { .. }
@@ -328,13 +351,14 @@ impl World {
         }
     }
 
-    fn commit_txn(&mut self, actor_index: usize, instance_index: usize) {
+    pub(super) fn commit_txn(&mut self, actor_index: usize, instance_index: usize) {
         let id = self.txn_producers[actor_index].transactional_id;
         let instance = &mut self.txn_producers[actor_index].instances[instance_index];
         let txn_index = instance.open_txn.take().unwrap();
         let fenced = instance.fenced;
         self.model.prepare_commit(txn_index);
         let Response::End(result) = instance.driver.call(Request::Commit) else { panic!("expected an End response") };
+        let consumer = instance.driver.take_consumer();
         self.trace.log(format_args!("{id}/{instance_index} commits {txn_index}: {result:?}"));
         // No application could have seen a result returned after a power loss.
         let has_power = !self.storage.has_lost_power();
@@ -383,6 +407,11 @@ impl World {
                 }
                 transaction.state = TxnState::Aborted;
             }
+            // The group has rejected the offsets of the input.
+            Err(error) if consumer.is_some() && is_rejection(error) => {
+                transaction.state = TxnState::Aborted;
+                self.trace.count("rejected commits");
+            }
             _ => {
                 if transaction.state == TxnState::Open {
                     transaction.state = TxnState::InDoubt;
@@ -393,6 +422,9 @@ impl World {
                 }
                 self.trace.count("in-doubt transaction commits");
             }
+        }
+        if let Some(consumer) = consumer {
+            self.on_consumer_txn_end(txn_index, consumer, TxnEnd::Commit(&result));
         }
         // After a successful commit, every record must have been acknowledged.
         self.poll_instance_deliveries(
@@ -410,12 +442,13 @@ impl World {
         }
     }
 
-    fn abort_txn(&mut self, actor_index: usize, instance_index: usize, request: Request) {
+    pub(super) fn abort_txn(&mut self, actor_index: usize, instance_index: usize, request: Request) {
         let id = self.txn_producers[actor_index].transactional_id;
         let action = format!("{request:?}");
         let instance = &mut self.txn_producers[actor_index].instances[instance_index];
         let txn_index = instance.open_txn.take().unwrap();
         let Response::End(result) = instance.driver.call(request) else { panic!("expected an End response") };
+        let consumer = instance.driver.take_consumer();
         self.trace.log(format_args!("{id}/{instance_index} ends {txn_index} with {action}: {result:?}"));
         self.trace.count("transactions aborted");
         let transaction = &mut self.model.transactions[txn_index];
@@ -427,10 +460,18 @@ impl World {
         if let Err(error) = &result {
             self.assert_error_allowed(error, "failed to abort transaction");
         }
+        if let Some(consumer) = consumer {
+            self.on_consumer_txn_end(txn_index, consumer, TxnEnd::Abort);
+        }
     }
 
     /// Drops an instance, which aborts its open transaction.
     fn drop_instance(&mut self, actor_index: usize, instance_index: usize) {
+        // A consumer outlives its transaction, so the driver must return it first.
+        let open_txn = self.txn_producers[actor_index].instances[instance_index].open_txn;
+        if open_txn.is_some_and(|txn_index| self.member_of(txn_index).is_some()) {
+            self.abort_txn(actor_index, instance_index, Request::Drop);
+        }
         self.trace
             .log(format_args!("{}/{instance_index} is dropped", self.txn_producers[actor_index].transactional_id));
         let instance = self.txn_producers[actor_index].instances.remove(instance_index);

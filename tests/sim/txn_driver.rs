@@ -3,17 +3,20 @@
 //! A `Transaction` borrows its producer, so a struct cannot hold both. They are local variables of a future instead.
 //! [`TxnDriver::call`] passes in one request and polls the future once to get the response. Dropping the driver drops
 //! the transaction, then the producer.
+//!
+//! A `ConsumerTransaction` borrows a consumer too, which the driver holds until the transaction ends.
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
-use taffrail::Result;
-use taffrail::consumer::TransactionOffsets;
+use taffrail::consumer::ConsumerTransaction;
 use taffrail::producer::{Delivery, Transaction, TransactionalProducer};
 use taffrail::types::{ProducerEpoch, ProducerId};
+use taffrail::{Consumer, ConsumerRecords, Result};
 
 use super::record::OutgoingRecord;
 
@@ -21,8 +24,10 @@ use super::record::OutgoingRecord;
 #[derive(Debug)]
 pub(super) enum Request {
     Begin,
+    /// Begins a transaction that reads from the consumer.
+    BeginWithInput(Box<Consumer>),
     Send(OutgoingRecord),
-    SendOffsets(Box<TransactionOffsets>),
+    Poll,
     Commit,
     Abort,
     Drop,
@@ -33,7 +38,7 @@ pub(super) enum Request {
 pub(super) enum Response {
     Begin(Result<(ProducerId, ProducerEpoch)>),
     Send(Result<Delivery>),
-    SendOffsets(Result<()>),
+    Poll(Result<ConsumerRecords>),
     End(Result<()>),
 }
 
@@ -47,6 +52,8 @@ pub(super) struct TxnDriver {
 struct Mailbox {
     request: Cell<Option<Request>>,
     response: Cell<Option<Response>>,
+    /// The consumer of a transaction that has ended, or has failed to begin.
+    consumer: Cell<Option<Consumer>>,
 }
 
 impl TxnDriver {
@@ -62,6 +69,11 @@ impl TxnDriver {
         let poll = self.task.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         assert!(poll.is_pending(), "the producer task must never finish");
         self.mailbox.response.take().expect("every request completes in one poll")
+    }
+
+    /// Takes back the consumer, if the last request has ended its transaction or failed to begin one.
+    pub(super) fn take_consumer(&mut self) -> Option<Consumer> {
+        self.mailbox.consumer.take()
     }
 }
 
@@ -85,6 +97,16 @@ async fn run_producer(mut producer: TransactionalProducer, mailbox: Rc<Mailbox>)
                 }
                 Err(error) => mailbox.respond(Response::Begin(Err(error))),
             },
+            Request::BeginWithInput(mut consumer) => {
+                match consumer.begin_transaction(&mut producer) {
+                    Ok(transaction) => {
+                        mailbox.respond(Response::Begin(Ok(transaction.identity())));
+                        run_consumer_transaction(transaction, &mailbox).await;
+                    }
+                    Err(error) => mailbox.respond(Response::Begin(Err(error))),
+                }
+                mailbox.consumer.set(Some(*consumer));
+            }
             other => panic!("{other:?} outside of a transaction"),
         }
     }
@@ -96,16 +118,31 @@ async fn run_transaction(transaction: Transaction<'_>, mailbox: &Mailbox) {
             Request::Send(outgoing) => {
                 mailbox.respond(Response::Send(transaction.send(outgoing.topic, outgoing.record())));
             }
-            Request::SendOffsets(offsets) => {
-                mailbox.respond(Response::SendOffsets(transaction.send_offsets(*offsets)));
-            }
             Request::Commit => return mailbox.respond(Response::End(transaction.commit())),
             Request::Abort => return mailbox.respond(Response::End(transaction.abort())),
             Request::Drop => {
                 drop(transaction);
                 return mailbox.respond(Response::End(Ok(())));
             }
-            Request::Begin => panic!("a transaction is already open"),
+            other => panic!("{other:?} in a transaction without input"),
+        }
+    }
+}
+
+async fn run_consumer_transaction(mut transaction: ConsumerTransaction<'_>, mailbox: &Mailbox) {
+    loop {
+        match mailbox.next_request().await {
+            Request::Send(outgoing) => {
+                mailbox.respond(Response::Send(transaction.send(outgoing.topic, outgoing.record())));
+            }
+            Request::Poll => mailbox.respond(Response::Poll(transaction.poll(Duration::ZERO))),
+            Request::Commit => return mailbox.respond(Response::End(transaction.commit())),
+            Request::Abort => return mailbox.respond(Response::End(transaction.abort())),
+            Request::Drop => {
+                drop(transaction);
+                return mailbox.respond(Response::End(Ok(())));
+            }
+            Request::Begin | Request::BeginWithInput(_) => panic!("a transaction is already open"),
         }
     }
 }

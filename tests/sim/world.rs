@@ -205,6 +205,11 @@ impl World {
         self.storage.set_time(self.clock.wall());
     }
 
+    /// Returns `true` once the planned steps have run, and the clients only have to catch up.
+    pub(super) const fn is_final_phase(&self) -> bool {
+        self.trace.step > self.plan.steps
+    }
+
     pub(super) fn log(&self) -> &Log {
         self.log.as_ref().expect("the log is open except during a restart")
     }

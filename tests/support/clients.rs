@@ -474,7 +474,7 @@ fn consumed(records: &ConsumerRecords) -> Vec<ConsumedRecord> {
     records.iter().map(|record| (format!("{}-{}", record.topic(), record.partition()), record.offset().0)).collect()
 }
 
-/// A consumer or a reader.
+/// A consumer, its transaction or a reader.
 pub(crate) trait Poll {
     fn poll(&mut self, timeout: Duration) -> Result<ConsumerRecords>;
     fn try_poll(&mut self) -> Result<ConsumerRecords>;
@@ -495,6 +495,16 @@ impl Poll for Consumer {
 
     fn has_joined(&self) -> bool {
         self.member_id().is_some() || !self.assignment().is_empty()
+    }
+}
+
+impl Poll for taffrail::consumer::ConsumerTransaction<'_> {
+    fn poll(&mut self, timeout: Duration) -> Result<ConsumerRecords> {
+        self.poll(timeout)
+    }
+
+    fn try_poll(&mut self) -> Result<ConsumerRecords> {
+        self.poll(Duration::ZERO)
     }
 }
 

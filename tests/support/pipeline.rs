@@ -44,12 +44,10 @@ impl Pipeline {
         self.write(&self.count.to_string(), /* commit */ true);
         self.count += 1;
 
-        let records = self.input.poll(Duration::ZERO).unwrap();
-        let transaction = self.copier.begin().unwrap();
-        for record in &records {
+        let mut transaction = self.input.begin_transaction(&mut self.copier).unwrap();
+        for record in &transaction.poll(Duration::ZERO).unwrap() {
             transaction.send("copied", Record::new(record.value_str().unwrap())).unwrap();
         }
-        transaction.send_offsets(self.input.transaction_offsets()).unwrap();
         transaction.commit().unwrap();
         self.audit.poll(Duration::ZERO).unwrap();
         self.audit.commit().unwrap();

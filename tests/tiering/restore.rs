@@ -26,6 +26,7 @@ use taffrail::{
 };
 
 use crate::fixture::{Fixture, TOPIC, append, read_all, tiered_topic};
+use crate::support::clients::Poll;
 use crate::support::cluster::{DIRECTORY, TestCluster};
 use crate::support::damage::files_in;
 use crate::support::trees::snapshot_storage;
@@ -77,7 +78,7 @@ pub(crate) fn background_problems(log: &Log) -> Vec<TierProblem> {
 }
 
 /// Returns the numbers that a consumer receives until it has been idle for a few seconds.
-pub(crate) fn drain(fixture: &Fixture, log: &Log, consumer: &mut Consumer) -> Vec<u64> {
+pub(crate) fn drain(fixture: &Fixture, log: &Log, consumer: &mut dyn Poll) -> Vec<u64> {
     let mut received = Vec::new();
     let mut idle_polls = 0;
     while idle_polls < 4 {
@@ -108,15 +109,19 @@ pub(crate) fn compact_and_swap(fixture: &Fixture, log: &Log) {
 /// Appends the number 100 and the offsets of a group in a transaction, and uploads them without their markers. A
 /// later transaction, which is still open, holds those back. Calls `check` at that point.
 pub(crate) fn upload_without_markers(fixture: &Fixture, log: &Log, commits: bool, check: impl FnOnce()) {
-    let mut consumer = member(log);
-    drain(fixture, log, &mut consumer);
     let mut first = log.transactional_producer("first").open().unwrap();
     let mut second = log.transactional_producer("second").open().unwrap();
-    let decided = first.begin().unwrap();
-    let open = second.begin().unwrap();
-    for (transaction, value) in [(&decided, "100"), (&open, "101")] {
+    let mut consumers = [(); 2].map(|()| log.consumer("group").assign([(TOPIC, 0)]).open().unwrap());
+    for consumer in &mut consumers {
+        consumer.position((TOPIC, 0)).unwrap();
+    }
+    let [first_input, second_input] = &mut consumers;
+    let mut decided = first_input.begin_transaction(&mut first).unwrap();
+    let mut open = second_input.begin_transaction(&mut second).unwrap();
+    for (transaction, value) in [(&mut decided, "100"), (&mut open, "101")] {
+        // The last, empty poll sends the offsets.
+        drain(fixture, log, transaction);
         transaction.send(TOPIC, Record::new(value).key(value)).unwrap().wait().unwrap();
-        transaction.send_offsets(consumer.transaction_offsets()).unwrap();
     }
     if commits {
         decided.commit().unwrap();

@@ -14,10 +14,12 @@ use crate::protocol::{
 use crate::types::{NodeId, TopicPartition};
 
 pub(super) async fn call(router: &Router, to: NodeId, request: GroupRequest, deadline: MonotonicTime) -> Result<Reply> {
-    // Validate before sending, because an offset that is out of range would be encoded as a negative one. The offsets
-    // of a new group are known to be in range, and may exceed the size of a commit.
+    // Validate before sending, because an offset that is out of range would be encoded as a negative one. Start offsets
+    // are known to be in range, and may exceed the size of a commit.
     let creates_group = matches!(request.command, Command::CreateGroup { .. });
-    if !creates_group {
+    let keeps_existing = matches!(request.command, Command::InitializeOffsets { .. });
+    let is_reset = matches!(request.command, Command::ResetOffsets { .. });
+    if !creates_group && !keeps_existing {
         check_offsets(request.group(), request.new_offsets())?;
     }
     let GroupRequest { command, topic_ids, transactional_id, coordinator_epoch, .. } = request;
@@ -74,14 +76,17 @@ pub(super) async fn call(router: &Router, to: NodeId, request: GroupRequest, dea
             }
             Ok(Reply::Done)
         }
-        Command::CreateGroup { group: group_id, offsets } | Command::ResetOffsets { group: group_id, offsets } => {
+        Command::CreateGroup { group: group_id, offsets }
+        | Command::InitializeOffsets { group: group_id, offsets }
+        | Command::ResetOffsets { group: group_id, offsets } => {
             let topics = messages::encode_new_offsets(offsets, topic_ids);
             let request = OffsetCommitRequest {
                 group_id,
                 topics,
                 coordinator_epoch,
-                is_reset: !creates_group,
+                is_reset,
                 creates_group,
+                keeps_existing,
                 ..OffsetCommitRequest::default()
             };
             router.call(to, &request, deadline).await?;

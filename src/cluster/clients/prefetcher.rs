@@ -27,7 +27,7 @@ use crate::log::fetch::prefetcher::{AssignedPartition, Assignment, Demand, Looku
 use crate::log::fetch::read_service::{OffsetSpec, PartitionQuery};
 use crate::log::runtime::executor::{Executor, Task};
 use crate::types::{IsolationLevel, NodeId, Offset};
-use crate::util::collections::SortedMap;
+use crate::util::collections::{SortedMap, SortedSet};
 
 /// The requests in flight for one consumer or reader in a cluster.
 pub(super) struct ClusterPrefetcher {
@@ -50,8 +50,8 @@ pub(super) struct ClusterPrefetcher {
     receive_round: u64,
     /// The assignment's revision (change counter) at the last rescan, or `None` if another rescan is needed anyway.
     scanned_revision: Option<u64>,
-    /// The only partition that the current poll can return, if it is restricted to one.
-    restriction: Option<PartitionId>,
+    /// The only partitions that the current poll can return, if it is restricted.
+    restriction: Option<SortedSet<PartitionId>>,
 }
 
 /// A request for offsets from one leader.
@@ -121,7 +121,7 @@ impl ClusterPrefetcher {
 
     fn demand(&self, partition: &dyn AssignedPartition) -> Option<(NodeId, Demand)> {
         let (node, demand) = partition.demand(self.max_partition_bytes)?;
-        let is_excluded = self.restriction.is_some_and(|only| only != partition.id());
+        let is_excluded = self.restriction.as_ref().is_some_and(|only| !only.contains(&partition.id()));
         match demand {
             Demand::Fetch { .. } | Demand::Buffered { .. } if is_excluded => Some((node, Demand::Nothing)),
             _ => Some((node, demand)),
@@ -255,9 +255,9 @@ impl Prefetcher for ClusterPrefetcher {
         }
     }
 
-    fn restrict_to(&mut self, partition: Option<PartitionId>) {
-        if self.restriction != partition {
-            self.restriction = partition;
+    fn restrict_to(&mut self, partitions: Option<SortedSet<PartitionId>>) {
+        if self.restriction != partitions {
+            self.restriction = partitions;
             self.scanned_revision = None;
         }
     }

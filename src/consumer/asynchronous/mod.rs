@@ -1,6 +1,7 @@
 //! A consumer and a reader for `async` code.
 
 mod poller;
+mod transaction;
 
 use std::fmt;
 use std::future::poll_fn;
@@ -12,17 +13,20 @@ use std::time::Duration;
 use futures_core::Stream;
 
 use self::poller::{AsyncPoller, BlockingClient};
+pub use self::transaction::AsyncConsumerTransaction;
 use super::builder::ConsumerBuilder;
 use super::committed_offset::CommittedOffset;
 use super::consumer_record::ConsumerRecord;
-use super::consumer_records::ConsumerRecords;
+use super::consumer_records::{ConsumerRecords, PartitionRecords};
+use super::core::ConsumerCore;
 use super::fetcher::{FetchBound, Fetcher};
 use super::handle::Consumer;
+use super::poll_waiter::{self, Pollable};
+use super::processing::{PendingRecord, ProcessingTracker};
 use super::reader::{Reader, ReaderBuilder};
 #[cfg(doc)]
 use crate::error::Error;
 use crate::error::Result;
-use crate::log::group::state_machine::TransactionOffsets;
 use crate::types::{Offset, TopicPartition};
 
 impl ConsumerBuilder {
@@ -52,9 +56,10 @@ impl ConsumerBuilder {
 /// a thread of its own, which also runs the [`RebalanceListener`](super::RebalanceListener). If the listener panics, so
 /// does the future that was waiting for the poll.
 ///
-/// A record counts as read only when a future or the stream returns it. Commits of the fetch positions, including
-/// automatic ones, never cover an unread record. Dropping the consumer leaves the group in the background, without
-/// committing. See [Async services](crate::guide::async_services).
+/// A record counts as processed once you have asked for the next one, or committed. For handlers that run
+/// concurrently, use [`recv_pending`](Self::recv_pending) or [`pending_records`](Self::pending_records) instead. No
+/// commit covers a record that was fetched but not returned. Dropping the consumer leaves the group in the background,
+/// without committing. See [Async services](crate::guide::async_services).
 ///
 /// ```
 /// use taffrail::{Log, Record, TopicConfig};
@@ -107,6 +112,36 @@ impl AsyncConsumer {
         poll_fn(|context| self.poller.poll_record(context)).await
     }
 
+    /// Like [`Self::recv`], but returns a record that counts as processed only when you mark it as done. Use this to
+    /// give each record to a task of its own. See [`PendingRecord`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Consumer::poll`].
+    ///
+    /// # Cancellation safety
+    ///
+    /// The same as for [`Self::poll`]: dropping the future loses no record.
+    pub async fn recv_pending(&mut self) -> Result<PendingRecord> {
+        poll_fn(|context| self.poller.poll_pending_record(context)).await
+    }
+
+    /// Returns a stream of the records of [`Self::recv_pending`], for combinators such as `try_for_each_concurrent`.
+    /// The stream ends after it has reported that the log is closed. Dropping it loses no record.
+    pub fn pending_records(&mut self) -> impl Stream<Item = Result<PendingRecord>> + Send + Unpin {
+        PendingRecords { poller: &mut self.poller }
+    }
+
+    /// Returns the next records, or `None` once all partitions have been read up to the ends that they had at the
+    /// start, like [`Consumer::poll_to_end`] without a timeout. Dropping the future loses no record.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Consumer::poll_to_end`].
+    pub async fn poll_to_end(&mut self) -> Result<Option<ConsumerRecords>> {
+        self.poller.poll_to(FetchBound::EndOffsets).await
+    }
+
     /// Commits the offsets after the records that were returned so far, like [`Consumer::commit`].
     ///
     /// # Errors
@@ -137,19 +172,6 @@ impl AsyncConsumer {
         let offsets: Vec<(TopicPartition, CommittedOffset)> =
             offsets.into_iter().map(|(partition, offset)| (partition.into(), offset.into())).collect();
         self.poller.call_keeping_records(|consumer| consumer.commit_offsets(offsets)).await
-    }
-
-    /// Returns the offsets that [`Self::commit`] would commit, like [`Consumer::transaction_offsets`].
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::Forked`] in a forked child process.
-    ///
-    /// # Cancellation safety
-    ///
-    /// Dropping the future is the same as dropping its result.
-    pub async fn transaction_offsets(&mut self) -> Result<TransactionOffsets> {
-        self.poller.call_keeping_records(|consumer| Ok(consumer.transaction_offsets())).await
     }
 
     /// Runs `operation` on the consumer's thread, where it can use any method of [`Consumer`] and may block.
@@ -203,7 +225,19 @@ impl Stream for AsyncConsumer {
     type Item = Result<ConsumerRecord>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.poller.poll_stream(context)
+        self.poller.poll_stream(context, AsyncPoller::poll_record)
+    }
+}
+
+struct PendingRecords<'a> {
+    poller: &'a mut AsyncPoller<Consumer>,
+}
+
+impl Stream for PendingRecords<'_> {
+    type Item = Result<PendingRecord>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.poller.poll_stream(context, AsyncPoller::poll_pending_record)
     }
 }
 
@@ -220,8 +254,19 @@ impl BlockingClient for Consumer {
         &mut self.core.fetcher
     }
 
-    fn poll_until_woken(&mut self) -> Result<ConsumerRecords> {
-        self.poll(Duration::MAX)
+    fn poll_until_woken(&mut self, bound: Option<&FetchBound>) -> Result<Option<ConsumerRecords>> {
+        self.core.confirm_previous_poll();
+        let Some(records) = poll_without_timeout(self, bound)? else { return Ok(None) };
+        // An abort must move back to these records even if the application never receives them.
+        if self.core.commits.is_in_transaction() {
+            self.add_unconfirmed(&records)?;
+        }
+        Ok(Some(records))
+    }
+
+    fn tracker(&mut self, records: &PartitionRecords) -> Result<Option<ProcessingTracker>> {
+        let ConsumerCore { fetcher, processing, .. } = &mut *self.core;
+        processing.tracker(fetcher, records).map(Some)
     }
 }
 
@@ -269,7 +314,17 @@ impl AsyncReader {
         partition: impl Into<TopicPartition>,
         end: Offset,
     ) -> Result<Option<ConsumerRecords>> {
-        self.poller.poll_to(FetchBound { partition: partition.into(), end }).await
+        self.poller.poll_to(FetchBound::OnePartition { partition: partition.into(), end }).await
+    }
+
+    /// Returns the next records, or `None` once all partitions have been read up to the ends that they had at the
+    /// start, like [`Reader::poll_to_end`] without a timeout. Dropping the future loses no record.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Reader::poll_to_end`].
+    pub async fn poll_to_end(&mut self) -> Result<Option<ConsumerRecords>> {
+        self.poller.poll_to(FetchBound::EndOffsets).await
     }
 
     /// Returns the next record, like the [`Stream`]. Dropping the future loses no record.
@@ -298,7 +353,7 @@ impl Stream for AsyncReader {
     type Item = Result<ConsumerRecord>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.poller.poll_stream(context)
+        self.poller.poll_stream(context, AsyncPoller::poll_record)
     }
 }
 
@@ -315,7 +370,18 @@ impl BlockingClient for Reader {
         &mut self.fetcher
     }
 
-    fn poll_until_woken(&mut self) -> Result<ConsumerRecords> {
-        self.poll(Duration::MAX)
+    fn poll_until_woken(&mut self, bound: Option<&FetchBound>) -> Result<Option<ConsumerRecords>> {
+        poll_without_timeout(&mut *self.fetcher, bound)
+    }
+
+    fn tracker(&mut self, _: &PartitionRecords) -> Result<Option<ProcessingTracker>> {
+        Ok(None)
+    }
+}
+
+fn poll_without_timeout(client: &mut impl Pollable, bound: Option<&FetchBound>) -> Result<Option<ConsumerRecords>> {
+    match bound {
+        Some(bound) => poll_waiter::poll_to(client, bound, Duration::MAX),
+        None => poll_waiter::poll(client, Duration::MAX).map(Some),
     }
 }

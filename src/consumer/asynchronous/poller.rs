@@ -17,16 +17,16 @@ use std::time::Duration;
 
 use crate::clock::MonotonicTime;
 use crate::consumer::consumer_record::ConsumerRecord;
-use crate::consumer::consumer_records::{ConsumerRecords, IntoConsumerRecords};
+use crate::consumer::consumer_records::{ConsumerRecords, PartitionRecords, PositionedRecord, PositionedRecords};
 use crate::consumer::fetcher::{FetchBound, Fetcher, PollScope};
 use crate::consumer::membership::MembershipManager;
-use crate::consumer::poll_waiter;
 use crate::consumer::position::{FetchPosition, Position};
+use crate::consumer::processing::{PendingRecord, ProcessingTracker};
 use crate::consumer::waker::PollWaker;
 use crate::error::{Error, ErrorKind, OtherError, Result};
 use crate::log::node::Node;
 use crate::log::runtime::client_thread::{ClientThread, Reply};
-use crate::types::{Offset, TopicId};
+use crate::types::TopicId;
 
 /// The longest time for which a consumer returns single records from one poll before it polls again. The limit is
 /// needed because only a poll commits automatically, revokes partitions and shows the group that the application is
@@ -40,8 +40,12 @@ pub(super) trait BlockingClient: 'static {
 
     fn fetcher(&mut self) -> &mut Fetcher;
 
-    /// Polls without a timeout. The result is empty only if the waker interrupts the poll.
-    fn poll_until_woken(&mut self) -> Result<ConsumerRecords>;
+    /// Polls without a timeout. The result is empty only if the waker interrupts the poll, and `None` only at the end
+    /// of `bound`.
+    fn poll_until_woken(&mut self, bound: Option<&FetchBound>) -> Result<Option<ConsumerRecords>>;
+
+    /// Returns the tracker that must be told when the application receives some of `records`. A reader has none.
+    fn tracker(&mut self, records: &PartitionRecords) -> Result<Option<ProcessingTracker>>;
 }
 
 /// Owns the thread on which a consumer or reader runs, and the result of its latest poll.
@@ -50,6 +54,8 @@ pub(super) struct AsyncPoller<C> {
     thread: ClientThread<C>,
     waker: PollWaker,
     state: State,
+    /// The bound of the poll that `state` belongs to, as long as a call with the same bound can continue it.
+    bound: Option<FetchBound>,
     /// Set once the stream has returned the error of a closed log.
     has_stream_ended: bool,
 }
@@ -58,8 +64,10 @@ pub(super) struct AsyncPoller<C> {
 enum State {
     #[default]
     Idle,
-    Polling(Reply<Option<Box<Unread>>>),
+    /// The reply is the next state.
+    Polling(Reply<Self>),
     Fetched(Box<Unread>),
+    BoundReached,
     /// The error of a poll, which the application has not received yet.
     Failed(Error),
 }
@@ -76,7 +84,7 @@ impl State {
         match std::mem::take(self) {
             Self::Fetched(unread) => Ok(Some(unread)),
             Self::Failed(error) => Err(error),
-            Self::Idle | Self::Polling(_) => Ok(None),
+            Self::Idle | Self::Polling(_) | Self::BoundReached => Ok(None),
         }
     }
 }
@@ -85,7 +93,7 @@ impl<C: BlockingClient> AsyncPoller<C> {
     pub(super) async fn open(node: Arc<Node>, open: impl FnOnce() -> Result<C> + Send + 'static) -> Result<Self> {
         let thread = ClientThread::open(node.scheduler(), "taffrail-poll", open).await?;
         let waker = thread.call(|client| Ok(client.fetcher().waker().clone())).await?;
-        Ok(Self { node, thread, waker, state: State::Idle, has_stream_ended: false })
+        Ok(Self { node, thread, waker, state: State::Idle, bound: None, has_stream_ended: false })
     }
 
     /// Returns the records of one poll.
@@ -95,39 +103,47 @@ impl<C: BlockingClient> AsyncPoller<C> {
             self.start_poll(PollScope::ReadyPartitions);
         }
         let unread = poll_fn(|context| self.poll_unread(context, PollScope::ReadyPartitions)).await?;
-        Ok(unread.records)
+        Ok(unread.into_records())
     }
 
-    /// Returns the next records within `bound`, or `None` once the position has reached its end. Only for a reader.
+    /// Returns the next records within `bound`, or `None` once its end is reached.
     pub(super) async fn poll_to(&mut self, bound: FetchBound) -> Result<Option<ConsumerRecords>> {
+        if self.bound.as_ref() != Some(&bound) {
+            self.interrupt_poll().await;
+            // The unread records may be outside the bound.
+            self.discard_result();
+            self.bound = Some(bound.clone());
+        }
         loop {
-            let checked = bound.clone();
-            let check = move |client: &mut C| {
-                client.fetcher().refresh_metadata()?;
-                client.fetcher().has_reached(&checked)
-            };
-            // This also rewinds to any unread records, which may be outside the bound.
-            let has_reached = self.call(check).await?;
-            // Only the error of an earlier poll can be left.
-            self.state.take_result()?;
-            if has_reached {
-                return Ok(None);
+            poll_fn(|context| self.poll_reply(context)).await;
+            match std::mem::take(&mut self.state) {
+                State::BoundReached => return Ok(None),
+                State::Fetched(unread) if unread.has_valid_lease() => return Ok(Some(unread.into_records())),
+                State::Failed(error) => return Err(error),
+                state => self.state = state,
             }
             let bound = bound.clone();
-            self.start_poll_with(move |client| {
-                poll_waiter::poll_to(client.fetcher(), &bound, Duration::MAX).map(Option::unwrap_or_default)
-            });
-            // If this future is dropped, the bounded poll must not keep later ones from reading other partitions.
-            // If it completes, the needless wake-up only ends one later poll early, and that poll is repeated.
-            let _interrupt = WakeOnDrop(self.waker.clone());
-            poll_fn(|context| self.poll_reply(context)).await;
-            let Some(unread) = self.state.take_result()? else { continue };
-            return Ok(Some(unread.records));
+            self.start_poll_with(move |client| client.poll_until_woken(Some(&bound)));
         }
     }
 
-    /// Returns the next record.
+    /// Returns the next record, which counts as processed once the application asks for another one.
     pub(super) fn poll_record(&mut self, context: &mut Context<'_>) -> Poll<Result<ConsumerRecord>> {
+        let (next, tracker) = ready!(self.poll_positioned_record(context))?;
+        if let Some(tracker) = tracker {
+            tracker.add_unconfirmed(next.start, next.end.offset);
+        }
+        Poll::Ready(Ok(next.record))
+    }
+
+    /// Returns the next record, which counts as processed once the application marks it as done.
+    pub(super) fn poll_pending_record(&mut self, context: &mut Context<'_>) -> Poll<Result<PendingRecord>> {
+        let (next, tracker) = ready!(self.poll_positioned_record(context))?;
+        let tracker = tracker.ok_or(Error::Internal { reason: "a reader has no pending records" })?;
+        Poll::Ready(Ok(tracker.add_pending(next)))
+    }
+
+    fn poll_positioned_record(&mut self, context: &mut Context<'_>) -> Poll<Result<TrackedRecord>> {
         // A consumer must keep polling while the application works through the records. See `MAX_UNREAD_AGE`.
         if C::HAS_GROUP
             && let Some(unread) = self.state.partly_returned()
@@ -137,6 +153,7 @@ impl<C: BlockingClient> AsyncPoller<C> {
         }
         loop {
             let mut unread = ready!(self.poll_unread(context, PollScope::OneFetch))?;
+            unread.confirm_last_record();
             let Some(record) = unread.next_record() else { continue };
             if unread.has_next_record() {
                 self.state = State::Fetched(unread);
@@ -145,12 +162,16 @@ impl<C: BlockingClient> AsyncPoller<C> {
         }
     }
 
-    /// Like [`Self::poll_record`], but ends after it has reported that the log is closed.
-    pub(super) fn poll_stream(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<ConsumerRecord>>> {
+    /// Returns the results of `poll_item`, and ends after it has reported that the log is closed.
+    pub(super) fn poll_stream<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        poll_item: fn(&mut Self, &mut Context<'_>) -> Poll<Result<T>>,
+    ) -> Poll<Option<Result<T>>> {
         if self.has_stream_ended {
             return Poll::Ready(None);
         }
-        let result = ready!(self.poll_record(context));
+        let result = ready!(poll_item(self, context));
         self.has_stream_ended = result.is_err() && self.node.check_open().is_err();
         Poll::Ready(Some(result))
     }
@@ -163,9 +184,7 @@ impl<C: BlockingClient> AsyncPoller<C> {
         operation: impl FnOnce(&mut C) -> Result<R> + Send + 'static,
     ) -> Result<R> {
         self.interrupt_poll().await;
-        if matches!(&self.state, State::Failed(error) if recurs_until_resolved(error)) {
-            self.state = State::Idle;
-        }
+        self.discard_result();
         let job = move |client: &mut C| {
             // Clear any wake-up left by `interrupt_poll`, so that it does not interrupt `operation`.
             client.fetcher().waker().take_wakeup();
@@ -198,8 +217,22 @@ impl<C: BlockingClient> AsyncPoller<C> {
         self.thread.call(job).await
     }
 
+    /// Discards the result of the latest poll, unless it is an error that no later poll would return again.
+    fn discard_result(&mut self) {
+        self.rewind();
+        match &self.state {
+            State::Failed(error) if !recurs_until_resolved(error) => {}
+            _ => self.state = State::Idle,
+        }
+    }
+
     /// Takes the unread records, polling until there are some.
     fn poll_unread(&mut self, context: &mut Context<'_>, scope: PollScope) -> Poll<Result<Box<Unread>>> {
+        let was_bounded = self.bound.take().is_some();
+        if was_bounded && matches!(self.state, State::Polling(_)) {
+            // That poll would not read beyond its bound.
+            self.waker.wake();
+        }
         loop {
             ready!(self.poll_reply(context));
             match self.state.take_result()? {
@@ -215,17 +248,17 @@ impl<C: BlockingClient> AsyncPoller<C> {
     fn start_poll(&mut self, scope: PollScope) {
         self.start_poll_with(move |client| {
             client.fetcher().set_scope(scope);
-            let result = client.poll_until_woken();
+            let result = client.poll_until_woken(None);
             client.fetcher().set_scope(PollScope::ReadyPartitions);
             result
         });
     }
 
-    fn start_poll_with(&mut self, poll: impl FnOnce(&mut C) -> Result<ConsumerRecords> + Send + 'static) {
-        let reply = self.rewind_and_run(|client| {
-            let records = poll(client)?;
-            let unread = Unread::new(records, client.fetcher());
-            Ok(unread.map(Box::new))
+    fn start_poll_with(&mut self, poll: impl FnOnce(&mut C) -> Result<Option<ConsumerRecords>> + Send + 'static) {
+        let reply = self.rewind_and_run(|client| match poll(client)? {
+            None => Ok(State::BoundReached),
+            Some(records) if records.is_empty() => Ok(State::Idle),
+            Some(records) => Ok(State::Fetched(Box::new(Unread::new(records, client)?))),
         });
         self.state = State::Polling(reply);
     }
@@ -237,8 +270,7 @@ impl<C: BlockingClient> AsyncPoller<C> {
         self.state = match std::mem::take(&mut self.state) {
             State::Polling(mut reply) => match Pin::new(&mut reply).poll(context) {
                 Poll::Pending => State::Polling(reply),
-                Poll::Ready(Ok(Some(unread))) => State::Fetched(unread),
-                Poll::Ready(Ok(None)) => State::Idle,
+                Poll::Ready(Ok(state)) => state,
                 Poll::Ready(Err(error)) => State::Failed(error),
             },
             state => state,
@@ -246,18 +278,40 @@ impl<C: BlockingClient> AsyncPoller<C> {
         if matches!(self.state, State::Polling(_)) { Poll::Pending } else { Poll::Ready(()) }
     }
 
-    async fn interrupt_poll(&mut self) {
+    /// Ends the poll in progress, if there is one, and stores its result.
+    pub(super) async fn interrupt_poll(&mut self) {
         if matches!(self.state, State::Polling(_)) {
             self.waker.wake();
             poll_fn(|context| self.poll_reply(context)).await;
         }
     }
 
-    /// Discards the unread records. Queues `job` to run after the positions have moved back to them.
-    fn rewind_and_run<R: Send + 'static>(
+    /// Ends the poll in progress without waiting for its result, and queues `job`. The job must move the positions back
+    /// to any records that this poll has fetched.
+    pub(super) fn discard_poll_and_run(&mut self, job: impl FnOnce(&mut C) + Send + 'static) {
+        // `is_inherited` is true in a forked child process, where the thread does not exist.
+        if self.thread.is_inherited() {
+            return;
+        }
+        if matches!(self.state, State::Polling(_)) {
+            self.waker.wake();
+            self.state = State::Idle;
+        }
+        self.rewind();
+        self.thread.submit(job);
+    }
+
+    /// Queues `job` to run after the positions have moved back to the unread records. No poll may be in progress.
+    pub(super) fn rewind_and_run<R: Send + 'static>(
         &mut self,
         job: impl FnOnce(&mut C) -> Result<R> + Send + 'static,
     ) -> Reply<R> {
+        self.rewind();
+        self.thread.call(job)
+    }
+
+    /// Discards the unread records, and queues a job that moves the positions back to them.
+    fn rewind(&mut self) {
         if let State::Fetched(unread) = &self.state {
             let rewinds = unread.rewinds();
             self.thread.submit(move |client| {
@@ -267,7 +321,6 @@ impl<C: BlockingClient> AsyncPoller<C> {
             });
             self.state = State::Idle;
         }
-        self.thread.call(job)
     }
 }
 
@@ -281,14 +334,6 @@ impl<C> Drop for AsyncPoller<C> {
     }
 }
 
-struct WakeOnDrop(PollWaker);
-
-impl Drop for WakeOnDrop {
-    fn drop(&mut self) {
-        self.0.wake();
-    }
-}
-
 /// Returns `true` if polls keep returning `error` until the application seeks, pauses or unassigns the partition.
 fn recurs_until_resolved(error: &Error) -> bool {
     error.kind() == ErrorKind::Corruption
@@ -296,7 +341,8 @@ fn recurs_until_resolved(error: &Error) -> bool {
             error,
             Error::OffsetOutOfRange { .. }
                 | Error::LogTruncation { .. }
-                | Error::Other(OtherError::NoCommittedOffset { .. } | OtherError::InputNotCommitted { .. })
+                | Error::UnfinishedRecord { .. }
+                | Error::Other(OtherError::NoCommittedOffset { .. })
                 | Error::DecompressedSizeExceeded { .. }
         )
 }
@@ -304,52 +350,77 @@ fn recurs_until_resolved(error: &Error) -> bool {
 /// The result of a poll, of which at least one record has not been returned to the application.
 struct Unread {
     records: ConsumerRecords,
-    /// The topic id of each partition of `records`, in the same order.
-    topic_ids: Vec<TopicId>,
+    /// One entry for each partition of `records`, in the same order.
+    sources: Vec<Source>,
     /// `None` until a single record has been returned.
     cursor: Option<Cursor>,
     membership: Option<Weak<MembershipManager>>,
     fetched_at: MonotonicTime,
 }
 
+/// The partition from which some unread records were fetched.
+struct Source {
+    topic_id: TopicId,
+    tracker: Option<ProcessingTracker>,
+}
+
+/// A record, and the tracker of its partition if it belongs to a consumer.
+type TrackedRecord = (PositionedRecord, Option<ProcessingTracker>);
+
 /// How far the records of a poll have been returned one at a time.
 struct Cursor {
     /// The place of the current partition in the poll's result. All records of the partitions before it were returned.
     slot: usize,
-    /// The offset of the last record that was returned. It is in the current partition.
-    last_returned: Offset,
+    /// The position after the last record that was returned. It is in the current partition.
+    position: Position,
     /// The current partition's other records.
-    remaining: Peekable<IntoConsumerRecords>,
+    remaining: Peekable<PositionedRecords>,
 }
 
 impl Unread {
-    /// Returns `None` if `records` is empty.
-    fn new(records: ConsumerRecords, fetcher: &Fetcher) -> Option<Self> {
-        if records.is_empty() {
-            return None;
-        }
-        let mut topic_ids = Vec::with_capacity(records.partitions().len());
+    fn new(records: ConsumerRecords, client: &mut impl BlockingClient) -> Result<Self> {
+        let mut sources = Vec::with_capacity(records.partitions().len());
         for partition in records.partitions() {
-            let index = fetcher.assignment().index_of(partition.topic(), partition.partition())?;
-            topic_ids.push(fetcher.assignment().states()[index].topic_id());
+            let topic_id = client.fetcher().topic_id(partition.topic(), partition.partition())?;
+            sources.push(Source { topic_id, tracker: client.tracker(partition)? });
         }
+        let fetcher = client.fetcher();
         let membership = fetcher.membership().map(Arc::downgrade);
-        Some(Self { records, topic_ids, cursor: None, membership, fetched_at: fetcher.now() })
+        Ok(Self { records, sources, cursor: None, membership, fetched_at: fetcher.now() })
     }
 
-    fn next_record(&mut self) -> Option<ConsumerRecord> {
+    /// Returns all records at once.
+    fn into_records(self) -> ConsumerRecords {
+        for (partition, source) in self.records.partitions().iter().zip(&self.sources) {
+            if let Some(tracker) = &source.tracker {
+                tracker.add_unconfirmed(partition.start(), partition.next_offset());
+            }
+        }
+        self.records
+    }
+
+    /// Records that the application has processed the record that was returned last, because it asks for another one.
+    fn confirm_last_record(&self) {
+        if let Some(cursor) = &self.cursor
+            && let Some(tracker) = &self.sources[cursor.slot].tracker
+        {
+            tracker.confirm();
+        }
+    }
+
+    fn next_record(&mut self) -> Option<TrackedRecord> {
         if let Some(cursor) = &mut self.cursor
             && let Some(record) = cursor.remaining.next()
         {
-            cursor.last_returned = record.offset();
-            return Some(record);
+            cursor.position = record.end;
+            return Some((record, self.sources[cursor.slot].tracker.clone()));
         }
         let slot = self.cursor.as_ref().map_or(0, |cursor| cursor.slot + 1);
         let partition = self.records.partitions().get(slot)?;
-        let mut remaining = partition.clone().into_iter().peekable();
+        let mut remaining = partition.clone().into_positioned().peekable();
         let record = remaining.next()?;
-        self.cursor = Some(Cursor { slot, last_returned: record.offset(), remaining });
-        Some(record)
+        self.cursor = Some(Cursor { slot, position: record.end, remaining });
+        Some((record, self.sources[slot].tracker.clone()))
     }
 
     fn has_next_record(&mut self) -> bool {
@@ -367,15 +438,15 @@ impl Unread {
     /// Returns the changes that move the positions back to the unread records.
     fn rewinds(&self) -> Vec<Rewind> {
         let mut rewinds = Vec::new();
-        for (slot, (partition, &topic_id)) in self.records.partitions().iter().zip(&self.topic_ids).enumerate() {
+        for (slot, (partition, source)) in self.records.partitions().iter().zip(&self.sources).enumerate() {
             let first_unread = match &self.cursor {
                 Some(cursor) if slot < cursor.slot => continue,
-                Some(cursor) if slot == cursor.slot => partition.position_after(cursor.last_returned),
+                Some(cursor) if slot == cursor.slot => cursor.position,
                 _ => partition.start(),
             };
             rewinds.push(Rewind {
                 topic: partition.topic().to_owned(),
-                topic_id,
+                topic_id: source.topic_id,
                 partition: partition.partition(),
                 from: partition.end(),
                 to: first_unread,

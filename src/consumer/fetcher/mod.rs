@@ -29,6 +29,7 @@
 //!   [`FetchBound`].
 
 mod collector;
+mod end_offsets;
 mod ready_set;
 
 use std::sync::Arc;
@@ -36,13 +37,16 @@ use std::task::Poll;
 use std::time::Duration;
 
 use self::collector::{FetchCollector, PollLimits};
+use self::end_offsets::EndOffsetLookups;
 use self::ready_set::ReadySet;
 use super::consumer_records::{ConsumerRecords, PartitionRecords};
 use super::membership::MembershipManager;
 use super::position::{FetchPosition, OffsetResetPolicy, Position, StartOffset};
 use super::prefetch::position_validation::{self, PositionValidator};
 use super::prefetch::remote_lookups::RemoteLookups;
-use super::subscription_state::{Buffered, PartitionSelector, ReturnedRecords, SubscriptionState, TopicPartitionState};
+use super::subscription_state::{
+    Buffered, EndOffset, PartitionSelector, StartCommit, SubscriptionState, TopicPartitionState,
+};
 use super::waker::PollWaker;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, OtherError, Result};
@@ -134,30 +138,55 @@ pub(super) struct Fetcher {
     last_error_partition: Option<TopicPartition>,
     /// Set if the last poll that could wait has returned an error.
     reported_error: Option<ReportedError>,
-    /// Set while a reader polls up to an offset.
-    bound: Option<FetchBound>,
+    /// Set during a fetch within a [`FetchBound`]. It has the only partitions to fetch, and the offset at which each
+    /// one ends.
+    bounded_partitions: Option<SortedMap<PartitionId, Offset>>,
+    /// Set during a `poll_to_end` loop.
+    end_lookups: Option<EndOffsetLookups>,
     validator: PositionValidator,
 }
 
 /// When a poll has returned an error, and which partition caused it, if any.
-pub(super) struct ReportedError {
-    pub(super) time: MonotonicTime,
-    pub(super) partition: Option<TopicPartition>,
+struct ReportedError {
+    time: MonotonicTime,
+    partition: Option<TopicPartition>,
 }
 
-/// Restricts fetches to the records of one partition that are below `end`.
-#[derive(Clone)]
-pub(super) struct FetchBound {
-    pub(super) partition: TopicPartition,
-    pub(super) end: Offset,
+/// Restricts fetches to the records below certain offsets.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) enum FetchBound {
+    /// Only one partition is read.
+    OnePartition { partition: TopicPartition, end: Offset },
+    /// Each partition that is not paused is read up to the end that it had when a fetch with this bound first saw it.
+    /// The ends are kept until all are reached, or an unbounded poll begins.
+    EndOffsets,
 }
 
-/// Where a partition's position is, relative to the end of a [`FetchBound`].
-enum BoundProgress {
-    NeedsFetch,
-    /// The position is at or after the end, but the log may have been truncated below it.
-    NeedsValidation(usize, Position),
-    Reached,
+/// The partitions that have not reached the end of a [`FetchBound`].
+#[derive(Default)]
+struct RemainingPartitions {
+    /// The end of each partition whose position is before that end.
+    to_fetch: SortedMap<PartitionId, Offset>,
+    /// The index and position of a partition that is at or after its end, but whose log may have been truncated.
+    to_validate: Option<(usize, Position)>,
+    /// Whether there are further partitions, whose ends are still being looked up.
+    has_unknown_ends: bool,
+}
+
+impl RemainingPartitions {
+    fn add(&mut self, index: usize, state: &TopicPartitionState, end: Offset) {
+        // A deleted partition has no resolved position, and only a fetch reports its deletion.
+        match state.resolved_position() {
+            Some(position) if position.offset >= end => {
+                if self.to_validate.is_none() && !position_validation::is_known_valid(state, position) {
+                    self.to_validate = Some((index, position));
+                }
+            }
+            _ => {
+                self.to_fetch.insert(state.partition_id(), end);
+            }
+        }
+    }
 }
 
 /// How much a poll fetches within its limits on records and bytes.
@@ -197,6 +226,8 @@ pub(super) enum FetchOutcome {
     Retry,
     /// There is nothing to fetch.
     Idle,
+    /// All positions are known to be valid, and at or after the end of the poll's [`FetchBound`].
+    BoundReached,
 }
 
 impl Fetcher {
@@ -225,7 +256,8 @@ impl Fetcher {
             membership: None,
             last_error_partition: None,
             reported_error: None,
-            bound: None,
+            bounded_partitions: None,
+            end_lookups: None,
             validator: PositionValidator::default(),
         }
     }
@@ -279,6 +311,11 @@ impl Fetcher {
         self.assignment
             .index_of(topic, partition_index)
             .ok_or_else(|| self.not_assigned_error(topic, Some(partition_index)))
+    }
+
+    #[cfg(feature = "async")]
+    pub(super) fn topic_id(&self, topic: &str, partition_index: u32) -> Result<crate::types::TopicId> {
+        Ok(self.assignment.states()[self.index_of(topic, partition_index)?].topic_id())
     }
 
     fn select(&self, selector: PartitionSelector<'_>) -> Result<Vec<usize>> {
@@ -455,11 +492,21 @@ impl Fetcher {
     /// An unavailable partition must not hold up the commits of the others. It is tried once, and then left to the
     /// polls, which report its errors.
     pub(super) fn resolve_start_positions(&mut self) {
+        self.resolve_positions(|_| true);
+    }
+
+    /// Like [`Self::resolve_start_positions`], but leaves out the lookups that can wait for the object store.
+    pub(super) fn resolve_earliest_positions(&mut self) {
+        self.resolve_positions(|position| position == FetchPosition::Earliest);
+    }
+
+    fn resolve_positions(&mut self, is_selected: fn(FetchPosition) -> bool) {
         let mut indexes = Vec::new();
         let mut queries = Vec::new();
         for index in self.assignment.uncommitted_indexes() {
             let state = &self.assignment.states()[index];
             if let Some(spec) = state.fetch_position.unresolved()
+                && is_selected(state.fetch_position)
                 && !state.prefetch.has_lookup_failed
             {
                 indexes.push(index);
@@ -538,13 +585,7 @@ impl Fetcher {
         for index in self.select(selector)? {
             let state = self.assignment.state_mut(index);
             state.paused = true;
-            state.prefetch.sequential_fetches = 0;
-            // Pausing discards the buffered result, unless it is a remainder. If remainders were discarded too, an
-            // application that pauses between polls would have the same batch decompressed repeatedly.
-            if !state.prefetch.has_remainder() {
-                state.prefetch.buffered = None;
-            }
-            state.listener = None;
+            state.stop_fetching();
         }
         if selector == PartitionSelector::All {
             self.assignment.is_fully_paused = true;
@@ -590,8 +631,14 @@ impl Fetcher {
         self.reported_error = Some(ReportedError { time: self.now(), partition: self.last_error_partition.clone() });
     }
 
-    pub(super) fn take_reported_error(&mut self) -> Option<ReportedError> {
-        self.reported_error.take()
+    /// If the previous poll has returned an error from the same source as the current one, returns when it did.
+    pub(super) fn previous_report_time(&self) -> Option<MonotonicTime> {
+        let previous = self.reported_error.as_ref()?;
+        if previous.partition == self.last_error_partition { Some(previous.time) } else { None }
+    }
+
+    pub(super) fn clear_reported_error(&mut self) {
+        self.reported_error = None;
     }
 
     pub(super) fn now(&self) -> MonotonicTime {
@@ -625,47 +672,64 @@ impl Fetcher {
         self.scope = scope;
     }
 
-    pub(super) fn set_bound(&mut self, bound: Option<FetchBound>) {
-        self.bound = bound;
-    }
-
-    /// Returns whether the position is known to be valid, and at or after the end of `bound`.
-    pub(super) fn has_reached(&self, bound: &FetchBound) -> Result<bool> {
-        Ok(matches!(self.progress(bound)?, BoundProgress::Reached))
-    }
-
-    fn progress(&self, bound: &FetchBound) -> Result<BoundProgress> {
-        let index = self.index_of(&bound.partition.topic, bound.partition.partition)?;
-        let state = &self.assignment.states()[index];
-        let FetchPosition::At(position) = state.fetch_position else { return Ok(BoundProgress::NeedsFetch) };
-        // Only a fetch reports a deletion.
-        if position.offset < bound.end || state.is_deleted() {
-            Ok(BoundProgress::NeedsFetch)
-        } else if position_validation::is_known_valid(state, position) {
-            Ok(BoundProgress::Reached)
-        } else {
-            Ok(BoundProgress::NeedsValidation(index, position))
+    /// Ends the current `poll_to_end` loop, if there is one.
+    pub(super) fn clear_end_offsets(&mut self) {
+        if self.end_lookups.is_none() {
+            return;
+        }
+        self.end_lookups = None;
+        for index in 0..self.assignment.len() {
+            self.assignment.state_mut(index).end_offset = EndOffset::Unknown;
         }
     }
 
-    /// Like [`Self::fetch`], but only validates a position at the end of `bound`, and then returns empty records.
-    pub(super) fn fetch_to(&mut self, bound: &FetchBound) -> Result<FetchOutcome> {
+    fn remaining_partitions(&mut self, bound: &FetchBound) -> Result<RemainingPartitions> {
+        let mut remaining = RemainingPartitions::default();
+        match bound {
+            FetchBound::OnePartition { partition, end } => {
+                let index = self.index_of(&partition.topic, partition.partition)?;
+                remaining.add(index, &self.assignment.states()[index], *end);
+            }
+            FetchBound::EndOffsets => {
+                let waker = signal_waker(self.signal());
+                self.end_lookups.get_or_insert_default().poll(&self.node, &mut self.assignment, &waker)?;
+                for (index, state) in self.assignment.states().iter().enumerate() {
+                    match state.end_offset {
+                        _ if state.paused => {}
+                        EndOffset::Known(end) => remaining.add(index, state, end),
+                        _ if state.is_deleted() => remaining.add(index, state, Offset::ZERO),
+                        EndOffset::Unknown | EndOffset::Requested => remaining.has_unknown_ends = true,
+                    }
+                }
+            }
+        }
+        Ok(remaining)
+    }
+
+    /// Fetches from the ready partitions without waiting, up to the limits of one poll and the end of `bound`.
+    pub(super) fn fetch(&mut self, bound: Option<&FetchBound>) -> Result<FetchOutcome> {
+        self.last_error_partition = None;
         self.refresh_metadata()?;
-        match self.progress(bound)? {
-            BoundProgress::NeedsFetch => match self.fetch()? {
-                // Even an idle fetch can move the position to the end.
-                FetchOutcome::Idle => match self.progress(bound)? {
-                    BoundProgress::NeedsFetch => Ok(FetchOutcome::Idle),
-                    BoundProgress::NeedsValidation(..) | BoundProgress::Reached => Ok(FetchOutcome::Retry),
-                },
-                outcome => Ok(outcome),
-            },
-            BoundProgress::NeedsValidation(index, position) => self.validate_position(index, position, bound),
-            BoundProgress::Reached => Ok(FetchOutcome::Records(ConsumerRecords::default())),
+        let Some(bound) = bound else { return self.fetch_once() };
+        let RemainingPartitions { to_fetch, to_validate, has_unknown_ends } = self.remaining_partitions(bound)?;
+        if to_fetch.is_empty() && !has_unknown_ends {
+            let Some((index, position)) = to_validate else { return Ok(FetchOutcome::BoundReached) };
+            return self.validate_position(index, position);
         }
+        let progress = (to_fetch.len(), has_unknown_ends);
+        self.bounded_partitions = Some(to_fetch);
+        let outcome = self.fetch_once();
+        self.bounded_partitions = None;
+        if !matches!(outcome, Ok(FetchOutcome::Idle)) {
+            return outcome;
+        }
+        // Even an idle fetch can move a position to the end.
+        let remaining = self.remaining_partitions(bound)?;
+        let is_unchanged = (remaining.to_fetch.len(), remaining.has_unknown_ends) == progress;
+        Ok(if is_unchanged { FetchOutcome::Idle } else { FetchOutcome::Retry })
     }
 
-    fn validate_position(&mut self, index: usize, position: Position, bound: &FetchBound) -> Result<FetchOutcome> {
+    fn validate_position(&mut self, index: usize, position: Position) -> Result<FetchOutcome> {
         let waker = signal_waker(self.signal());
         match self.validator.poll(&self.node, self.assignment.state_mut(index), position, &waker) {
             Poll::Pending => Ok(FetchOutcome::Idle),
@@ -674,22 +738,21 @@ impl Fetcher {
                 Ok(TurnOutcome::Retry) => Ok(FetchOutcome::Retry),
                 Ok(_) => Ok(FetchOutcome::Idle),
                 Err(error) => {
-                    self.last_error_partition = Some(bound.partition.clone());
+                    self.last_error_partition = Some(self.assignment.states()[index].topic_partition());
                     Err(error)
                 }
             },
         }
     }
 
-    fn bounded_partition(&self) -> Option<PartitionId> {
-        let FetchBound { partition, .. } = self.bound.as_ref()?;
-        let index = self.assignment.index_of(&partition.topic, partition.partition)?;
-        Some(PartitionId::new(self.assignment.states()[index].topic_id(), partition.partition))
+    /// Returns the offset at which the current fetch must stop reading a partition, if it has a bound.
+    fn bound_end(&self, index: usize) -> Option<Offset> {
+        let ends = self.bounded_partitions.as_ref()?;
+        ends.get(&self.assignment.states()[index].partition_id()).copied()
     }
 
     fn is_outside_bound(&self, index: usize) -> bool {
-        let Some(FetchBound { partition, .. }) = &self.bound else { return false };
-        self.assignment.index_of(&partition.topic, partition.partition) != Some(index)
+        self.bounded_partitions.is_some() && self.bound_end(index).is_none()
     }
 
     /// Resets the state that lasts until a poll returns or waits.
@@ -698,16 +761,12 @@ impl Fetcher {
         self.failed_partitions = failed_partitions;
     }
 
-    /// Fetches from the ready partitions without waiting, up to the limits of one poll.
-    pub(super) fn fetch(&mut self) -> Result<FetchOutcome> {
-        self.last_error_partition = None;
-        self.refresh_metadata()?;
+    fn fetch_once(&mut self) -> Result<FetchOutcome> {
         if !self.has_valid_lease() {
             return Ok(FetchOutcome::Idle);
         }
-        let bounded_partition = self.bounded_partition();
         if let Some(prefetcher) = &mut self.prefetcher {
-            prefetcher.restrict_to(bounded_partition);
+            prefetcher.restrict_to(self.bounded_partitions.as_ref().map(|ends| ends.keys().copied().collect()));
             prefetcher.receive(&mut self.assignment);
         } else {
             self.remote_lookups.poll(&self.node, &mut self.assignment, self.options.isolation, self.waker.signal());
@@ -872,6 +931,15 @@ impl Fetcher {
             self.ready.remove(index);
             return Ok(TurnOutcome::Idle);
         }
+        state.check_stall()?;
+        if state.stall.is_some() || state.start_commit == StartCommit::InFlight {
+            self.ready.remove(index);
+            return Ok(TurnOutcome::Idle);
+        }
+        if state.start_commit == StartCommit::Due && !state.fetch_position.is_awaiting_lookup() {
+            // The next attempt sends the commit.
+            return Ok(TurnOutcome::Retry);
+        }
         let outcome = self.try_fetch(index, collector)?;
         if !matches!(outcome, TurnOutcome::Idle) {
             return Ok(outcome);
@@ -944,7 +1012,7 @@ impl Fetcher {
     }
 
     fn handle_nonempty_fetch(&mut self, index: usize, fetched: FetchData, collector: &FetchCollector) -> TurnOutcome {
-        let is_within_bound = self.bound.as_ref().is_none_or(|bound| fetched.next_offset() <= bound.end);
+        let is_within_bound = self.bound_end(index).is_none_or(|end| fetched.next_offset() <= end);
         let is_within_limits = fetched.max_record_count() <= collector.remaining_records()
             && collector.has_room_for(fetched.batches().size_bytes());
         if is_within_bound && is_within_limits {
@@ -967,7 +1035,7 @@ impl Fetcher {
                 state.prefetch.can_long_poll = false;
                 Ok(TurnOutcome::Retry)
             }
-            Error::OffsetOutOfRange { .. } => self.apply_reset_policy(index, error),
+            Error::OffsetOutOfRange { log_start_offset, .. } => self.apply_reset_policy(index, log_start_offset, error),
             Error::Closed { .. } => self.handle_closed_partition(error),
             _ => Err(error),
         }
@@ -985,12 +1053,19 @@ impl Fetcher {
             return TurnOutcome::NoRoom;
         }
         let max_records = collector.remaining_records();
-        let (part, remainder) = match &self.bound {
-            Some(bound) => splitter.split_below(bound.end, max_records),
+        let (part, remainder) = match self.bound_end(index) {
+            Some(end) => splitter.split_below(end, max_records),
             None => splitter.split(max_records),
         };
         if let Some(remainder) = remainder {
-            self.keep_remainder(index, remainder);
+            let state = self.assignment.state_mut(index);
+            let is_beyond_end = state.end_offset != EndOffset::Unknown && part.records().count() < max_records;
+            if is_beyond_end && matches!(state.fetch_target(), Target::Local(_)) {
+                // A `poll_to_end` loop never returns these records, and the next poll may be a long time away.
+                state.prefetch.buffered = None;
+            } else {
+                self.keep_remainder(index, remainder);
+            }
         }
         self.advance_position(index, part, collector)
     }
@@ -1098,12 +1173,11 @@ impl Fetcher {
         let has_visible_records = fetched.records().next().is_some();
         // A partition's records end at its position, so they include the invisible offsets that a later turn skips.
         if has_visible_records || collector.is_fetched_again(index) {
-            state.returned_records = ReturnedRecords::New;
             let records = PartitionRecords::new(Arc::clone(&state.topic), state.partition_index, start, fetched);
             return TurnOutcome::Records(records);
         }
         // The fetch skipped only invisible offsets, so there may be records after them.
-        let key = PartitionId::new(state.topic_id(), state.partition_index);
+        let key = state.partition_id();
         let skip_limit = *self.skip_limits.entry(key).or_insert(fetched.high_watermark());
         // Nothing would wake the poll for records that are buffered already.
         let should_continue = fetched.fetch_offset() < skip_limit || state.prefetch.has_records();
@@ -1111,13 +1185,14 @@ impl Fetcher {
     }
 
     /// Resets an out-of-range position, or returns `error` if the policy does not allow that.
-    fn apply_reset_policy(&mut self, index: usize, error: Error) -> Result<TurnOutcome> {
-        let target = match self.options.offset_reset_policy {
+    fn apply_reset_policy(&mut self, index: usize, log_start_offset: Offset, error: Error) -> Result<TurnOutcome> {
+        let position = match self.options.offset_reset_policy {
             OffsetResetPolicy::Error => return Err(error),
-            OffsetResetPolicy::Earliest => StartOffset::Earliest,
-            OffsetResetPolicy::Latest => StartOffset::Latest,
+            // The poll can return before it fetches again, and only a resolved position can be compared with the
+            // unprocessed records. If the log start offset moves meanwhile, the position is reset again.
+            OffsetResetPolicy::Earliest => FetchPosition::At(log_start_offset.into()),
+            OffsetResetPolicy::Latest => self.start_position(index, StartOffset::Latest)?,
         };
-        let position = self.start_position(index, target)?;
         self.assignment.set_position(index, position);
         Ok(TurnOutcome::Retry)
     }

@@ -7,15 +7,18 @@
 //! the lookup is retried (KIP-447).
 
 pub(super) mod group_start;
+mod start_commits;
 
 use std::time::Duration;
 
+use self::start_commits::StartCommits;
 use super::committed_offset::CommittedOffset;
 use super::fetcher::Fetcher;
 use super::group_session::Wait;
 use super::position::{FetchPosition, StartOffset};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, OtherError, Result};
+use crate::log::fetch::read_service::OffsetSpec;
 use crate::log::group::client::PendingReply;
 use crate::log::group::state_machine::{CommittedOffsets, OffsetCommit};
 use crate::types::TopicPartition;
@@ -29,6 +32,7 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 pub(super) struct PositionInitializer {
     start_offset: StartOffset,
     progress: Progress,
+    pub(super) start_commits: StartCommits,
 }
 
 #[derive(Debug)]
@@ -66,8 +70,8 @@ impl OffsetLookup {
 }
 
 impl PositionInitializer {
-    pub(super) const fn new(start_offset: StartOffset) -> Self {
-        Self { start_offset, progress: Progress::Complete }
+    pub(super) fn new(start_offset: StartOffset) -> Self {
+        Self { start_offset, progress: Progress::Complete, start_commits: StartCommits::default() }
     }
 
     pub(super) fn next_attempt(&self) -> Option<MonotonicTime> {
@@ -150,13 +154,18 @@ impl PositionInitializer {
             }
             _ => None,
         };
-        let position = if let Some(position) = committed_position {
-            FetchPosition::At(position)
-        } else {
-            fetcher.start_position(index, self.start_offset)?
-        };
+        if let Some(position) = committed_position {
+            fetcher.assignment_mut().seek(index, FetchPosition::At(position));
+            fetcher.assignment_mut().state_mut(index).committed = committed_position;
+            return Ok(());
+        }
+        let mut position = fetcher.start_position(index, self.start_offset)?;
+        if position == FetchPosition::Earliest && fetcher.node().groups().route_properties().waits_for_peers {
+            // The start commit needs the offset before the first fetch, and a poll must not wait for the leader.
+            position = FetchPosition::AwaitingLookup(OffsetSpec::Earliest);
+        }
         fetcher.assignment_mut().seek(index, position);
-        fetcher.assignment_mut().state_mut(index).committed = committed_position;
+        fetcher.assignment_mut().require_start_commit(index);
         Ok(())
     }
 }

@@ -8,6 +8,7 @@
 //! A stale leader may wrongly report that a position is beyond the log end or was truncated. Such an error is buffered
 //! as *unconfirmed*, and is returned only after a lookup has confirmed that the node is still the leader.
 
+pub(super) mod background_call;
 pub(super) mod position_validation;
 #[cfg_attr(not(feature = "tiering"), path = "remote_lookups_disabled.rs")]
 pub(super) mod remote_lookups;
@@ -52,7 +53,7 @@ impl Assignment for SubscriptionState {
 
 impl AssignedPartition for TopicPartitionState {
     fn id(&self) -> PartitionId {
-        PartitionId::new(self.topic_id(), self.partition_index)
+        self.partition_id()
     }
 
     fn demand(&self, max_bytes: usize) -> Option<(NodeId, Demand)> {
@@ -72,7 +73,7 @@ impl AssignedPartition for TopicPartitionState {
                 can_long_poll: prefetch.can_long_poll,
                 max_polls: 2_u32.saturating_pow(prefetch.sequential_fetches),
             }
-        } else if self.paused {
+        } else if self.is_suspended() {
             Demand::Nothing
         } else {
             match &prefetch.buffered {
@@ -154,7 +155,7 @@ impl AssignedPartition for TopicPartitionState {
 /// Returns the fetch that the partition needs from another node, if any.
 fn fetch_query(state: &TopicPartitionState, max_bytes: usize) -> Option<PartitionQuery<FetchSpec>> {
     let is_remote = matches!(state.fetch_target(), Target::Remote(_));
-    if !is_remote || state.paused || state.prefetch.buffered.is_some() {
+    if !is_remote || state.is_suspended() || state.prefetch.buffered.is_some() {
         return None;
     }
     let position = state.remote_position()?;

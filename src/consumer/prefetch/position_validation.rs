@@ -4,8 +4,9 @@
 //! records that it has returned are no longer in the log.
 
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Poll, Waker, ready};
 
+use super::background_call::BackgroundCall;
 use crate::consumer::position::Position;
 use crate::consumer::subscription_state::TopicPartitionState;
 use crate::error::{Error, Result};
@@ -13,9 +14,7 @@ use crate::log::fetch::partition_client::RetryPolicy;
 use crate::log::fetch::read_service::{LocateSpec, PartitionQuery};
 use crate::log::manager::local_topics::Target;
 use crate::log::node::Node;
-use crate::log::runtime::executor::BoxFuture;
 use crate::types::TopicPartition;
-use crate::util::sync::Mutex;
 
 /// Asks the leaders about a reader's positions, one at a time. A request outlives a poll that times out.
 #[derive(Default)]
@@ -25,8 +24,7 @@ pub(in crate::consumer) struct PositionValidator {
 
 struct PendingValidation {
     query: PartitionQuery<Position>,
-    /// The mutex only makes the reader `Sync`.
-    future: Mutex<BoxFuture<'static, Result<()>>>,
+    call: BackgroundCall<Result<()>>,
 }
 
 impl PositionValidator {
@@ -44,11 +42,11 @@ impl PositionValidator {
         let pending = match &mut self.pending {
             Some(pending) if pending.query == query => pending,
             other => {
-                let future = Box::pin(validate(Arc::clone(node), state.topic_partition(), query));
-                other.insert(PendingValidation { query, future: Mutex::new(future) })
+                let call = BackgroundCall::new(validate(Arc::clone(node), state.topic_partition(), query));
+                other.insert(PendingValidation { query, call })
             }
         };
-        let result = ready!(pending.future.lock().as_mut().poll(&mut Context::from_waker(waker)));
+        let result = ready!(pending.call.poll(waker));
         self.pending = None;
         if result.is_ok() {
             state.prefetch.validated = Some((position, epoch));

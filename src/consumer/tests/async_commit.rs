@@ -104,6 +104,12 @@ fn pending_commits_complete_before_revocation() {
     assert_eq!(events.take(), ["5 committed", "1 revoked"]);
 }
 
+/// Returns the group's committed offsets in the topic `t`.
+fn committed_offsets(fixture: &GroupFixture) -> Vec<Offset> {
+    let committed = fixture.node.groups().committed_offsets("g", fixture.node.env().api_deadline()).unwrap();
+    committed.into_iter().filter(|(partition, _)| partition.topic == "t").map(|(_, offset)| offset).collect()
+}
+
 #[test]
 fn commit_for_lost_partitions_is_not_retried() {
     let events = Events::default();
@@ -124,8 +130,8 @@ fn commit_for_lost_partitions_is_not_retried() {
     }
     let recorded = events.take();
     assert_eq!(recorded, ["2 lost", "5 rejected: unknown member"]);
-    let committed = fixture.node.groups().committed_offsets("g", fixture.node.env().api_deadline()).unwrap();
-    assert!(committed.values().all(|offset| *offset == Offset(1)), "{committed:?}");
+    let committed = committed_offsets(&fixture);
+    assert_eq!(committed, [Offset(1); 2]);
 }
 
 /// The first commit uses the stale epoch and the second uses the new one.
@@ -144,8 +150,8 @@ fn retry_does_not_overwrite_later_commit() {
     consumer.poll(Duration::ZERO).unwrap();
     consumer.close().unwrap();
     assert_eq!(events.take(), ["5 committed", "6 committed", "2 revoked"]);
-    let committed = fixture.node.groups().committed_offsets("g", fixture.node.env().api_deadline()).unwrap();
-    assert!(committed.len() == 2 && committed.values().all(|offset| *offset == Offset(6)), "{committed:?}");
+    let committed = committed_offsets(&fixture);
+    assert_eq!(committed, [Offset(6); 2]);
 }
 
 #[test]
@@ -158,7 +164,7 @@ fn retry_fails_after_topic_recreation() {
     fixture.create_topic("t", 2);
     consumer.close().unwrap();
     assert_eq!(events.take().first().map(String::as_str), Some("5: unknown topic \"t\""));
-    assert_eq!(fixture.node.groups().committed_offsets("g", fixture.node.env().api_deadline()).unwrap().len(), 0);
+    assert_eq!(committed_offsets(&fixture).len(), 0);
 }
 
 /// A retried commit must not overwrite the transaction's offsets.
@@ -169,7 +175,7 @@ fn transaction_offsets_waits_for_pending_commits() {
     let _other = bump_member_epoch(&fixture);
     commit_at(&mut consumer, 5, &events);
     seek_all(&mut consumer, 6);
-    let offsets = consumer.transaction_offsets();
+    let offsets = consumer.core.transaction_offsets();
     assert_eq!(events.take(), ["5 committed"]);
     assert_eq!(offsets.offsets.len(), 2);
 }

@@ -44,7 +44,7 @@ fn skipping_ends_while_aborted_records_keep_arriving() {
     let first_idle = (0..10).position(|producer| {
         append_transactional(&partition, producer, 1, Timestamp(1));
         end_transaction(&partition, producer, TransactionResult::Aborted);
-        matches!(fetcher.fetch(), Ok(FetchOutcome::Idle))
+        matches!(fetcher.fetch(None), Ok(FetchOutcome::Idle))
     });
     // Each fetch skips one offset. The first fetch sees a high watermark of 2, which becomes the skip limit. The
     // fetches at offsets 0 and 1 therefore return `Retry`, and the third returns `Idle`.

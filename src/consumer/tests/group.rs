@@ -132,7 +132,7 @@ fn waits_for_unstable_offset() {
         );
         // An uninitialized position is never committed.
         let partitions: Vec<_> =
-            consumer.transaction_offsets().offsets.into_iter().map(|(partition, _)| partition.partition).collect();
+            consumer.core.transaction_offsets().offsets.into_iter().map(|(partition, _)| partition.partition).collect();
         assert_eq!(partitions, [1]);
         fixture.end_transaction(producer, outcome);
         assert_eq!(first_offsets(&mut consumer), [], "the lookup is retried only after the backoff");
@@ -157,8 +157,7 @@ fn seek_overrides_unstable_offset() {
 #[test]
 fn transaction_offsets_carry_member_and_positions() {
     let fixture = GroupFixture::new();
-    let mut consumer = fixture.consumer().auto_commit(Duration::from_secs(60)).open().unwrap();
-    assert!(consumer.transaction_offsets().auto_commit);
+    let mut consumer = fixture.consumer().open().unwrap();
     let commit_error = |offsets: crate::log::group::state_machine::TransactionOffsets| {
         fixture
             .node
@@ -167,10 +166,10 @@ fn transaction_offsets_carry_member_and_positions() {
             .err()
     };
     // A consumer that has not joined is rejected, even if the group is empty.
-    let before_join = commit_error(consumer.transaction_offsets());
+    let before_join = commit_error(consumer.core.transaction_offsets());
     assert!(matches!(before_join, Some(Error::UnknownMemberId { .. })), "{before_join:?}");
     assert_eq!(first_offsets(&mut consumer).len(), 2);
-    let offsets = consumer.transaction_offsets();
+    let offsets = consumer.core.transaction_offsets();
     assert_eq!(offsets.member.as_ref().map(|identity| identity.member_id.clone()), consumer.member_id());
     let positions: Vec<_> = offsets
         .offsets
@@ -179,7 +178,7 @@ fn transaction_offsets_carry_member_and_positions() {
         .collect();
     assert_eq!(positions, [(0, Offset(10), Some(LeaderEpoch(0))), (1, Offset(10), Some(LeaderEpoch(0)))]);
     assert!(commit_error(offsets).is_none());
-    let before_close = consumer.transaction_offsets();
+    let before_close = consumer.core.transaction_offsets();
     consumer.close().unwrap();
     assert!(matches!(commit_error(before_close), Some(Error::UnknownMemberId { .. })));
 }
@@ -220,7 +219,8 @@ fn rejoined_member_cannot_commit_lost_partitions() {
     assert_eq!(description.members.len(), 1, "the member should have rejoined in the background");
     let error = consumer.commit().unwrap_err();
     assert!(matches!(error, Error::UnknownMemberId { .. }), "{error}");
-    let offsets = consumer.transaction_offsets();
+    let offsets = consumer.core.transaction_offsets();
+    consumer.core.commits.end_transaction();
     let result = fixture.node.groups().commit_offsets("g", offsets.member, (offsets.offsets, &offsets.topic_ids), None);
     assert!(matches!(result, Err(Error::UnknownMemberId { .. })), "{result:?}");
     let first = consumer.try_poll().unwrap();

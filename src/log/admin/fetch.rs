@@ -12,7 +12,7 @@ use super::records::{find_topic_id, look_up_end, name_deleted_topic};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::log::fetch::position::Position;
-use crate::log::fetch::read_service::{FetchSpec, PartitionQuery};
+use crate::log::fetch::read_service::{FetchSpec, PartitionQuery, is_beyond_log};
 use crate::log::node::Node;
 use crate::log::runtime::executor::yield_now;
 use crate::partition::{FetchData, ReadLimit, ReadOptions};
@@ -129,13 +129,4 @@ impl FetchCall<'_> {
 
 fn has_records(fetched: &FetchData) -> bool {
     fetched.records().next().is_some()
-}
-
-/// Returns `true` if `error` says that the position is not in the leader's log, which a later leader's log may have.
-fn is_beyond_log(error: &Error) -> bool {
-    match error {
-        Error::OffsetOutOfRange { requested, log_end_offset, .. } => requested > log_end_offset,
-        Error::LogTruncation { .. } => true,
-        _ => false,
-    }
 }

@@ -7,6 +7,7 @@ use crate::clock::MonotonicTime;
 use crate::consumer::{CommittedOffset, PartitionSelector};
 use crate::error::{Error, OtherError, Result};
 use crate::log::fetch::read_service::{OffsetSpec, PartitionQuery};
+use crate::log::group::client::PendingReply;
 use crate::log::group::state_machine::{
     Assignor, GroupProtocol, GroupSnapshot, GroupState, MemberDescription, OffsetCommit, PartitionSet,
     ReconciliationPhase, Subscription,
@@ -162,19 +163,45 @@ pub(crate) fn describe(node: &Node, name: &str) -> Result<GroupDescription> {
 }
 
 /// Implements `Log::commit_offset`.
-pub(crate) async fn commit_offset(
+pub(crate) fn commit_offset(
+    node: &Node,
+    group: &str,
+    partition: TopicPartition,
+    offset: CommittedOffset,
+) -> Result<()> {
+    let reply = node.scheduler().block_on(begin_commit(node, group, partition, offset))??;
+    reply.wait().map_err(explain_commit_error)
+}
+
+/// Implements `Log::commit_offset_async`. It runs on the log's executor, and so must not wait for a sync itself.
+#[cfg(feature = "async")]
+pub(crate) async fn commit_offset_async(
     node: Arc<Node>,
     group: String,
     partition: TopicPartition,
     offset: CommittedOffset,
 ) -> Result<()> {
+    let reply = begin_commit(&node, &group, partition, offset).await?;
+    reply.wait_async().await.map_err(explain_commit_error)
+}
+
+async fn begin_commit(
+    node: &Node,
+    group: &str,
+    partition: TopicPartition,
+    offset: CommittedOffset,
+) -> Result<PendingReply<()>> {
     let deadline = node.env().api_deadline();
-    let topic_id = find_topic_id(&node, &partition, offset.position(), deadline).await?;
+    let topic_id = find_topic_id(node, &partition, offset.position(), deadline).await?;
     let offsets = vec![(partition, offset.into())];
-    match node.groups().commit_as_non_member(&group, (offsets, &[topic_id]), deadline).await {
-        // The coordinator's error tells a consumer to subscribe, but the caller has no consumer.
-        Err(Error::UnknownMemberId { .. }) => Err(Error::GroupNotEmpty { group }),
-        result => result,
+    node.groups().begin_non_member_commit(group, (offsets, &[topic_id]), deadline).await
+}
+
+/// The coordinator's error tells a consumer to subscribe, but the caller of `Log::commit_offset` has no consumer.
+fn explain_commit_error(error: Error) -> Error {
+    match error {
+        Error::UnknownMemberId { group, .. } => Error::GroupNotEmpty { group },
+        other => other,
     }
 }
 

@@ -18,6 +18,7 @@ use crate::error::Result;
 use crate::ids::PartitionId;
 use crate::partition::RawFetch;
 use crate::types::{IsolationLevel, NodeId, Offset};
+use crate::util::collections::SortedSet;
 
 /// Runs one consumer's fetches and offset lookups in the background.
 pub(crate) trait Prefetcher: Send + Sync {
@@ -32,8 +33,8 @@ pub(crate) trait Prefetcher: Send + Sync {
     /// Starts the requests that `assignment` needs and cancels the others. Call [`Self::receive`] before waiting.
     fn send(&mut self, assignment: &dyn Assignment);
 
-    /// Fetches only for one partition, or again for all. The buffered results of the others then delay no request.
-    fn restrict_to(&mut self, partition: Option<PartitionId>);
+    /// Fetches only for some partitions, or again for all. The buffered results of the others then delay no request.
+    fn restrict_to(&mut self, partitions: Option<SortedSet<PartitionId>>);
 
     /// Returns when an idle poll must check its partitions even if nothing wakes it. Never later than `deadline`.
     fn next_check(&self, deadline: MonotonicTime) -> MonotonicTime;

@@ -192,15 +192,35 @@ impl GroupClient {
         )
     }
 
-    /// Commits offsets for a caller that is not a member. The coordinator rejects them if the group has members.
-    pub(crate) async fn commit_as_non_member(
+    /// Starts to store the offsets of those partitions that have none. In a cluster, `signal` is raised when that has
+    /// finished.
+    pub(crate) fn begin_initialize_offsets(
+        &self,
+        group: &str,
+        (offsets, topic_ids): NewOffsets<'_>,
+        signal: &sync::Arc<Signal>,
+    ) -> Result<PendingReply<()>> {
+        self.route.prepare_write(self)?;
+        let command = Command::InitializeOffsets { group: group.to_owned(), offsets };
+        let request = GroupRequest { topic_ids: topic_ids.to_vec(), ..command.into() };
+        let signal = sync::Arc::clone(signal);
+        self.begin(request, self.env.api_deadline(), |_| Ok(()), Box::new(move |_| signal.raise()))
+    }
+
+    /// Starts a commit for a caller that is not a member. The coordinator rejects it if the group has members.
+    pub(crate) async fn begin_non_member_commit(
         &self,
         group: &str,
         offsets: NewOffsets<'_>,
         deadline: MonotonicTime,
-    ) -> Result<()> {
-        self.send(commit_request(group, None, offsets, None), deadline).await?;
-        Ok(())
+    ) -> Result<PendingReply<()>> {
+        self.coordinator.runtime().state_topic(deadline).await?;
+        self.begin(commit_request(group, None, offsets, None), deadline, |_| Ok(()), Box::new(|_| {}))
+    }
+
+    /// Returns the partition that stores the offsets of `group`. Creates its topic if necessary.
+    pub(crate) fn offsets_partition(&self, group: &str) -> Result<(TopicId, TopicPartition)> {
+        self.scheduler.block_on(self.coordinator.offsets_partition(group, self.env.api_deadline()))?
     }
 
     /// Adds offsets to a producer's transaction.
@@ -386,6 +406,7 @@ impl GroupClient {
                 Command::Heartbeat(_)
                 | Command::CommitOffsets { .. }
                 | Command::CreateGroup { .. }
+                | Command::InitializeOffsets { .. }
                 | Command::ResetOffsets { .. } => Some(runtime.state_topic(deadline).await?),
                 _ => runtime.existing_state_topic(deadline).await?,
             };
@@ -554,6 +575,12 @@ impl<T> PendingReply<T> {
     pub(crate) fn wait(self) -> Result<T> {
         self.drive();
         self.client.scheduler.block_on(self.responder.wait_async())?.and_then(self.convert)
+    }
+
+    /// Waits until the request has finished. Unlike [`Self::wait`], this leaves any sync to the background threads.
+    #[cfg(feature = "async")]
+    pub(crate) async fn wait_async(self) -> Result<T> {
+        self.responder.wait_async().await.and_then(self.convert)
     }
 
     /// Like [`Self::wait`], but returns `None` if `timeout` finishes first.

@@ -10,7 +10,7 @@ use crate::partition::{
 };
 use crate::record::builder::BatchBuilder;
 use crate::record::control::TransactionVersion;
-use crate::types::{LeaderEpoch, Offset, ProducerId, TopicId};
+use crate::types::{LeaderEpoch, Offset, ProducerId, TopicId, TopicPartition};
 
 /// A leader that is local and never changes, and whose records are committed once they are durable.
 #[derive(Clone, Debug)]
@@ -98,6 +98,10 @@ impl StandaloneLeader {
         let was_reset = ticket.is_independent_of(self.0.log_end_ticket());
         let is_kept = !was_reset || self.0.flusher().was_recovered(ticket);
         is_kept.then_some(epoch)
+    }
+
+    pub(crate) fn name(&self) -> &TopicPartition {
+        self.0.name()
     }
 
     pub(crate) fn has_producer(&self, id: ProducerId) -> bool {

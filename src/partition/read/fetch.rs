@@ -313,6 +313,14 @@ pub struct IntoFetchedRecords {
     current: Option<OwnedRecords>,
 }
 
+impl IntoFetchedRecords {
+    /// Returns the leader epoch of the record that was returned last.
+    pub(crate) fn leader_epoch(&self) -> Option<LeaderEpoch> {
+        let batch = self.fetched.batches.get(self.next_batch.checked_sub(1)?)?;
+        batch.header().leader_epoch()
+    }
+}
+
 impl fmt::Debug for IntoFetchedRecords {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("IntoFetchedRecords").field("fetched", &self.fetched).finish_non_exhaustive()

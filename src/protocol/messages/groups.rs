@@ -181,6 +181,8 @@ structs! {
         is_reset: bool [tag 10001],
         /// Whether these are the start offsets of a new group. They are ignored if the group exists.
         creates_group: bool [tag 10002],
+        /// Whether each offset is ignored if the group already has one for its partition.
+        keeps_existing: bool [tag 10003],
     }
 
     struct OffsetCommitResponse {

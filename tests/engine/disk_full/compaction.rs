@@ -170,9 +170,8 @@ fn transactional_offset_commits_do_not_fill_the_quota() {
         let mut consumer = log.consumer("g").subscribe(["user"]).max_poll_records(1).open().unwrap();
         let mut producer = log.transactional_producer("id").open().unwrap();
         for _ in 0..150 {
-            assert!(!consumer.poll(Duration::ZERO).unwrap().is_empty());
-            let transaction = producer.begin().unwrap();
-            transaction.send_offsets(consumer.transaction_offsets()).unwrap();
+            let mut transaction = consumer.begin_transaction(&mut producer).unwrap();
+            assert!(!transaction.poll(Duration::ZERO).unwrap().is_empty());
             transaction.commit().unwrap();
         }
         consumer.close().unwrap();

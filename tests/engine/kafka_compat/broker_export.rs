@@ -234,11 +234,14 @@ fn open_transactions_are_aborted_with_their_offsets() {
     let (storage, log) = log_with_topic(TopicConfig::new());
     append_numbers(&log, "t", 0..1);
     let mut consumer = log.consumer("g").assign([("t", 0)]).open().unwrap();
-    assert_eq!(consumer.poll(Duration::ZERO).unwrap().iter().count(), 1);
+    // After a seek, the consumer stores no start offset.
+    consumer.seek(("t", 0), Offset(0)).unwrap();
     let mut producer = log.transactional_producer("id").open().unwrap();
-    let transaction = producer.begin().unwrap();
+    let mut transaction = consumer.begin_transaction(&mut producer).unwrap();
+    assert_eq!(transaction.poll(Duration::ZERO).unwrap().iter().count(), 1);
     transaction.send("t", Record::new("open")).unwrap().wait().unwrap();
-    transaction.send_offsets(consumer.transaction_offsets()).unwrap();
+    // The second poll sends the offsets of the first.
+    transaction.poll(Duration::ZERO).unwrap();
     // No coordinator knows this transaction.
     append_as(&log, 9000, /* is_transactional */ true);
 

@@ -85,16 +85,21 @@ fn pipeline(log: Log, limit: usize) -> Result {
     let mut consumer = log.consumer("pipeline").subscribe(["input"]).max_poll_records(50).open()?;
     let mut count = 0;
     loop {
-        let records = consumer.poll(Duration::from_secs(1))?;
-        if records.is_empty() && !consumer.assignment().is_empty() {
+        let mut transaction = consumer.begin_transaction(&mut producer)?;
+        let records = transaction.poll(Duration::from_secs(1))?;
+        if records.is_empty() {
+            drop(transaction);
+            if consumer.assignment().is_empty() {
+                continue;
+            }
             return Ok(log.close()?);
         }
-        let transaction = producer.begin()?;
         for record in &records {
             transaction.send("output", Record::new(record.value().unwrap_or_default()))?.wait()?;
         }
-        transaction.send_offsets(consumer.transaction_offsets())?;
         if count >= limit {
+            // The second poll sends the offsets of the first, so that they are left pending.
+            transaction.poll(Duration::ZERO)?;
             exit(0);
         }
         transaction.commit()?;

@@ -57,7 +57,7 @@ fn describe_group_reports_members_and_offsets(mode: Mode) {
     assert_eq!(member.assigned, [topic_partition("orders", 0), topic_partition("orders", 1)]);
     assert_eq!(member.target, member.assigned);
     assert_eq!((member.revoking.len(), member.state, member.epoch), (0, MemberState::Stable, Some(group.epoch)));
-    let [offset] = &group.offsets[..] else { panic!("{group:?}") };
+    let [_start, offset] = &group.offsets[..] else { panic!("{group:?}") };
     assert_eq!((&offset.partition, offset.committed.offset), (&topic_partition("orders", 1), Offset(3)));
     assert_eq!(offset.committed.metadata, "note");
     assert!((start..=fixture.now()).contains(&offset.timestamp), "{offset:?}");

@@ -118,7 +118,8 @@ fn lasting_read_error_ends_when_the_loss_is_acknowledged() {
 fn corrupt_commit_is_skipped_only_on_request() {
     for (stop, storage) in stopped_logs() {
         let contents = storage.contents(OFFSETS).unwrap();
-        let commit_key = contents.windows(6).position(|bytes| bytes == b"\0\x01g\0\x01t").unwrap();
+        // The first commit stores where the group starts.
+        let commit_key = contents.windows(6).rposition(|bytes| bytes == b"\0\x01g\0\x01t").unwrap();
         storage.flip_bit(OFFSETS, commit_key as u64, 0).unwrap();
         let tolerant = builder(&BadBlocks::new(storage.snapshot().shared()));
         let tolerant = tolerant.corruption_policy(CorruptionPolicy::Tolerate).open().unwrap();

@@ -16,7 +16,6 @@ use crate::support::sample;
 local_and_remote!(
     unsubscribe_leaves_the_group_until_the_next_subscription,
     unsubscribe_needs_no_membership_but_rejects_manual_assignment,
-    transaction_cannot_commit_records_read_before_unsubscribing,
     removing_a_static_member_releases_its_partitions,
     running_static_member_cannot_commit_after_removal_and_rejoins,
     removing_an_unknown_static_member_fails
@@ -61,17 +60,6 @@ fn unsubscribe_needs_no_membership_but_rejects_manual_assignment(mode: Mode) {
     let mut manual = fixture.log.consumer("g").assign([("t", 0)]).open().unwrap();
     assert!(matches!(manual.unsubscribe(), Err(Error::InvalidConfig { setting: "unsubscribe", .. })));
     assert_eq!(fixture.join_and_drain(&mut manual).len(), 1);
-}
-
-fn transaction_cannot_commit_records_read_before_unsubscribing(mode: Mode) {
-    let fixture = ClientFixture::with_topic(mode, "t", 1);
-    fixture.send("t", 0, 2);
-    let mut producer = fixture.log.transactional_producer("p").open().unwrap();
-    let mut consumer = fixture.member("t").open().unwrap();
-    assert_eq!(fixture.join_and_drain(&mut consumer).len(), 2);
-    consumer.unsubscribe().unwrap();
-    let result = producer.begin().unwrap().send_offsets(consumer.transaction_offsets());
-    assert!(matches!(result, Err(Error::RevokedBeforeCommit { .. })), "{result:?}");
 }
 
 fn removing_a_static_member_releases_its_partitions(mode: Mode) {

@@ -131,6 +131,7 @@ fn auto_commit_covers_only_returned_records(mode: Mode) {
     expect_poll(&fixture, &mut consumer, 3..6);
     fixture.settle();
     assert_eq!(committed_offset(&consumer, "t", 0), Some(3));
+    expect_poll(&fixture, &mut consumer, 6..9);
     consumer.close().unwrap();
     expect_poll(&fixture, &mut member(&fixture), 6..9);
 }
@@ -140,14 +141,12 @@ fn transaction_covers_only_returned_records(mode: Mode) {
     let mut consumer = member(&fixture);
     let mut producer = fixture.log.transactional_producer("p").open().unwrap();
     for (expected, commits) in [(0..3, true), (3..6, false)] {
-        expect_poll(&fixture, &mut consumer, expected);
-        let transaction = producer.begin().unwrap();
-        transaction.send_offsets(consumer.transaction_offsets()).unwrap();
+        let mut transaction = consumer.begin_transaction(&mut producer).unwrap();
+        expect_poll(&fixture, &mut transaction, expected);
         if commits { transaction.commit() } else { transaction.abort() }.unwrap();
         fixture.tick();
         assert_eq!(committed_offset(&consumer, "t", 0), Some(3));
     }
-    consumer.seek_to_committed("t").unwrap();
     expect_poll(&fixture, &mut consumer, 3..6);
 }
 

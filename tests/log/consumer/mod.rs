@@ -8,6 +8,7 @@ mod leaving;
 mod max_poll_records;
 mod membership;
 mod polls;
+mod processing;
 mod rebalance_listeners;
 mod seeks;
 mod start_offsets;

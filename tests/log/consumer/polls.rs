@@ -163,7 +163,10 @@ fn repeated_error_is_paced_while_other_partitions_continue(mode: Mode) {
 #[test]
 fn repeated_error_of_the_whole_consumer_is_paced() {
     let fixture = ClientFixture::with_topic(Mode::Local, "t", 1);
-    let mut consumer = fixture.member("t").open().unwrap();
+    // The consumer's overdue timers must not shorten the waits.
+    let mut consumer = fixture.member("t").auto_commit(Duration::ZERO).open().unwrap();
+    fixture.join(&mut consumer).unwrap();
+    consumer.seek_to_committed("t").unwrap();
     fixture.log.clone().close().unwrap();
     let (error, seconds) = ignore_errors(&fixture, &mut consumer, 31);
     assert!(matches!(error, Error::Closed { .. }), "{error}");

@@ -309,7 +309,7 @@ fn blocked_poll_auto_commits() {
     let mut consumer = log.consumer("g").subscribe(["orders"]).auto_commit(interval).open().unwrap();
     assert_eq!(consumer.poll(Duration::ZERO).unwrap().iter().count(), 1);
     assert!(consumer.try_poll().unwrap().is_empty());
-    assert_eq!(committed_offset(&consumer, "orders", 0), None);
+    assert_eq!(committed_offset(&consumer, "orders", 0), Some(0));
 
     let committed_at = Arc::new(OnceLock::new());
     let hook_committed_at = Arc::clone(&committed_at);

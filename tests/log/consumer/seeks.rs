@@ -18,14 +18,11 @@ local_and_remote!(
     seek_without_partitions_fails,
     seek_of_a_removed_member_fails,
     offset_of_an_earlier_topic_is_not_committed,
-    close_does_not_commit_the_input_of_an_aborted_transaction,
     group_does_not_start_beyond_the_end,
     reset_without_offsets_fails,
     reset_of_all_partitions_covers_added_partitions,
     seek_is_committed_after_another_client_has_moved_the_group,
     close_reports_that_a_removed_member_cannot_auto_commit,
-    poll_does_not_pass_the_input_of_an_aborted_transaction,
-    input_of_an_aborted_transaction_can_be_retried_or_skipped,
 );
 
 const PARTITION: (&str, u32) = ("t", 0);
@@ -83,9 +80,7 @@ fn every_commit_stores_every_seek(mode: Mode) {
                 Commit::Automatic => {}
                 Commit::Transactional => {
                     let mut producer = fixture.log.transactional_producer("p").open().unwrap();
-                    let transaction = producer.begin().unwrap();
-                    transaction.send_offsets(consumer.transaction_offsets()).unwrap();
-                    transaction.commit().unwrap();
+                    consumer.begin_transaction(&mut producer).unwrap().commit().unwrap();
                 }
             }
             consumer.close().unwrap();
@@ -162,46 +157,6 @@ fn close_reports_that_a_removed_member_cannot_auto_commit(mode: Mode) {
     assert!(matches!(result, Err(Error::UnknownMemberId { .. })), "{result:?}");
 }
 
-/// Returns a consumer that has read two records for a transaction, which was then aborted.
-fn abort_after_reading(fixture: &ClientFixture) -> Consumer {
-    let mut consumer = fixture.member("t").open().unwrap();
-    assert_eq!(fixture.join_and_drain(&mut consumer).len(), 2);
-    let mut producer = fixture.log.transactional_producer("p").open().unwrap();
-    let transaction = producer.begin().unwrap();
-    transaction.send_offsets(consumer.transaction_offsets()).unwrap();
-    transaction.abort().unwrap();
-    fixture.send("t", 0, 1);
-    fixture.tick();
-    consumer
-}
-
-fn poll_does_not_pass_the_input_of_an_aborted_transaction(mode: Mode) {
-    let fixture = setup(mode);
-    let mut consumer = abort_after_reading(&fixture);
-    for _ in 0..2 {
-        let error = fixture.poll(&mut consumer).unwrap_err();
-        assert!(error.to_string().contains("seek_to_committed"), "{error}");
-    }
-    consumer.seek_to_committed(All).unwrap();
-    assert_eq!(fixture.drain(&mut consumer).len(), 3);
-}
-
-fn input_of_an_aborted_transaction_can_be_retried_or_skipped(mode: Mode) {
-    for retries in [true, false] {
-        let fixture = setup(mode);
-        let mut consumer = abort_after_reading(&fixture);
-        if retries {
-            let mut producer = fixture.log.transactional_producer("p").open().unwrap();
-            let transaction = producer.begin().unwrap();
-            transaction.send_offsets(consumer.transaction_offsets()).unwrap();
-            transaction.commit().unwrap();
-        } else {
-            consumer.commit().unwrap();
-        }
-        assert_eq!(fixture.drain(&mut consumer).len(), 1);
-    }
-}
-
 fn seek_of_a_removed_member_fails(mode: Mode) {
     let fixture = setup(mode);
     let mut consumer = fixture.member("t").max_poll_interval(Duration::from_secs(3)).open().unwrap();
@@ -227,16 +182,6 @@ fn offset_of_an_earlier_topic_is_not_committed(mode: Mode) {
     }
 }
 
-fn close_does_not_commit_the_input_of_an_aborted_transaction(mode: Mode) {
-    let fixture = setup(mode);
-    let mut consumer = fixture.member("t").auto_commit(HOUR).open().unwrap();
-    assert_eq!(fixture.join_and_drain(&mut consumer).len(), 2);
-    let mut producer = fixture.log.transactional_producer("p").open().unwrap();
-    producer.begin().unwrap().send_offsets(consumer.transaction_offsets()).unwrap_err();
-    consumer.close().unwrap_err();
-    assert_eq!(committed(&fixture), Some(3));
-}
-
 fn group_does_not_start_beyond_the_end(mode: Mode) {
     let fixture = setup(mode);
     let open = |offset| fixture.log.consumer("new").subscribe(["t"]).start_offset(StartOffset::Offset(offset)).open();
@@ -246,7 +191,7 @@ fn group_does_not_start_beyond_the_end(mode: Mode) {
 
 fn reset_without_offsets_fails(mode: Mode) {
     let fixture = ClientFixture::with_topic(mode, "t", 1);
-    let mut consumer = fixture.member("t").open().unwrap();
+    let mut consumer = fixture.member("missing").open().unwrap();
     fixture.join_and_drain(&mut consumer);
     consumer.close().unwrap();
     let result = fixture.log.reset_group_offsets("g", All, OffsetResetTarget::Latest);

@@ -192,7 +192,11 @@ impl<D: Deployment> Application<D> {
             Step::Inspect => self.inspect(log, topic)?,
             Step::Watch => {
                 let mut consumer = log.consumer("dashboard").subscribe([topic]).open()?;
-                self.deployment.poll(|timeout| consumer.poll(timeout))?;
+                let polled = self.deployment.poll(|timeout| consumer.poll(timeout));
+                // This group never commits, so retention can pass the start that its first poll has stored.
+                let partition = consumer.last_error_partition().map(|failed| failed.partition);
+                let model = &self.model.topics[topic];
+                check_poll(model, &mut model.beginning(), polled, partition)?;
                 self.watchers.insert(node, consumer);
             }
             Step::Configure(setting) => {

@@ -2,7 +2,8 @@
 //!
 //! Such an `application` uses public calls with default settings, never waits for a node to be ready, and does not
 //! retry. Its `deployment` starts and stops it at any time, but a node is never down for longer than a call waits. So
-//! every call must succeed, and have the result that the `model` expects.
+//! every call must succeed, and have the result that the `model` expects. The `workers` of a second kind
+//! of application have handlers that are slow, concurrent and fallible.
 //!
 //! `TEST_SEED=17 TEST_SEED_COUNT=1` repeats one seed, and prints its steps. `SIM_KEEP_GOING=1` continues after a
 //! failure.
@@ -10,17 +11,19 @@
 mod application;
 mod deployment;
 mod model;
+mod workers;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use self::application::Application;
-use self::deployment::{Deployment, Standalone};
+use self::deployment::Standalone;
+use self::workers::Service;
 use crate::support::counts::{self, Count};
 
-fn check_seeds<D: Deployment>(count: Count) {
+fn check_seeds(count: Count, run: fn(u64)) {
     let mut failures = Vec::new();
     for seed in count.seeds() {
-        let Err(panic) = catch_unwind(AssertUnwindSafe(|| Application::<D>::new(seed).run())) else { continue };
+        let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(seed))) else { continue };
         let message = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
         println!("seed {seed} fails: {}", message.unwrap_or_default().replace('\n', " "));
         failures.push(seed);
@@ -33,11 +36,22 @@ fn check_seeds<D: Deployment>(count: Count) {
 
 #[test]
 fn standalone_log_does_what_the_readme_says() {
-    check_seeds::<Standalone>(counts::SEEDS);
+    check_seeds(counts::SEEDS, |seed| Application::<Standalone>::new(seed).run());
 }
 
 #[cfg(feature = "raft")]
 #[test]
 fn three_nodes_do_what_the_readme_says() {
-    check_seeds::<deployment::cluster::ThreeNodes>(counts::NAIVE_CLUSTER_SEEDS);
+    check_seeds(counts::NAIVE_CLUSTER_SEEDS, |seed| Application::<deployment::cluster::ThreeNodes>::new(seed).run());
+}
+
+#[test]
+fn workers_of_a_standalone_log_process_every_job() {
+    check_seeds(counts::SEEDS, |seed| Service::<Standalone>::new(seed).run());
+}
+
+#[cfg(feature = "raft")]
+#[test]
+fn workers_on_three_nodes_process_every_job() {
+    check_seeds(counts::NAIVE_CLUSTER_SEEDS, |seed| Service::<deployment::cluster::ThreeNodes>::new(seed).run());
 }

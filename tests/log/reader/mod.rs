@@ -1,6 +1,7 @@
 //! Readers: fetch order, positions and topic changes.
 
 mod bounds;
+mod ends;
 mod fetching;
 mod positions;
 mod topics;

@@ -25,9 +25,8 @@ fn markers_do_not_wait_for_the_writes_of_other_producers() {
             scope.spawn(move || {
                 for offset in 0..20 {
                     consumer.seek(("t", 0), Offset(offset)).unwrap();
-                    let transaction = producer.begin().unwrap();
+                    let transaction = consumer.begin_transaction(&mut producer).unwrap();
                     transaction.send("t", Record::new(id)).unwrap();
-                    transaction.send_offsets(consumer.transaction_offsets()).unwrap();
                     transaction.commit().unwrap();
                 }
             });

@@ -3,8 +3,8 @@
 mod atomicity;
 mod concurrency;
 mod empty;
+mod input;
 mod offset_tracking;
 mod offsets;
 mod rebuilt_state;
-mod revoked_offsets;
 mod single_partition;

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use taffrail::consumer::PartitionSelector;
+use taffrail::consumer::ConsumerTransaction;
 use taffrail::producer::TransactionalProducer;
 use taffrail::{Consumer, Offset, Timestamp};
 
@@ -16,9 +16,7 @@ use crate::support::consumers::committed_offset;
 local_and_remote!(
     committed_offsets_are_not_resent,
     aborted_or_dropped_offsets_are_resent,
-    last_commit_wins,
     commit_resends_position_after_explicit_offsets_overwrote_it,
-    seek_to_committed_replays_aborted_input,
     seek_to_committed_falls_back_to_start_offset
 );
 
@@ -45,10 +43,21 @@ fn commit_in_transaction(
 ) -> usize {
     fixture.clock.advance(Duration::from_secs(1));
     let start = fixture.now();
-    let transaction = producer.begin().unwrap();
-    transaction.send_offsets(consumer.transaction_offsets()).unwrap();
-    transaction.commit().unwrap();
+    consumer.begin_transaction(producer).unwrap().commit().unwrap();
     commits_since(fixture, start)
+}
+
+/// Returns an open transaction that has sent the consumer's offsets, because it has polled twice.
+fn send_offsets<'a>(
+    fixture: &ClientFixture,
+    producer: &'a mut TransactionalProducer,
+    consumer: &'a mut Consumer,
+) -> ConsumerTransaction<'a> {
+    let mut transaction = consumer.begin_transaction(producer).unwrap();
+    for _ in 0..2 {
+        assert_eq!(fixture.poll(&mut transaction).unwrap().len(), 1);
+    }
+    transaction
 }
 
 /// Returns the number of offsets committed between `start` and now.
@@ -66,8 +75,12 @@ fn committed_offsets_are_not_resent(mode: Mode) {
     let (fixture, mut producer, mut consumer) = setup(mode);
     assert_eq!(commit_in_transaction(&fixture, &mut producer, &mut consumer), 2);
     assert_eq!(commit_in_transaction(&fixture, &mut producer, &mut consumer), 0);
-    assert_eq!(fixture.poll(&mut consumer).unwrap().iter().count(), 1);
-    assert_eq!(commit_in_transaction(&fixture, &mut producer, &mut consumer), 1);
+    fixture.clock.advance(Duration::from_secs(1));
+    let start = fixture.now();
+    let mut transaction = consumer.begin_transaction(&mut producer).unwrap();
+    assert_eq!(fixture.poll(&mut transaction).unwrap().len(), 1);
+    transaction.commit().unwrap();
+    assert_eq!(commits_since(&fixture, start), 1);
     fixture.clock.advance(Duration::from_secs(1));
     let start = fixture.now();
     consumer.commit().unwrap();
@@ -76,44 +89,13 @@ fn committed_offsets_are_not_resent(mode: Mode) {
 
 fn aborted_or_dropped_offsets_are_resent(mode: Mode) {
     let (fixture, mut producer, mut consumer) = setup(mode);
-    let transaction = producer.begin().unwrap();
-    transaction.send_offsets(consumer.transaction_offsets()).unwrap();
-    transaction.abort().unwrap();
-    let unsent_offsets = consumer.transaction_offsets();
-    drop(unsent_offsets);
+    send_offsets(&fixture, &mut producer, &mut consumer).abort().unwrap();
     assert_eq!(commit_in_transaction(&fixture, &mut producer, &mut consumer), 2);
     seek_all(&mut consumer, 2);
-    let transaction = producer.begin().unwrap();
-    transaction.send_offsets(consumer.transaction_offsets()).unwrap();
-    drop(transaction);
+    drop(send_offsets(&fixture, &mut producer, &mut consumer));
     assert_eq!(committed_offsets(&consumer), [Some(1); 2]);
     assert_eq!(commit_in_transaction(&fixture, &mut producer, &mut consumer), 2);
     assert_eq!(committed_offsets(&consumer), [Some(2); 2]);
-}
-
-/// Runs `Consumer::commit` and a transactional commit in both orders. The consumer must treat only the later one as the
-/// committed offset.
-fn last_commit_wins(mode: Mode) {
-    for direct_commit_last in [true, false] {
-        let (_fixture, mut producer, mut consumer) = setup(mode);
-        let transaction = producer.begin().unwrap();
-        transaction.send_offsets(consumer.transaction_offsets()).unwrap();
-        seek_all(&mut consumer, 4);
-        let earlier_offset = if direct_commit_last {
-            transaction.commit().unwrap();
-            consumer.commit().unwrap();
-            1
-        } else {
-            consumer.commit().unwrap();
-            transaction.commit().unwrap();
-            4
-        };
-        // Seek back to the offset of the commit that completed first. That offset has been overwritten, so the consumer
-        // must send it again.
-        seek_all(&mut consumer, earlier_offset);
-        consumer.commit().unwrap();
-        assert_eq!(committed_offsets(&consumer), [Some(earlier_offset); 2], "{direct_commit_last}");
-    }
 }
 
 fn commit_resends_position_after_explicit_offsets_overwrote_it(mode: Mode) {
@@ -123,27 +105,6 @@ fn commit_resends_position_after_explicit_offsets_overwrote_it(mode: Mode) {
     consumer.commit_offsets((0..2).map(|partition| (("orders", partition), Offset(3)))).unwrap();
     consumer.commit().unwrap();
     assert_eq!(committed_offsets(&consumer), [Some(4); 2], "commit should restore the fetch position");
-}
-
-fn seek_to_committed_replays_aborted_input(mode: Mode) {
-    let (fixture, mut producer, mut consumer) = setup(mode);
-    assert_eq!(commit_in_transaction(&fixture, &mut producer, &mut consumer), 2);
-    let poll_twice = |consumer: &mut Consumer| {
-        let mut offsets = [0, 1].map(|_| fixture.poll_in_order(consumer).unwrap().iter().next().unwrap().offset().0);
-        offsets.sort_unstable();
-        offsets
-    };
-    assert_eq!(poll_twice(&mut consumer), [1, 1]);
-    let transaction = producer.begin().unwrap();
-    transaction.send_offsets(consumer.transaction_offsets()).unwrap();
-    transaction.abort().unwrap();
-    consumer.seek_to_committed(PartitionSelector::All).unwrap();
-    assert_eq!(poll_twice(&mut consumer), [1, 1]);
-    assert_eq!(commit_in_transaction(&fixture, &mut producer, &mut consumer), 2);
-    consumer.seek_to_committed(("orders", 1)).unwrap();
-    assert_eq!(consumer.position(("orders", 1)).unwrap().offset, Offset(2));
-    assert_eq!(commit_in_transaction(&fixture, &mut producer, &mut consumer), 0);
-    assert!(consumer.seek_to_committed("elsewhere").is_err());
 }
 
 fn seek_to_committed_falls_back_to_start_offset(mode: Mode) {

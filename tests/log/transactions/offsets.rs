@@ -9,6 +9,7 @@ use std::time::Duration;
 use taffrail::admin::OffsetResetTarget;
 use taffrail::clock::Clock;
 use taffrail::config::Durability;
+use taffrail::consumer::ConsumerTransaction;
 use taffrail::producer::TransactionalProducer;
 use taffrail::storage::Fault;
 use taffrail::{Consumer, Error, Offset, Record, TopicConfig};
@@ -20,9 +21,7 @@ use crate::support::sample;
 // Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
     output_and_offsets_commit_atomically,
-    new_owner_waits_for_pending_transaction,
     replaced_consumer_cannot_commit,
-    rejected_offsets_force_abort,
     fenced_or_timed_out_producer_commits_no_offsets,
     rejects_offsets_with_different_topic_id,
     transaction_offsets_support_manual_assignment
@@ -42,16 +41,26 @@ fn output_count(fixture: &ClientFixture) -> usize {
     fixture.drain(&mut reader).len()
 }
 
-/// Runs a transaction with one output record and the consumer's offsets.
+/// Begins a transaction, and reads all available input. The last, empty poll sends the offsets.
+fn read_input<'a>(
+    fixture: &ClientFixture,
+    producer: &'a mut TransactionalProducer,
+    consumer: &'a mut Consumer,
+) -> taffrail::Result<ConsumerTransaction<'a>> {
+    let mut transaction = consumer.begin_transaction(producer)?;
+    while !fixture.poll(&mut transaction)?.is_empty() {}
+    Ok(transaction)
+}
+
+/// Runs a transaction with all available input and one output record.
 fn run_transaction(
     fixture: &ClientFixture,
     producer: &mut TransactionalProducer,
     consumer: &mut Consumer,
     should_commit: bool,
 ) -> taffrail::Result<()> {
-    let transaction = producer.begin()?;
+    let transaction = read_input(fixture, producer, consumer)?;
     transaction.send("invoices", Record::new("result"))?;
-    transaction.send_offsets(consumer.transaction_offsets())?;
     if should_commit { transaction.commit() } else { transaction.abort() }?;
     // In a cluster, the markers are still on their way, so wait for them to be written.
     fixture.settle();
@@ -62,14 +71,12 @@ fn output_and_offsets_commit_atomically(mode: Mode) {
     let fixture = setup(mode);
     let mut consumer = fixture.member("orders").open().unwrap();
     let mut producer = fixture.log.transactional_producer("t").open().unwrap();
-    assert_eq!(fixture.join_and_drain(&mut consumer).len(), 5);
     run_transaction(&fixture, &mut producer, &mut consumer, /* should_commit */ false).unwrap();
-    assert_eq!((output_count(&fixture), committed_offset(&consumer, "orders", 0)), (0, None));
+    assert_eq!((output_count(&fixture), committed_offset(&consumer, "orders", 0)), (0, Some(0)));
     run_transaction(&fixture, &mut producer, &mut consumer, /* should_commit */ true).unwrap();
     assert_eq!((output_count(&fixture), committed_offset(&consumer, "orders", 0)), (1, Some(5)));
     // Both the output and the offsets survive a crash.
     fixture.send("orders", 0, 1);
-    assert_eq!(fixture.drain(&mut consumer).len(), 1);
     run_transaction(&fixture, &mut producer, &mut consumer, /* should_commit */ true).unwrap();
     let fixture = fixture.crash_and_reopen(1);
     fixture.expire_crashed_members();
@@ -81,85 +88,38 @@ fn output_and_offsets_commit_atomically(mode: Mode) {
     assert_eq!(next.assignment().len(), 1);
 }
 
-/// A partition's new owner does not read while a transaction has pending offsets for that partition. Dropping the
-/// transaction discards those offsets.
-fn new_owner_waits_for_pending_transaction(mode: Mode) {
-    let fixture = setup(mode);
-    let mut consumer = fixture.member("orders").open().unwrap();
-    let mut producer = fixture.log.transactional_producer("t").open().unwrap();
-    fixture.join_and_drain(&mut consumer);
-    for is_committed in [false, true] {
-        let transaction = producer.begin().unwrap();
-        transaction.send_offsets(consumer.transaction_offsets()).unwrap();
-        drop(consumer);
-        let mut other = fixture.member("orders").open().unwrap();
-        assert_eq!(fixture.join_and_drain(&mut other).len(), 0, "the committed offset is still unstable");
-        assert_eq!(fixture.poll_for(&mut [&mut other], 3)[0].len(), 0);
-        if is_committed {
-            transaction.commit().unwrap();
-        } else {
-            drop(transaction);
-        }
-        let received = fixture.poll_for(&mut [&mut other], 3);
-        assert_eq!(received[0].len(), if is_committed { 0 } else { 5 });
-        consumer = other;
-    }
-}
-
 fn replaced_consumer_cannot_commit(mode: Mode) {
     let fixture = setup(mode);
     let mut old = fixture.member("orders").max_poll_interval(Duration::from_secs(10)).open().unwrap();
     let mut producer = fixture.log.transactional_producer("t").open().unwrap();
-    fixture.join_and_drain(&mut old);
+    let mut transaction = old.begin_transaction(&mut producer).unwrap();
+    assert!(!fixture.poll(&mut transaction).unwrap().is_empty());
+    transaction.send("invoices", Record::new("result")).unwrap();
     let mut new = fixture.member("orders").open().unwrap();
     fixture.join_and_drain(&mut new);
     assert_eq!(fixture.poll_for(&mut [&mut new], 30)[0].len(), 5, "the old member should have been removed");
-    let result = run_transaction(&fixture, &mut producer, &mut old, /* should_commit */ true);
+    let result = transaction.commit();
     assert!(matches!(result, Err(Error::UnknownMemberId { .. } | Error::FencedMemberEpoch { .. })), "{result:?}");
-    assert_eq!((output_count(&fixture), committed_offset(&new, "orders", 0)), (0, None));
+    assert_eq!((output_count(&fixture), committed_offset(&new, "orders", 0)), (0, Some(0)));
+    new.seek_to_committed("orders").unwrap();
     run_transaction(&fixture, &mut producer, &mut new, /* should_commit */ true).unwrap();
     assert_eq!((output_count(&fixture), committed_offset(&new, "orders", 0)), (1, Some(5)));
-}
-
-fn rejected_offsets_force_abort(mode: Mode) {
-    let fixture = setup(mode);
-    let mut consumer = fixture.member("orders").auto_commit(Duration::from_secs(5)).open().unwrap();
-    let mut producer = fixture.log.transactional_producer("t").open().unwrap();
-    fixture.join_and_drain(&mut consumer);
-    let transaction = producer.begin().unwrap();
-    let result = transaction.send_offsets(consumer.transaction_offsets());
-    assert!(matches!(result, Err(Error::InvalidConfig { setting: "auto_commit", .. })), "{result:?}");
-    let result = transaction.send("invoices", Record::new("result"));
-    assert!(matches!(result, Err(Error::TransactionAbortable { .. })), "{result:?}");
-    let result = transaction.commit();
-    assert!(matches!(result, Err(Error::TransactionAbortable { .. })), "{result:?}");
-    assert_eq!(output_count(&fixture), 0);
-    // The next transaction is unaffected.
-    let transaction = producer.begin().unwrap();
-    transaction.send("invoices", Record::new("result")).unwrap();
-    transaction.commit().unwrap();
-    assert_eq!(output_count(&fixture), 1);
 }
 
 fn fenced_or_timed_out_producer_commits_no_offsets(mode: Mode) {
     let fixture = setup(mode);
     let mut consumer = fixture.member("orders").open().unwrap();
     let mut producer = fixture.log.transactional_producer("t").open().unwrap();
-    fixture.join_and_drain(&mut consumer);
-    let transaction = producer.begin().unwrap();
-    transaction.send_offsets(consumer.transaction_offsets()).unwrap();
+    let transaction = read_input(&fixture, &mut producer, &mut consumer).unwrap();
     let mut successor = fixture.log.transactional_producer("t").open().unwrap();
-    let result = transaction.send_offsets(consumer.transaction_offsets());
-    assert!(result.is_err(), "{result:?}");
-    assert!(transaction.commit().is_err());
-    assert_eq!(committed_offset(&consumer, "orders", 0), None);
+    let result = transaction.commit();
+    assert!(matches!(result, Err(Error::ProducerFenced { .. })), "{result:?}");
+    assert_eq!(committed_offset(&consumer, "orders", 0), Some(0));
     run_transaction(&fixture, &mut successor, &mut consumer, /* should_commit */ true).unwrap();
     assert_eq!(committed_offset(&consumer, "orders", 0), Some(5));
-    let transaction = successor.begin().unwrap();
     fixture.send("orders", 0, 1);
-    fixture.drain(&mut consumer);
-    transaction.send_offsets(consumer.transaction_offsets()).unwrap();
-    fixture.poll_for(&mut [&mut consumer], 70);
+    let transaction = read_input(&fixture, &mut successor, &mut consumer).unwrap();
+    fixture.poll_for(&mut [], 70);
     let result = transaction.commit();
     assert!(matches!(result, Err(Error::TransactionTimedOut { .. })), "{result:?}");
     fixture.tick();
@@ -176,18 +136,16 @@ fn rejects_offsets_with_different_topic_id(mode: Mode) {
     }
     let mut consumer = fixture.log.consumer("h").assign([("orders", 0)]).open().unwrap();
     let mut producer = fixture.log.transactional_producer("t").open().unwrap();
-    assert_eq!(fixture.drain(&mut consumer).len(), 5);
     let mut other_producer = other_fixture.log.transactional_producer("t").open().unwrap();
-    let result = run_transaction(&other_fixture, &mut other_producer, &mut consumer, /* should_commit */ true);
+    let result = run_transaction(&fixture, &mut other_producer, &mut consumer, /* should_commit */ true);
     assert!(matches!(result, Err(Error::UnknownTopic { .. })), "{result:?}");
-    let offsets = consumer.transaction_offsets();
+    let mut transaction = consumer.begin_transaction(&mut producer).unwrap();
+    assert!(!fixture.poll(&mut transaction).unwrap().is_empty());
     fixture.log.delete_topic("orders").unwrap();
     fixture.create_topic("orders", 1);
-    let transaction = producer.begin().unwrap();
-    let result = transaction.send_offsets(offsets);
-    assert!(matches!(result, Err(Error::UnknownTopic { .. })), "{result:?}");
-    transaction.abort().unwrap();
-    assert!(fixture.log.describe_group("h").is_err(), "nothing was committed");
+    let result = transaction.commit();
+    assert!(matches!(result, Ok(()) | Err(Error::UnknownTopic { .. })), "{result:?}");
+    assert_eq!(committed_offset(&consumer, "orders", 0), None);
 }
 
 /// A consumer with a manual assignment can commit for a group without members.
@@ -195,7 +153,6 @@ fn transaction_offsets_support_manual_assignment(mode: Mode) {
     let fixture = setup(mode);
     let mut consumer = fixture.log.consumer("h").assign([("orders", 0)]).open().unwrap();
     let mut producer = fixture.log.transactional_producer("t").open().unwrap();
-    assert_eq!(fixture.drain(&mut consumer).len(), 5);
     run_transaction(&fixture, &mut producer, &mut consumer, /* should_commit */ true).unwrap();
     assert_eq!(committed_offset(&consumer, "orders", 0), Some(5));
     fixture.log.reset_group_offsets("h", "orders", OffsetResetTarget::Offset(Offset(2))).unwrap();
@@ -211,8 +168,9 @@ fn timers_do_not_spin_while_a_marker_waits() {
     fixture.join_and_drain(&mut consumer);
     let builder = fixture.log.transactional_producer("t").transaction_timeout(Duration::from_secs(1));
     let mut producer = builder.open().unwrap();
-    let transaction = producer.begin().unwrap();
-    transaction.send_offsets(consumer.transaction_offsets()).unwrap();
+    let mut input = fixture.member("invoices").open().unwrap();
+    fixture.send("invoices", 0, 1);
+    let transaction = read_input(&fixture, &mut producer, &mut input).unwrap();
     let config = fixture.log.describe_topic("__consumer_offsets").unwrap().config;
     let config = config.flush_interval(Duration::from_secs(60)).checkpoint_interval(Duration::from_secs(60));
     fixture.log.set_topic_config("__consumer_offsets", config).unwrap();
@@ -266,7 +224,7 @@ fn assert_atomic_at_every_operation(durability: Durability, restart: fn(ClientFi
         fixture.send("orders", 0, 5);
         let mut consumer = fixture.member("orders").open().unwrap();
         let mut producer = fixture.log.transactional_producer("t").open().unwrap();
-        fixture.join_and_drain(&mut consumer);
+        consumer.seek(("orders", 0), Offset(0)).unwrap();
 
         let stop = fixture.storage.operation_count() + step;
         fixture.storage.fail_from(stop, Fault::Io);

@@ -95,19 +95,17 @@ fn copy(log: &Log, name: &str, commits: &AtomicU32) {
     let mut consumer = log.consumer(name).subscribe(["input"]).open().unwrap();
     let mut ended = 0;
     while ended < PARTITIONS {
-        let records = consumer.poll(WATCHDOG).unwrap();
         if commits.load(Ordering::Relaxed).is_multiple_of(4) {
             let transaction = producer.begin().unwrap();
             transaction.send(name, Record::new("aborted")).unwrap().wait().unwrap();
             transaction.abort().unwrap();
         }
-        let transaction = producer.begin().unwrap();
-        for record in &records {
+        let mut transaction = consumer.begin_transaction(&mut producer).unwrap();
+        for record in &transaction.poll(WATCHDOG).unwrap() {
             let value = record.value_str().unwrap();
             transaction.send(name, Record::new(value).partition(record.partition())).unwrap();
             ended += u32::from(value == END);
         }
-        transaction.send_offsets(consumer.transaction_offsets()).unwrap();
         transaction.commit().unwrap();
         commits.fetch_add(1, Ordering::Relaxed);
     }

@@ -204,11 +204,20 @@ impl World {
         let Some(tier) = &mut self.tier else { return };
         tier.faults.clear();
         tier.faults.is_enabled = false;
-        tier.faults.errors_allowed = false;
         let longest_backoff = Duration::from_secs(5);
         self.advance_clock(longest_backoff);
         run_until_idle(self.log(), &self.clock);
         self.expect_offsets_download();
+        // A poll that has records leaves an error to the next poll, however much later that comes.
+        for index in 0..self.readers.len() {
+            self.poll_reader(index);
+        }
+        for group_index in 0..self.groups.len() {
+            for member_index in (0..self.groups[group_index].members.len()).rev() {
+                self.poll_member(group_index, member_index);
+            }
+        }
+        self.tier.as_mut().unwrap().faults.errors_allowed = false;
         self.check_invariants();
     }
 }

@@ -53,6 +53,8 @@ async fn commit_offsets(groups: Coordinator, request: OffsetCommitRequest) -> Re
         Command::ResetOffsets { group: request.group_id, offsets }
     } else if request.creates_group {
         Command::CreateGroup { group: request.group_id, offsets }
+    } else if request.keeps_existing {
+        Command::InitializeOffsets { group: request.group_id, offsets }
     } else {
         let member = member(request.generation_id_or_member_epoch, request.member_id, request.group_instance_id);
         Command::CommitOffsets { group: request.group_id, member, offsets, producer: None }

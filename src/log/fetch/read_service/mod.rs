@@ -366,3 +366,12 @@ fn find_offset(partition: &Partition, spec: OffsetSpec, isolation: IsolationLeve
         },
     }
 }
+
+/// Returns `true` if `error` says that a position is not in the leader's log. The log of a later leader may have it.
+pub(crate) fn is_beyond_log(error: &Error) -> bool {
+    match error {
+        Error::OffsetOutOfRange { requested, log_end_offset, .. } => requested > log_end_offset,
+        Error::LogTruncation { .. } => true,
+        _ => false,
+    }
+}

@@ -148,10 +148,19 @@ impl GroupCoordinator {
         let Some(transactional_id) = &request.transactional_id else { return Ok(()) };
         let Some(verifier) = self.txn_verifier.get().and_then(Weak::upgrade) else { return Ok(()) };
         let deadline = self.env.api_deadline();
+        let partition = self.offsets_partition(group, deadline).await?;
+        verifier.verify(transactional_id, *producer, &[partition], deadline).await
+    }
+
+    /// Returns the partition that stores the offsets of `group`. Creates its topic if necessary.
+    pub(crate) async fn offsets_partition(
+        &self,
+        group: &str,
+        deadline: MonotonicTime,
+    ) -> Result<(TopicId, TopicPartition)> {
         let topic = self.runtime.state_topic(deadline).await?;
         let index = shard_index(group, topic.routes.len());
-        let partition = (topic.id, TopicPartition::from((OFFSETS_TOPIC, index)));
-        verifier.verify(transactional_id, *producer, &[partition], deadline).await
+        Ok((topic.id, TopicPartition::from((OFFSETS_TOPIC, index))))
     }
 
     /// Shortens the session timeout in a heartbeat response, so that the member stops using its partitions before a
@@ -410,6 +419,7 @@ impl GroupRequest {
             | Command::CommitOffsets { group, .. }
             | Command::FetchOffsets { group, .. }
             | Command::CreateGroup { group, .. }
+            | Command::InitializeOffsets { group, .. }
             | Command::ResetOffsets { group, .. }
             | Command::DeleteOffsets { group, .. }
             | Command::DeleteGroup { group }
@@ -423,6 +433,7 @@ impl GroupRequest {
         match &self.command {
             Command::CommitOffsets { offsets, .. }
             | Command::CreateGroup { offsets, .. }
+            | Command::InitializeOffsets { offsets, .. }
             | Command::ResetOffsets { offsets, .. } => offsets,
             _ => &[],
         }

@@ -59,6 +59,34 @@ pub(super) fn create_group(
     Ok((events, Reply::Done))
 }
 
+/// This needs no member identity, because it cannot undo anything that a member has committed.
+pub(super) fn initialize_offsets(
+    state: &GroupCoordinatorShard,
+    now: ClockReading,
+    group: &str,
+    mut offsets: Vec<(TopicPartition, OffsetAndMetadata)>,
+) -> CommandResult {
+    check_group_id(group)?;
+    // As for a new group, the size limit of a commit does not apply.
+    for offset in offsets.chunks(1) {
+        check_offsets(group, offset)?;
+    }
+    if let Some(entry) = state.group(group) {
+        offsets.retain(|(partition, _)| !has_offset(state, entry, partition));
+    }
+    Ok((commit_events(state, now, group, offsets), Reply::Done))
+}
+
+/// Returns whether the group has a pending offset for `partition`, or a committed one at which a consumer would start.
+fn has_offset(state: &GroupCoordinatorShard, entry: &GroupEntry, partition: &TopicPartition) -> bool {
+    if entry.offsets.is_pending(partition) {
+        return true;
+    }
+    let Some(committed) = entry.offsets.get(partition) else { return false };
+    let is_of_current_topic = state.current_topic_id(&partition.topic).is_none_or(|id| committed.applies_to(id));
+    is_of_current_topic && committed.value.negative_offset.is_none()
+}
+
 pub(super) fn reset(
     state: &GroupCoordinatorShard,
     now: ClockReading,

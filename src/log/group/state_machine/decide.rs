@@ -34,6 +34,7 @@ pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, comma
             commits::fetch(state, &group, partitions, require_stable)
         }
         Command::CheckFetcher { group, member } => commits::check_fetcher(state, &group, &member),
+        Command::InitializeOffsets { group, offsets } => commits::initialize_offsets(state, now, &group, offsets),
         Command::CreateGroup { group, offsets } => commits::create_group(state, now, &group, offsets),
         Command::ResetOffsets { group, offsets } => commits::reset(state, now, &group, offsets),
         Command::DeleteOffsets { group, partitions } => commits::delete_offsets(state, &group, &partitions),

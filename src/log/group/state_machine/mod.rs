@@ -120,11 +120,11 @@ pub(crate) use codec::{decode_partitions, encode_partitions};
 pub(crate) use member::{AssignmentChanges, DEFAULT_MAX_POLL_INTERVAL, MemberConfig, MemberStateMachine};
 pub(crate) use offsets::{CommittedOffsets, OffsetAndMetadata, OffsetCommit};
 pub(crate) use partition_set::PartitionSet;
-pub use protocol::{Assignor, GroupProtocol, GroupState, TransactionOffsets};
+pub use protocol::{Assignor, GroupProtocol, GroupState};
 pub(crate) use protocol::{
     ClientHeartbeat, Epoch, GroupSnapshot, GroupSummary, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse,
     MemberDescription, MemberDetails, MemberIdentity, MemberReport, OffsetsOwner, ReconciliationPhase, Subscription,
-    TxnOffsetsStatus,
+    TransactionOffsets,
 };
 pub(crate) use reconcile::CurrentAssignment;
 pub(crate) use state::GroupCoordinatorShard;
@@ -178,6 +178,8 @@ pub(crate) enum Command {
     CheckFetcher { group: String, member: MemberIdentity },
     /// Creates a group that starts at `offsets`. Does nothing if the group exists.
     CreateGroup { group: String, offsets: Vec<(TopicPartition, OffsetAndMetadata)> },
+    /// Stores the offsets of those partitions that have neither a committed nor a pending one.
+    InitializeOffsets { group: String, offsets: Vec<(TopicPartition, OffsetAndMetadata)> },
     /// Overwrites offsets of an empty group.
     ResetOffsets { group: String, offsets: Vec<(TopicPartition, OffsetAndMetadata)> },
     /// Deletes offsets of topics that no member subscribes to.

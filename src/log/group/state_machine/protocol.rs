@@ -2,7 +2,6 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use super::offsets::OffsetAndMetadata;
@@ -188,11 +187,9 @@ pub(crate) struct MemberIdentity {
 
 /// A consumer's offsets and group membership, to be committed as part of a transaction.
 ///
-/// Created by [`Consumer::transaction_offsets`](crate::Consumer::transaction_offsets). Corresponds to the arguments of
-/// Kafka's `sendOffsetsToTransaction` (KIP-447).
-#[derive(Clone)]
-#[must_use = "the offsets are not committed unless they are sent to a transaction"]
-pub struct TransactionOffsets {
+/// Corresponds to the arguments of Kafka's `sendOffsetsToTransaction` (KIP-447).
+#[derive(Debug)]
+pub(crate) struct TransactionOffsets {
     pub(crate) group: String,
     /// `None` if the partitions were assigned manually.
     pub(crate) member: Option<MemberIdentity>,
@@ -204,20 +201,6 @@ pub struct TransactionOffsets {
     pub(crate) offsets: Vec<(TopicPartition, OffsetAndMetadata)>,
     /// The topic id of each entry in `offsets`.
     pub(crate) topic_ids: Vec<TopicId>,
-    /// Whether the consumer uses auto-commit, which is incompatible with transactions.
-    pub(crate) auto_commit: bool,
-    /// A partition that was revoked or lost before the offsets consumed from it were committed.
-    pub(crate) revoked_before_commit: Option<TopicPartition>,
-    pub(crate) status: TxnOffsetsStatus,
-}
-
-impl fmt::Debug for TransactionOffsets {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TransactionOffsets")
-            .field("group", &self.group)
-            .field("partitions", &self.offsets.len())
-            .finish_non_exhaustive()
-    }
 }
 
 /// The group member from which [`TransactionOffsets`] were taken.
@@ -229,54 +212,6 @@ pub(crate) trait OffsetsOwner: Send + Sync + fmt::Debug {
     /// Waits until the member has a newer identity than `stale`, and returns it. Returns `None` if there is none by
     /// `deadline`, or if the member has released a partition since the offsets were taken.
     fn next_identity(&self, stale: &MemberIdentity, deadline: MonotonicTime) -> Option<MemberIdentity>;
-}
-
-/// Shared state through which a consumer learns the outcome of its [`TransactionOffsets`]. The initial value, 0, means
-/// that there is no outcome yet.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct TxnOffsetsStatus(Arc<AtomicU8>);
-
-impl TxnOffsetsStatus {
-    const REJECTED: u8 = 1;
-    const ABORTED: u8 = 2;
-    const ACCEPTED: u8 = 3;
-    const COMMITTED: u8 = 4;
-
-    /// Records that the offsets were rejected, so the transaction can only be aborted.
-    pub(crate) fn mark_rejected(&self) {
-        self.0.store(Self::REJECTED, Ordering::Release);
-    }
-
-    /// Records that the offsets were added to a transaction, which may still abort.
-    pub(crate) fn mark_accepted(&self) {
-        self.0.store(Self::ACCEPTED, Ordering::Release);
-    }
-
-    pub(crate) fn mark_committed(&self) {
-        self.0.store(Self::COMMITTED, Ordering::Release);
-    }
-
-    /// Records that the transaction has ended, and is not known to have committed.
-    pub(crate) fn mark_aborted(&self) {
-        self.0.store(Self::ABORTED, Ordering::Release);
-    }
-
-    pub(crate) fn is_aborted(&self) -> bool {
-        self.0.load(Ordering::Acquire) == Self::ABORTED
-    }
-
-    pub(crate) fn is_rejected(&self) -> bool {
-        self.0.load(Ordering::Acquire) == Self::REJECTED
-    }
-
-    /// Returns whether the offsets were added to a transaction that is open or has committed.
-    pub(crate) fn is_accepted(&self) -> bool {
-        self.0.load(Ordering::Acquire) >= Self::ACCEPTED
-    }
-
-    pub(crate) fn is_committed(&self) -> bool {
-        self.0.load(Ordering::Acquire) == Self::COMMITTED
-    }
 }
 
 /// The state of a consumer group.
