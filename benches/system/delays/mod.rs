@@ -6,6 +6,7 @@
 //! ratio that grows with the callers or the partitions shows work that is done in a row.
 
 mod calls;
+mod loops;
 mod network;
 mod steps;
 mod syncs;
@@ -21,11 +22,12 @@ use taffrail::{InProcessNetwork, Log, NodeId};
 
 type Part = fn(&Arguments) -> Result<()>;
 
-const PARTS: [(&str, Part); 8] = [
+const PARTS: [(&str, Part); 9] = [
     ("writes", calls::writes),
     ("transactions", calls::transactions),
     ("lookups", calls::lookups),
     ("groups", calls::groups),
+    ("loops", loops::loops),
     ("clients", calls::clients),
     ("admin", calls::admin),
     ("log", steps::log),

@@ -16,6 +16,12 @@ use super::EVENT_BYTES;
 
 pub(super) const POLL_TIMEOUT: Duration = Duration::from_millis(50);
 
+/// The highest rate at which a group has the default settings.
+const MAX_MODERATE_RATE: u32 = 10_000;
+/// The `max_poll_records` of a group at higher rates. Its commits then wait in the same queues as the events, so one
+/// commit for every 500 events would limit it to a fraction of the rate.
+const HIGH_RATE_POLL_RECORDS: usize = 50_000;
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rate {
     PerSecond(u32),
@@ -60,7 +66,11 @@ impl Load {
 
     /// Opens a group, and waits until it has read a first record from each partition.
     pub(super) fn open_group(&self, log: &Log, name: &str) -> Result<Consumer> {
-        let mut consumer = log.consumer(name).subscribe([TOPIC]).open()?;
+        let mut builder = log.consumer(name).subscribe([TOPIC]);
+        if !matches!(self.rate, Rate::PerSecond(rate) if rate <= MAX_MODERATE_RATE) {
+            builder = builder.max_poll_records(HIGH_RATE_POLL_RECORDS);
+        }
+        let mut consumer = builder.open()?;
         let driver = Driver { total: u64::from(self.partitions).into(), ..Driver::start(*self) };
         driver.consume(&mut consumer, |_, _| ())?;
         Ok(consumer)
@@ -134,10 +144,12 @@ impl Driver {
         Ok(Some(records))
     }
 
-    /// Reads all events of [`send_timed`], and calls `receive` with the send time and the arrival time of each.
+    /// Reads all events of [`send_timed`] with the README's loop, which commits after each poll. Calls `receive` with
+    /// the send time of each event, and the time at which it was committed.
     pub(super) fn consume(&self, consumer: &mut Consumer, mut receive: impl FnMut(Duration, Duration)) -> Result<()> {
         let mut received = 0;
         while let Some(records) = self.poll(consumer, received)? {
+            consumer.commit()?;
             let now = self.now();
             for record in &records {
                 received += 1;

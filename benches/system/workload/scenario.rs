@@ -249,6 +249,7 @@ impl<'a> Group<'a> {
 
     fn read_to_end(mut self, progress: &Progress) -> Result<ByPhase<Latencies>> {
         self.read_while(progress, || true)?;
+        self.consumer.commit()?;
         self.consumer.close()?;
         Ok(self.latencies)
     }
