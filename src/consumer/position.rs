@@ -22,8 +22,7 @@ use crate::types::{Offset, ParseError, Timestamp, named_variants, serde_as_text}
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum StartOffset {
-    /// The log start offset at the time of the first fetch or commit. This is the default, whereas Kafka defaults to
-    /// `latest`.
+    /// The log start offset at the time of the first poll. This is the default, whereas Kafka defaults to `latest`.
     #[default]
     Earliest,
     /// The offset after the last visible record, so that only new records are read.

@@ -8,7 +8,8 @@ use super::fetcher::Fetcher;
 use super::processing::{Obstacle, ObstacleAlert, PendingRecord, ProcessingTracker};
 use super::subscription_state::{Stall, StallPhase, TopicPartitionState};
 use crate::clock::MonotonicTime;
-use crate::error::{Error, Result};
+use crate::error::Result;
+use crate::log::runtime::next_deadline::earlier;
 use crate::util::trace;
 
 /// A shorter stall is ordinary backpressure, and causes no warning.
@@ -40,9 +41,7 @@ impl ProcessingManager {
 
     /// Returns the tracker of a partition for which the current poll has fetched `records`.
     pub(super) fn tracker(&mut self, fetcher: &mut Fetcher, records: &PartitionRecords) -> Result<ProcessingTracker> {
-        let Some(index) = fetcher.assignment().index_of(records.topic(), records.partition()) else {
-            return Err(Error::Internal { reason: "a poll has fetched records from a partition that is not assigned" });
-        };
+        let index = fetcher.index_of(records.topic(), records.partition())?;
         let state = fetcher.assignment_mut().state_mut(index);
         let tracker = state.processing.get_or_insert_with(|| ProcessingTracker::new(Arc::clone(&self.alert)));
         // A tracker with unconfirmed records is listed already.
@@ -127,7 +126,7 @@ impl ProcessingManager {
             StallPhase::Long => stall.since.after(self.max_stall),
             StallPhase::Expired | StallPhase::Dropped => return,
         };
-        self.next_check = Some(self.next_check.map_or(phase_end, |time| time.min(phase_end)));
+        self.next_check = earlier(self.next_check, Some(phase_end));
     }
 }
 

@@ -312,7 +312,7 @@ impl TransactionalProducer {
     }
 
     /// Calls `send`, unless the transaction has failed. An error fails the transaction.
-    fn try_send<T>(&self, send: impl FnOnce(&Producer) -> Result<T>) -> Result<T> {
+    fn send_in_transaction<T>(&self, send: impl FnOnce(&Producer) -> Result<T>) -> Result<T> {
         let result = match self.txn_manager.check_not_failed() {
             Ok(()) => self.txn_manager.fail_on_error(send(&self.producer)),
             Err(error) => Err(error),
@@ -377,15 +377,14 @@ impl TransactionalProducer {
         partitions
     }
 
-    /// Adds all partitions that have an open batch to the transaction in one request.
-    fn add_pending_partitions(&self) -> Result<()> {
-        let partitions = self.pending_partitions();
+    /// Adds partitions that have an open batch to the transaction in one request.
+    fn add_pending_partitions(&self, partitions: &[TxnPartition]) -> Result<()> {
         // Each partition is otherwise added when its batch is appended. For a single partition, adding it here would
         // save no request.
         if partitions.len() < 2 {
             return Ok(());
         }
-        self.txn_manager.add_partitions(self.node(), self.txn_manager.producer(), &partitions)
+        self.txn_manager.add_partitions(self.node(), self.txn_manager.producer(), partitions)
     }
 
     /// Starts to write the remaining records, so that they become durable while the offsets of `group` are stored.
@@ -398,7 +397,7 @@ impl TransactionalProducer {
             partitions.extend(pending.iter().map(TxnPartition::name));
             let identity = self.txn_manager.prepare_implicit_add()?;
             self.node().txn_client().add_partitions(&self.txn_manager.id, identity, &partitions)?;
-            self.add_pending_partitions()?;
+            self.add_pending_partitions(&pending)?;
         }
         self.producer.accumulator.start_flush();
         Ok(())
@@ -437,7 +436,7 @@ impl TransactionalProducer {
     /// Writes the transaction's remaining records, and waits until all of them are durable, except for a sole batch.
     fn flush(&mut self) -> Result<()> {
         self.append_sole_batch();
-        self.add_pending_partitions()?;
+        self.add_pending_partitions(&self.pending_partitions())?;
         self.producer.flush()
     }
 
@@ -598,7 +597,7 @@ impl Transaction<'_> {
     /// Returns the same errors as [`Producer::send`], or [`Error::TransactionAbortable`] if the transaction has already
     /// failed. After any error, the transaction can only be aborted.
     pub fn send<'r>(&self, topic: &str, record: impl Borrow<Record<'r>>) -> Result<Delivery> {
-        self.producer.try_send(|producer| producer.send(topic, record))
+        self.producer.send_in_transaction(|producer| producer.send(topic, record))
     }
 
     /// Sends a record as part of the transaction, like [`Producer::send_with_callback`].
@@ -615,7 +614,7 @@ impl Transaction<'_> {
         record: impl Borrow<Record<'r>>,
         callback: impl FnOnce(Result<RecordMetadata>) + Send + 'static,
     ) -> Result<()> {
-        self.producer.try_send(|producer| producer.send_with_callback(topic, record, callback))
+        self.producer.send_in_transaction(|producer| producer.send_with_callback(topic, record, callback))
     }
 
     /// Adds a consumer's offsets to the transaction. After an error, the transaction can only be aborted.

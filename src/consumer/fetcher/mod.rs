@@ -307,7 +307,7 @@ impl Fetcher {
         Ok(())
     }
 
-    fn index_of(&self, topic: &str, partition_index: u32) -> Result<usize> {
+    pub(super) fn index_of(&self, topic: &str, partition_index: u32) -> Result<usize> {
         self.assignment
             .index_of(topic, partition_index)
             .ok_or_else(|| self.not_assigned_error(topic, Some(partition_index)))
@@ -1044,12 +1044,7 @@ impl Fetcher {
     /// Advances past the records that the poll has room for, and keeps the others as the partition's remainder.
     fn split(&mut self, index: usize, splitter: FetchSplitter, collector: &FetchCollector) -> TurnOutcome {
         if !collector.has_room_for(splitter.size_bytes()) {
-            let state = self.assignment.state_mut(index);
-            match state.fetch_target() {
-                // Reading the batch again is cheap, and keeping it would keep its segment on disk.
-                Target::Local(_) => state.prefetch.buffered = None,
-                Target::Remote(_) | Target::NoLeader => self.keep_remainder(index, splitter),
-            }
+            self.postpone(index, splitter);
             return TurnOutcome::NoRoom;
         }
         let max_records = collector.remaining_records();
@@ -1058,16 +1053,25 @@ impl Fetcher {
             None => splitter.split(max_records),
         };
         if let Some(remainder) = remainder {
-            let state = self.assignment.state_mut(index);
-            let is_beyond_end = state.end_offset != EndOffset::Unknown && part.records().count() < max_records;
-            if is_beyond_end && matches!(state.fetch_target(), Target::Local(_)) {
+            let has_reached_end = part.records().count() < max_records;
+            if self.assignment.states()[index].end_offset != EndOffset::Unknown && has_reached_end {
                 // A `poll_to_end` loop never returns these records, and the next poll may be a long time away.
-                state.prefetch.buffered = None;
+                self.postpone(index, remainder);
             } else {
                 self.keep_remainder(index, remainder);
             }
         }
         self.advance_position(index, part, collector)
+    }
+
+    /// Leaves fetched records to a later poll. They are kept in memory only if they came from another node.
+    fn postpone(&mut self, index: usize, records: FetchSplitter) {
+        let state = self.assignment.state_mut(index);
+        match state.fetch_target() {
+            // Reading the records again is cheap, and keeping them would keep their segment on disk.
+            Target::Local(_) => state.prefetch.buffered = None,
+            Target::Remote(_) | Target::NoLeader => self.keep_remainder(index, records),
+        }
     }
 
     fn keep_remainder(&mut self, index: usize, remainder: FetchSplitter) {

@@ -144,7 +144,7 @@ impl ProcessingTracker {
         });
     }
 
-    /// Records that a pending record was dropped. Does nothing if the record is done.
+    /// Records that a pending record was dropped before it was done.
     fn mark_dropped(&self, number: u64) {
         self.update(|state| {
             if let Some(record) = state.unfinished.get_mut(&number) {

@@ -67,24 +67,28 @@ use crate::record::Record;
 pub struct PendingRecord {
     record: ConsumerRecord,
     tracker: ProcessingTracker,
-    /// Identifies the record in `tracker`.
-    number: u64,
+    /// Identifies the record in `tracker`, until the record is done.
+    number: Option<u64>,
 }
 
 impl PendingRecord {
     pub(super) const fn new(record: ConsumerRecord, tracker: ProcessingTracker, number: u64) -> Self {
-        Self { record, tracker, number }
+        Self { record, tracker, number: Some(number) }
     }
 
     /// Marks the record as processed. This does no I/O: the consumer's next commit stores the progress.
-    pub fn done(self) {
-        self.tracker.mark_done(self.number);
+    pub fn done(mut self) {
+        if let Some(number) = self.number.take() {
+            self.tracker.mark_done(number);
+        }
     }
 }
 
 impl Drop for PendingRecord {
     fn drop(&mut self) {
-        self.tracker.mark_dropped(self.number);
+        if let Some(number) = self.number {
+            self.tracker.mark_dropped(number);
+        }
     }
 }
 
