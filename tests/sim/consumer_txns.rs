@@ -328,6 +328,7 @@ impl World {
     pub(super) fn on_consumer_txn_end(&mut self, txn_index: usize, consumer: Consumer, end: TxnEnd<'_>) {
         let (group_index, member_index) = self.member_of(txn_index).unwrap();
         self.groups[group_index].members[member_index].return_consumer(consumer);
+        self.observe_skips_in_deleted_topics(group_index, member_index);
         match end {
             TxnEnd::Commit(Ok(())) => self.on_input_committed(group_index, member_index, txn_index),
             TxnEnd::Commit(Err(error)) if self.model.transactions[txn_index].state != TxnState::Aborted => {
@@ -344,6 +345,29 @@ impl World {
         }
         self.track_membership(group_index, member_index);
         self.check_assignment(group_index, member_index);
+    }
+
+    /// Records how far the transaction's polls had moved in the topics that have been deleted since. The skipped
+    /// offsets cannot be read any more, so only the range of each position is checked.
+    fn observe_skips_in_deleted_topics(&mut self, group_index: usize, member_index: usize) {
+        let skipped: Vec<_> = self.member_txn(group_index, member_index).skip_limits.keys().cloned().collect();
+        for name in skipped {
+            let member = &self.groups[group_index].members[member_index];
+            let Some(assigned) = member.assignment.get(&(name.topic.clone(), name.partition)) else { continue };
+            if self.partition(&name.topic, assigned.topic, name.partition).is_some() {
+                continue;
+            }
+            let Some(span) = self.unobserved_position(group_index, member_index, &name) else { continue };
+            let member = &mut self.groups[group_index].members[member_index];
+            // An abort moves a partition with input back, which `on_input_aborted` checks.
+            if member.unprocessed_start(&name).is_some() {
+                continue;
+            }
+            let Ok(position) = member.consumer().position(&name) else { continue };
+            let offset = position.offset.0;
+            assert!(span.contains(offset), "{member} is at {offset} in the deleted {name}, but must be in {span:?}");
+            self.set_expected_position(group_index, member_index, &name, ExpectedPosition::Offset(offset));
+        }
     }
 
     fn on_input_committed(&mut self, group_index: usize, member_index: usize, txn_index: usize) {

@@ -294,8 +294,9 @@ impl World {
             end_offsets: EndOffsets::default(),
             transaction: None,
         };
+        let reset_policy = self.groups[group_index].reset_policy;
         self.trace.log(format_args!(
-            "{member} opens with instance id {instance_id:?}, {commit_mode:?}, {max_poll_interval:?}"
+            "{member} opens with instance id {instance_id:?}, {commit_mode:?}, {max_poll_interval:?}, {reset_policy:?}"
         ));
         self.groups[group_index].members.push(member);
         let member_index = self.groups[group_index].members.len() - 1;
