@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use taffrail::consumer::ConsumerTransaction;
+use taffrail::storage::{Fault, OperationKind};
 use taffrail::{Consumer, Error, Offset, Record, TransactionalProducer};
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
@@ -88,6 +89,36 @@ fn input_of_a_failed_step_is_delivered_again(mode: Mode) {
         transaction.commit().unwrap();
     }
     finish_and_verify(&fixture, &mut producer, &mut [&mut consumer], 10);
+}
+
+/// The next `begin_transaction` commits the transaction after all, unless it has timed out by then.
+#[test]
+fn input_of_a_commit_with_an_unknown_outcome_takes_effect_once() {
+    for outage in [Duration::ZERO, Duration::from_secs(20)] {
+        let (fixture, _, mut consumer) = setup(Mode::Local);
+        let builder = fixture.log.transactional_producer("t").transaction_timeout(Duration::from_secs(10));
+        let mut producer = builder.open().unwrap();
+        let mut transaction = consumer.begin_transaction(&mut producer).unwrap();
+        // Write the output, and store offsets with a second poll, so that only the decision needs the coordinator's disk.
+        for _ in 0..2 {
+            for record in &fixture.poll(&mut transaction).unwrap() {
+                let output = format!("{}-{}", record.partition(), record.offset());
+                transaction.send("results", Record::new(&output)).unwrap().wait().unwrap();
+            }
+        }
+        fixture.storage.fail_when(|operation| {
+            let is_target = operation.path.to_string_lossy().contains("__transaction_state");
+            (is_target && operation.kind == OperationKind::Write).then_some(Fault::NoSpace)
+        });
+        assert!(matches!(transaction.commit(), Err(Error::CommitOutcomeUnknown { .. })));
+        fixture.advance(outage);
+        fixture.storage.clear_faults();
+        fixture.advance(Duration::from_secs(5));
+        if let Err(error) = consumer.begin_transaction(&mut producer) {
+            assert!(matches!(error, Error::TransactionTimedOut { .. }), "{error}");
+        }
+        finish_and_verify(&fixture, &mut producer, &mut [&mut consumer], 10);
+    }
 }
 
 fn records_that_were_polled_outside_a_transaction_are_not_committed_by_it(mode: Mode) {
