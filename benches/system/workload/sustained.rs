@@ -7,13 +7,14 @@
 //! |---|---|
 //! | `paced` | a fixed rate, which should be well below the highest |
 //! | `catch-up` | the same, and halfway through, a second group reads all retained events from the disk |
-//! | `unlimited` | as fast as possible |
+//! | `unlimited` | as fast as the group can read and commit |
 //! | `burst` | the same for three seconds, which the page cache absorbs |
 //! | `sweep` | ten seconds at each of several rates, on 200 or 1,000 partitions |
 //!
 //! Idle time follows the load, and the deletion of the topic follows that.
 
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -33,6 +34,9 @@ const SWEEP_STEP: Duration = Duration::from_secs(10);
 const IDLE: Duration = Duration::from_secs(10);
 /// The time between the load and the measurement of idle CPU time, in which retention and checkpoints catch up.
 const SETTLING_TIME: Duration = Duration::from_secs(5);
+/// The producer pauses while the group is this many events behind. At an unlimited rate, it would otherwise outrun the
+/// group until retention deletes unread events.
+const MAX_LAG: u64 = 200_000;
 
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
@@ -101,7 +105,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     }
     let mut chart = LineChart::new(
         "Three copies of each 1 KiB event",
-        ["events per second", "milliseconds from send to poll"],
+        ["events per second", "milliseconds from send to commit"],
         0.1,
     );
     for (color, (name, subject, partitions)) in sweeps.into_iter().enumerate() {
@@ -163,11 +167,22 @@ fn run_clients(nodes: &Nodes, extras: Extras, load: Load) -> Result<Outcome> {
 
     let mut recorder = Recorder::start();
     let driver = Driver::start(load);
-    let produce = || driver.produce(&producer, Ending::Marks, |value, time, _| send_timed(&producer, value, time));
+    let lag = AtomicU64::new(0);
+    let send_within_lag = |value: &mut [u8], send_time, _| {
+        while lag.load(Ordering::Relaxed) >= MAX_LAG && driver.now() < load.duration {
+            thread::sleep(Duration::from_millis(1));
+        }
+        lag.fetch_add(1, Ordering::Relaxed);
+        send_timed(&producer, value, send_time)
+    };
+    let produce = || driver.produce(&producer, Ending::Marks, send_within_lag);
     thread::scope(|scope| {
         let sender = scope.spawn(produce);
         let late_group = (extras == Extras::CatchUpAndIdle).then(|| scope.spawn(|| catch_up(nodes, load)));
-        let result = driver.consume(&mut consumer, |send_time, now| recorder.record(send_time, now));
+        let result = driver.consume(&mut consumer, |send_time, now| {
+            lag.fetch_sub(1, Ordering::Relaxed);
+            recorder.record(send_time, now);
+        });
         let sent = join(sender)?;
         result?;
         assert_eq!(recorder.events(), sent, "the group must read each event once");
