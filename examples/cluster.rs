@@ -90,8 +90,8 @@ fn start_cluster(directory: &Path, network: &InProcessNetwork) -> AppResult<Vec<
     let mut nodes = Vec::new();
     for id in NODES {
         let directory = directory.join(format!("node-{id}"));
-        Log::format(&directory, id, &cluster)?;
-        let node = Log::builder(directory).cluster(id, cluster.clone(), network.join(id)).open()?;
+        let node =
+            Log::builder(directory).cluster(id, cluster.clone(), network.join(id)).format_if_empty(true).open()?;
         nodes.push(node);
     }
     Ok(nodes)

@@ -120,10 +120,10 @@ pub(crate) fn run() -> AppResult<()> {
     let start = |id| {
         Log::builder(directory(id))
             .cluster(NodeId(id), cluster.clone(), network.join(NodeId(id)))
+            .format_if_empty(true)
             .replication(|_context| Box::new(AllReplicas::default()))
             .open()
     };
-    Log::format(directory(1), NodeId(1), &cluster)?;
     let first = start(1)?;
     let second = start(2)?;
     let third = start(3)?;

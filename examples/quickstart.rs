@@ -40,9 +40,10 @@ fn run(path: &str) -> AppResult<()> {
     let cluster = ClusterConfig::new("quickstart", [NodeId(1)])
         .heartbeat_interval(Duration::from_millis(100))
         .session_timeout(Duration::from_secs(1))
+        .election_timeout(Duration::from_millis(300))
         .shutdown_timeout(Duration::from_millis(500));
-    Log::format(directory(NodeId(1)), NodeId(1), &cluster)?;
-    let start = |id| Log::builder(directory(id)).cluster(id, cluster.clone(), network.join(id)).open();
+    let start =
+        |id| Log::builder(directory(id)).cluster(id, cluster.clone(), network.join(id)).format_if_empty(true).open();
     let log = start(NodeId(1))?;
     let second = start(NodeId(2))?;
     let third = start(NodeId(3))?;

@@ -214,9 +214,8 @@ fn start_cluster(directory: &Path, network: &InProcessNetwork) -> AppResult<BTre
         .shutdown_timeout(Duration::from_millis(500));
     let mut logs = BTreeMap::new();
     for id in NODES {
-        let directory = directory.join(format!("node-{id}"));
-        Log::format(&directory, id, &cluster)?;
-        logs.insert(id, Log::builder(directory).cluster(id, cluster.clone(), network.join(id)).open()?);
+        let builder = Log::builder(directory.join(format!("node-{id}"))).format_if_empty(true);
+        logs.insert(id, builder.cluster(id, cluster.clone(), network.join(id)).open()?);
     }
     let log = &logs[&NODES[0]];
     log.create_topic(WAL.0, TopicConfig::new().replication_factor(3).retention(Retention::forever()))?;

@@ -5,15 +5,14 @@
 //! cargo run --release --features raft,tcp --example tcp_node    # demonstrates three processes on loopback
 //! ```
 //!
-//! To run a cluster yourself, repeat these commands in three terminals, with the ids 1, 2 and 3:
+//! To run a cluster yourself, repeat this command in three terminals, with the ids 1, 2 and 3:
 //!
 //! ```text
-//! tcp_node format 1 data/node-1 localhost:7401,localhost:7402,localhost:7403    # only the first time
-//! tcp_node run    1 data/node-1 localhost:7401,localhost:7402,localhost:7403
+//! tcp_node 1 data/node-1 localhost:7401,localhost:7402,localhost:7403
 //! ```
 //!
-//! The addresses are those of the nodes 1, 2 and so on. Except on loopback, `run` also needs the `tls` feature, and as
-//! its last argument a directory that contains `ca.pem`, `node-ID.pem` and `node-ID.key`.
+//! The addresses are those of the nodes 1, 2 and so on. Except on loopback, a node also needs the `tls` feature, and
+//! as its last argument a directory that contains `ca.pem`, `node-ID.pem` and `node-ID.key`.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Write};
@@ -43,10 +42,9 @@ fn main() -> ExitCode {
 fn run(arguments: &[&str]) -> AppResult<()> {
     match *arguments {
         [] => demonstrate(),
-        ["format", id, directory, addresses] => Node::parse(id, directory, addresses)?.format(),
-        ["run", id, directory, addresses] => Node::parse(id, directory, addresses)?.run(None),
-        ["run", id, directory, addresses, tls_dir] => Node::parse(id, directory, addresses)?.run(Some(tls_dir)),
-        _ => Err("expected `format ID DIR ADDRESSES`, `run ID DIR ADDRESSES [TLS_DIR]` or no arguments".into()),
+        [id, directory, addresses] => Node::parse(id, directory, addresses)?.run(None),
+        [id, directory, addresses, tls_dir] => Node::parse(id, directory, addresses)?.run(Some(tls_dir)),
+        _ => Err("expected `ID DIR ADDRESSES [TLS_DIR]` or no arguments".into()),
     }
 }
 
@@ -73,16 +71,12 @@ impl<'a> Node<'a> {
             .shutdown_timeout(Duration::from_secs(1))
     }
 
-    fn format(&self) -> AppResult<()> {
-        Log::format(self.directory, self.id, &self.cluster_config())?;
-        Ok(())
-    }
-
     /// Runs the node until its standard input ends.
     fn run(&self, tls_dir: Option<&str>) -> AppResult<()> {
         let id = self.id;
         let transport = Arc::new(self.listen(tls_dir)?);
-        let log = Log::builder(self.directory).cluster(id, self.cluster_config(), Arc::clone(&transport)).open()?;
+        let builder = Log::builder(self.directory).format_if_empty(true);
+        let log = builder.cluster(id, self.cluster_config(), Arc::clone(&transport)).open()?;
         if let Err(error) = log.ensure_topic(TOPIC, TopicConfig::new()) {
             // The status shows which connections are failing, and why.
             eprintln!("{}", transport.status());
@@ -138,18 +132,15 @@ fn demonstrate() -> AppResult<()> {
     let root = tempfile::tempdir()?;
     let addresses = free_addresses()?;
     let deadline = Instant::now() + Duration::from_secs(30);
-    let start = |action: &str, id: &str| {
+    let start = |id: &str| {
         let mut command = Command::new(std::env::current_exe()?);
-        command.arg(action).arg(id).arg(root.path().join(id)).arg(&addresses);
+        command.arg(id).arg(root.path().join(id)).arg(&addresses);
         Process::start(command, deadline)
     };
-    for id in ["1", "2", "3"] {
-        start("format", id)?.finish()?;
-    }
 
-    let first = start("run", "1")?;
-    let second = start("run", "2")?;
-    let third = start("run", "3")?;
+    let first = start("1")?;
+    let second = start("2")?;
+    let third = start("3")?;
     first.publish("placed")?;
     for node in [&first, &second, &third] {
         node.expect_output(&["is ready", "placed"])?;
@@ -162,7 +153,7 @@ fn demonstrate() -> AppResult<()> {
         node.expect_output(&["paid"])?;
     }
 
-    let first = start("run", "1")?;
+    let first = start("1")?;
     first.expect_output(&["is ready", "placed", "paid"])?;
     for node in [first, second, third] {
         node.finish()?;

@@ -63,7 +63,6 @@ fn run() -> AppResult<()> {
     }
     let mut nodes = BTreeMap::new();
     for (id, listener) in listeners {
-        Log::format(directory(id), id, &cluster_config())?; // Only before the first start.
         nodes.insert(id, Node::open(&runtime, id, &directory(id), listener, &addresses)?);
     }
     for node in nodes.values_mut() {
@@ -145,7 +144,10 @@ impl Node {
         addresses: &BTreeMap<NodeId, SocketAddr>,
     ) -> AppResult<Self> {
         let transport = Arc::new(TokioTransport::start(runtime.handle(), id, listener, addresses));
-        let log = Log::builder(directory).cluster(id, cluster_config(), Arc::clone(&transport)).open()?;
+        let log = Log::builder(directory)
+            .cluster(id, cluster_config(), Arc::clone(&transport))
+            .format_if_empty(true)
+            .open()?;
         Ok(Self { handlers: Tasks::default(), billing: Tasks::default(), log, transport })
     }
 

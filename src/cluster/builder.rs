@@ -25,7 +25,8 @@ use crate::types::NodeId;
 impl LogBuilder {
     /// Makes the log a node of a cluster, with the id `node_id` (Kafka: `node.id`). By default a log is standalone.
     ///
-    /// The voters of a new cluster must have been [formatted](Log::format). Other nodes start with an empty directory.
+    /// A new cluster forms only if its voters are formatted, by [`Self::format_if_empty`] or by [`Log::format`]. Other
+    /// nodes start with an empty directory.
     ///
     /// [`open`](Self::open) returns without waiting for other nodes, so they can start in any order. A call that needs
     /// them waits for up to [`ClusterConfig::api_timeout()`]. If the cluster rejects the node, all later calls return
@@ -40,10 +41,9 @@ impl LogBuilder {
     /// # let root = directory.path();
     /// let network = InProcessNetwork::new();
     /// let cluster = ClusterConfig::new("shop", [NodeId(1)]);
-    /// Log::format(root.join("1"), NodeId(1), &cluster)?;
-    ///
     /// let open = |id: NodeId| {
-    ///     Log::builder(root.join(id.to_string())).cluster(id, cluster.clone(), network.join(id)).open()
+    ///     let builder = Log::builder(root.join(id.to_string())).format_if_empty(true);
+    ///     builder.cluster(id, cluster.clone(), network.join(id)).open()
     /// };
     /// let (first, second) = (open(NodeId(1))?, open(NodeId(2))?);
     /// first.cluster()?.wait_for_nodes(2, Duration::from_secs(30))?;
@@ -53,6 +53,23 @@ impl LogBuilder {
     #[doc(alias = "node.id")]
     pub fn cluster(mut self, node_id: NodeId, config: ClusterConfig, transport: impl Transport) -> Self {
         self.cluster_settings().node = Some((node_id, config, NamedTransport::new(transport)));
+        self
+    }
+
+    /// Sets whether a voter with an empty directory formats it, if the cluster does not exist yet. Defaults to `false`.
+    ///
+    /// Every node can set this at every start. It has no effect on a node that has joined its cluster, or that is not
+    /// one of the voters in its [`ClusterConfig`].
+    ///
+    /// An empty directory can also belong to a voter that has lost its disk. The voter therefore waits in the
+    /// background until all other voters have responded, and then for twice the [`ClusterConfig::election_timeout()`],
+    /// or 2 s by default. If it has heard from any node that has joined the cluster, it formats nothing, and rejoins
+    /// that cluster as soon as it has a controller.
+    ///
+    /// A new cluster thus forms only if all the listed voters are empty, and no other node of an earlier cluster
+    /// reaches them. To have the nodes wait even then, call [`Log::format`] once for each voter instead.
+    pub fn format_if_empty(mut self, enabled: bool) -> Self {
+        self.cluster_settings().format_if_empty = enabled;
         self
     }
 
@@ -133,8 +150,8 @@ impl Log {
     /// Prepares the directory of one of a new cluster's voters, like `kafka-storage format`.
     ///
     /// Call this once for each voter in `cluster`, before it is first opened with [`LogBuilder::cluster`]. The cluster
-    /// starts once all of them are running. Opening never formats a directory, so that voters that have lost their
-    /// disks cannot silently start an empty cluster. Do not format a node that joins or rejoins an existing cluster.
+    /// starts once all of them are running. Do not format a node that joins or rejoins an existing cluster. A program
+    /// that cannot tell whether it starts for the first time uses [`LogBuilder::format_if_empty`] instead.
     ///
     /// # Errors
     ///
@@ -206,16 +223,18 @@ struct ClusterSettings {
     node: Option<(NodeId, ClusterConfig, NamedTransport)>,
     rack: Option<String>,
     client_only: bool,
+    format_if_empty: bool,
     replication: ReplicationFactory,
     quorum: QuorumProtocol,
 }
 
 impl NodeOpener for ClusterSettings {
     fn open(self: Box<Self>, options: NodeOptions, client_address: Option<&(String, u16)>) -> Result<Arc<Node>> {
-        let Self { node, rack, client_only, replication, quorum } = *self;
+        let Self { node, rack, client_only, format_if_empty, replication, quorum } = *self;
         let Some((node_id, config, transport)) = node else { return Node::open(options) };
         let client_address = client_address.cloned();
-        let member = MemberOptions { node_id, config, rack, client_only, client_address, replication, quorum };
+        let member =
+            MemberOptions { node_id, config, rack, client_only, format_if_empty, client_address, replication, quorum };
         open_member(options, member, transport)
     }
 }

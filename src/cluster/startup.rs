@@ -40,7 +40,8 @@ pub(crate) fn open_member(
     if options.tier.store.is_none() {
         crate::log::manager::store_checks::check_no_tiered_replica(&log_dir)?;
     }
-    let mut directory = ClusterDirectory::open(&log_dir, node_id, &config, &*options.clock, options.seed)?;
+    let mut directory =
+        ClusterDirectory::open(&log_dir, node_id, &config, member.format_if_empty, &*options.clock, options.seed)?;
     let startup = Startup::begin(&options, log_dir, meta)?;
     let seed = directory.next_seed();
     let loaded = load_member(&options, &startup, member, directory).inspect_err(|_| startup.abort())?;

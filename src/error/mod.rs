@@ -192,8 +192,8 @@ pub enum LogDirProblem {
     NoPartitions,
     /// The directory of the only voter has no metadata log.
     #[error(
-        "this node is the only voter, but the directory is not formatted; to create a new cluster, call `Log::format`; \
-         to rejoin an existing one, list its current voters in `ClusterConfig`"
+        "this node is the only voter, but the directory is not formatted; to create a new cluster, set \
+         `LogBuilder::format_if_empty`; to rejoin an existing one, list its current voters in `ClusterConfig`"
     )]
     NotFormatted,
     /// A directory that already belongs to a cluster was formatted or converted.

@@ -32,6 +32,8 @@ mod fetching;
 mod follower_fetch;
 #[cfg(feature = "slow-tests")]
 mod foreign_nodes;
+#[cfg(all(feature = "slow-tests", feature = "raft"))]
+mod formatting;
 #[cfg(feature = "slow-tests")]
 mod isolation;
 #[cfg(feature = "slow-tests")]

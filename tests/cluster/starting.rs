@@ -98,6 +98,7 @@ fn new_cluster(formatted: &[u32]) -> Arc<TestCluster> {
     for id in 0..=3 {
         cluster.wipe(id);
     }
+    cluster.run_for(SECOND); // The frames in flight are dropped.
     for &id in formatted {
         cluster.format(id).unwrap();
     }

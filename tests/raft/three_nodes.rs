@@ -6,8 +6,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let config = ClusterConfig::new("shop", [NodeId(1), NodeId(2), NodeId(3)]);
     let start = |id: NodeId| {
         let directory = root.path().join(id.to_string());
-        Log::format(&directory, id, &config)?; // Only when the cluster is created.
-        Log::builder(directory).cluster(id, config.clone(), network.join(id)).open()
+        Log::builder(directory).cluster(id, config.clone(), network.join(id)).format_if_empty(true).open()
     };
     let first = start(NodeId(1))?;
     let second = start(NodeId(2))?;

@@ -9,12 +9,9 @@ use taffrail::{ClusterConfig, Log, NodeId, Record, TcpTransport, TopicConfig, Tr
 use crate::connections::ANY_PORT;
 use crate::support::{child, counts};
 
-fn open_node(id: NodeId, is_first_start: bool, transport: impl Transport) -> taffrail::Result<Log> {
+fn open_node(id: NodeId, transport: impl Transport) -> taffrail::Result<Log> {
     let config = ClusterConfig::new("shop", [NodeId(1), NodeId(2), NodeId(3)]);
-    if is_first_start {
-        Log::format(format!("node-{id}"), id, &config)?;
-    }
-    Log::builder(format!("node-{id}")).cluster(id, config, transport).open()
+    Log::builder(format!("node-{id}")).cluster(id, config, transport).format_if_empty(true).open()
 }
 
 /// Prints its address, reads those of all nodes, prints the replica counts, and runs until its input ends.
@@ -26,7 +23,7 @@ fn run_node(id: NodeId) {
     let peers = (1..).map(NodeId).zip(addresses.split(' '));
     let transport = TcpTransport::builder(id).peers(peers).listen(listener).unwrap();
 
-    let log = open_node(id, true, transport).unwrap();
+    let log = open_node(id, transport).unwrap();
     log.ensure_topic("orders", TopicConfig::new().partitions(4)).unwrap();
     let producer = log.producer().open().unwrap();
     producer.send("orders", Record::new("placed").key("customer-7")).unwrap().wait().unwrap();

@@ -41,8 +41,8 @@ pub(super) struct ClusterArguments {
     /// The nodes that elect the controller [default: all peers]
     #[arg(long, value_name = "ID,...", value_delimiter = ',', requires = "node_id")]
     voters: Vec<u32>,
-    /// Create the cluster if the directory is empty; omit this afterwards, so that a node that lost its disk rejoins
-    /// instead
+    /// Create the cluster if all voters have empty directories; a node that lost its disk rejoins instead, so this can
+    /// be given at every start
     #[arg(long, requires = "node_id")]
     format: bool,
     /// The name of the cluster
@@ -90,7 +90,7 @@ impl ClusterArguments {
             return Ok(builder.open()?);
         };
         let voters = self.voter_ids();
-        let creates_cluster = self.format && is_new && voters.contains(&id);
+        let may_create_cluster = self.format && is_new && voters.contains(&id);
         let config = ClusterConfig::new(&self.cluster_id, voters)
             .session_timeout(self.session_timeout)
             .heartbeat_interval(self.session_timeout / 6)
@@ -98,15 +98,12 @@ impl ClusterArguments {
             .internal_topic_durability(durability);
         self.check_peers()?;
         let transport = self.listen(id, security, reloader)?;
-        if creates_cluster {
-            Log::format(dir, id, &config)?;
-        }
         if let Some(rack) = &self.rack {
             builder = builder.rack(rack);
         }
         // In a new cluster, wait for all nodes, so that the first topics get all their replicas.
-        let node_count = if creates_cluster { self.peers.len() } else { 1 };
-        let log = builder.cluster(id, config, Arc::clone(&transport)).open()?;
+        let node_count = if may_create_cluster { self.peers.len() } else { 1 };
+        let log = builder.cluster(id, config, Arc::clone(&transport)).format_if_empty(self.format).open()?;
         wait_for_nodes(&log, node_count, &transport, interrupt)?;
         Ok(log)
     }

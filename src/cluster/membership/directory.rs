@@ -3,7 +3,8 @@
 //! Startup uses [`ClusterDirectory`] before any replica is opened. A directory goes through these stages:
 //!
 //! 1. It is *claimed* when `meta.properties` and `node.taffrail` (see [`NodeState`]) assign it to one node.
-//! 2. The directory of a new cluster's voter is also *formatted*, which creates its metadata log.
+//! 2. The directory of a new cluster's voter is also *formatted*, which creates its metadata log. That happens
+//!    either before the node is opened, or while it runs.
 //! 3. It has *joined* the cluster once it stores the *log id*, a random id of the cluster's metadata log. From then on,
 //!    it rejects metadata from any other log.
 
@@ -43,18 +44,21 @@ impl ClusterDirectory {
         log_dir: &LogDir,
         node_id: NodeId,
         config: &ClusterConfig,
+        format_if_empty: bool,
         clock: &dyn Clock,
         seed: u64,
     ) -> Result<Self> {
-        // A sole voter must have been formatted. A node in a cluster with other voters need not be, because it can copy
-        // the metadata from them.
-        if config.voters == [node_id] && !log_dir.has_metadata_log && !log_dir.is_in_cluster {
+        // A sole voter must have been formatted, or be allowed to format itself. A node in a cluster with other voters
+        // need not be, because it can copy the metadata from them.
+        let is_empty = !log_dir.has_metadata_log && !log_dir.is_in_cluster;
+        if config.voters == [node_id] && is_empty && !format_if_empty {
             return Err(log_dir.error(LogDirProblem::NotFormatted));
         }
         let mut directory = Self::claim(log_dir, node_id, config, clock, seed)?;
         // Check again with the stored voters, which replace the configured ones once the node has joined.
-        let is_formatted = log_dir.has_metadata_log && directory.state.log_id.is_some();
-        if directory.state.known_voters(config) == [node_id] && !is_formatted {
+        let has_joined_cluster = directory.state.log_id.is_some();
+        let can_run_alone = if has_joined_cluster { log_dir.has_metadata_log } else { format_if_empty };
+        if directory.state.known_voters(config) == [node_id] && !can_run_alone {
             return Err(log_dir.error(LogDirProblem::NotFormatted));
         }
         directory.state.record_start(log_dir, log_dir.has_clean_shutdown_file()?)?;

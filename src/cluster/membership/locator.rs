@@ -177,27 +177,43 @@ impl ControllerLocator {
         self.stored_log_id.or_else(|| self.feed.image().log_id())
     }
 
-    /// Returns what the cluster lacks to form, as the text that follows "timed out waiting for". Returns `None` if any
-    /// node is known to have joined it, because a node that replaces a lost one must not be formatted.
+    /// Returns a node that has sent this node a frame, and had joined the cluster by then.
+    pub(super) fn joined_peer(&self) -> Option<NodeId> {
+        self.router.joined_peer()
+    }
+
+    /// Returns what the cluster lacks to form, as the text that follows "timed out waiting for". Returns `None` if a
+    /// voter may have the metadata of an existing cluster, because formatting is then the wrong remedy.
     pub(super) fn describe_unformed_cluster(&self) -> Option<String> {
         let directories = self.state.lock().directories.clone();
         if self.log_id().is_some() || directories.values().any(|stage| *stage == DirectoryStage::Joined) {
             return None;
         }
-        let mut problems = Vec::new();
-        for (stage, problem) in
-            [(Some(&DirectoryStage::Unformatted), "are not formatted"), (None, "have not responded")]
-        {
+        let voters_in = |stage: Option<&DirectoryStage>| {
             let voters = self.voters().into_iter().filter(|voter| directories.get(voter) == stage);
-            let ids: Vec<_> = voters.map(|voter| voter.0).collect();
-            if !ids.is_empty() {
-                problems.push(format!("; voters {ids:?} {problem}"));
-            }
+            voters.map(|voter| voter.0).collect::<Vec<_>>()
+        };
+        let silent = voters_in(None);
+        let unformatted = voters_in(Some(&DirectoryStage::Unformatted));
+        if let Some(node) = self.joined_peer() {
+            let condition = format!(
+                "an active controller; node {node} has joined a cluster with this id, but no configured voter has its \
+                 metadata; configure its current voters or restore their directories, or else stop all its nodes and \
+                 restart the voters to create a new cluster"
+            );
+            return silent.is_empty().then_some(condition);
         }
+        // A voter that formats itself waits for the silent ones first.
+        let problem = if !silent.is_empty() {
+            format!("; voters {silent:?} have not responded")
+        } else if !unformatted.is_empty() {
+            format!("; voters {unformatted:?} are not formatted")
+        } else {
+            String::new()
+        };
         Some(format!(
             "an active controller; a new cluster forms once all its voters are running, and each was formatted with the \
-             same list of voters (`Log::format`, or `--format` with an empty directory){}",
-            problems.concat()
+             same list of voters (`LogBuilder::format_if_empty`, or `--format`){problem}"
         ))
     }
 

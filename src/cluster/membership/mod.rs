@@ -97,6 +97,7 @@ pub(crate) struct MemberOptions {
     pub(crate) config: ClusterConfig,
     pub(crate) rack: Option<String>,
     pub(crate) client_only: bool,
+    pub(crate) format_if_empty: bool,
     pub(crate) client_address: Option<(String, u16)>,
     pub(crate) replication: ReplicationFactory,
     pub(crate) quorum: QuorumProtocol,
@@ -145,7 +146,7 @@ impl ClusterMember {
     pub(crate) fn start(context: &MemberContext<'_>, loaded: LoadedMember) -> Arc<Self> {
         let LoadedMember { options, directory, voter_storage, voter } = loaded;
         let MemberContext { env, scheduler, router, log_manager, replicas, disk, .. } = *context;
-        let MemberOptions { node_id: id, config, rack, client_only, client_address, .. } = options;
+        let MemberOptions { node_id: id, config, rack, client_only, format_if_empty, client_address, .. } = options;
         let executor = scheduler.executor();
         let state = directory.state.clone();
         let incarnation_id = IncarnationId(env.new_uuid());
@@ -170,7 +171,11 @@ impl ClusterMember {
         }
         let connection = Arc::new(ControllerConnection::new(context, config, locator));
         executor.spawn(isolation::watch(Arc::clone(&connection), Arc::clone(replicas))).detach();
+        let is_empty = state.log_id.is_none() && voter.is_none();
         let host = QuorumHost::start(context, Arc::clone(&connection), voter_storage, voter);
+        if format_if_empty && is_empty && connection.config().voters.contains(&id) {
+            executor.spawn(Arc::clone(&host).format_unless_cluster_exists(state.directory_id)).detach();
+        }
         #[cfg(feature = "tiering")]
         catalog_host::CatalogHost::start(context, &host, &feed);
         let service = Arc::new(ControllerService::new(id, Arc::clone(&connection), host, Arc::clone(&feed)));

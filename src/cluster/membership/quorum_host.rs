@@ -25,10 +25,12 @@ use crate::clock::{ClockReading, MonotonicTime};
 use crate::cluster::disk_monitor::DiskMonitor;
 use crate::error::{Error, LogDirProblem, OtherError, Result};
 use crate::ids::DirectoryId;
+use crate::log::manager::log_dir::LogDir;
 use crate::log::manager::log_manager::LogManager;
 use crate::log::metadata::quorum::{QuorumStatus, ReplicaStatus, VoterChange};
 use crate::log::metadata::quorum_controller::{Input, Outbound, QuorumController, Responder};
 use crate::log::metadata::state_machine::{Command, Reply};
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::completion::Completion;
 use crate::log::runtime::executor::{BoxFuture, join_all, race, yield_now};
 use crate::protocol::{
@@ -47,6 +49,9 @@ const RECOVERY_BACKOFF: Duration = Duration::from_millis(250);
 const BLOCKED_LEADER_TIMEOUTS: u32 = 3;
 /// The number of times per election timeout that the messages are resent.
 const REPEATS_PER_TIMEOUT: u32 = 5;
+/// The number of election timeouts for which an empty voter listens for an existing cluster. A node that has lost its
+/// controller asks every voter in each election timeout, and its transport may have to reconnect first.
+const LISTENING_TIMEOUTS: u32 = 2;
 
 /// Runs the rounds of this node's controller. Nothing runs until the node has a metadata log.
 pub(crate) struct QuorumHost {
@@ -104,20 +109,58 @@ impl QuorumHost {
 
     /// Creates the metadata log unless it exists, and returns the directory id that identifies this node in the quorum.
     pub(crate) async fn join(self: &Arc<Self>) -> Result<DirectoryId> {
+        self.create_log(VoterStorage::create).await
+    }
+
+    /// Formats the empty directory of an initial voter, unless this node hears from a node that has joined the cluster.
+    ///
+    /// Any other voter that has the metadata prevents the formatting, because all voters must respond first. The
+    /// remaining nodes are unknown to this one, so it can only give them time to make contact.
+    pub(super) async fn format_unless_cluster_exists(self: Arc<Self>, log_directory_id: DirectoryId) {
+        let connection = &self.connection;
+        let config = connection.config();
+        let cluster_exists = || connection.locator().joined_peer().is_some();
+        let request = FindControllerRequest::default();
+        for &voter in &config.voters {
+            while connection.call_node(voter, &request, config.election_timeout).await.is_err() {
+                if cluster_exists() {
+                    return;
+                }
+                connection.executor().sleep(config.retry_backoff).await;
+            }
+        }
+        loop {
+            connection.executor().sleep(config.election_timeout.saturating_mul(LISTENING_TIMEOUTS)).await;
+            if cluster_exists() {
+                return;
+            }
+            trace::info!(connection.env(), "formatting the directory, because no node has joined the cluster yet");
+            let voters = config.voters.clone();
+            let result = self.create_log(move |storage, log_dir| storage.format(log_dir, log_directory_id, &voters));
+            let Err(error) = result.await else { return };
+            report_error!(connection.env(), &error, "failed to format the directory, will retry");
+        }
+    }
+
+    /// Calls `create` and starts the rounds, unless the node has a metadata log. Returns the log's directory id.
+    async fn create_log(
+        self: &Arc<Self>,
+        create: impl FnOnce(&mut VoterStorage, &LogDir) -> Result<LocalVoter> + Send + 'static,
+    ) -> Result<DirectoryId> {
         let host = Arc::clone(self);
-        let join = move || {
+        let create_once = move || {
             let mut storage = host.storage.lock();
             if let Some(directory_id) = host.directory_id() {
                 return Ok(directory_id);
             }
             host.connection.env().check_open()?;
-            let voter = storage.create(host.log_manager.log_dir())?;
+            let voter = create(&mut storage, host.log_manager.log_dir())?;
             let directory_id = voter.directory_id;
             host.log_manager.set_metadata_partition(voter.controller.partition().clone());
             host.spawn(voter);
             Ok(directory_id)
         };
-        self.connection.executor().run_blocking(join).await
+        self.connection.executor().run_blocking(create_once).await
     }
 
     pub(super) fn directory_id(&self) -> Option<DirectoryId> {

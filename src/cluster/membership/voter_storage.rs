@@ -167,11 +167,33 @@ impl VoterStorage {
     /// it.
     pub(super) fn create(&mut self, log_dir: &LogDir) -> Result<LocalVoter> {
         self.protocol.check_supports_several_voters()?;
-        self.remove_checkpoints()?;
-        let log = MetadataLog::open(log_dir, &self.checkpoints, &self.clock)?;
+        let log = self.create_log(log_dir)?;
         let identity = VoterIdentity::joiner(DirectoryId(self.random.uuid()));
         identity.write(log_dir)?;
         self.start(log, identity)
+    }
+
+    /// Creates an empty metadata log for one of the `voters` of a new cluster. Their first leader writes the first
+    /// entries.
+    pub(super) fn format(
+        &mut self,
+        log_dir: &LogDir,
+        log_directory_id: DirectoryId,
+        voters: &[NodeId],
+    ) -> Result<LocalVoter> {
+        let log = self.create_log(log_dir)?;
+        if voters == [self.node_id] {
+            let founder = ReplicaKey { node_id: self.node_id, directory_id: log_directory_id };
+            return self.start(log, VoterIdentity::only_founder(founder));
+        }
+        let identity = VoterIdentity { directory_id: DirectoryId(self.random.uuid()), initial_voters: voters.to_vec() };
+        identity.write(log_dir)?;
+        self.start(log, identity)
+    }
+
+    fn create_log(&self, log_dir: &LogDir) -> Result<MetadataLog> {
+        self.remove_checkpoints()?;
+        MetadataLog::open(log_dir, &self.checkpoints, &self.clock)
     }
 
     /// Creates the controller and the consensus protocol on an open metadata log.

@@ -93,14 +93,12 @@ pub const MAX_FRAME_BYTES: usize = 2 * MAX_BATCH_BYTES;
 /// # let directory = tempfile::tempdir()?;
 /// # let root = directory.path();
 /// let cluster = ClusterConfig::new("shop", [NodeId(1)]);
-/// Log::format(root.join("1"), NodeId(1), &cluster)?;
-///
 /// let (to_first, first_inbox) = sync_channel(256);
 /// let (to_second, second_inbox) = sync_channel(256);
 /// let peers = BTreeMap::from([(NodeId(1), to_first), (NodeId(2), to_second)]);
 /// let open = |id: NodeId, inbox| {
 ///     let transport = Channels { id, peers: peers.clone(), inbox: Mutex::new(inbox) };
-///     Log::builder(root.join(id.to_string())).cluster(id, cluster.clone(), transport).open()
+///     Log::builder(root.join(id.to_string())).cluster(id, cluster.clone(), transport).format_if_empty(true).open()
 /// };
 /// let first = open(NodeId(1), first_inbox)?;
 /// let second = open(NodeId(2), second_inbox)?;

@@ -352,6 +352,7 @@ mod tests {
             rack: None,
             client_address: None,
             client_only: false,
+            format_if_empty: false,
             replication: ReplicationFactory::default(),
             quorum: QuorumProtocol::default(),
         };

@@ -185,7 +185,8 @@ impl Fragment {
 /// A well-formed frame.
 #[derive(Debug)]
 pub(super) enum Decoded {
-    Envelope(Envelope),
+    /// An envelope, and the id of its sender's metadata log if the sender has joined the cluster.
+    Envelope(Envelope, Option<MetadataLogId>),
     Fragment(CallId, Fragment),
     /// The sender has another protocol version, or belongs to another cluster.
     Incompatible(CallId),
@@ -354,7 +355,7 @@ pub(super) fn decode(frame: Frame, own_cluster: &ClusterIdentity) -> Option<Deco
     if reader.remaining > 0 {
         return None;
     }
-    Some(Decoded::Envelope(Envelope { call, body }))
+    Some(Decoded::Envelope(Envelope { call, body }, log_id))
 }
 
 /// Reads fields that may span the chunks of a frame.

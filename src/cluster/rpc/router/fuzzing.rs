@@ -26,7 +26,7 @@ pub(crate) fn fuzz_frames(mut bytes: &[u8]) {
         let _ = decode(Frame::from(contents.to_vec()), &cluster);
         // Use small chunks of an odd size, so that fields span chunk boundaries.
         let frame = seal(vec![0; 4], contents.chunks(7).map(Bytes::copy_from_slice).collect());
-        let Some(Decoded::Envelope(envelope)) = decode(frame.clone(), &cluster) else { continue };
+        let Some(Decoded::Envelope(envelope, _)) = decode(frame.clone(), &cluster) else { continue };
         let senders = [&cluster, &ClusterIdentity::default()];
         assert!(senders.iter().any(|sender| envelope.clone().encode(sender).to_bytes() == frame.to_bytes()));
         let call = envelope.call;

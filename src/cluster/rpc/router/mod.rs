@@ -82,6 +82,7 @@ pub(crate) struct Router {
     /// The identity in this node's frames until `joined_cluster` is set.
     initial_cluster: ClusterIdentity,
     joined_cluster: OnceLock<ClusterIdentity>,
+    joined_peer: OnceLock<NodeId>,
     /// A random id for this run of the node. It distinguishes its calls from those made before a restart.
     incarnation: u64,
     /// The handlers by API key and version.
@@ -129,6 +130,7 @@ impl Router {
             transport,
             initial_cluster: ClusterIdentity { cluster_id, log_id: None },
             joined_cluster: OnceLock::new(),
+            joined_peer: OnceLock::new(),
             incarnation,
             handlers: Mutex::default(),
             control_apis: Mutex::default(),
@@ -237,6 +239,11 @@ impl Router {
         if is_first {
             self.transport.learn_cluster(cluster_id, Some(log_id.0));
         }
+    }
+
+    /// Returns the first node whose frames have shown that it has joined the cluster.
+    pub(crate) fn joined_peer(&self) -> Option<NodeId> {
+        self.joined_peer.get().copied()
     }
 
     /// Fails if the latest answer from `node` has shown that it belongs to another cluster.
@@ -385,8 +392,15 @@ impl Router {
             whole => whole,
         };
         match decoded {
-            Some(Decoded::Envelope(Envelope { call, body: Body::Query(query) })) => self.on_query(from, call, query),
-            Some(Decoded::Envelope(Envelope { call, body: Body::Reply(reply) })) => self.on_reply(from, call, reply),
+            Some(Decoded::Envelope(Envelope { call, body }, log_id)) => {
+                if log_id.is_some() {
+                    self.joined_peer.get_or_init(|| from);
+                }
+                match body {
+                    Body::Query(query) => self.on_query(from, call, query),
+                    Body::Reply(reply) => self.on_reply(from, call, reply),
+                }
+            }
             Some(Decoded::Incompatible(call)) => {
                 self.rejected_frames.fetch_add(1, Ordering::Relaxed);
                 self.reject(from, call);
