@@ -490,18 +490,18 @@ impl Log {
 
     /// Creates a topic unless it already exists.
     ///
-    /// An existing topic is not changed. Its partition count must match `config`, because the count determines the
-    /// partition of each key. If you call this at every startup, update the count in `config` after using
-    /// [`Log::add_partitions`].
+    /// An existing topic is not changed. It may have more than `config` asks for, such as more partitions, more
+    /// replicas or a longer retention, so an older version of an application still starts after a newer one has changed
+    /// the topic. [`EnsureTopicResult::differences`] reports such settings. Producers use all the topic's partitions.
     ///
-    /// The topic must also keep and protect its records at least as well as each setting that `config` names, even at
+    /// The topic must keep and protect its records at least as well as each setting that `config` names, even at
     /// its default value. This covers retention and holds, the cleanup policy and the delays of compaction, durability
     /// and flushing, the replica counts, unclean elections, the expiration of producer ids, and uploads. Naming a
     /// retention also names the cleanup policy. All other differences are only reported.
     ///
     /// # Errors
     ///
-    /// - [`Error::InvalidPartitions`] if the topic exists with a different partition count.
+    /// - [`Error::InvalidPartitions`] if the topic exists with fewer partitions. Use [`Log::add_partitions`].
     /// - [`Error::InvalidConfig`] if it exists and keeps or protects less than `config` names. Change it with
     ///   [`Log::set_topic_config`], or accept it by passing its value.
     /// - The other errors of [`Log::create_topic`].

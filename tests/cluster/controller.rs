@@ -463,6 +463,36 @@ fn internal_topics_gain_replicas_as_nodes_join() {
 }
 
 #[test]
+fn old_version_starts_after_a_new_one_has_given_a_topic_more() {
+    let cluster = TestCluster::new(3);
+    let old_settings = [
+        ("num.partitions", "2"),
+        ("replication.factor", "2"),
+        ("min.insync.replicas", "1"),
+        ("retention.ms", "1000000"),
+        ("taffrail.durability", "auto"),
+    ];
+    let old = TopicConfig::new().set_all(old_settings).unwrap();
+    assert!(cluster.log(1).ensure_topic("t", old.clone()).unwrap().created);
+
+    let log = cluster.log(2);
+    log.add_partitions("t", 4).unwrap();
+    log.cluster().unwrap().set_replication_factor("t", 3).unwrap();
+    log.cluster().unwrap().wait_for_reassignments(MINUTE).unwrap();
+    let new_settings = [("min.insync.replicas", "2"), ("retention.ms", "-1"), ("taffrail.durability", "sync")];
+    log.set_topic_config("t", TopicConfig::new().set_all(new_settings).unwrap()).unwrap();
+
+    cluster.restart(1);
+    let differences = cluster.log(1).ensure_topic("t", old).unwrap().differences;
+    assert_eq!(differences.len(), old_settings.len(), "{differences:?}");
+    for (key, value) in old_settings {
+        let difference = differences.iter().find(|difference| difference.setting == key).expect(key);
+        assert_eq!(difference.requested.as_deref(), Some(value));
+    }
+    assert_eq!(cluster.log(1).partition_states("t").unwrap().len(), 4);
+}
+
+#[test]
 fn node_of_another_cluster_is_refused() {
     let cluster = TestCluster::new(1);
     cluster.try_restart(2, ClusterConfig::new("other", [NodeId(0)])).unwrap();

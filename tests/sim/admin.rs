@@ -66,7 +66,7 @@ impl World {
                 self.resolve_topic(name);
             }
             Ok(_) => self.resolve_topic(name),
-            // The topic has another partition count, or keeps less than was asked for.
+            // The topic has fewer partitions, or keeps less than was asked for.
             Err(Error::InvalidPartitions { .. } | Error::InvalidConfig { .. }) => {
                 assert!(!topic.is_certainly_absent(), "{name} is reported to exist, but should not");
             }

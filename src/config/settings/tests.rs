@@ -238,6 +238,7 @@ fn differences_report_both_values() {
     };
     let actual: Vec<_> = existing.differences(&requested).into_iter().map(text).collect();
     let expected = [
+        r#"num.partitions Some("1") Some("9")"#,
         r#"replication.factor Some("3") None"#,
         r#"segment.bytes Some("1073741824") Some("100")"#,
         r#"compression.type Some("zstd") None"#,

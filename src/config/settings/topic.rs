@@ -27,7 +27,7 @@ const COUNTS: &[Setter<TopicConfig>] = &[
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct ConfigDifference {
-    /// The key, as in [`TopicConfig::settings`], or `replication.factor`.
+    /// The key, as in [`TopicConfig::settings`], or `num.partitions` or `replication.factor`.
     pub setting: &'static str,
     /// The topic's current value, or `None` if it uses the log's default.
     pub existing: Option<String>,
@@ -132,9 +132,16 @@ impl TopicConfig {
         Ok(())
     }
 
-    /// Returns the settings in which `requested` differs from `self`, ignoring the partition count.
+    /// Returns the settings in which `requested` differs from `self`.
     pub(crate) fn differences(&self, requested: &Self) -> Vec<ConfigDifference> {
         let mut differences = Vec::new();
+        if self.partitions != requested.partitions {
+            differences.push(ConfigDifference {
+                setting: PARTITIONS,
+                existing: Some(self.partitions.to_string()),
+                requested: Some(requested.partitions.to_string()),
+            });
+        }
         if self.replication_factor != requested.replication_factor {
             differences.push(ConfigDifference {
                 setting: "replication.factor",

@@ -149,11 +149,11 @@ fn rejects_invalid_partition_counts(mode: Mode) {
     assert!(matches!(&error, Error::InvalidConfig { setting: "partitions", .. }), "{error}");
     for partitions in [1, 2, 4] {
         let config = TopicConfig::new().partitions(partitions);
-        let error = assert_rejected(&fixture, |log| log.set_topic_config("orders", config.clone()));
-        assert!(matches!(error, Error::InvalidPartitions { partitions: 3, .. }), "{error}");
-        let error = assert_rejected(&fixture, |log| log.ensure_topic("orders", config));
+        let error = assert_rejected(&fixture, |log| log.set_topic_config("orders", config));
         assert!(matches!(error, Error::InvalidPartitions { partitions: 3, .. }), "{error}");
     }
+    let error = assert_rejected(&fixture, |log| log.ensure_topic("orders", TopicConfig::new().partitions(4)));
+    assert!(matches!(error, Error::InvalidPartitions { partitions: 3, .. }), "{error}");
 }
 
 fn rejects_invalid_topic_config(mode: Mode) {

@@ -45,7 +45,7 @@ fn no_op_admin_calls_complete(mode: Mode) {
     let id = log.create_topic("orders", config()).unwrap();
     assert!(matches!(log.create_topic("orders", config()), Err(Error::TopicExists { .. })));
     assert!(!log.ensure_topic("orders", config()).unwrap().created);
-    assert!(matches!(log.ensure_topic("orders", TopicConfig::new()), Err(Error::InvalidPartitions { .. })));
+    assert!(matches!(log.ensure_topic("orders", config().partitions(3)), Err(Error::InvalidPartitions { .. })));
     assert!(matches!(log.delete_topic("bills"), Err(Error::UnknownTopic { .. })));
     log.set_topic_config("orders", config()).unwrap();
     assert_eq!(log.describe_topic("orders").unwrap().id, id);

@@ -263,7 +263,7 @@ impl<D: Deployment> Application<D> {
         for index in 0..topic.partition_count() {
             assert!(Some(log.end_offset((name, index))?) > topic.last_offset(index), "an end offset is too low");
         }
-        let result = log.ensure_topic(name, TopicConfig::new().partitions(topic.partition_count()))?;
+        let result = log.ensure_topic(name, TopicConfig::new())?;
         assert!(!result.created, "a topic has disappeared");
         self.check_settings(log, name)
     }

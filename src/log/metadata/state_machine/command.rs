@@ -35,7 +35,7 @@ pub(crate) enum Command {
     /// Creates a topic. In a cluster, a retry with the same name and id succeeds, and `assignments` has the replicas of
     /// each partition. If it is empty, they are chosen.
     CreateTopic { name: String, id: TopicId, config: TopicConfig, assignments: Vec<Vec<NodeId>> },
-    /// Creates a topic, or checks that the existing one has the same partition count and keeps no less.
+    /// Creates a topic, or checks that the existing one has no fewer partitions and keeps no less.
     EnsureTopic { name: String, id: TopicId, config: TopicConfig },
     /// Creates an internal topic unless it already exists.
     EnsureInternalTopic { name: String, id: TopicId, config: TopicConfig },

@@ -221,10 +221,12 @@ fn import_topic(image: &MetadataImage, name: String, id: TopicId, partitions: u3
     Ok((vec![Event::TopicCreated { name, id, config, imported: true }], Reply::Created { id }))
 }
 
-/// Requires the partition count to match `config`, and the topic to be no weaker. Reports any other differences.
+/// Requires the topic to have at least the partitions of `config`, and to be no weaker. Reports the differences.
 fn compare_with_existing(image: &MetadataImage, topic: &TopicImage, config: TopicConfig) -> ControllerResult {
     config.validate()?;
-    check_partition_count(topic, config.partitions)?;
+    if topic.config.partitions < config.partitions {
+        return Err(invalid_partitions(topic, config.partitions));
+    }
     if let Some(ConfigDifference { setting, existing, requested }) = topic.config.weaker_setting(&config) {
         let [existing, requested] = [existing, requested].map(|value| value.unwrap_or_else(|| "the default".into()));
         let method =
@@ -258,7 +260,9 @@ fn add_partitions(image: &MetadataImage, name: &str, total: u32, assignments: Ve
 
 fn set_topic_config(image: &MetadataImage, topic: &TopicImage, config: TopicConfig) -> ControllerResult {
     config.validate()?;
-    check_partition_count(topic, config.partitions)?;
+    if topic.config.partitions != config.partitions {
+        return Err(invalid_partitions(topic, config.partitions));
+    }
     let config = if image.is_cluster() {
         replicated_topics::resolve_changed_config(topic, config)?
     } else {
@@ -287,10 +291,6 @@ fn set_topic_config(image: &MetadataImage, topic: &TopicImage, config: TopicConf
 
 fn existing_topic<'a>(image: &'a MetadataImage, name: &str) -> Result<&'a TopicImage> {
     image.topic(name).ok_or_else(|| Error::UnknownTopic { name: name.to_owned() })
-}
-
-fn check_partition_count(topic: &TopicImage, requested: u32) -> Result<()> {
-    if topic.config.partitions == requested { Ok(()) } else { Err(invalid_partitions(topic, requested)) }
 }
 
 fn invalid_partitions(topic: &TopicImage, requested: u32) -> Error {

@@ -203,8 +203,8 @@ fn ensure_creates_topic_or_reports_differences() {
     };
     assert_eq!((existing_id, differences.len(), differences[0].setting), (id(1), 1, "segment.bytes"));
     assert_eq!(image.topic("a").unwrap().config, config);
-    let error = expect_rejected(&image, ensure("a", 2, TopicConfig::new()));
-    assert!(matches!(error, Error::InvalidPartitions { partitions: 4, requested: 1, .. }));
+    let error = expect_rejected(&image, ensure("a", 2, TopicConfig::new().partitions(5)));
+    assert!(matches!(error, Error::InvalidPartitions { partitions: 4, requested: 5, .. }));
 }
 
 #[test]
