@@ -83,6 +83,10 @@ impl LogBuilder {
 
     /// Sets whether a node in a cluster holds no replicas. Such a node can still run clients and be a voter. Defaults
     /// to `false`.
+    ///
+    /// Unless such a node is a voter, the cluster forgets it when it is closed, or has sent no heartbeat for its
+    /// [`ClusterConfig::session_timeout()`]. Any number of them can therefore come and go, each with a new id. A node
+    /// that was only paused or cut off registers again by itself.
     pub fn client_only(mut self, enabled: bool) -> Self {
         self.cluster_settings().client_only = enabled;
         self

@@ -15,6 +15,8 @@ mod appender;
 #[cfg(feature = "slow-tests")]
 mod blocking_transport;
 #[cfg(all(feature = "slow-tests", feature = "raft"))]
+mod client_only;
+#[cfg(all(feature = "slow-tests", feature = "raft"))]
 mod closing;
 #[cfg(feature = "slow-tests")]
 mod conversion;

@@ -9,7 +9,9 @@ use taffrail::storage::MemoryStorage;
 use taffrail::testkit::OtherError;
 use taffrail::{ClusterConfig, Error, Log, NodeId, Record, TopicConfig, Transport};
 
-use crate::connections::{ANY_PORT, TIMEOUT, assert_connected, expect_outgoing_error, expect_rejection, wait_until};
+use crate::connections::{
+    ANY_PORT, TIMEOUT, assert_connected, builder, expect_outgoing_error, expect_rejection, wait_until,
+};
 use crate::tls::secure;
 
 /// Listens on `address`, and advertises it.
@@ -124,6 +126,37 @@ fn configured_and_learned_addresses_are_both_tried() {
 
         first.learn_addresses(&[]);
         assert_eq!(first.status().peers.into_keys().collect::<Vec<_>>(), [NodeId(1)]);
+    }
+}
+
+#[test]
+fn more_peers_than_the_limit_can_come_and_go() {
+    let voter = listen(builder(0).allow_nodes(NodeId(1)..=NodeId(300)), ANY_PORT);
+    for id in 1..=300 {
+        let client = listen(builder(id).peer(NodeId(0), voter.local_addr()), ANY_PORT);
+        wait_until(&client, |status| status.peers[&NodeId(0)].is_connected());
+        // Every other peer leaves the metadata while it is still connected. The rest never register.
+        if id % 2 == 0 {
+            voter.learn_addresses(&[(NodeId(id), client.local_addr().to_string())]);
+            voter.learn_addresses(&[]);
+            assert!(voter.status().peers.contains_key(&NodeId(id)));
+        }
+        drop(client);
+        wait_until(&voter, |status| status.peers.is_empty());
+    }
+}
+
+#[test]
+fn closed_client_only_node_leaves_no_peer_on_any_node() {
+    let founder = Node::found(member(0));
+    let seed = founder.transport.local_addr();
+    let observer = Node::join(1, &MemoryStorage::new(1), seed);
+    let log = Log::builder("/log").storage(MemoryStorage::new(2).shared()).client_only(true);
+    let log = log.cluster(NodeId(2), config(), listen(member(2).peer(NodeId(0), seed), ANY_PORT)).open().unwrap();
+    observer.wait_for_nodes(3).unwrap();
+    log.close().unwrap();
+    for node in [&founder, &observer] {
+        wait_until(&node.transport, |status| !status.peers.contains_key(&NodeId(2)));
     }
 }
 

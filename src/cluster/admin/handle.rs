@@ -351,9 +351,11 @@ impl Cluster {
 
     /// Removes a node that was drained and closed. Its id can be used again only with an empty directory.
     ///
+    /// A [client-only](crate::LogBuilder::client_only) node does not need this call, because the cluster forgets it.
+    ///
     /// # Errors
     ///
-    /// Returns a non-retriable error if the node is active, holds replicas, is a voter, or never registered.
+    /// Returns a non-retriable error if the node is active, holds replicas, is a voter, or is unknown.
     #[doc(alias = "unregisterBroker")]
     pub fn unregister_node(&self, node: NodeId) -> Result<()> {
         self.execute(Command::UnregisterNode { node })

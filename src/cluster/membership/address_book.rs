@@ -26,36 +26,47 @@ stored_struct! {
 /// The last known address of each node.
 pub(super) struct AddressBook {
     transport: Arc<dyn Transport>,
-    addresses: Mutex<Addresses>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    addresses: Addresses,
+    /// The version of the metadata from which the addresses were last replaced.
+    metadata_version: u64,
 }
 
 impl AddressBook {
-    pub(super) fn new(transport: Arc<dyn Transport>, stored: Addresses) -> Self {
-        let book = Self { transport, addresses: Mutex::default() };
-        book.replace(stored);
+    pub(super) fn new(transport: Arc<dyn Transport>, stored: Addresses, metadata_version: u64) -> Self {
+        let book = Self { transport, state: Mutex::default() };
+        book.replace(stored, metadata_version);
         book
     }
 
-    pub(super) fn replace(&self, addresses: Addresses) {
-        self.publish(&mut self.addresses.lock(), addresses);
+    pub(super) fn replace(&self, addresses: Addresses, metadata_version: u64) {
+        let mut state = self.state.lock();
+        state.metadata_version = metadata_version;
+        self.publish(&mut state.addresses, addresses);
     }
 
     /// Adopts the addresses that come from later registrations than the known ones.
     pub(super) fn merge(&self, reported: Vec<NodeAddress>) {
-        let mut current = self.addresses.lock();
-        let mut merged = current.clone();
+        let mut state = self.state.lock();
+        let mut merged = state.addresses.clone();
         for NodeAddress { node_id, node_epoch, address } in reported {
             let is_known = merged.get(&node_id).is_some_and(|known| known.node_epoch >= node_epoch);
-            if !is_known {
+            // The metadata has had this registration. If the address is missing, the node has left since.
+            let is_applied = node_epoch.metadata_version() <= state.metadata_version;
+            if !is_known && !is_applied {
                 merged.insert(node_id, RegisteredAddress { node_epoch, address });
             }
         }
-        self.publish(&mut current, merged);
+        self.publish(&mut state.addresses, merged);
     }
 
     pub(super) fn describe(&self) -> Vec<NodeAddress> {
         let mut described = Vec::new();
-        for (&node_id, known) in &*self.addresses.lock() {
+        for (&node_id, known) in &self.state.lock().addresses {
             described.push(NodeAddress { node_id, node_epoch: known.node_epoch, address: known.address.clone() });
         }
         described

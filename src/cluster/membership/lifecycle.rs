@@ -4,6 +4,7 @@
 //! also describes the node's previous run, from which the controller decides whether the node's replicas may have lost
 //! data. If the controller no longer accepts the epoch, the node registers again.
 
+use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -80,6 +81,10 @@ impl Lifecycle {
             *self.node_epoch.lock() = Some(node_epoch);
             self.log_manager.log_dir().set_node_epoch(Some(node_epoch));
             self.send_heartbeats(node_epoch).await;
+            // The controller forgets a client-only node that has announced its shutdown, and it must stay forgotten.
+            if self.is_shutting_down.load(Ordering::Acquire) {
+                return pending().await;
+            }
             // The controller no longer accepts this registration. The next one cannot claim a clean shutdown, because
             // the node has kept running. A node epoch is also the metadata version of its registration.
             previous_run = PreviousRun { metadata_version: node_epoch.metadata_version(), ..PreviousRun::default() };

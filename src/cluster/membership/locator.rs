@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::MemberContext;
-use super::address_book::AddressBook;
+use super::address_book::{AddressBook, registered_addresses};
 use super::node_state::NodeState;
 use crate::clock::MonotonicTime;
 use crate::cluster::rpc::router::Router;
@@ -23,6 +23,7 @@ use crate::error::{Error, OtherError, Result};
 use crate::ids::{DirectoryId, MetadataLogId};
 use crate::log::metadata::feed::MetadataFeed;
 use crate::log::metadata::quorum::MAX_VOTERS;
+use crate::log::metadata::state_machine::MetadataImage;
 use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::executor::{BoxFuture, join_all, race};
 use crate::protocol::{FindControllerRequest, FindControllerResponse, QuorumReplica, QuorumState};
@@ -55,7 +56,7 @@ struct LocatorState {
     last_contact: MonotonicTime,
     /// The voters of the latest controller that was known to have all the metadata that this node has seen.
     confirmed_voters: Vec<NodeId>,
-    /// What each node reported when it was last asked for the controller.
+    /// What each node reported when it was last asked for the controller, until this node joined the cluster.
     directories: SortedMap<NodeId, DirectoryStage>,
 }
 
@@ -148,7 +149,11 @@ impl ControllerLocator {
             feed,
             stored_log_id: stored.log_id,
             stored_nodes: stored.nodes.clone(),
-            addresses: AddressBook::new(Arc::clone(context.router.transport()), stored.addresses.clone()),
+            addresses: AddressBook::new(
+                Arc::clone(context.router.transport()),
+                stored.addresses.clone(),
+                stored.applied.version,
+            ),
             state,
             changed: Notify::default(),
         }
@@ -156,6 +161,12 @@ impl ControllerLocator {
 
     pub(super) const fn addresses(&self) -> &AddressBook {
         &self.addresses
+    }
+
+    /// Tells the transport and the router which nodes are registered, so that they can forget the others.
+    pub(super) fn set_nodes(&self, image: &MetadataImage) {
+        self.addresses.replace(registered_addresses(image), image.version());
+        self.router.set_registered_nodes(image.nodes().map(|node| node.registration.id).collect());
     }
 
     /// Returns the last known controller.
@@ -457,7 +468,9 @@ impl ControllerLocator {
             let ask_repeatedly = |node: NodeId, interval: Duration| async move {
                 loop {
                     if let Ok(response) = self.router.call(node, &FindControllerRequest::default(), deadline).await {
-                        self.state.lock().directories.insert(node, DirectoryStage::of(&response));
+                        if self.log_id().is_none() {
+                            self.state.lock().directories.insert(node, DirectoryStage::of(&response));
+                        }
                         if !self.is_unrelated(&response.quorum) {
                             self.addresses.merge(response.addresses);
                         }

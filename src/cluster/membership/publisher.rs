@@ -13,7 +13,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::MemberContext;
-use super::address_book::registered_addresses;
 use super::connection::ControllerConnection;
 use super::replica_loader::{RETRY_INTERVAL, ReplicaLoader};
 use crate::clock::MonotonicTime;
@@ -188,7 +187,7 @@ impl MetadataPublisher {
         let mut recorded = Vec::new();
         loop {
             let image = self.feed.image();
-            self.connection.locator().addresses().replace(registered_addresses(&image));
+            self.connection.locator().set_nodes(&image);
             let voters = self.connection.locator().voters();
             let disk_condition = disk.condition();
             let silent_followers = self.silence.silent_followers();

@@ -64,6 +64,12 @@ impl ControllerService {
         self.connection.locator().voters()
     }
 
+    /// Returns the voters and the learners, or `None` unless this node is the active controller.
+    pub(crate) fn quorum_members(&self) -> Option<Vec<NodeId>> {
+        let quorum = self.host.leadership().ok()?;
+        Some(quorum.voters.iter().chain(&quorum.learners).map(|member| member.node_id).collect())
+    }
+
     pub(super) fn metadata_changed(&self) -> &Notify {
         self.feed.changed()
     }
@@ -135,11 +141,8 @@ impl ControllerService {
             let log_id = self.image().log_id().unwrap_or_default();
             return Ok(FetchMetadataResponse { log_id, is_rolled_back: true, quorum, ..Default::default() });
         }
-        if let Some(start) = start
-            && self.image().node(from).is_some()
-        {
-            self.observers.lock().insert(from, start);
-            self.observer_fetched.notify();
+        if let Some(start) = start {
+            self.record_fetch(from, start);
         }
 
         // Wait until the entry at `start` is committed.
@@ -149,6 +152,15 @@ impl ControllerService {
         executor.timeout_at(deadline, race(has_entries, locator.until_replaced(self.node_id))).await;
 
         Ok(self.read_metadata(available_start()))
+    }
+
+    fn record_fetch(&self, from: NodeId, start: Offset) {
+        let image = self.image();
+        let mut observers = self.observers.lock();
+        observers.insert(from, start);
+        observers.retain(|node, _| image.node(*node).is_some());
+        drop(observers);
+        self.observer_fetched.notify();
     }
 
     /// Builds the response to a fetch. `start` is the first entry to return, or `None` if there is nothing to return.

@@ -113,6 +113,7 @@ impl Transport for InProcessTransport {
         let mut members = self.network.members.write();
         if self.is_member(&members) {
             members.inboxes.remove(&self.node);
+            members.disconnected.remove(&self.node);
         }
         drop(members);
         self.inbox.close();

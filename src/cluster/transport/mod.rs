@@ -133,6 +133,9 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
     /// Receives the last known [addresses](Self::advertised_address) of all nodes, whenever they change. The node
     /// stores them, and repeats the call after a restart. The default implementation ignores them.
     ///
+    /// A node that is missing from `addresses` advertises no address, or is not registered. Once it has disconnected,
+    /// the transport should release whatever it holds for that node, and accept it again if it returns.
+    ///
     /// An address may be outdated, and does not entitle a node to connect. The implementation must not block, or call
     /// back into the [`Log`](crate::Log).
     fn learn_addresses(&self, _addresses: &[(NodeId, String)]) {}

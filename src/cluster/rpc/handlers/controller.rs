@@ -110,6 +110,7 @@ impl Handler {
             disk: DiskSpeed::from_code(request.disk_speed),
             refusing_nodes: request.refusing_nodes,
             voters: self.service.voters(),
+            quorum_members: self.service.quorum_members(),
         };
         // A node has caught up once it has applied its own registration.
         let is_caught_up = heartbeat.metadata_version >= heartbeat.node_epoch.metadata_version();

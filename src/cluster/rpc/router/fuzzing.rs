@@ -17,7 +17,7 @@ pub(crate) fn fuzz_frames(mut bytes: &[u8]) {
     let cluster = ClusterIdentity { cluster_id: String::new(), log_id: Some(MetadataLogId([0; 16])) };
     let now = MonotonicTime::default();
     let mut inbound = Inbound::new(0);
-    let mut outbound = Outbound::new(0);
+    let mut outbound = Outbound::new(0, 0);
     let mut started = Vec::new();
     while let Some((len, rest)) = bytes.split_first() {
         let (contents, rest) = rest.split_at(rest.len().min(usize::from(*len)));

@@ -10,10 +10,12 @@ use super::envelope::{CallId, NO_SESSION, Query, RawRequest, RawResponse, Reply,
 use crate::clock::MonotonicTime;
 use crate::cluster::transport::MAX_FRAME_BYTES;
 use crate::types::NodeId;
-use crate::util::collections::SortedMap;
+use crate::util::collections::{SortedMap, SortedSet};
 
 /// The maximum number of sessions. Opening another one evicts the least recently used session.
 pub(super) const MAX_SESSIONS: usize = 1024;
+/// The time for which the idle session of a node that is not registered is kept. Such a node may be about to register.
+pub(super) const UNREGISTERED_SESSION_RETENTION: Duration = Duration::from_secs(30);
 /// The maximum number of running handlers per API key. Further requests are dropped, and their callers retransmit them.
 pub(super) const MAX_HANDLERS_PER_API: usize = 4096;
 /// The maximum total size of the requests that are being handled, per API key. Further requests are dropped.
@@ -138,6 +140,13 @@ impl Inbound {
                 *state = CallState::Expired;
             }
         }
+    }
+
+    /// Closes the idle sessions of the nodes that are not `registered`.
+    pub(super) fn forget_unregistered(&mut self, registered: &SortedSet<NodeId>, now: MonotonicTime) {
+        self.sessions.retain(|(node, _), session| {
+            registered.contains(node) || now.since(session.last_used) < UNREGISTERED_SESSION_RETENTION
+        });
     }
 
     fn open_session(&mut self, key: (NodeId, u64), now: MonotonicTime) -> u64 {

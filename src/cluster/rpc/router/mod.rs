@@ -68,7 +68,7 @@ use crate::util::sync::{Mutex, Notify};
 pub(crate) use self::envelope::RawRequest;
 pub(crate) use self::typed::{Call, RawCall, ReceivedResponse};
 
-/// The interval at which expired responses are removed from the cache.
+/// The interval at which expired responses and departed peers are removed.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of queued frames after which the network thread runs the tasks that they have woken.
 const MAX_FRAMES_PER_DISPATCH: usize = 32;
@@ -93,6 +93,11 @@ pub(crate) struct Router {
     dispatch_sequence: AtomicU64,
     inbound: Mutex<Inbound>,
     outbound: Mutex<SortedMap<NodeId, Outbound>>,
+    /// The first call id of a new entry of `outbound`, under whose lock it changes. A forgotten peer may still have its
+    /// session, in which it ignores the ids that were used before.
+    first_call_id: AtomicU64,
+    /// `None` until the node has metadata.
+    registered_nodes: Mutex<Option<SortedSet<NodeId>>>,
     reassembly: Mutex<Reassembly>,
     /// Wakes the calls that wait because too many others are outstanding.
     call_ended: Notify,
@@ -137,6 +142,8 @@ impl Router {
             dispatch_sequence: AtomicU64::new(0),
             inbound: Mutex::new(Inbound::new(incarnation)),
             outbound: Mutex::default(),
+            first_call_id: AtomicU64::new(0),
+            registered_nodes: Mutex::default(),
             reassembly: Mutex::default(),
             call_ended: Notify::default(),
             former_log_ids: Mutex::default(),
@@ -146,7 +153,7 @@ impl Router {
             malformed_frames: AtomicU64::new(0),
             rejected_frames: AtomicU64::new(0),
         });
-        router.executor.spawn(Arc::clone(&router).expire_responses()).detach();
+        router.executor.spawn(Arc::clone(&router).expire_periodically()).detach();
         router
     }
 
@@ -239,6 +246,11 @@ impl Router {
         if is_first {
             self.transport.learn_cluster(cluster_id, Some(log_id.0));
         }
+    }
+
+    /// Sets the nodes of the cluster. The router forgets any other node once the calls to and from it have ended.
+    pub(crate) fn set_registered_nodes(&self, nodes: SortedSet<NodeId>) {
+        *self.registered_nodes.lock() = Some(nodes);
     }
 
     /// Returns the first node whose frames have shown that it has joined the cluster.
@@ -378,7 +390,9 @@ impl Router {
 
     fn with_peer<T>(&self, node: NodeId, operation: impl FnOnce(&mut Outbound) -> T) -> T {
         let mut outbound = self.outbound.lock();
-        let peer = outbound.entry(node).or_insert_with(|| Outbound::new(self.incarnation));
+        let peer = outbound
+            .entry(node)
+            .or_insert_with(|| Outbound::new(self.incarnation, self.first_call_id.load(Ordering::Relaxed)));
         operation(peer)
     }
 
@@ -522,12 +536,23 @@ impl Router {
         Ok(response)
     }
 
-    async fn expire_responses(self: Arc<Self>) {
+    async fn expire_periodically(self: Arc<Self>) {
         loop {
             self.executor.sleep(EXPIRY_INTERVAL).await;
             self.inbound.lock().expire(self.executor.now());
             self.reassembly.lock().expire(self.executor.now());
+            self.forget_unregistered();
         }
+    }
+
+    fn forget_unregistered(&self) {
+        let Some(registered) = &*self.registered_nodes.lock() else { return };
+        self.inbound.lock().forget_unregistered(registered, self.executor.now());
+        let mut outbound = self.outbound.lock();
+        for peer in outbound.values() {
+            self.first_call_id.fetch_max(peer.next_id(), Ordering::Relaxed);
+        }
+        outbound.retain(|node, peer| registered.contains(node) || peer.has_calls());
     }
 
     fn send(&self, to: NodeId, envelope: Envelope) {

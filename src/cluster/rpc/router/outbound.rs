@@ -70,8 +70,16 @@ pub(super) struct Effects {
 }
 
 impl Outbound {
-    pub(super) fn new(incarnation: u64) -> Self {
-        Self { incarnation, version: *VERSIONS.end(), session: NO_SESSION, ..Self::default() }
+    pub(super) fn new(incarnation: u64, first_id: u64) -> Self {
+        Self { incarnation, version: *VERSIONS.end(), session: NO_SESSION, next_id: first_id, ..Self::default() }
+    }
+
+    pub(super) const fn next_id(&self) -> u64 {
+        self.next_id
+    }
+
+    pub(super) fn has_calls(&self) -> bool {
+        !self.calls.is_empty()
     }
 
     /// Switches to another protocol version. The outstanding calls continue as if their frames had been lost.

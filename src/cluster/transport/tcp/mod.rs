@@ -218,6 +218,8 @@ impl TcpTransportBuilder {
     /// Accepts the nodes in `ids` as peers at the addresses that they [advertise](Self::advertise), up to a total of
     /// 256 peers. Each call adds a range. With TLS, each node still needs the certificate for its id. Default: none.
     ///
+    /// Such a peer is forgotten once it is neither registered in the cluster nor connected, and can connect again.
+    ///
     /// If all nodes use both settings, a new node needs only one running node as its [peer](Self::peer).
     pub fn allow_nodes(mut self, ids: RangeInclusive<NodeId>) -> Self {
         self.settings.allowed_nodes.push(ids);

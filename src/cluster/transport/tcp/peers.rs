@@ -118,9 +118,12 @@ impl Peers {
         if state.is_closed {
             return;
         }
-        state.peers.retain(|node, peer| {
-            peer.addresses.configured.is_some() || peer.has_incoming() || learned.iter().any(|(id, _)| id == node)
-        });
+        for (node, peer) in &mut state.peers {
+            if !learned.iter().any(|(id, _)| id == node) {
+                peer.addresses.learned = None;
+            }
+        }
+        state.peers.retain(|_, peer| peer.is_needed());
         for (node, address) in learned {
             if !self.is_allowed(&state, *node) {
                 continue;
@@ -268,17 +271,22 @@ impl Peers {
         Ok(())
     }
 
-    /// Records why an incoming connection has ended. Returns `false` if this node had already closed it.
+    /// Records why an incoming connection has ended, and forgets the peer if nothing else refers to it. Returns `false`
+    /// if this node had already closed the connection.
     pub(super) fn detach(&self, from: NodeId, priority: Priority, connection_id: u64, reason: &str) -> bool {
         let mut state = self.state.write();
         let Some(peer) = state.peers.get_mut(&from) else { return false };
         let incoming = &mut peer.incoming[priority as usize];
         let is_current = incoming.as_ref().is_ok_and(|current| current.connection_id == connection_id);
-        if is_current {
-            *incoming = Err(reason.to_owned());
-            peer.outgoing[priority as usize].check_connection();
+        if !is_current {
+            return false;
         }
-        is_current
+        *incoming = Err(reason.to_owned());
+        peer.outgoing[priority as usize].check_connection();
+        if !peer.is_needed() {
+            state.peers.remove(&from);
+        }
+        true
     }
 
     pub(super) fn status(&self) -> BTreeMap<NodeId, PeerStatus> {
@@ -306,8 +314,10 @@ impl State {
 }
 
 impl Peer {
-    fn has_incoming(&self) -> bool {
-        self.incoming.iter().any(Result::is_ok)
+    /// Returns `true` while the application or the cluster metadata lists the peer, or it is connected to this node.
+    fn is_needed(&self) -> bool {
+        let is_listed = self.addresses.configured.is_some() || self.addresses.learned.is_some();
+        is_listed || self.incoming.iter().any(Result::is_ok)
     }
 
     fn disconnect_if_foreign(&mut self, own: &ClusterIdentity) {

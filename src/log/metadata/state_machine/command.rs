@@ -316,6 +316,8 @@ pub(crate) struct Heartbeat {
     pub(crate) refusing_nodes: Vec<NodeId>,
     /// The current voters, according to the controller. Only their `refusing_nodes` count.
     pub(crate) voters: Vec<NodeId>,
+    /// The voters and the learners, or `None` if the controller has only just been elected, and does not know them yet.
+    pub(crate) quorum_members: Option<Vec<NodeId>>,
 }
 
 /// The recent speed of a node's disk. The discriminants are sent in heartbeats.

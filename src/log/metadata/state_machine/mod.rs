@@ -109,8 +109,9 @@ stored_enum! {
         RegistrationStored { node: NodeId } = 11,
         /// Sets whether a node is excluded from receiving new replicas.
         NodeCordoned { node: NodeId, is_cordoned: bool } = 12,
-        /// Removes a node. It cannot register again with the same directory.
-        NodeUnregistered { node: NodeId, directory_id: DirectoryId } = 13,
+        /// Removes a node. It cannot register again with the directory `directory_id`. Without that id, the cluster
+        /// *forgets* the node: it keeps nothing about it, and the node may return like a new one.
+        NodeUnregistered { node: NodeId, directory_id: Option<DirectoryId> } = 13,
         /// Replaces the range of offsets that partition `index` may have lost.
         LossReportChanged { id: TopicId, index: u32, report: LossReport } = 14,
         /// Sets the state of new or existing partitions, in index order.

@@ -220,7 +220,8 @@ pub(super) fn unregister(image: &MetadataImage, node: NodeId) -> ControllerResul
     if registered.is_active() {
         return Err(invalid(format!("cannot unregister node {node}: it is still active; close it first")));
     }
-    Ok((vec![Event::NodeUnregistered { node, directory_id: registered.registration.directory_id }], Reply::Done))
+    let directory_id = Some(registered.registration.directory_id);
+    Ok((vec![Event::NodeUnregistered { node, directory_id }], Reply::Done))
 }
 
 fn find_node(image: &MetadataImage, id: NodeId) -> Result<&NodeImage> {

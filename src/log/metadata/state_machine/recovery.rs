@@ -33,7 +33,7 @@ impl MetadataImage {
             if survivors.contains(&node) {
                 image.apply_event(&Event::NodeStatusChanged { node, status: NodeStatus::Fenced });
             } else {
-                let directory_id = registered.registration.directory_id;
+                let directory_id = Some(registered.registration.directory_id);
                 image.apply_event(&Event::NodeUnregistered { node, directory_id });
             }
         }

@@ -4,7 +4,9 @@
 
 use super::*;
 use crate::cluster::rpc::router::envelope::{NO_SESSION, Window};
-use crate::cluster::rpc::router::inbound::{MAX_HANDLERS_PER_API, MAX_SESSIONS, RESPONSE_RETENTION};
+use crate::cluster::rpc::router::inbound::{
+    MAX_HANDLERS_PER_API, MAX_SESSIONS, RESPONSE_RETENTION, UNREGISTERED_SESSION_RETENTION,
+};
 use crate::cluster::rpc::router::outbound::MAX_CALLS_PER_API;
 
 const NOW: MonotonicTime = MonotonicTime(0);
@@ -33,6 +35,28 @@ fn cached_response_is_freed_by_the_next_call_or_by_expiry() {
             pair.advance(RESPONSE_RETENTION);
         }
         assert!(request.data[0].is_unique());
+    }
+}
+
+#[test]
+fn caller_forgets_an_unregistered_peer_and_can_call_it_again() {
+    let pair = Pair::connected();
+    pair.routers[&CALLER].set_registered_nodes(SortedSet::new());
+    pair.advance(EXPIRY_INTERVAL);
+    assert!(pair.routers[&CALLER].outbound.lock().is_empty());
+    let slow = EchoRequest { delay: 3 * EXPIRY_INTERVAL, ..echo(1, 0) };
+    pair.finish(&pair.call(CALLEE, slow)).unwrap();
+}
+
+#[test]
+fn callee_forgets_the_idle_session_of_a_peer_unless_it_is_registered() {
+    for is_registered in [false, true] {
+        let pair = Pair::connected();
+        let registered = if is_registered { CALLER } else { CALLEE };
+        pair.routers[&CALLEE].set_registered_nodes([registered].into_iter().collect());
+        pair.advance(UNREGISTERED_SESSION_RETENTION + EXPIRY_INTERVAL);
+        assert_eq!(pair.finish(&pair.call(CALLEE, echo(1, 0))).is_ok(), is_registered);
+        pair.finish(&pair.call(CALLEE, echo(2, 0))).unwrap();
     }
 }
 

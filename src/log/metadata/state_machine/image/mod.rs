@@ -525,9 +525,10 @@ impl MetadataImage {
         }
     }
 
-    fn unregister(&mut self, node: NodeId, directory_id: DirectoryId) {
+    fn unregister(&mut self, node: NodeId, directory_id: Option<DirectoryId>) {
         self.nodes.remove(&node);
         self.cordoned_nodes.remove(&node);
+        let Some(directory_id) = directory_id else { return };
         if self.unregistered_nodes.len() >= MAX_UNREGISTERED_NODES {
             self.unregistered_nodes.pop_first();
         }

@@ -10,6 +10,9 @@
 //! A node has caught up once it has applied the metadata that contains its own registration. Only active nodes lead
 //! partitions or are members of ISRs. A node whose disk has failed asks in its heartbeats to be fenced.
 //!
+//! A client-only node outside the quorum holds nothing that the cluster needs. It is *forgotten* once it is neither
+//! active nor has a session. If it is still running, its next heartbeat is rejected, and it registers again.
+//!
 //! A restarted node is *trusted* to still have all its records only if the process that made its latest registration
 //! stopped cleanly (KIP-966). The controller decides this, because the node cannot tell whether it has lost data: a
 //! volume can drop unsynced writes without a reboot, and a directory can be an old copy.
@@ -192,9 +195,26 @@ pub(super) fn heartbeat(image: &mut MetadataImage, now: MonotonicTime, heartbeat
     if has_stored_registration && node.stored_epoch != node.epoch {
         events.push(Event::RegistrationStored { node: id });
     }
+    if let Some(quorum_members) = &heartbeat.quorum_members {
+        events.extend(forget_departed_clients(image, quorum_members, now));
+    }
     let metadata_version = image.version_after(&events);
     let slow_node = image.sessions.slow_node();
     Ok((events, Reply::Heartbeat { is_fenced: status != NodeStatus::Active, metadata_version, disk, slow_node }))
+}
+
+/// Returns the events that forget the client-only nodes that have shut down or fallen silent.
+fn forget_departed_clients(image: &MetadataImage, quorum_members: &[NodeId], now: MonotonicTime) -> Vec<Event> {
+    let mut events = Vec::new();
+    for node in image.nodes() {
+        let id = node.registration.id;
+        let is_needed = !node.registration.client_only || quorum_members.contains(&id);
+        let is_present = node.is_active() || image.sessions.live_session_origin(id, now).is_some();
+        if !is_needed && !is_present {
+            events.push(Event::NodeUnregistered { node: id, directory_id: None });
+        }
+    }
+    events
 }
 
 fn status_after_heartbeat(node: &NodeImage, heartbeat: &Heartbeat) -> NodeStatus {

@@ -22,7 +22,7 @@ pub(super) fn registration(node: u32) -> Registration {
         peer_address: None,
         id: NodeId(node),
         incarnation_id: IncarnationId([0; 16]),
-        directory_id: DirectoryId([0; 16]),
+        directory_id: DirectoryId([0xdd; 16]),
         rack: None,
         client_only: false,
         session_timeout: SESSION_TIMEOUT,
