@@ -95,7 +95,7 @@ impl Health {
 
     /// Fails if the partition is closed or poisoned, or the process has forked.
     #[inline]
-    pub(super) fn check_writable(&self) -> Result<()> {
+    pub(crate) fn check_writable(&self) -> Result<()> {
         self.check_readable()?;
         self.check_open()
     }

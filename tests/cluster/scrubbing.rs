@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use taffrail::NodeId;
+use taffrail::cluster::ReassignmentPlan;
 use taffrail::config::CleanupPolicy;
 use taffrail::storage::{Fault, OperationKind};
 use taffrail::testkit::LogTestExt as _;
@@ -133,6 +135,67 @@ fn last_running_replica_is_reported_and_keeps_its_files() {
     }
 }
 
+/// Starts a cluster without scrubbing, whose topic may have a single replica.
+fn start_unscrubbed(policy: CleanupPolicy) -> (TestCluster, [u32; 3]) {
+    let cleaner = taffrail::config::CleanerConfig::new().backoff(3600 * SECOND);
+    let builder = TestCluster::builder(3).customize(move |_, builder| builder.cleaner(cleaner).scrub_interval(None));
+    start_with(builder, topic().cleanup_policy(policy).min_insync_replicas(1))
+}
+
+fn reassign(cluster: &TestCluster, target: &[u32]) {
+    let plan = ReassignmentPlan::new().assign(("t", 0), target.iter().copied().map(NodeId));
+    cluster.log(0).cluster().unwrap().reassign(&plan).unwrap();
+}
+
+#[track_caller]
+fn assert_only_replica_has(cluster: &TestCluster, node: u32, expected: &[u8]) {
+    cluster.run_until("the other replicas are removed", || cluster.state("t", 0).replicas == [NodeId(node)]);
+    assert!(stored(cluster, node) == expected, "the last replica is damaged");
+}
+
+#[test]
+fn survivor_is_verified_and_repaired_before_the_other_replicas_are_deleted() {
+    for policy in POLICIES {
+        for (replica, base, damage) in [(0, 4, Damage::Flip(69)), (1, 8, Damage::Flip(69)), (1, 0, Damage::Halve)] {
+            let (cluster, nodes) = start_unscrubbed(policy);
+            let survivor = nodes[replica];
+            let expected = stored(&cluster, survivor);
+            damage.apply(&cluster.storage(survivor), segment_path(base));
+            reassign(&cluster, &[survivor]);
+            assert_only_replica_has(&cluster, survivor, &expected);
+        }
+    }
+}
+
+#[test]
+fn original_replica_is_verified_again_before_a_cancellation_deletes_an_in_sync_one() {
+    let (cluster, [original, added, stopped]) = start_unscrubbed(CleanupPolicy::Delete);
+    let expected = stored(&cluster, original);
+    reassign(&cluster, &[original]);
+    assert_only_replica_has(&cluster, original, &expected);
+    cluster.stop(stopped);
+    reassign(&cluster, &[added, stopped]);
+    cluster.run_until("the new replica is in sync", || cluster.isr("t", 0).contains(&added));
+    corrupt(&cluster, original, 5);
+    cluster.log(0).cluster().unwrap().cancel_reassignments([("t", 0)]).unwrap();
+    assert_only_replica_has(&cluster, original, &expected);
+}
+
+#[test]
+fn no_replica_is_deleted_while_the_survivor_cannot_be_verified() {
+    let (cluster, [_, survivor, _]) = start_unscrubbed(CleanupPolicy::Delete);
+    let expected = stored(&cluster, survivor);
+    cluster.storage(survivor).fail_when(|operation| {
+        let is_open = operation.kind == OperationKind::Open && operation.path.ends_with("t-0/00000000000000000004.log");
+        is_open.then_some(Fault::Io)
+    });
+    reassign(&cluster, &[survivor]);
+    cluster.run_for(5 * SECOND);
+    assert_eq!(cluster.state("t", 0).replicas.len(), 3);
+    cluster.storage(survivor).clear_faults();
+    assert_only_replica_has(&cluster, survivor, &expected);
+}
+
 #[test]
 fn offline_repair_makes_a_follower_restore_its_records_when_it_starts() {
     let last_value = Damage::Flip(3 * BATCH_BYTES + 69);
@@ -153,7 +216,7 @@ fn offline_repair_makes_a_follower_restore_its_records_when_it_starts() {
 #[test]
 #[cfg(unix)]
 fn mapped_segment_that_was_truncated_is_repaired_without_a_bus_error() {
-    use taffrail::{ClusterConfig, InProcessNetwork, Log, NodeId, Record};
+    use taffrail::{ClusterConfig, InProcessNetwork, Log, Record};
 
     let root = tempfile::tempdir().unwrap();
     let config = ClusterConfig::new("test", [NodeId(1)]);

@@ -200,8 +200,8 @@ impl Cluster {
     /// replica of the target becomes the leader if it is in sync. A partition that is already moving gets the plan's
     /// target and throttle.
     ///
-    /// A new replica verifies every batch that it copies. A plan that only removes replicas reads nothing, so call
-    /// [`Partition::verify`](crate::Partition::verify) on the remaining ones first, while they can still be repaired.
+    /// Before a replica is deleted, the in-sync replicas that remain read their whole logs, and repair any corruption.
+    /// The throttle does not limit those reads.
     ///
     /// # Errors
     ///
@@ -239,7 +239,8 @@ impl Cluster {
     }
 
     /// Restores the original replicas of `partitions`, and deletes the new ones. Ignores partitions that are not
-    /// moving. If a new replica has caught up, the partition keeps moving until the original ones have synced.
+    /// moving. If a new replica has caught up, the partition keeps moving until the original ones have synced and
+    /// verified their logs.
     ///
     /// # Errors
     ///

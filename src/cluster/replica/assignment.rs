@@ -46,6 +46,11 @@ impl Assignment {
         self.state.leader == Some(self.node_id)
     }
 
+    /// Returns `true` if a reassignment is ready to delete other replicas, and keeps this one.
+    pub(super) fn outlasts_pending_deletion(&self) -> bool {
+        self.pending_removal == Some(PendingRemoval::Replicas) && self.target_replicas().contains(&self.node_id)
+    }
+
     /// Returns the replicas that remain once any running reassignment is complete.
     pub(super) fn target_replicas(&self) -> &[NodeId] {
         match &self.reassignment {

@@ -53,6 +53,7 @@ use super::replicated_log::{Divergence, PartitionFetch, PartitionResponse, Repli
 use super::tail_cache::CachedBatch;
 use super::tier::TierAccess;
 use super::tier_claim::TierClaim;
+use super::verification::Verification;
 use super::work_queue::WorkQueue;
 use super::write_health::WriteHealth;
 use crate::clock::MonotonicTime;
@@ -60,7 +61,7 @@ use crate::cluster::disk_monitor::ReplicaDisk;
 use crate::cluster::replication::{IsrChange, IsrOutcome, PartitionMetadata, Replication};
 use crate::error::{Error, OtherError, Result};
 use crate::ids::PartitionId;
-use crate::log::metadata::state_machine::{PendingRemoval, ReplicaCondition};
+use crate::log::metadata::state_machine::ReplicaCondition;
 use crate::log::replica::{Replica, ReplicaRole};
 use crate::log::runtime::executor::{Executor, LazyTimer, current_waker};
 use crate::log::runtime::job_queue::{Job, JobQueue};
@@ -69,7 +70,7 @@ use crate::log::runtime::partition_workers::PartitionWorkers;
 use crate::log::tier::catalog_gate::CatalogGate;
 use crate::partition::{
     AppendInfo, AppendOrigin, AppendPreconditions, AppendTicket, Partition, RawFetch, ReadOptions, RecoveryReport,
-    ValidatedBatch,
+    ScrubStep, ValidatedBatch,
 };
 use crate::record::header::BatchHeader;
 #[cfg(feature = "tiering")]
@@ -140,7 +141,7 @@ pub(crate) enum RoleChangeOutcome {
 pub(crate) struct ControllerQueues {
     /// Leaders that have an ISR change to propose.
     pub(crate) isr_changes: WorkQueue,
-    /// Leaders that confirm a [`PendingRemoval`].
+    /// Leaders that confirm a [`PendingRemoval`](crate::log::metadata::state_machine::PendingRemoval).
     pub(crate) confirmations: WorkQueue,
     /// Replicas to report as offline, and then to recover.
     pub(crate) failures: WorkQueue,
@@ -150,6 +151,8 @@ pub(crate) struct ControllerQueues {
     pub(crate) divergences: WorkQueue,
     /// Replicas that are corrupt, or may have forgotten deleted batches.
     pub(crate) repairs: WorkQueue,
+    /// Replicas that must be scrubbed before a reassignment deletes others.
+    pub(crate) verifications: WorkQueue,
     /// Unwritable replicas that ask to leave the ISR.
     pub(crate) unwritable: WorkQueue,
     /// Unwritable replicas whose next probe is due.
@@ -220,6 +223,7 @@ impl ClusterReplica {
             last_truncation: None,
             accepted_loss_epoch: None,
             writes: WriteHealth::default(),
+            verification: Verification::NotRequired,
             tier: TierAccess::default(),
         };
         let state = Mutex::new(State {
@@ -425,6 +429,9 @@ impl ClusterReplica {
             self.controller.failures.push(self.id);
         }
         state.assign(assignment, self.executor.running_time());
+        if state.log.verification.is_unfinished() {
+            self.controller.verifications.push(self.id);
+        }
     }
 
     /// Becomes or remains the leader. The write gate must be closed.
@@ -658,6 +665,31 @@ impl ClusterReplica {
             state.has_given_up_leadership = true;
             self.controller.corrupt_leaders.push(self.id);
         }
+    }
+
+    /// Runs one step of the replica's [`Verification`], and queues the next. Corruption starts a repair, and a step
+    /// that fails is repeated. Blocks on the disk.
+    pub(crate) fn continue_verification(&self) -> Result<()> {
+        const STEP_BYTES: u64 = 16 << 20;
+
+        let Some(cursor) = self.state.lock().log.verification.begin_step() else { return Ok(()) };
+        let step = match cursor.scrub(&self.partition, STEP_BYTES) {
+            Some(ScrubStep { error: Some(error), .. }) => Err(error),
+            Some(step) => Ok(Verification::Due(step.cursor)),
+            None => self.partition.health().check_writable().map(|()| Verification::Finished),
+        };
+        let (next, result) = match step {
+            Ok(next) => (next, Ok(())),
+            Err(error) => (Verification::Due(cursor), Err(error)),
+        };
+        let mut state = self.state.lock();
+        state.log.verification.end_step(next);
+        // A failed replica starts again once it has recovered.
+        if state.log.verification.is_unfinished() && !matches!(state.role, Role::Failed) {
+            self.controller.verifications.push(self.id);
+        }
+        self.wake();
+        result
     }
 
     /// Marks the replica as failed, so that it leaves the ISR. [`Self::recover`] then discards the log, which is
@@ -1097,7 +1129,7 @@ impl State {
     /// Stores `assignment`, and passes it to the role, the partition and the replication protocol.
     fn assign(&mut self, assignment: &Assignment, now: MonotonicTime) {
         self.store_assignment(assignment);
-        let Assignment { node_id, state, min_isr, reassignment, reachable_nodes: active_nodes, .. } = assignment;
+        let Assignment { state, min_isr, reassignment, reachable_nodes: active_nodes, .. } = assignment;
         self.log.writes.set_assignment(assignment);
         let partition = &self.log.partition;
         match &mut self.role {
@@ -1112,9 +1144,7 @@ impl State {
         // A partition with one replica keeps syncing while it moves to another node.
         let will_be_sole = reassignment.as_ref().is_some_and(|running| running.target.len() == 1);
         partition.replication().set_sole_replica(is_sole || will_be_sole);
-        let is_in_target = assignment.target_replicas().contains(node_id);
-        let must_sync = is_in_target && assignment.pending_removal == Some(PendingRemoval::Replicas);
-        partition.replication().set_syncs_forced(must_sync);
+        partition.replication().set_syncs_forced(assignment.outlasts_pending_deletion());
         let metadata = PartitionMetadata { state, min_insync_replicas: *min_isr as usize, active_nodes };
         self.log.replication.on_metadata(&metadata, &view(&partition.log_state()), now);
     }
@@ -1128,6 +1158,7 @@ impl State {
     }
 
     fn store_assignment(&mut self, assignment: &Assignment) {
+        self.log.verification.update(self.assignment.as_ref(), assignment);
         self.assignment = Some(assignment.clone());
         self.log.accepted_loss_epoch = assignment.accepted_loss_epoch;
         self.log.partition.replication().set_accepted_loss_epoch(assignment.accepted_loss_epoch);

@@ -15,6 +15,7 @@ mod tier_announcements;
 mod tier_claim;
 #[cfg_attr(not(feature = "tiering"), path = "tier_follower_disabled.rs")]
 mod tier_follower;
+mod verification;
 mod work_queue;
 mod write_health;
 

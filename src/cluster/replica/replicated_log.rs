@@ -5,6 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::tier::{LeaderTier, TierAccess};
+use super::verification::Verification;
 use super::write_health::WriteHealth;
 use crate::cluster::replication::{FetchDecision, FetchPosition, FetchResponse, LogView, Replication};
 use crate::error::Result;
@@ -24,13 +25,18 @@ pub(super) struct ReplicatedLog {
     /// [`Assignment::accepted_loss_epoch`](super::Assignment::accepted_loss_epoch).
     pub(super) accepted_loss_epoch: Option<LeaderEpoch>,
     pub(super) writes: WriteHealth,
+    pub(super) verification: Verification,
     pub(super) tier: TierAccess,
 }
 
 impl ReplicatedLog {
-    /// Returns the offset below which this replica has synced all records, or zero while it is known to be corrupt.
+    /// Returns the offset below which this replica has synced all records, or zero while it is known to be corrupt or
+    /// is being verified.
     pub(super) fn intact_offset(&self) -> Offset {
-        if self.partition.corruption().needs_repair() { Offset::ZERO } else { self.partition.synced_offset() }
+        if self.verification.is_unfinished() || self.partition.corruption().needs_repair() {
+            return Offset::ZERO;
+        }
+        self.partition.synced_offset()
     }
 
     pub(super) fn detach(&self) -> DetachedLog {

@@ -25,6 +25,7 @@ mod tests;
 pub(crate) mod throttle;
 #[cfg(feature = "tiering")]
 mod tier_claims;
+mod verifier;
 
 use std::fmt;
 use std::sync::{Arc, mpsc};
@@ -132,7 +133,8 @@ impl ReplicaManager {
         &self.silence
     }
 
-    /// Starts sending ISR changes and failures to the controller, repairing corrupt replicas, and watching followers.
+    /// Starts sending ISR changes and failures to the controller, verifying and repairing replicas, and watching
+    /// followers.
     pub(crate) fn start(&self, controller: Arc<dyn ControllerChannel>) {
         #[cfg(feature = "tiering")]
         self.start_tier_claims(Arc::clone(&controller));
@@ -156,6 +158,8 @@ impl ReplicaManager {
         };
         let executor = self.scheduler.executor();
         executor.spawn(repairer.run()).detach();
+        let queues = Arc::clone(&self.controller_queues);
+        executor.spawn(verifier::verify_replicas(Arc::clone(executor), Arc::clone(&self.registry), queues)).detach();
         let watch_followers = Arc::clone(&self.silence).run(
             Arc::clone(executor),
             Arc::clone(&self.router),

@@ -70,7 +70,8 @@ pub(crate) enum PendingRemoval {
     /// records are durable in its own log, and commits no others until those replicas have stopped being candidates.
     Candidates,
     /// A reassignment is ready to delete the replicas outside its target. This starts a leader epoch, in which the
-    /// target replicas sync every record. The leader confirms once those in the ISR have synced the earlier epochs.
+    /// target replicas sync every record. The leader confirms once those in the ISR have synced the earlier epochs, and
+    /// have verified and repaired their logs.
     Replicas,
 }
 

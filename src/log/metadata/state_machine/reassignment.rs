@@ -2,8 +2,8 @@
 //! receives no new replicas.
 //!
 //! A reassignment first adds the new replicas. It removes the old ones once all new ones are in the ISR, and the leader
-//! has confirmed that the remaining replicas have synced their logs. Its whole state is part of the partition's
-//! metadata, so it continues after a controller failover.
+//! has confirmed that the remaining replicas have synced and verified their logs. Its whole state is part of the
+//! partition's metadata, so it continues after a controller failover.
 
 use std::num::NonZeroU64;
 
