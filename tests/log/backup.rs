@@ -2,18 +2,22 @@
 
 #[cfg(unix)]
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use taffrail::clock::ManualClock;
+use taffrail::cluster::ReassignmentPlan;
 use taffrail::config::{CleanupPolicy, Retention};
 use taffrail::error::LogDirProblem;
 use taffrail::partition::TruncateMode;
+use taffrail::producer::TransactionalProducer;
 use taffrail::storage::{Fault, MemoryStorage};
 use taffrail::testkit::{LogTestExt as _, OtherError};
-use taffrail::tools::BackupOptions;
 use taffrail::tools::verify::{RepairMode, Verifier};
-use taffrail::{Error, Log, LogBuilder, Offset, Timestamp, TopicConfig};
+use taffrail::tools::{BackupOptions, ReadOnlyLog};
+use taffrail::types::TopicId;
+use taffrail::{Error, Log, LogBuilder, NodeId, Offset, Record, Timestamp, TopicConfig};
 
 use crate::support::cluster::{DIRECTORY, TestCluster};
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
@@ -86,6 +90,170 @@ fn back_up_under_load(seed: u64, backups: u64) {
         assert!(check_restored(&restore(&storage).unwrap()) >= acknowledged);
     }
     assert!(pipeline.lock().unwrap().count > 0);
+}
+
+/// Opens `data` read-only, and calls `before_read` whenever a segment is about to be read.
+fn reader_with_hook(storage: &MemoryStorage, mut before_read: impl FnMut(&Path) + Send + 'static) -> ReadOnlyLog {
+    let hooked = HookedStorage::new(storage.shared());
+    hooked.set_non_reentrant_hook(HookPoint::BeforeRead, move |path| {
+        if path.extension().is_some_and(|extension| extension == "log") {
+            before_read(path);
+        }
+    });
+    Log::builder("data").storage(hooked.shared()).open_read_only().unwrap()
+}
+
+/// A load that changes the topics in each step.
+struct TopicChurn {
+    log: Log,
+    producer: TransactionalProducer,
+    /// The id of the topic that each step has created.
+    jobs: Vec<TopicId>,
+}
+
+impl TopicChurn {
+    const JOB_NAMES: usize = 4;
+
+    fn new(log: &Log) -> Self {
+        log.create_topic("ledger", TopicConfig::new()).unwrap();
+        Self { log: log.clone(), producer: log.transactional_producer("churn").open().unwrap(), jobs: Vec::new() }
+    }
+
+    /// Replaces the oldest job topic, and writes the step's number to it and to the newest partition of `ledger` in one
+    /// transaction. The group `worker` then commits the ends of both.
+    fn step(&mut self) {
+        let number = self.jobs.len();
+        let job = format!("job-{}", number % Self::JOB_NAMES);
+        if number >= Self::JOB_NAMES {
+            self.log.delete_topic(&job).unwrap();
+        }
+        self.log.create_topic(&job, TopicConfig::new()).unwrap();
+        self.jobs.push(self.log.describe_topic(&job).unwrap().id);
+        let newest = u32::try_from(number / 3).unwrap().min(6);
+        if self.log.partition(("ledger", newest)).is_err() {
+            self.log.add_partitions("ledger", newest + 1).unwrap();
+        }
+        let transaction = self.producer.begin().unwrap();
+        for (topic, partition) in [("ledger", newest), (&job, 0)] {
+            transaction.send(topic, Record::new(&number.to_string()).partition(partition)).unwrap().wait().unwrap();
+        }
+        transaction.commit().unwrap();
+        let partitions = [("ledger", newest), (&job, 0)];
+        let ends = partitions.map(|name| (name, self.log.partition(name).unwrap().log_end_offset()));
+        self.log.consumer("worker").assign(partitions).open().unwrap().commit_offsets(ends).unwrap();
+    }
+
+    /// Asserts that `restored` has whole transactions and no offset ahead of its records. Returns its number of steps.
+    fn check(&self, restored: &Log) -> usize {
+        assert!(restored.recovery_problems().is_empty(), "{:?}", restored.recovery_problems());
+        restored.transactional_producer("churn").open().unwrap();
+        let partitions = (0..).take_while(|index| restored.partition(("ledger", *index)).is_ok());
+        let ledger: Vec<_> =
+            partitions.flat_map(|index| values_below(restored, "ledger", index, Offset::MAX)).collect();
+        assert_eq!(ledger, numbers(0..ledger.len()));
+        for (number, id) in self.jobs.iter().enumerate() {
+            let job = format!("job-{}", number % Self::JOB_NAMES);
+            let is_committed = number < ledger.len();
+            if restored.describe_topic(&job).is_ok_and(|topic| topic.id == *id) {
+                let expected = numbers(number..number + usize::from(is_committed));
+                assert_eq!(values_below(restored, &job, 0, Offset::MAX), expected);
+            } else {
+                let is_deleted = number + Self::JOB_NAMES < self.jobs.len();
+                assert!(is_deleted || !is_committed, "the topic of step {number} is missing");
+            }
+        }
+        for offset in restored.describe_group("worker").unwrap().offsets {
+            let end = restored.partition(offset.partition.clone()).unwrap().log_end_offset();
+            assert!(offset.committed.offset <= end, "{offset:?} is ahead of {end}");
+        }
+        ledger.len()
+    }
+}
+
+#[test]
+fn backup_is_consistent_while_topics_and_partitions_are_created_and_deleted() {
+    for reads_per_step in [3, 7, 11, 16, 29] {
+        let storage = MemoryStorage::new(1);
+        let log = builder(&storage, "data").open().unwrap();
+        let churn = Arc::new(Mutex::new(TopicChurn::new(&log)));
+        churn.lock().unwrap().step();
+        let load = Arc::clone(&churn);
+        let mut reads = 0;
+        let reader = reader_with_hook(&storage, move |_| {
+            reads += 1;
+            if reads % reads_per_step == 0 {
+                let mut load = load.lock().unwrap();
+                assert!(load.jobs.len() < 300, "the backup does not finish");
+                load.step();
+            }
+        });
+        for _ in 0..2 {
+            let acknowledged = churn.lock().unwrap().jobs.len();
+            reader.backup("backup").unwrap();
+            assert_eq!(Verifier::new("backup").storage(storage.shared()).verify().unwrap().problems, []);
+            assert!(churn.lock().unwrap().check(&restore(&storage).unwrap()) >= acknowledged);
+        }
+    }
+}
+
+#[test]
+fn backup_finishes_although_each_new_record_is_deleted_or_compacted_before_it_is_copied() {
+    for policy in [CleanupPolicy::Delete, CleanupPolicy::Compact] {
+        let storage = MemoryStorage::new(1);
+        let log = source(builder(&storage, "data"));
+        log.create_topic("busy", TopicConfig::new().cleanup_policy(policy)).unwrap();
+        let writer = log.clone();
+        let reader = reader_with_hook(&storage, move |path| {
+            if !path.starts_with("data/t-0") {
+                return;
+            }
+            append_numbers(&writer, "busy", 0..1);
+            append_numbers(&writer, "busy", 0..1);
+            let busy = writer.partition(("busy", 0)).unwrap();
+            if policy == CleanupPolicy::Delete {
+                busy.delete_records(None).unwrap();
+            } else {
+                busy.roll().unwrap();
+                writer.compact(("busy", 0)).unwrap();
+            }
+        });
+        reader.backup("backup").unwrap();
+        assert_eq!(contents(&restore(&storage).unwrap()), contents(&log));
+    }
+}
+
+#[test]
+fn records_that_move_to_another_topic_during_a_backup_are_in_one_of_them() {
+    let deletions: [fn(&Log); 2] = [
+        |log| log.delete_topic("t").unwrap(),
+        |log| {
+            append_numbers(log, "t", 20..21);
+            log.partition(("t", 0)).unwrap().delete_records(None).unwrap();
+        },
+    ];
+    for delete in deletions {
+        for moves_at in 1.. {
+            let storage = MemoryStorage::new(1);
+            let log = source(builder(&storage, "data"));
+            log.create_topic("archive", TopicConfig::new()).unwrap();
+            let writer = log.clone();
+            let mut reads = 0;
+            let reader = reader_with_hook(&storage, move |path| {
+                reads += usize::from(path.starts_with("data/t-0"));
+                if reads == moves_at {
+                    reads += 1;
+                    append_numbers(&writer, "archive", 0..1);
+                    delete(&writer);
+                }
+            });
+            reader.backup("backup").unwrap();
+            let restored = contents(&restore(&storage).unwrap());
+            assert!(restored.iter().any(|(_, _, values)| values.contains(&"0".to_owned())), "at read {moves_at}");
+            if values_below(&log, "archive", 0, Offset::MAX).is_empty() {
+                break;
+            }
+        }
+    }
 }
 
 #[test]
@@ -347,4 +515,20 @@ fn backup_of_a_cluster_node_opens_as_a_standalone_log() {
     assert_eq!(contents(&restored)[1].2, numbers(0..6));
     let reader = builder(&cluster.storage(node), DIRECTORY).open_read_only().unwrap();
     assert!(matches!(reader.backup("backup"), Err(Error::InvalidLogDir { reason: LogDirProblem::NoTopicConfigs, .. })));
+}
+
+#[test]
+fn backup_of_a_node_leaves_out_a_replica_that_is_moved_away_meanwhile() {
+    let cluster = Arc::new(TestCluster::new(2));
+    cluster.create_topic("t", TopicConfig::new().replication_factor(1));
+    append_numbers(&cluster.log(0), "t", 0..5);
+    let node = cluster.leader("t", 0);
+    let admin = Arc::clone(&cluster);
+    let options = BackupOptions::new().on_progress(move |_| {
+        let plan = ReassignmentPlan::new().assign(("t", 0), [NodeId(3 - node)]);
+        admin.log(0).cluster().unwrap().reassign(&plan).unwrap();
+        admin.run_for(Duration::from_secs(2));
+    });
+    let report = cluster.log(node).backup_with("backup", &options).unwrap();
+    assert_eq!(report.missing_partitions, [("t", 0).into()]);
 }

@@ -27,7 +27,7 @@ use crate::record::batches::Batches;
 use crate::record::control::TransactionResult;
 use crate::record::header::BatchHeader;
 use crate::types::{IsolationLevel, Offset, ProducerId, TopicPartition};
-use crate::util::collections::SortedMap;
+use crate::util::collections::{SortedMap, SortedSet};
 
 /// The order of the writes that share a producer epoch. The epoch is bumped when a transaction is decided (KIP-890), so
 /// the first three phases end one transaction, and the last phase belongs to the next transaction.
@@ -57,6 +57,8 @@ pub(super) struct Dependencies {
     stages: Vec<(ProducerId, Stage)>,
     /// The consumer offsets that the batch commits.
     commits: Vec<(TopicPartition, Offset)>,
+    /// The partitions for which the batch deletes a committed offset.
+    deleted_commits: Vec<TopicPartition>,
 }
 
 impl Dependencies {
@@ -78,8 +80,10 @@ impl Dependencies {
             let value = record.value();
             if topic == OFFSETS_TOPIC {
                 let event = GroupCoordinatorShard::decode(key, value);
-                if let Ok(Some(GroupEvent::OffsetCommit { partition, committed: Some(commit), .. })) = event {
-                    found.commits.push((partition, commit.value.offset));
+                let Ok(Some(GroupEvent::OffsetCommit { partition, committed, .. })) = event else { continue };
+                match committed {
+                    Some(commit) => found.commits.push((partition, commit.value.offset)),
+                    None => found.deleted_commits.push(partition),
                 }
             } else {
                 let event = TransactionCoordinatorShard::decode(key, value);
@@ -92,7 +96,7 @@ impl Dependencies {
     }
 
     pub(super) const fn count(&self) -> usize {
-        self.stages.len() + self.commits.len()
+        self.stages.len() + self.commits.len() + self.deleted_commits.len()
     }
 
     /// Returns whether, for any producer, this batch's stage is later than the producer's entry in `stages`.
@@ -143,7 +147,7 @@ pub(super) struct Boundary {
 
 // The indexes into `Window::ends`.
 const FIRST_PASS: usize = 0;
-const SECOND_PASS: usize = 1;
+pub(super) const SECOND_PASS: usize = 1;
 const THIRD_PASS: usize = 2;
 
 /// The batches that a backup copied from one partition in its three final passes.
@@ -153,6 +157,8 @@ pub(super) struct Window {
     pub(super) batches: Vec<(Boundary, Dependencies)>,
     /// The end of the partition in each pass.
     pub(super) ends: [Boundary; 3],
+    /// Whether the partition was created during the passes.
+    pub(super) is_new: bool,
 }
 
 /// The point at which each partition ends in the backup.
@@ -160,10 +166,25 @@ pub(super) type Cut = SortedMap<TopicPartition, Boundary>;
 
 /// Returns the latest cut between the first and the second pass that includes every dependency of its batches, or
 /// `None` if there is no such cut.
-pub(super) fn find_cut(windows: &SortedMap<TopicPartition, Window>) -> Option<Cut> {
+pub(super) fn find_cut(mut windows: SortedMap<TopicPartition, Window>) -> Option<Cut> {
+    forget_commits_of_replaced_topics(&mut windows);
     // The log does not record the isolation level of consumers, so try the stricter level first. That search fails only
     // if a `read_uncommitted` consumer has committed an offset inside an open transaction.
-    search(windows, IsolationLevel::ReadCommitted).or_else(|| search(windows, IsolationLevel::ReadUncommitted))
+    search(&windows, IsolationLevel::ReadCommitted).or_else(|| search(&windows, IsolationLevel::ReadUncommitted))
+}
+
+/// Removes the commits for deleted topics whose names were used again, because they do not depend on the new topic.
+///
+/// A commit has only its topic's name. However, the log deletes a topic's offsets before it reuses the name.
+fn forget_commits_of_replaced_topics(windows: &mut SortedMap<TopicPartition, Window>) {
+    let new: SortedSet<_> = windows.iter().filter(|(_, window)| window.is_new).map(|(name, _)| name.clone()).collect();
+    for window in windows.values_mut() {
+        let mut replaced = SortedSet::new();
+        for (_, batch) in window.batches.iter_mut().rev() {
+            replaced.extend(batch.deleted_commits.iter().filter(|partition| new.contains(*partition)).cloned());
+            batch.commits.retain(|(partition, _)| !replaced.contains(partition));
+        }
+    }
 }
 
 /// Starts at the ends of the second pass, and moves the cut back until no included batch depends on an excluded one.

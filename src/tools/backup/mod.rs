@@ -15,9 +15,16 @@
 //! the batches of the three passes. A consistent cut exists, because the log itself was in such a state between those
 //! passes.
 //!
-//! If compaction changes a new batch before a pass has copied it, or if the topics change, the backup synchronizes and
-//! tries again. Without that retry, compaction could remove a record in favor of a newer record that lies after the
-//! cut, and the backup would contain neither.
+//! If compaction changes a new batch before a pass has copied it, the backup synchronizes and tries again. Without that
+//! retry, compaction could remove a record in favor of a newer record that lies after the cut, and the backup would
+//! contain neither. A partition whose batches have no dependencies is instead synchronized alone, and ends there.
+//!
+//! Each pass starts by reading the metadata, and treats a new partition as having been empty in the earlier passes. The
+//! backup has the topics that exist when pass 2 starts, except those that are deleted before it ends.
+//!
+//! Such a late deletion could lose *old* records, those from before the backup. The application may have moved them to
+//! another topic after the cut. If a partition loses all its old records after pass 2 has started, the backup therefore
+//! tries again. That happens at most once for each partition.
 //!
 //! A node of a cluster is an exception. Its replicas lag independently, so a consistent cut may not exist. The copy of
 //! each replica simply ends at its high watermark.
@@ -32,6 +39,7 @@ mod segment_copy;
 mod staging;
 
 use std::collections::BTreeMap;
+use std::mem;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -44,13 +52,13 @@ use crate::log::metadata::metadata_log::has_credentials;
 use crate::log::metadata::state_machine::{MetadataImage, TopicImage};
 use crate::log::node::Node;
 use crate::partition::{CheckpointKind, LogSource, PartitionSource, Visibility};
-use crate::storage::checkpoint::{OffsetCheckpoint, line_checksum};
+use crate::storage::checkpoint::{OffsetCheckpoint, line_checksum, properties};
 use crate::storage::directory::parent_of;
 use crate::tools::metadata_files::files_for_image;
-use crate::types::{Offset, Timestamp, TopicId, TopicPartition};
+use crate::types::{NodeId, Offset, Timestamp, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
 use crate::util::{sync, trace};
-use cut::{Cut, Window, find_cut};
+use cut::{Cut, SECOND_PASS, Window, find_cut};
 use history_check::{PreviousBackup, backup_point};
 use partition_copy::PartitionCopy;
 use staging::Staging;
@@ -69,6 +77,8 @@ impl Log {
     /// the call. Each transaction is restored entirely or not at all, and committed offsets are never ahead of the
     /// records. If `directory` has an earlier backup, all of it is compared with the log. Only the differences are
     /// copied, and they take effect atomically.
+    ///
+    /// Topics may change during the call. One that is created or deleted meanwhile can be left out.
     ///
     /// An update removes only what the log has deleted. A log that was created again, or restored from an older backup,
     /// is therefore refused even if it has the same cluster id. A restored log can update the backup that it came from.
@@ -93,7 +103,8 @@ impl Log {
     /// - [`Error::Corrupt`] if a batch of the log is corrupt or missing.
     /// - [`Error::UnacknowledgedLoss`] if a partition has lost data, until that is restored or
     ///   [acknowledged](crate::Partition::acknowledge_corruption).
-    /// - [`Error::LogChanged`] if compaction, truncation or changes of topics interfered with each of many attempts.
+    /// - [`Error::LogChanged`] if, in each of many attempts, new records were compacted, deleted or truncated before
+    ///   they could be copied. This mainly concerns internal topics and partitions that have transactions.
     /// - [`Error::Tier`] if records are only in the object store, and the log has none or cannot read them.
     /// - [`Error::Io`] if a file cannot be read or written, or [`Error::Closed`] if the log is closed.
     pub fn backup(&self, directory: impl AsRef<Path>) -> Result<BackupReport> {
@@ -126,15 +137,17 @@ pub(crate) fn backup(
 ) -> Result<BackupReport> {
     let storage = &log.source.storage;
     check_outside_logs(log, target)?;
-    let cluster_id = current_image(log, node)?.cluster_id().map(str::to_owned);
-    let Some(cluster_id) = cluster_id else {
+    let first_image = current_image(log, node)?;
+    let node_id = cluster_node_id(log, node)?;
+    let Some(cluster_id) = first_image.cluster_id().map(str::to_owned) else {
         return Err(Error::InvalidLogDir { path: log.source.directory.clone(), reason: LogDirProblem::NoTopicConfigs });
     };
     let (dir, previous) = BackupDir::begin(storage, target, &cluster_id)?;
     dir.restrict_access(&log.source.directory.join(META_PROPERTIES_FILE))?;
     dir.restrict_access(&log.source.directory.join(METADATA_DIR))?;
     let previous = previous.map(PreviousBackup::new).unwrap_or_default();
-    let mut backup = Backup { log, node, previous, staging: Staging::new(&dir, options), copies: SortedMap::new() };
+    let staging = Staging::new(&dir, options);
+    let mut backup = Backup { log, node, node_id, first_image, previous, staging, copies: SortedMap::new() };
     let result = backup.copy_and_commit(cluster_id, now);
     match &result {
         Ok(report) => trace::info!(target, "completed a backup of {} bytes", report.size_bytes),
@@ -172,10 +185,20 @@ fn current_image(log: &StoredLog, node: Option<&Node>) -> Result<sync::Arc<Metad
     }
 }
 
-/// Returns whether two images have the same topics, with the same partition counts.
-fn has_same_partitions(a: &MetadataImage, b: &MetadataImage) -> bool {
-    let layout = |topic: &TopicImage| (topic.id, topic.config.partitions);
-    a.topics().map(layout).eq(b.topics().map(layout))
+/// Returns `None` for a standalone log, and for a node whose files do not tell its id.
+fn cluster_node_id(log: &StoredLog, node: Option<&Node>) -> Result<Option<NodeId>> {
+    if !log.is_cluster_node {
+        return Ok(None);
+    }
+    if let Some(node) = node {
+        return Ok(Some(node.env().node_id()));
+    }
+    let stored = properties::read_if_intact(&*log.source.storage, &log.source.directory.join(META_PROPERTIES_FILE))?;
+    Ok(stored.map(|stored| stored.node_id))
+}
+
+fn has_partition(image: &MetadataImage, topic_id: TopicId, partition: u32) -> bool {
+    image.topic_by_id(topic_id).is_some_and(|topic| partition < topic.config.partitions)
 }
 
 fn all_partitions(image: &MetadataImage) -> impl Iterator<Item = (&TopicImage, TopicPartition)> {
@@ -185,10 +208,29 @@ fn all_partitions(image: &MetadataImage) -> impl Iterator<Item = (&TopicImage, T
     })
 }
 
+/// The result of one attempt to copy the log.
+enum Attempt {
+    Consistent(Box<MetadataImage>, Cut),
+    /// No cut includes all dependencies of its batches.
+    NoCut,
+    /// A partition has lost its old records, possibly after the cut.
+    OldRecordsDeleted,
+}
+
+/// A cut, and the state of the backup at the time that the cut stands for.
+struct Snapshot {
+    cut: Cut,
+    image: sync::Arc<MetadataImage>,
+    copies_with_old_records: usize,
+}
+
 /// A backup in progress.
 struct Backup<'a> {
     log: &'a StoredLog,
     node: Option<&'a Node>,
+    node_id: Option<NodeId>,
+    /// The metadata when the backup started.
+    first_image: sync::Arc<MetadataImage>,
     previous: PreviousBackup,
     /// Writes the new bytes to temporary files, which the commit makes part of the backup.
     staging: Staging<'a>,
@@ -224,93 +266,182 @@ impl Backup<'_> {
     }
 
     /// Repeats the copy until an attempt is consistent. Returns the metadata and the cut of that attempt.
-    fn copy_consistently(&mut self) -> Result<(sync::Arc<MetadataImage>, Cut)> {
-        let mut image = current_image(self.log, self.node)?;
-        self.previous.check_topics(self.staging.dir, &image)?;
+    fn copy_consistently(&mut self) -> Result<(MetadataImage, Cut)> {
+        self.previous.check_topics(self.staging.dir, &self.first_image)?;
         // The offset from the latest `LogChanged` error, which is reported if every attempt fails.
         let mut last_offset = Offset::ZERO;
-        for _ in 0..MAX_ATTEMPTS {
-            let result = self.copy_partitions(&image);
-            // The metadata is read last, so that it covers every producer id in the copies.
-            let earlier = image;
-            image = current_image(self.log, self.node)?;
-            if !has_same_partitions(&earlier, &image) {
-                // Topics or partitions were added or removed during the attempt, so try again.
-                continue;
-            }
-            match result {
-                Ok(Some(cut)) => return Ok((image, cut)),
-                Ok(None) => {}
+        let mut failures = 0;
+        while failures < MAX_ATTEMPTS {
+            match self.attempt() {
+                Ok(Attempt::Consistent(image, cut)) => return Ok((*image, cut)),
+                // Each such attempt leaves fewer partitions with old records, so it needs no limit.
+                Ok(Attempt::OldRecordsDeleted) => continue,
+                Ok(Attempt::NoCut) => {}
                 Err(Error::LogChanged { offset }) => last_offset = offset,
                 Err(error) => return Err(error),
             }
+            failures += 1;
         }
         Err(Error::LogChanged { offset: last_offset })
     }
 
-    /// Makes one attempt. Returns `None` if it found no consistent cut.
-    fn copy_partitions(&mut self, image: &MetadataImage) -> Result<Option<Cut>> {
-        self.select_partitions(image)?;
-        let Some(cut) = self.copy_local_records()? else { return Ok(None) };
-        #[cfg(feature = "tiering")]
-        for copy in self.copies.values_mut() {
-            copy.download(&mut self.staging)?;
+    fn attempt(&mut self) -> Result<Attempt> {
+        self.select_partitions(|_, _| {})?;
+        // The download comes last, so check now that it can work.
+        if !self.staging.options.local_only {
+            self.update_copies(|copy, _| copy.source.check_remote_readable())?;
         }
-        Ok(Some(cut))
-    }
-
-    fn copy_local_records(&mut self) -> Result<Option<Cut>> {
-        let count = self.copies.len();
-        let mut budget = MAX_DEPENDENCIES;
         // Synchronize twice. The first round can take hours. The second round copies what was written in the meantime,
         // which keeps the three passes short.
-        for _ in 0..2 {
-            for (done, copy) in (1..).zip(self.copies.values_mut()) {
-                copy.synchronize(&mut self.staging)?;
-                self.staging.report(done, count);
-            }
+        self.synchronize()?;
+        let image = self.select_partitions(|_, _| {})?;
+        self.synchronize()?;
+        let snapshot = if self.log.is_cluster_node { Some(self.cut_at_ends(image)) } else { self.run_passes(image)? };
+        let Some(Snapshot { mut cut, image, copies_with_old_records }) = snapshot else { return Ok(Attempt::NoCut) };
+        #[cfg(feature = "tiering")]
+        self.update_copies(PartitionCopy::download)?;
+
+        // The metadata is read last, so that it covers every producer id in the copies. It also reveals the partitions
+        // whose files were being removed while they were copied.
+        let image = current_image(self.log, self.node)?.without_additions_since(&image);
+        self.discard_obsolete_copies(&image)?;
+        if self.count_copies_with_old_records() < copies_with_old_records {
+            return Ok(Attempt::OldRecordsDeleted);
         }
-        if self.log.is_cluster_node {
-            return Ok(Some(self.copies.iter().map(|(name, copy)| (name.clone(), copy.end())).collect()));
-        }
-        let mut windows: SortedMap<_, _> = self.copies.keys().map(|name| (name.clone(), Window::default())).collect();
-        for pass in 0..3 {
-            for (copy, window) in self.copies.values_mut().zip(windows.values_mut()) {
-                copy.copy_new_batches(window, &mut budget, &mut self.staging)?;
-                window.ends[pass] = copy.end();
-            }
-        }
-        Ok(find_cut(&windows))
+        cut.retain(|name, _| self.copies.contains_key(name));
+        Ok(Attempt::Consistent(Box::new(image), cut))
     }
 
-    /// Keeps or creates a copy for each partition of `image` that belongs in the backup.
-    fn select_partitions(&mut self, image: &MetadataImage) -> Result<()> {
-        let mut earlier_copies = std::mem::take(&mut self.copies);
-        for (topic, name) in all_partitions(image) {
-            let stored_id = self.log.source.topic_id(&name)?;
-            let visibility = if !self.log.is_cluster_node {
-                Visibility::Written
-            } else if stored_id == Some(topic.id) {
-                Visibility::Replicated(self.high_watermark(topic.id, name.partition).unwrap_or_default())
-            } else {
-                // This node has no replica of the partition.
-                continue;
-            };
-            let topic_id = if stored_id.is_some() { Some(topic.id) } else { None };
-            let source =
-                PartitionSource { log: Arc::clone(&self.log.source), name: name.clone(), topic_id, visibility };
-            self.staging.dir.restrict_access(&source.directory())?;
-            // The download comes last, so check now that it can work.
-            if !self.staging.options.local_only {
-                source.check_remote_readable()?;
+    fn synchronize(&mut self) -> Result<()> {
+        let count = self.copies.len();
+        let mut done = 0;
+        self.update_copies(|copy, staging| {
+            copy.synchronize(staging)?;
+            done += 1;
+            staging.report(done, count);
+            Ok(())
+        })
+    }
+
+    fn cut_at_ends(&self, image: sync::Arc<MetadataImage>) -> Snapshot {
+        let cut = self.copies.iter().map(|(name, copy)| (name.clone(), copy.end())).collect();
+        Snapshot { cut, image, copies_with_old_records: self.count_copies_with_old_records() }
+    }
+
+    /// Makes the three passes over the copies, which were synchronized with `image`. Returns `None` if they have no
+    /// consistent cut.
+    fn run_passes(&mut self, mut image: sync::Arc<MetadataImage>) -> Result<Option<Snapshot>> {
+        let mut copies_with_old_records = 0;
+        let mut budget = MAX_DEPENDENCIES;
+        for copy in self.copies.values_mut() {
+            copy.window = Window::default();
+        }
+        for pass in 0..3 {
+            let latest = self.select_partitions(PartitionCopy::start_empty)?;
+            if pass == SECOND_PASS {
+                image = latest;
+                copies_with_old_records = self.count_copies_with_old_records();
             }
-            let copy = match earlier_copies.remove(&name) {
-                Some(copy) if copy.topic_id == topic.id => copy,
-                _ => PartitionCopy::new(source, topic, self.previous.files_of(&name), &mut self.staging),
-            };
-            self.copies.insert(name, copy);
+            self.update_copies(|copy, staging| copy.run_pass(pass, &mut budget, staging))?;
+        }
+        let mut windows = SortedMap::new();
+        for (name, copy) in &mut self.copies {
+            windows.insert(name.clone(), mem::take(&mut copy.window));
+        }
+        Ok(find_cut(windows).map(|cut| Snapshot { cut, image, copies_with_old_records }))
+    }
+
+    fn count_copies_with_old_records(&self) -> usize {
+        self.copies.values().filter(|copy| !copy.old_offsets.is_empty()).count()
+    }
+
+    /// Calls `update` on each copy. An error does not count if the partition has been deleted or moved away.
+    fn update_copies(
+        &mut self,
+        mut update: impl FnMut(&mut PartitionCopy, &mut Staging<'_>) -> Result<()>,
+    ) -> Result<()> {
+        let names: Vec<_> = self.copies.keys().cloned().collect();
+        for name in names {
+            let Some(copy) = self.copies.get_mut(&name) else { continue };
+            let Err(error) = update(copy, &mut self.staging) else { continue };
+            let image = current_image(self.log, self.node)?;
+            self.discard_obsolete_copies(&image)?;
+            if self.copies.contains_key(&name) {
+                return Err(error);
+            }
         }
         Ok(())
+    }
+
+    /// Makes the set of copies match the latest metadata, and returns that. Calls `prepare` on each new copy.
+    fn select_partitions(
+        &mut self,
+        prepare: fn(&mut PartitionCopy, &mut Staging<'_>),
+    ) -> Result<sync::Arc<MetadataImage>> {
+        let image = current_image(self.log, self.node)?;
+        self.discard_obsolete_copies(&image)?;
+        for (topic, name) in all_partitions(&image) {
+            let visibility = self.visibility(topic.id, name.partition);
+            if let Some(copy) = self.copies.get_mut(&name) {
+                copy.source.visibility = visibility;
+            } else if self.belongs_in_backup(&image, topic.id, &name)? {
+                let mut copy = self.new_copy(topic, &name, visibility)?;
+                prepare(&mut copy, &mut self.staging);
+                self.copies.insert(name, copy);
+            }
+        }
+        Ok(image)
+    }
+
+    fn new_copy(&mut self, topic: &TopicImage, name: &TopicPartition, visibility: Visibility) -> Result<PartitionCopy> {
+        let stored_id = self.log.source.topic_id(name)?;
+        let topic_id = if stored_id.is_some() { Some(topic.id) } else { None };
+        let source = PartitionSource { log: Arc::clone(&self.log.source), name: name.clone(), topic_id, visibility };
+        self.staging.dir.restrict_access(&source.directory())?;
+        let mut copy = PartitionCopy::new(source, topic, self.previous.files_of(name), &mut self.staging);
+        if has_partition(&self.first_image, topic.id, name.partition) {
+            copy.old_offsets = Offset::ZERO..Offset::MAX;
+        }
+        Ok(copy)
+    }
+
+    fn discard_obsolete_copies(&mut self, image: &MetadataImage) -> Result<()> {
+        let mut obsolete = Vec::new();
+        for (name, copy) in &self.copies {
+            if !self.belongs_in_backup(image, copy.topic_id, name)? {
+                obsolete.push(name.clone());
+            }
+        }
+        for name in &obsolete {
+            self.copies.remove(name);
+        }
+        Ok(())
+    }
+
+    /// Returns whether `image` has the partition, and, in a cluster, whether this node has a replica of it.
+    fn belongs_in_backup(&self, image: &MetadataImage, topic_id: TopicId, name: &TopicPartition) -> Result<bool> {
+        if !has_partition(image, topic_id, name.partition) {
+            return Ok(false);
+        }
+        if !self.log.is_cluster_node {
+            return Ok(true);
+        }
+        // The directory of a replica that has moved away keeps its topic id while its segments are removed.
+        if let Some(node_id) = self.node_id
+            && let Some(partition) = image.partition(topic_id, name.partition)
+            && !partition.state.replicas.contains(&node_id)
+        {
+            return Ok(false);
+        }
+        Ok(self.log.source.topic_id(name)? == Some(topic_id))
+    }
+
+    fn visibility(&self, topic_id: TopicId, partition: u32) -> Visibility {
+        if self.log.is_cluster_node {
+            Visibility::Replicated(self.high_watermark(topic_id, partition).unwrap_or_default())
+        } else {
+            Visibility::Written
+        }
     }
 
     /// Returns the high watermark of a partition, if the node is running and has opened that partition.
@@ -318,6 +449,13 @@ impl Backup<'_> {
         let topic = self.node?.local_topics().get_by_id(topic_id).ok()?;
         let partition = topic.partition(partition).ok()?;
         Some(partition.high_watermark())
+    }
+
+    /// Returns the partitions of `image` that existed when the backup started. A node may not have created its replicas
+    /// of the others yet.
+    fn old_partitions(&self, image: &MetadataImage) -> impl Iterator<Item = (TopicId, TopicPartition)> {
+        let partitions = all_partitions(image).map(|(topic, name)| (topic.id, name));
+        partitions.filter(|(topic_id, name)| has_partition(&self.first_image, *topic_id, name.partition))
     }
 
     /// Stages the metadata, and returns all files of the backup.
@@ -351,7 +489,8 @@ impl Backup<'_> {
         self.staging.flush()?;
         let report = BackupReport {
             end_offsets: end_offsets.into_iter().collect(),
-            missing_partitions: all_partitions(image)
+            missing_partitions: self
+                .old_partitions(image)
                 .map(|(_, name)| name)
                 .filter(|name| !cut.contains_key(name))
                 .collect(),

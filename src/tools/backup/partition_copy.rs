@@ -3,8 +3,8 @@
 //! A backup uses a [`PartitionCopy`] in three steps:
 //!
 //! 1. `synchronize` copies whatever differs from the previous backup, segment by segment.
-//! 2. `copy_new_batches` adds what was appended since then, and notes the *dependencies* of those batches: the facts
-//!    that order them relative to the batches of other partitions.
+//! 2. `run_pass` adds what was appended since then, and notes the *dependencies* of those batches: the facts that
+//!    order them relative to the batches of other partitions.
 //! 3. `files` lists the copy's files, up to the end offset that the backup has chosen from those dependencies.
 //!
 //! The copy of a segment ([`FileCopy`]) has two parts: the leading bytes that it *reuses* from the previous backup, and
@@ -24,7 +24,7 @@ use super::segment_copy::{CopyReader, empty_segment, ending_with, parse_segment_
 use super::staging::Staging;
 use crate::error::{Error, Result};
 use crate::log::manager::backup_dir::{BackupDir, BackupFile, COPY_BYTES, FileCopy};
-use crate::log::metadata::state_machine::TopicImage;
+use crate::log::metadata::state_machine::{TopicImage, is_internal};
 use crate::partition::{BatchLocation, PartitionFiles, PartitionSource, RemoteRecords, Tail, inventory_for_copy};
 use crate::segment::IndexEntry;
 use crate::types::{LeaderEpoch, Offset, TopicId};
@@ -38,6 +38,11 @@ pub(super) struct PartitionCopy {
     pub(super) log_start: Offset,
     /// The offsets that are only in the object store, and not in the copy.
     pub(super) omitted: Range<Offset>,
+    /// The offsets that the source had when the backup started, and still had at the last `synchronize`. The range is
+    /// unbounded until the first one.
+    pub(super) old_offsets: Range<Offset>,
+    /// What the final passes of the current attempt have copied.
+    pub(super) window: Window,
     /// The source of `omitted`, if those offsets are to be downloaded.
     remote: Option<RemoteRecords>,
     segment_bytes: u32,
@@ -82,6 +87,8 @@ impl PartitionCopy {
             topic_id: topic.id,
             log_start: Offset::ZERO,
             omitted: Range::default(),
+            old_offsets: Range::default(),
+            window: Window::default(),
             remote: None,
             segment_bytes: topic.config.partition.effective_segment_bytes(),
             segments,
@@ -91,6 +98,12 @@ impl PartitionCopy {
             has_transactions: false,
             metadata_files: Vec::new(),
         }
+    }
+
+    /// Prepares the copy of a partition that was created during the final passes. It was empty in the earlier ones.
+    pub(super) fn start_empty(&mut self, staging: &mut Staging<'_>) {
+        self.segments = SortedMap::from([(Offset::ZERO, empty_segment(Offset::ZERO, staging))]);
+        self.window = Window { batches: Vec::new(), ends: [self.end(); 3], is_new: true };
     }
 
     /// Makes the copy equal to the source up to its high watermark, even after compaction, truncation or retention.
@@ -122,6 +135,7 @@ impl PartitionCopy {
                 self.segments.insert(files.local_log_start, empty_segment(files.local_log_start, staging));
             }
             self.log_start = files.local_log_start;
+            self.old_offsets = files.log_start()..self.old_offsets.end.min(tail.high_watermark);
             self.epochs.clone_from(&files.epochs);
             self.metadata_files = files.metadata_files(self.topic_id, self.end().offset, self.has_transactions).into();
             Ok(tail)
@@ -142,28 +156,50 @@ impl PartitionCopy {
         Ok(())
     }
 
-    /// Copies the batches that were appended since the last call, and adds those that have dependencies to `window`,
-    /// from which the backup later chooses where the copy ends. `budget` is the number of [`Dependencies`] entries that
-    /// the backup may still record, and is reduced by those of the new batches.
+    /// Makes one of the three final passes, and records it in the window, from which the backup later chooses where the
+    /// copy ends. `budget` is the number of [`Dependencies`] entries that the backup may still record.
+    ///
+    /// Returns [`Error::LogChanged`] if the dependencies of the new batches cannot be recorded.
+    pub(super) fn run_pass(&mut self, pass: usize, budget: &mut usize, staging: &mut Staging<'_>) -> Result<()> {
+        match self.copy_new_batches(budget, staging) {
+            // A partition that depends on no other can end later than the rest, so it need not repeat the attempt.
+            Err(error @ Error::LogChanged { .. }) if !self.may_have_dependencies() => {
+                self.synchronize(staging)?;
+                if self.may_have_dependencies() {
+                    return Err(error);
+                }
+                self.window.ends = [self.end(); 3];
+            }
+            result => result?,
+        }
+        self.window.ends[pass] = self.end();
+        Ok(())
+    }
+
+    fn may_have_dependencies(&self) -> bool {
+        self.has_transactions || is_internal(&self.source.name.topic)
+    }
+
+    /// Copies the batches that were appended since the last call, and adds those that have dependencies to the window.
+    /// Reduces `budget` by the number of those dependencies.
     ///
     /// Returns [`Error::LogChanged`] if the budget runs out, or if the batches were compacted, deleted or truncated.
-    pub(super) fn copy_new_batches(
-        &mut self,
-        window: &mut Window,
-        budget: &mut usize,
-        staging: &mut Staging<'_>,
-    ) -> Result<()> {
+    fn copy_new_batches(&mut self, budget: &mut usize, staging: &mut Staging<'_>) -> Result<()> {
         let changed = Error::LogChanged { offset: self.end().offset };
         self.source.clone().with_files(|files| {
             let from = self.end().offset;
             let mut hint = self.tail.last_batch;
             let log_start = if staging.options.local_only { files.local_log_start } else { files.log_start() };
+            // The first leader epoch of a new partition does not suggest a truncation.
+            if self.epochs.is_empty() && files.epochs.len() == 1 {
+                self.epochs.clone_from(&files.epochs);
+            }
             if files.latest_epoch() != self.latest_epoch() || log_start > from {
                 return Err(changed.clone());
             }
             let segment_bytes = self.segment_bytes;
             let mut copy_batch = |batch: &BatchLocation, bytes: &[u8]| {
-                let is_copied = self.try_copy_batch(batch, bytes, window, budget, staging)?;
+                let is_copied = self.try_copy_batch(batch, bytes, budget, staging)?;
                 if !is_copied {
                     return Err(changed.clone());
                 }
@@ -184,7 +220,6 @@ impl PartitionCopy {
         &mut self,
         batch: &BatchLocation,
         bytes: &[u8],
-        window: &mut Window,
         budget: &mut usize,
         staging: &mut Staging<'_>,
     ) -> Result<bool> {
@@ -208,10 +243,11 @@ impl PartitionCopy {
         *budget -= dependencies.count();
         staging.append(&mut copy, bytes)?;
         self.segments.insert(batch.segment, ending_with(copy, batch));
+        self.has_transactions |= header.is_transactional();
         self.tail.push(header, bytes);
         self.tail.last_batch = Some(*batch);
         if dependencies.count() > 0 {
-            window.batches.push((start, dependencies));
+            self.window.batches.push((start, dependencies));
         }
         Ok(true)
     }

@@ -412,6 +412,20 @@ impl MetadataImage {
         Some(&deletion.name)
     }
 
+    /// Returns this image without the topics and partitions that were added after the image `earlier`.
+    pub(crate) fn without_additions_since(&self, earlier: &Self) -> Self {
+        let mut image = self.clone();
+        image.topics.retain(|id, _| earlier.topics.contains_key(id));
+        image.topic_ids.retain(|_, id| earlier.topics.contains_key(id));
+        for TopicImage { id, config, .. } in earlier.topics() {
+            image.update(*id, |topic| {
+                topic.config.partitions = config.partitions;
+                topic.partitions.truncate(config.partitions as usize);
+            });
+        }
+        image
+    }
+
     /// Returns the metadata of a standalone log with the same cluster id, topics, settings and producer ids. It has no
     /// bucket, and no topic has remote storage. `highest_epoch` is the highest leader epoch in the backup.
     pub(crate) fn to_backup(&self, highest_epoch: LeaderEpoch, backup_point: BackupPoint) -> Self {
