@@ -272,6 +272,8 @@ impl Ledger {
 /// opens both, and opens them again when they break. Each side first sends a hello. After that, each frame is a
 /// big-endian `u32` length and that many bytes. Nodes never send an empty frame, so one serves as the keep-alive.
 ///
+/// While a peer is disconnected, both sides also probe its address, to find out whether it refuses connections.
+///
 /// Frames are dropped whenever a connection is down or a queue is full. That is safe, because nodes retransmit.
 pub(crate) mod transport {
     use std::collections::{BTreeMap, VecDeque};
@@ -279,6 +281,7 @@ pub(crate) mod transport {
     use std::fmt;
     use std::io::{self, ErrorKind, IoSlice};
     use std::net::SocketAddr;
+    use std::sync::atomic::{AtomicBool, Ordering};
     use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
     use std::time::{Duration, Instant};
 
@@ -303,6 +306,7 @@ pub(crate) mod transport {
     const IO_TIMEOUT: Duration = Duration::from_secs(5);
     const MIN_BACKOFF: Duration = Duration::from_millis(20);
     const MAX_BACKOFF: Duration = Duration::from_millis(500);
+    const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
     /// One node's connections. Dropping it closes them.
     pub(crate) struct TokioTransport {
@@ -322,17 +326,22 @@ pub(crate) mod transport {
             addresses: &BTreeMap<NodeId, SocketAddr>,
         ) -> Self {
             let mut outboxes = BTreeMap::new();
+            let mut refusals = BTreeMap::new();
             for &peer in addresses.keys().filter(|peer| **peer != id) {
+                refusals.insert(peer, AtomicBool::new(false));
                 for priority in [Priority::Control, Priority::Bulk] {
                     outboxes.insert(Link { peer, priority }, Outbox::default());
                 }
             }
-            let shared = Arc::new(Shared { id, outboxes, inbox: Inbox::default() });
+            let shared = Arc::new(Shared { id, outboxes, refusals, inbox: Inbox::default() });
 
             let mut tasks = JoinSet::new();
             tasks.spawn_on(listen(Arc::clone(&shared), listener), runtime);
             for &link in shared.outboxes.keys().filter(|link| id < link.peer) {
                 tasks.spawn_on(stay_connected(Arc::clone(&shared), link, addresses[&link.peer]), runtime);
+            }
+            for &peer in shared.refusals.keys() {
+                tasks.spawn_on(watch_for_refusals(Arc::clone(&shared), peer, addresses[&peer]), runtime);
             }
             Self { shared, tasks: Mutex::new(tasks) }
         }
@@ -357,6 +366,10 @@ pub(crate) mod transport {
             self.shared.inbox.pop(timeout)
         }
 
+        fn is_refusing(&self, node: NodeId) -> bool {
+            self.shared.refusals.get(&node).is_some_and(|is_refusing| is_refusing.load(Ordering::Relaxed))
+        }
+
         fn close(&self) {
             lock(&self.tasks).abort_all();
             for outbox in self.shared.outboxes.values() {
@@ -378,6 +391,8 @@ pub(crate) mod transport {
     struct Shared {
         id: NodeId,
         outboxes: BTreeMap<Link, Outbox>,
+        /// Whether each peer has refused the latest probe.
+        refusals: BTreeMap<NodeId, AtomicBool>,
         inbox: Inbox,
     }
 
@@ -419,6 +434,22 @@ pub(crate) mod transport {
             return Err(io::Error::other(format!("node {} did not answer the hello; check its address", link.peer)));
         }
         exchange_frames(shared, link, stream).await
+    }
+
+    /// Probes a peer while it is disconnected. The attempts of `stay_connected` are not enough: a majority of the
+    /// voters must report a crashed node, and no node connects to the one with the lowest id.
+    async fn watch_for_refusals(shared: Arc<Shared>, peer: NodeId, address: SocketAddr) {
+        let outbox = &shared.outboxes[&Link { peer, priority: Priority::Control }];
+        loop {
+            sleep(PROBE_INTERVAL).await;
+            let is_refusing = if outbox.is_open() { false } else { refuses_connection(address).await };
+            shared.refusals[&peer].store(is_refusing, Ordering::Relaxed);
+        }
+    }
+
+    async fn refuses_connection(address: SocketAddr) -> bool {
+        let result = timeout(IO_TIMEOUT, TcpStream::connect(address)).await;
+        matches!(result, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
     }
 
     async fn listen(shared: Arc<Shared>, listener: TcpListener) {
@@ -580,6 +611,10 @@ pub(crate) mod transport {
             }
             *queue = Some(Queue::default());
             Ok(())
+        }
+
+        fn is_open(&self) -> bool {
+            lock(&self.queue).is_some()
         }
 
         fn push(&self, to: NodeId, frame: Frame) {

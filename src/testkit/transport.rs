@@ -19,6 +19,10 @@ const UNKNOWN_NODE: NodeId = NodeId(99);
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
 const LARGEST_FRAME_BYTES: usize = 4_000_000;
 const SHORT_WAIT: Duration = Duration::from_millis(10);
+/// A transport that reports no stopped node within this time is taken to be unable to tell.
+const FIRST_REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time within which the other nodes must then report it too.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The transports of [`NODES`].
 type Network = [Arc<dyn Transport>; 3];
@@ -40,6 +44,7 @@ pub fn transport_suite(connect: &dyn Fn([NodeId; 3]) -> Network) {
         concurrent_frames_are_not_interleaved,
         send_does_not_wait_for_the_receiver,
         closed_peer_does_not_affect_others,
+        all_peers_or_none_report_a_refusal,
     ];
     for check in checks {
         let network = connect(NODES);
@@ -120,6 +125,32 @@ fn closed_peer_does_not_affect_others(network: &Network) {
     network[1].close();
     network[0].send(NODES[1], vec![1].into());
     DeliveryChecker::new(network).deliver(0, 2, &vec![2].into());
+}
+
+/// Closes the node with the middle id, so that the check fails if only lower ids or only higher ids open connections.
+fn all_peers_or_none_report_a_refusal(network: &Network) {
+    let mut checker = DeliveryChecker::new(network);
+    checker.deliver(0, 1, &vec![0].into());
+    checker.deliver(2, 1, &vec![2].into());
+    network[1].close();
+    let closed_at = SystemClock.monotonic();
+    let peers = [&network[0], &network[2]];
+    loop {
+        let reports = peers.iter().filter(|peer| peer.is_refusing(NODES[1])).count();
+        let elapsed = SystemClock.monotonic().since(closed_at);
+        if reports == peers.len() || (reports == 0 && elapsed >= FIRST_REFUSAL_TIMEOUT) {
+            return;
+        }
+        assert!(
+            elapsed < REFUSAL_TIMEOUT,
+            "rule 6: only one of two peers reports that a closed node refuses connections; both must try to connect"
+        );
+        for peer in peers {
+            peer.send(NODES[1], vec![1].into());
+            // The frame does not matter. Unlike a sleep, this lets a transport without threads make progress.
+            let _ = peer.recv(SHORT_WAIT);
+        }
+    }
 }
 
 /// Compares received frames with those that were sent.

@@ -29,6 +29,10 @@ impl Transport for BlockingTransport {
         thread::sleep(timeout);
         None
     }
+
+    fn is_refusing(&self, _node: NodeId) -> bool {
+        false
+    }
 }
 
 fn builder(on_send: impl Fn() + Send + Sync + 'static) -> LogBuilder {

@@ -18,6 +18,8 @@ struct HookedTransport {
     inner: InProcessTransport,
     count: AtomicU32,
     send: SendFn,
+    /// The node that this transport reports as refusing connections.
+    refusing: Option<NodeId>,
 }
 
 impl Transport for HookedTransport {
@@ -28,13 +30,19 @@ impl Transport for HookedTransport {
     fn recv(&self, timeout: Duration) -> Option<(NodeId, Frame)> {
         self.inner.recv(timeout)
     }
+
+    fn is_refusing(&self, node: NodeId) -> bool {
+        self.refusing == Some(node)
+    }
 }
 
 /// Runs the suite on in-process transports whose `send` is replaced by the given function.
 fn check_hooked(send: SendFn) {
     transport_suite(&|nodes| {
         let network = InProcessNetwork::new();
-        nodes.map(|node| Arc::new(HookedTransport { inner: network.join(node), count: 0.into(), send }) as _)
+        nodes.map(|node| {
+            Arc::new(HookedTransport { inner: network.join(node), count: 0.into(), send, refusing: None }) as _
+        })
     });
 }
 
@@ -67,6 +75,19 @@ fn suite_rejects_partial_frames() {
 #[should_panic(expected = "rule 2")]
 fn suite_rejects_delivery_to_the_wrong_node() {
     check_hooked(|inner, _, to, frame| (to.0..3).for_each(|to| inner.send(NodeId(to), frame.clone())));
+}
+
+#[test]
+#[should_panic(expected = "rule 6")]
+fn suite_rejects_refusals_that_only_lower_ids_report() {
+    transport_suite(&|nodes| {
+        let network = InProcessNetwork::new();
+        nodes.map(|node| {
+            let send: SendFn = |inner, _, to, frame| inner.send(to, frame);
+            let refusing = Some(NodeId(node.0 + 1));
+            Arc::new(HookedTransport { inner: network.join(node), count: 0.into(), send, refusing }) as _
+        })
+    });
 }
 
 #[test]

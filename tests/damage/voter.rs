@@ -97,4 +97,8 @@ impl Transport for Link {
     fn close(&self) {
         self.inner.close();
     }
+
+    fn is_refusing(&self, _node: NodeId) -> bool {
+        false
+    }
 }

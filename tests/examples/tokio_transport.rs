@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use taffrail::cluster::transport::MAX_FRAME_BYTES;
 use taffrail::{NodeId, Transport};
@@ -21,11 +21,11 @@ fn bind(runtime: &Runtime) -> TcpListener {
     runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap()
 }
 
-/// Starts node 2. The test plays node 1, which opens the connections, so the address of node 1 is never used.
+/// Starts node 2. The test plays node 1, which opens the connections, so nothing listens at the address of node 1.
 fn start_second_node(runtime: &Runtime) -> (TokioTransport, SocketAddr) {
     let listener = bind(runtime);
     let address = listener.local_addr().unwrap();
-    let addresses = BTreeMap::from([(NodeId(1), address), (NodeId(2), address)]);
+    let addresses = BTreeMap::from([(NodeId(1), "127.0.0.1:1".parse().unwrap()), (NodeId(2), address)]);
     (TokioTransport::start(runtime.handle(), NodeId(2), listener, &addresses), address)
 }
 
@@ -63,6 +63,30 @@ fn transport_passes_the_conformance_suite() {
         let addresses = listeners.iter().map(|(id, listener)| (*id, listener.local_addr().unwrap())).collect();
         listeners.map(|(id, listener)| Arc::new(TokioTransport::start(runtime.handle(), id, listener, &addresses)) as _)
     });
+}
+
+#[test]
+fn both_neighbours_report_a_stopped_node_until_it_returns() {
+    let runtime = Runtime::new().unwrap();
+    let listeners = [1, 2, 3].map(|id| (NodeId(id), bind(&runtime)));
+    let addresses = listeners.iter().map(|(id, listener)| (*id, listener.local_addr().unwrap())).collect();
+    let start = |(id, listener)| TokioTransport::start(runtime.handle(), id, listener, &addresses);
+    let [lower, stopped, higher] = listeners.map(start);
+    let wait_for_reports = |expected: bool| {
+        let started = Instant::now();
+        while [&lower, &higher].iter().any(|peer| peer.is_refusing(NodeId(2)) != expected) {
+            assert!(started.elapsed() < TIMEOUT, "`is_refusing` did not become {expected}");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    };
+
+    runtime.block_on(stopped.shutdown());
+    wait_for_reports(true);
+    assert!(!lower.is_refusing(NodeId(3)) && !higher.is_refusing(NodeId(1)));
+
+    let listener = runtime.block_on(TcpListener::bind(addresses[&NodeId(2)])).unwrap();
+    let _restarted = start((NodeId(2), listener));
+    wait_for_reports(false);
 }
 
 #[test]

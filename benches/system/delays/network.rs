@@ -41,4 +41,8 @@ impl Transport for DelayedTransport {
     fn close(&self) {
         self.inner.close();
     }
+
+    fn is_refusing(&self, _node: NodeId) -> bool {
+        false
+    }
 }

@@ -118,6 +118,11 @@ impl Transport for InProcessTransport {
         drop(members);
         self.inbox.close();
     }
+
+    fn is_refusing(&self, _node: NodeId) -> bool {
+        // This network has no connections, and a disconnected node is silent.
+        false
+    }
 }
 
 impl Drop for InProcessTransport {

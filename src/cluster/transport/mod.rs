@@ -45,6 +45,7 @@ pub const MAX_FRAME_BYTES: usize = 2 * MAX_BATCH_BYTES;
 /// 3. A frame of up to 4,000,000 bytes that is sent repeatedly to a reachable node eventually arrives.
 /// 4. [`send`](Self::send) never blocks. Queues are bounded, and frames that do not fit are dropped.
 /// 5. [`recv`](Self::recv) returns when a frame arrives or the timeout passes.
+/// 6. If [`is_refusing`](Self::is_refusing) reports a stopped node on one peer, it does so on all of them.
 ///
 /// A node never sends an empty frame, or a frame to itself. A transport should not let
 /// [bulk frames](Frame::is_bulk) delay the others, which include heartbeats.
@@ -88,6 +89,10 @@ pub const MAX_FRAME_BYTES: usize = 2 * MAX_BATCH_BYTES;
 ///     fn recv(&self, timeout: Duration) -> Option<(NodeId, Frame)> {
 ///         self.inbox.lock().ok()?.recv_timeout(timeout).ok()
 ///     }
+///
+///     fn is_refusing(&self, _node: NodeId) -> bool {
+///         false // Channels have no connections to refuse.
+///     }
 /// }
 ///
 /// # let directory = tempfile::tempdir()?;
@@ -118,6 +123,18 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
     /// Returns the next frame and its sender, or `None` if none arrives within `timeout`. Does not block if `timeout`
     /// is zero.
     fn recv(&self, timeout: Duration) -> Option<(NodeId, Frame)>;
+
+    /// Returns `true` if the latest attempt to connect to `node` was refused, which suggests that its process has
+    /// ended. A timeout does not count. A transport that cannot tell returns `false`.
+    ///
+    /// If a majority of the voters reports a node, the controller fences it after a third of its
+    /// [session timeout](crate::ClusterConfig::session_timeout()) without a heartbeat. By default, a crash then pauses
+    /// writes for about 1 s instead of 3 s. Every node must therefore try to connect to a peer that it has lost, even
+    /// if that peer normally opens the connection.
+    ///
+    /// This is only a hint, and no guarantee depends on it. The implementation must not block, or call back into the
+    /// [`Log`](crate::Log).
+    fn is_refusing(&self, node: NodeId) -> bool;
 
     /// Makes current and later calls to [`recv`](Self::recv) return without waiting. Called when the node shuts down.
     ///
@@ -151,16 +168,6 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
     /// Returns `true` if the transport has given up because another process is connected to the cluster with this
     /// node's id. The node then stops with an error. The default is `false`.
     fn is_duplicate(&self) -> bool {
-        false
-    }
-
-    /// Returns `true` if the latest attempt to connect to `node` was refused, which suggests that its process has
-    /// ended. A timeout does not count. The default is `false`.
-    ///
-    /// This is only a hint, and no guarantee depends on it. If a majority of the voters reports it, the controller
-    /// fences `node` after a third of its [session timeout](crate::ClusterConfig::session_timeout()) without a
-    /// heartbeat. The implementation must not block, or call back into the [`Log`](crate::Log).
-    fn is_refusing(&self, _node: NodeId) -> bool {
         false
     }
 }

@@ -48,6 +48,10 @@ impl Transport for FaultyTransport {
         }
         self.0.recv(timeout)
     }
+
+    fn is_refusing(&self, _node: NodeId) -> bool {
+        false
+    }
 }
 
 /// Starts three nodes with the topic `t`, injects `fault`, and calls `test` with a healthy node and the faulty one.

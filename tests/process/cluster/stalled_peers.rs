@@ -47,6 +47,10 @@ impl Transport for StallingTransport {
     fn close(&self) {
         self.inner.close();
     }
+
+    fn is_refusing(&self, _node: NodeId) -> bool {
+        false
+    }
 }
 
 /// Uses buffered reads, so that every fetched record is on the heap.

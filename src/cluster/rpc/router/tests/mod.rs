@@ -58,6 +58,10 @@ impl Transport for Wire {
     fn recv(&self, _: Duration) -> Option<(NodeId, Frame)> {
         None
     }
+
+    fn is_refusing(&self, _node: NodeId) -> bool {
+        false
+    }
 }
 
 /// A caller and a callee.
