@@ -26,6 +26,7 @@ use crate::log::runtime::next_deadline::earlier;
 use crate::log::runtime::scheduler::COMPLETION_POLL_INTERVAL;
 use crate::util::random::Random;
 use crate::util::sync::{self, Mutex, Signal};
+use crate::util::trace;
 
 /// How long a poll waits for the coordinator of a standalone log to load, for example from an object store.
 const STANDALONE_COORDINATOR_TIMEOUT: Duration = Duration::from_secs(60);
@@ -293,6 +294,9 @@ impl LocalMember for MembershipManager {
             return;
         }
         for (sequence, response) in responses {
+            if let Err(error) = &response {
+                trace::debug!(self.node.env(), group = self.group.as_str(), error = error, "a heartbeat failed");
+            }
             member.handle_response(now, sequence, response);
         }
         drop(member);

@@ -21,6 +21,7 @@ use crate::error::{Error, Result};
 use crate::log::close_timer::CloseTimer;
 use crate::log::group::state_machine::{AssignmentChanges, PartitionSet};
 use crate::types::TopicPartition;
+use crate::util::trace;
 
 /// The result of a [`RebalanceListener`] callback. `?` converts any error type to it.
 pub type ListenerResult = std::result::Result<(), Box<dyn std::error::Error + Send + Sync>>;
@@ -280,6 +281,14 @@ impl Rebalancer {
         let lost_result = commit_result.and(listener_result);
         core.unassign(&changes.revoked);
         let assigned = core.session.assign(&mut core.fetcher, &changes.assigned);
+        trace::debug!(
+            core.fetcher.node().env(),
+            group = core.session.group(),
+            "a consumer has revoked {} partitions, lost {}, and received {:?}",
+            changes.revoked.count(),
+            lost.len(),
+            assigned.iter().map(ToString::to_string).collect::<Vec<_>>()
+        );
         if assigned.is_empty() {
             return lost_result;
         }

@@ -5,14 +5,17 @@
 
 use std::future::pending;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::clock::MonotonicTime;
 use crate::error::{Error, OtherError, Result};
 use crate::log::manager::local_topics::{LocalTopics, Target};
 use crate::log::replica::Replica;
+use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{BoxFuture, Executor, race};
 use crate::types::{LeaderEpoch, NodeId, TopicId};
 use crate::util::backoff::Backoff;
+use crate::util::trace::Subject as _;
 
 /// The leader of a partition, according to this node's metadata.
 #[derive(Clone, Debug)]
@@ -80,6 +83,7 @@ type Attempt<'a, T> = Box<dyn FnMut(Leader) -> BoxFuture<'a, Result<T>> + Send +
 
 /// An operation on the leader of a partition.
 pub(crate) struct LeaderCall<'a> {
+    pub(crate) env: &'a Environment,
     pub(crate) executor: &'a Executor,
     pub(crate) topics: &'a LocalTopics,
     pub(crate) topic: TopicId,
@@ -95,14 +99,14 @@ impl<'a> LeaderCall<'a> {
     /// so they must be idempotent. Fails at once if this node does not know the partition.
     pub(crate) fn run<T: Send + 'a, F: Future<Output = Result<T>> + Send + 'a>(
         self,
-        backoff: Backoff,
         mut attempt: impl FnMut(Leader) -> F + Send + 'a,
     ) -> BoxFuture<'a, Result<T>> {
         let attempt: Attempt<'a, T> = Box::new(move |leader| Box::pin(attempt(leader)));
-        Box::pin(self.retry(backoff, attempt))
+        Box::pin(self.retry(attempt))
     }
 
-    async fn retry<T>(self, mut backoff: Backoff, mut attempt: Attempt<'a, T>) -> Result<T> {
+    async fn retry<T>(self, mut attempt: Attempt<'a, T>) -> Result<T> {
+        let mut backoff = self.env.backoff();
         loop {
             let (tried_epoch, error) = match self.leader() {
                 Ok(leader) => {
@@ -121,7 +125,7 @@ impl<'a> LeaderCall<'a> {
                 Err(error) => return Err(error),
             };
             // Back off, but retry at once if the leader epoch changes, or if the partition gains or loses its leader.
-            let retry_at = self.executor.now().after(backoff.next_delay()).min(self.deadline);
+            let retry_at = self.executor.now().after(self.back_off(&mut backoff, &error)).min(self.deadline);
             let new_epoch = self.wait_for(|leader| leader.map(|leader| leader.epoch) != tried_epoch);
             let has_new_epoch = self.executor.timeout_at(retry_at, new_epoch).await.is_some();
             if has_new_epoch {
@@ -131,6 +135,17 @@ impl<'a> LeaderCall<'a> {
                 return Err(error);
             }
         }
+    }
+
+    /// Logs that an attempt has failed with `error`, and returns the delay before the next one.
+    fn back_off(&self, backoff: &mut Backoff, error: &Error) -> Duration {
+        let Ok(topic) = self.topics.get_by_id(self.topic) else { return backoff.next_delay() };
+        let subject = self.env.event_fields().topic(&topic.name).index(self.partition);
+        backoff.after_failure(
+            subject,
+            format_args!("a request to the leader of {}-{}", topic.name, self.partition),
+            error,
+        )
     }
 
     fn leader(&self) -> Result<Leader> {

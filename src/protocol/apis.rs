@@ -42,6 +42,15 @@ macro_rules! apis {
 
         $(impl $crate::protocol::apis::UniqueKey<$key> for () {})*
 
+        /// Returns the name of the request with `api_key`, if it is in this list.
+        #[allow(dead_code, reason = "only the requests of nodes are logged")]
+        pub(crate) const fn request_name(api_key: i16) -> Option<&'static str> {
+            match api_key {
+                $($key => Some(stringify!($request)),)*
+                _ => None,
+            }
+        }
+
         /// Every request, followed by its response.
         // Unlike a static, a constant generates no code unless it is used.
         #[cfg(feature = "internals")]

@@ -43,7 +43,7 @@ pub(crate) mod stored;
 mod tests;
 
 #[cfg(feature = "cluster")]
-pub(crate) use apis::is_bulk;
+pub(crate) use apis::{is_bulk, request_name};
 pub(crate) use composite::TopicPartitions;
 pub(crate) use decoder::{DecodeError, Decoder, Unreadable};
 pub(crate) use encoder::{Encoded, Encoder};

@@ -1,6 +1,10 @@
 //! Delays between retries.
 
+use std::fmt::Display;
 use std::time::Duration;
+
+use super::trace::{self, Fields};
+use crate::error::Error;
 
 const INITIAL_DELAY: Duration = Duration::from_millis(20);
 const INITIAL_ELECTION_DELAY: Duration = Duration::from_millis(5);
@@ -41,6 +45,19 @@ impl Backoff {
     pub(crate) fn next_delay(&mut self) -> Duration {
         let delay = self.delay;
         self.delay = delay.saturating_add(delay / self.growth_divisor).min(self.max).max(self.initial);
+        delay
+    }
+
+    /// Like [`Self::next_delay`], for a `request` in a cluster that has failed with `cause`. Logs both.
+    pub(crate) fn after_failure(&mut self, subject: Fields<'_>, request: impl Display, cause: &Error) -> Duration {
+        let delay = self.next_delay();
+        trace::event!(
+            DEBUG,
+            "taffrail::cluster::retry",
+            subject,
+            error = cause,
+            "{request} failed, backing off for {delay:?}"
+        );
         delay
     }
 

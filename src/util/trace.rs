@@ -8,7 +8,8 @@
 //!
 //! The first argument is the event's [`Subject`], which supplies the fields that it knows. Each `name = value` after it
 //! calls a setter of [`Fields`]. The rest is the message, which is formatted only if a subscriber is interested in it.
-//! The event's target is the caller's module.
+//! The subject and the fields are always evaluated, so keep events off the path of a healthy request. The event's
+//! target is the caller's module.
 
 use std::fmt::Display;
 use std::path::Path;
@@ -17,32 +18,36 @@ use crate::types::{NodeId, TopicPartition};
 
 /// Logs that records are lost or unavailable, or that the node or its disk has failed.
 macro_rules! error_event {
-    ($($event:tt)+) => { $crate::util::trace::event!(ERROR, $($event)+) };
+    ($($event:tt)+) => { $crate::util::trace::event!(ERROR, module_path!(), $($event)+) };
 }
 
 /// Logs corruption or a failed operation.
 macro_rules! warn_event {
-    ($($event:tt)+) => { $crate::util::trace::event!(WARN, $($event)+) };
+    ($($event:tt)+) => { $crate::util::trace::event!(WARN, module_path!(), $($event)+) };
 }
 
 /// Logs a notable event, such as a recovery or a truncation.
 macro_rules! info_event {
-    ($($event:tt)+) => { $crate::util::trace::event!(INFO, $($event)+) };
+    ($($event:tt)+) => { $crate::util::trace::event!(INFO, module_path!(), $($event)+) };
 }
 
-/// Logs routine work, which a healthy log does all the time.
+/// Logs routine work, or the reason for a wait.
 macro_rules! debug_event {
-    ($($event:tt)+) => { $crate::util::trace::event!(DEBUG, $($event)+) };
+    ($($event:tt)+) => { $crate::util::trace::event!(DEBUG, module_path!(), $($event)+) };
 }
 
 macro_rules! event {
-    ($level:ident, $subject:expr, $($setter:ident = $value:expr,)* $message:literal $($arguments:tt)*) => {{
+    (
+        $level:ident, $target:expr, $subject:expr,
+        $($setter:ident = $value:expr,)* $message:literal $($arguments:tt)*
+    ) => {{
         #[allow(unused_imports, reason = "the caller may have imported the trait")]
         use $crate::util::trace::Subject as _;
         // Unlike `let`, `match` keeps the temporaries alive that the fields borrow.
         match $subject.event_fields()$(.$setter($value))* {
             #[cfg(feature = "tracing")]
             fields => tracing::event!(
+                target: $target,
                 tracing::Level::$level,
                 error = fields.error.map(tracing::field::display),
                 node = fields.node,

@@ -16,24 +16,29 @@ const GUIDE: &str = include_str!("../../src/guide/monitoring.md");
 
 /// Starts a cluster with the topic `orders`, runs `action`, and returns the events that pass `filter`.
 fn capture(filter: &str, action: impl FnOnce(&TestCluster)) -> String {
-    // With only one subscriber, `tracing` disables an event for all threads if another test emits it first.
-    let _second_subscriber = Dispatch::new(NoSubscriber::default());
-    let file = NamedTempFile::new().unwrap();
-    let subscriber = tracing_subscriber::fmt().with_max_level(Level::DEBUG).with_writer(file.reopen().unwrap());
-    let filter: Targets = filter.parse().unwrap();
-    with_default(subscriber.finish().with(filter), || {
+    events_of(filter, || {
         let cluster = TestCluster::builder(3).start().unwrap();
         let log = cluster.log(NodeId(0));
         log.create_topic("orders", TopicConfig::new().replication_factor(3)).unwrap();
         log.producer().open().unwrap().send("orders", Record::new("placed")).unwrap().wait().unwrap();
         action(&cluster);
-    });
+    })
+}
+
+/// Runs `action`, and returns the events of this thread that pass `filter`.
+pub(crate) fn events_of(filter: &str, action: impl FnOnce()) -> String {
+    // With only one subscriber, `tracing` disables an event for all threads if another test emits it first.
+    let _second_subscriber = Dispatch::new(NoSubscriber::default());
+    let file = NamedTempFile::new().unwrap();
+    let subscriber = tracing_subscriber::fmt().with_max_level(Level::DEBUG).with_writer(file.reopen().unwrap());
+    let filter: Targets = filter.parse().unwrap();
+    with_default(subscriber.finish().with(filter), action);
     fs::read_to_string(file.path()).unwrap()
 }
 
 /// Asserts that a single event contains all `parts`.
 #[track_caller]
-fn assert_event(events: &str, parts: &[&str]) {
+pub(crate) fn assert_event(events: &str, parts: &[&str]) {
     assert!(events.lines().any(|event| parts.iter().all(|part| event.contains(part))), "no {parts:?} in\n{events}");
 }
 

@@ -7,4 +7,5 @@ mod support;
 mod cluster_metrics;
 mod debug_output;
 mod events;
+mod waits;
 mod warnings;

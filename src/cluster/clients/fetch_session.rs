@@ -271,6 +271,9 @@ impl SessionHandler {
                 let Some(query) = partition.sent else { continue };
                 let waiting_index = partition.index_if_waiting();
                 let result = fetch_result(data);
+                if let Err(error) = &result {
+                    self.client.log_partition_error(self.node, id, error);
+                }
                 if needs_consumer_action(&query, &result) {
                     // The node does not read this partition again until a request lists it.
                     partition.sent = None;

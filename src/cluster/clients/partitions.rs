@@ -12,12 +12,13 @@ use crate::error::{Error, OtherError, Result};
 use crate::log::fetch::partition_client::{PartitionClient, RetryPolicy};
 use crate::log::fetch::prefetcher::{PrefetchOptions, Prefetcher};
 use crate::log::fetch::read_service::{FetchSpec, LeaderStats, LocateSpec, OffsetSpec, PartitionQuery};
-use crate::log::leader::{Leader, LeaderCall, is_routing_error};
+use crate::log::leader::{Leader, is_routing_error};
 use crate::log::runtime::executor::{BoxFuture, join_all, race};
 use crate::partition::FetchData;
 use crate::protocol::AdvanceLogStartRequest;
 use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset};
 use crate::util::collections::SortedMap;
+use crate::util::trace::Subject as _;
 
 /// The timeout of calls with [`RetryPolicy::BestEffort`].
 const BEST_EFFORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -91,18 +92,11 @@ impl PartitionClient for ClusterPartitionClient {
     fn delete_records(&self, query: PartitionQuery<Offset>, deadline: MonotonicTime) -> BoxFuture<'_, Result<Offset>> {
         let PartitionQuery { topic_id, partition, spec, .. } = query;
         let offset = spec.min(Offset::MAX);
-        let call = LeaderCall {
-            executor: self.reads.router.executor(),
-            topics: self.reads.local.topics(),
-            topic: topic_id,
-            partition,
-            deadline,
-        };
-        call.run(self.reads.router.env().backoff(), move |leader| async move {
+        let router = &self.reads.router;
+        router.call_leader(self.reads.local.topics(), topic_id, partition, deadline, move |leader| async move {
             let current_leader_epoch = Some(leader.epoch);
             let request = AdvanceLogStartRequest { topic_id, partition, current_leader_epoch, offset };
-            let response =
-                self.reads.router.call(leader.node, &request, self.reads.router.env().request_deadline()).await?;
+            let response = router.call(leader.node, &request, router.env().request_deadline()).await?;
             Ok(response.log_start_offset)
         })
     }
@@ -202,8 +196,11 @@ impl ClusterPartitionClient {
                     results.insert(entry.index, result);
                 }
             }
-            let retry_at = self.reads.router.executor().now().after(backoff.next_delay());
-            if pending.is_empty() || retry_at >= deadline {
+            let Some(Err(error)) = pending.first().and_then(|entry| results.get(&entry.index)) else { return results };
+            let delay =
+                backoff.after_failure(self.reads.router.env().event_fields(), "a query to a partition's leader", error);
+            let retry_at = self.reads.router.executor().now().after(delay);
+            if retry_at >= deadline {
                 return results;
             }
             self.reads.router.executor().sleep_until(retry_at).await;

@@ -180,7 +180,13 @@ impl ClusterPrefetcher {
         let isolation = self.isolation;
         let look_up = async move {
             client.router.executor().sleep(delay).await;
-            client.list_offsets(node, &queries, isolation).await
+            let results = client.list_offsets(node, &queries, isolation).await;
+            for (query, result) in queries.iter().zip(&results) {
+                if let Err(error) = result {
+                    client.log_partition_error(node, query.partition_id(), error);
+                }
+            }
+            results
         };
         let task = self.executor.call_then_poll_own_tasks(|| self.executor.spawn(look_up));
         self.lookups.insert(node, InFlightLookup { queries: sent, task });

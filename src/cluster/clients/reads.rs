@@ -8,6 +8,7 @@ use crate::cluster::rpc::consumer_sessions::{FINAL_EPOCH, INITIAL_EPOCH, NO_SESS
 use crate::cluster::rpc::fetch_service::MAX_FETCH_BYTES;
 use crate::cluster::rpc::router::Router;
 use crate::error::{Error, OtherError, Result};
+use crate::ids::PartitionId;
 use crate::log::fetch::read_service::{FetchSpec, LeaderStats, LocateSpec, OffsetSpec, PartitionQuery, ReadService};
 use crate::log::leader::is_routing_error;
 use crate::log::manager::local_topics::LocalTopics;
@@ -21,6 +22,7 @@ use crate::protocol::{
 };
 use crate::segment::AbortedRange;
 use crate::types::{IsolationLevel, NodeId, Offset, TopicId};
+use crate::util::trace;
 
 /// The timeout of a fetch from a follower, in addition to the long poll. The consumer then fetches from the leader.
 const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -70,6 +72,11 @@ impl ReadClient {
             let sent_at = self.router.executor().now();
             match self.router.call(node, &request, deadline).await {
                 Ok(FetchResponse { error: Some(error), .. }) | Err(error) => {
+                    trace::debug!(
+                        self.router.env(),
+                        error = &error,
+                        "a consumer's fetch session with node {node} ended"
+                    );
                     if has_follower || !is_routing_error(&error) {
                         return Err(error);
                     }
@@ -122,6 +129,24 @@ impl ReadClient {
             // Only a request that does not wait receives a routing error, or the offsets of an idle partition.
             request.max_wait = Duration::ZERO;
         }
+    }
+
+    /// Logs that `node` has failed a consumer's fetch or offset lookup for one partition.
+    pub(super) fn log_partition_error(
+        &self,
+        node: NodeId,
+        PartitionId { topic_id, index }: PartitionId,
+        error: &Error,
+    ) {
+        let Ok(topic) = self.local.topics().get_by_id(topic_id) else { return };
+        let name = &topic.name;
+        trace::debug!(
+            self.router.env(),
+            topic = name,
+            index = index,
+            error = error,
+            "a consumer cannot read {name}-{index} from node {node}"
+        );
     }
 
     /// Makes one attempt to close a fetch session on `node`.

@@ -16,6 +16,7 @@ use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{Executor, race};
 use crate::protocol::Request;
 use crate::types::NodeId;
+use crate::util::trace::Subject as _;
 
 /// Sends requests to the voter that is believed to be the active controller, which may be this node.
 pub(super) struct ControllerConnection {
@@ -117,7 +118,12 @@ impl ControllerConnection {
                     Err(error) if is_unavailable(&error) => error,
                     result => return result,
                 };
-                let retry_at = self.router.executor().now().after(backoff.next_delay());
+                let delay = backoff.after_failure(
+                    self.env().event_fields(),
+                    format_args!("{} to the controller", request.name()),
+                    &error,
+                );
+                let retry_at = self.router.executor().now().after(delay);
                 if retry_at >= deadline {
                     return Err(self.explain_timeout(error));
                 }

@@ -26,6 +26,7 @@ use crate::protocol::{
 };
 use crate::types::{LeaderEpoch, NodeId};
 use crate::util::collections::SortedMap;
+use crate::util::trace;
 
 /// The number of loss reports that are in flight at once.
 const MAX_CONCURRENT_REPORTS: usize = 32;
@@ -155,6 +156,9 @@ impl Elections {
     async fn run_elections(&self, image: &MetadataImage, offline: &[PartitionId]) {
         for partitions in offline.chunks(MAX_PARTITIONS_PER_ELECTION) {
             let logs = self.collect_logs(image, partitions).await;
+            for &id in partitions {
+                self.log_comparison(image, id, &logs);
+            }
             if logs.is_empty() {
                 continue;
             }
@@ -164,6 +168,25 @@ impl Elections {
                 return;
             }
         }
+    }
+
+    fn log_comparison(
+        &self,
+        image: &MetadataImage,
+        PartitionId { topic_id, index }: PartitionId,
+        logs: &[ReplicaLogInfo],
+    ) {
+        let Some(TopicImage { name, .. }) = image.topic_by_id(topic_id) else { return };
+        let Some(partition) = image.partition(topic_id, index) else { return };
+        let reported = logs.iter().filter(|log| log.topic_id == topic_id && log.partition == index);
+        trace::debug!(
+            self.connection.env(),
+            topic = name,
+            index = index,
+            "the election of {name}-{index} compares logs; the candidates are {:?}, and the nodes {:?} have reported",
+            partition.candidates().iter().map(|node| node.0).collect::<Vec<_>>(),
+            reported.clone().map(|log| log.node.0).collect::<Vec<_>>()
+        );
     }
 
     /// Asks the available replicas of `partitions` to describe their logs.

@@ -1,8 +1,8 @@
 //! Reports changes of the cluster metadata as metrics and tracing events.
 //!
 //! Every node reports status changes of any node, partitions that go offline, and records that an unclean election may
-//! have lost. Only a partition's leader reports its elections, reassignments and ISR changes. Changes that cancel out
-//! between two applied images are not reported.
+//! have lost. Above the level `debug`, only a partition's leader reports its elections, reassignments and ISR changes.
+//! Changes that cancel out between two applied images are not reported.
 
 use crate::log::metadata::state_machine::{MetadataImage, NodeStatus, PartitionImage, TopicImage};
 use crate::log::runtime::environment::Environment;
@@ -114,6 +114,12 @@ impl Reporter<'_> {
                 "{name}-{index} is offline; its eligible leaders are {:?}",
                 ids(&after.eligible_leaders)
             );
+        }
+        if let Some(leader) = after.leader
+            && leader != self.env.node_id()
+            && before.leader != after.leader
+        {
+            trace::debug!(subject, "node {leader} leads {name}-{index} in epoch {}", after.leader_epoch);
         }
         if after.leader != Some(self.env.node_id()) || before == after {
             return;

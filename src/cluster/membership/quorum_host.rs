@@ -27,7 +27,7 @@ use crate::error::{Error, LogDirProblem, OtherError, Result};
 use crate::ids::DirectoryId;
 use crate::log::manager::log_dir::LogDir;
 use crate::log::manager::log_manager::LogManager;
-use crate::log::metadata::quorum::{QuorumStatus, ReplicaStatus, VoterChange};
+use crate::log::metadata::quorum::{QuorumStatus, ReplicaStatus, Role, VoterChange};
 use crate::log::metadata::quorum_controller::{Input, Outbound, QuorumController, Responder};
 use crate::log::metadata::state_machine::{Command, Reply};
 use crate::log::runtime::background_errors::report_error;
@@ -81,6 +81,15 @@ struct HostState {
     /// The messages to resend while a round waits for the disk, by recipient. A leader keeps its latest message to each
     /// other member. A follower keeps only its latest message to the leader.
     latest_messages: SortedMap<NodeId, Bytes>,
+    logged_election: Option<ElectionState>,
+}
+
+/// The parts of a [`QuorumStatus`] that an election changes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct ElectionState {
+    role: Role,
+    epoch: LeaderEpoch,
+    leader: Option<NodeId>,
 }
 
 impl QuorumHost {
@@ -448,11 +457,26 @@ impl QuorumHost {
         self.connection.executor().spawn_control(send).detach();
     }
 
+    fn log_election(&self, &QuorumStatus { role, epoch, leader, .. }: &QuorumStatus) {
+        let current = ElectionState { role, epoch, leader };
+        let previous = self.state.lock().logged_election.replace(current);
+        if previous == Some(current) {
+            return;
+        }
+        let env = self.connection.env();
+        if let Some(leader) = leader {
+            trace::debug!(env, "node {leader} leads the quorum in epoch {epoch}; this node's role is {role:?}");
+        } else {
+            trace::debug!(env, "the quorum has no known leader in epoch {epoch}; this node's role is {role:?}");
+        }
+    }
+
     /// Copies the controller's status to where other tasks can read it: to `self.state`, and to the locator, which
     /// tracks the active controller for this node.
     fn publish_state(&self, controller: &mut QuorumController) {
         self.connection.update_identity();
         let status = controller.check_status();
+        self.log_election(&status);
         let log_id = controller.image().log_id();
         let node_id = self.connection.env().node_id();
         let describe = |&ReplicaStatus { node_id, directory_id, end_index, .. }| QuorumReplica {

@@ -410,6 +410,8 @@ impl Follower {
         if !is_routine && !self.has_logged_error {
             self.has_logged_error = true;
             trace::warn!(log.partition, error = &error, "failed to replicate from the leader, retrying");
+        } else {
+            trace::debug!(log.partition, error = &error, "failed to replicate from the leader, retrying");
         }
         self.back_off(log.id, now);
     }

@@ -38,6 +38,8 @@ use crate::util::trace;
 
 /// The pause between attempts to store the leader's epoch on a full disk.
 const CATCH_UP_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// The time for which the high watermark may stay below the log end offset before that is logged.
+const SLOW_COMMIT: Duration = Duration::from_secs(1);
 
 /// The leader's state within one leader epoch.
 #[derive(Debug, Default)]
@@ -71,6 +73,15 @@ pub(super) struct LeaderReplica {
     /// The replicas that may have replaced this leader. Empty unless it is stranded (`membership/isolation.rs`).
     pub(super) successors: Vec<NodeId>,
     pub(super) tail: TailCache,
+    pending_commit: Option<PendingCommit>,
+}
+
+/// The oldest record that is not committed.
+#[derive(Clone, Copy, Debug)]
+struct PendingCommit {
+    offset: Offset,
+    /// `None` once the wait has been logged.
+    log_at: Option<MonotonicTime>,
 }
 
 impl LeaderReplica {
@@ -338,7 +349,51 @@ impl LeaderReplica {
             log.replication.on_isr_outcome(&rejected, IsrOutcome::Rejected, now);
             return Some(now);
         }
-        earlier(output.deadline, self.catch_up_retry.as_ref().map(|retry| retry.due_at))
+        let deadline = earlier(output.deadline, self.catch_up_retry.as_ref().map(|retry| retry.due_at));
+        let log_at = self.log_slow_commit(&log.partition, &offsets, now);
+        earlier(deadline, log_at)
+    }
+
+    /// Logs the replicas that a record has waited for, once per record. Returns the next time at which to call this.
+    fn log_slow_commit(
+        &mut self,
+        partition: &Partition,
+        offsets: &LogState,
+        now: MonotonicTime,
+    ) -> Option<MonotonicTime> {
+        let offset = offsets.high_watermark;
+        if offset >= offsets.log_end || self.followers.is_empty() {
+            return None;
+        }
+        let pending = match self.pending_commit {
+            Some(pending) if pending.offset == offset => pending,
+            _ => PendingCommit { offset, log_at: Some(now.after(SLOW_COMMIT)) },
+        };
+        self.pending_commit = Some(pending);
+        if now < pending.log_at? {
+            return pending.log_at;
+        }
+        self.pending_commit = Some(PendingCommit { offset, log_at: None });
+        trace::debug!(
+            partition,
+            "offset {offset} of {} has waited {SLOW_COMMIT:?} for its commit; the replicas {:?} have not confirmed it, \
+             and the ISR has {} members and needs {}",
+            partition.name(),
+            self.unconfirmed_replicas(offsets),
+            self.isr_size(),
+            self.min_isr
+        );
+        None
+    }
+
+    /// Returns the ids of the ISR's members on which the record at the high watermark is not known to be durable.
+    fn unconfirmed_replicas(&self, offsets: &LogState) -> Vec<u32> {
+        let durable_offset = |node: &NodeId| match self.followers.get(node) {
+            Some(follower) => follower.entry.as_ref().map_or(Offset::ZERO, |entry| entry.fetch.position.durable_offset),
+            None => offsets.durable,
+        };
+        let unconfirmed = self.state.isr.iter().filter(|node| durable_offset(node) <= offsets.high_watermark);
+        unconfirmed.map(|node| node.0).collect()
     }
 
     /// Queues `change` for the controller. Returns the previous change if that was never sent, and so counts as

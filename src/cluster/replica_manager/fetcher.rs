@@ -19,6 +19,7 @@ use crate::protocol::{
     check_error_field, group_by_topic,
 };
 use crate::types::NodeId;
+use crate::util::trace;
 
 /// The size of the unwritten records from which the fetcher asks only for [`SMALL_RESPONSE_BYTES`]. It does not stop,
 /// because the other partitions may be healthy. Each partition holds at most one response.
@@ -61,7 +62,8 @@ impl ReplicaFetcher {
             let result = self.run_session(&mut session).await;
             // The session has ended. Queue its partitions, so that the next session starts with all of them.
             session.partitions.for_each(|id, _| self.changed.push(id));
-            if result.is_err() {
+            if let Err(error) = result {
+                trace::debug!(self.router.env(), error = &error, "the fetch session with leader {} ended", self.leader);
                 self.router.executor().sleep(self.config.retry_backoff).await;
             }
         }

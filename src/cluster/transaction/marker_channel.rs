@@ -24,7 +24,8 @@ use crate::protocol::{
 use crate::record::control::{TransactionResult, TransactionVersion};
 use crate::types::{NodeId, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
-use crate::util::{mutants, trace};
+use crate::util::mutants;
+use crate::util::trace::{self, Subject as _};
 
 /// Partitions, by their current leader.
 type Destinations = SortedMap<Option<NodeId>, Vec<(TopicId, TopicPartition)>>;
@@ -60,28 +61,38 @@ impl MarkerChannel {
         let mut backoff = self.router.backoff();
         let mut has_warned = false;
         loop {
+            let mut errors = SortedMap::new();
             for (name, result) in self.send_once(marker, &remaining).await {
                 match result {
                     Ok(()) => {
                         remaining.remove(&name);
                     }
                     Err(error @ Error::Other(OtherError::CoordinatorFenced { .. })) => return Err(error),
-                    Err(error) if has_warned || is_routing_error(&error) => {}
                     Err(error) => {
-                        has_warned = true;
-                        trace::warn!(
-                            self.router.env(),
-                            partition = &name,
-                            error = &error,
-                            "failed to write transaction marker to {name}, will retry"
-                        );
+                        if !has_warned && !is_routing_error(&error) {
+                            has_warned = true;
+                            trace::warn!(
+                                self.router.env(),
+                                partition = &name,
+                                error = &error,
+                                "failed to write transaction marker to {name}, will retry"
+                            );
+                        }
+                        errors.insert(name, error);
                     }
                 }
             }
-            if self.destinations(&remaining).is_empty() {
-                return Ok(());
-            }
-            self.router.executor().sleep(backoff.next_delay()).await;
+            let destinations = self.destinations(&remaining);
+            let Some((_, name)) = destinations.values().flatten().next() else { return Ok(()) };
+            // Without a result, the partition had no leader, or one that was replaced or did not respond.
+            let no_leader = || Error::Other(OtherError::LeaderNotAvailable { partition: name.clone() });
+            let cause = errors.remove(name).unwrap_or_else(no_leader);
+            let delay = backoff.after_failure(
+                self.router.env().event_fields().partition(name),
+                format_args!("writing a transaction marker to {name}"),
+                &cause,
+            );
+            self.router.executor().sleep(delay).await;
         }
     }
 

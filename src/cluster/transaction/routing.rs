@@ -30,7 +30,7 @@ use crate::protocol::{
 use crate::record::control::TransactionResult;
 use crate::types::{ProducerEpoch, ProducerId, TopicPartition};
 use crate::util::sync::Mutex;
-use crate::util::trace;
+use crate::util::trace::{self, Subject as _};
 
 /// The mode of a node in a cluster. It retries each request until it reaches the right coordinator.
 #[derive(Clone)]
@@ -158,15 +158,21 @@ impl TransactionMode for ClusterTransactions {
                 }
             };
             loop {
-                let result = runtime.call_coordinator(&topic, index, deadline, &mut attempt).await;
-                let retry_at = executor.now().after(backoff.next_delay());
-                match result {
-                    Err(Error::Other(OtherError::ConcurrentTransactions)) if retry_at < deadline => {
-                        executor.sleep_until(retry_at).await;
-                    }
+                let error = match runtime.call_coordinator(&topic, index, deadline, &mut attempt).await {
+                    Err(error @ Error::Other(OtherError::ConcurrentTransactions)) => error,
                     Err(error) => return Err(error),
                     Ok(final_result) => return final_result,
+                };
+                let delay = backoff.after_failure(
+                    self.markers.router.env().event_fields(),
+                    format_args!("a request of transaction {id:?}"),
+                    &error,
+                );
+                let retry_at = executor.now().after(delay);
+                if retry_at >= deadline {
+                    return Err(error);
                 }
+                executor.sleep_until(retry_at).await;
             }
         })
     }

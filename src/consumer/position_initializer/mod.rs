@@ -23,6 +23,7 @@ use crate::log::group::client::PendingReply;
 use crate::log::group::state_machine::{CommittedOffsets, OffsetCommit};
 use crate::types::TopicPartition;
 use crate::util::collections::SortedMap;
+use crate::util::trace;
 
 /// Delay before an incomplete initialization is retried. Kafka: `retry.backoff.ms`.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
@@ -204,6 +205,12 @@ fn fetch_stable_offsets(
             Err(Error::Other(OtherError::UnstableOffsetCommit { partition, .. }))
                 if partitions.contains(&partition) =>
             {
+                trace::debug!(
+                    fetcher.node().env(),
+                    group = group,
+                    partition = &partition,
+                    "a consumer cannot read {partition} until the transaction that commits its offset has ended"
+                );
                 // One unstable offset fails the whole request, so ask again without that partition.
                 partitions.retain(|candidate| *candidate != partition);
             }

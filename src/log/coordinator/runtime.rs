@@ -45,6 +45,7 @@ use crate::log::state_machine::CoordinatorShard;
 use crate::log::state_machine::partition_for::partition_for;
 use crate::types::LeaderEpoch;
 use crate::util::sync::{Mutex, Notify};
+use crate::util::trace::Subject as _;
 
 /// The delay before a failed load is retried.
 const RELOAD_BACKOFF: Duration = Duration::from_millis(100);
@@ -161,16 +162,24 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         let mut backoff = self.env.backoff();
         let mut previous_error = None;
         loop {
-            let call = LeaderCall { executor, topics: &self.topics, topic: topic.id, partition: index, deadline };
-            let mut error = match call.run(self.env.backoff(), &mut attempt).await {
+            let call = LeaderCall {
+                env: &self.env,
+                executor,
+                topics: &self.topics,
+                topic: topic.id,
+                partition: index,
+                deadline,
+            };
+            let mut error = match call.run(&mut attempt).await {
                 Err(error) if is_isr_too_small(&error) => error,
                 result => return result,
             };
+            let delay = backoff.after_failure(self.env.event_fields(), "a request to a coordinator", &error);
             // If an earlier attempt appended its records, keep that error, because they may still be committed.
             if let Some(earlier @ Error::Other(OtherError::NotEnoughReplicasAfterAppend { .. })) = previous_error {
                 error = earlier;
             }
-            let retry_at = executor.now().after(backoff.next_delay());
+            let retry_at = executor.now().after(delay);
             if retry_at >= deadline {
                 return Err(error);
             }

@@ -30,10 +30,13 @@ use crate::protocol::PathProbeRequest;
 use crate::types::{Acks, NodeId, PartitionState, TopicId};
 use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
+use crate::util::trace;
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 /// A partition or path that makes no progress for this long is taken to be unavailable rather than slow.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// A backlog above the limit is logged once it has lasted for this time, and again after each such period.
+const BACKLOG_LOG_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The paths of one node.
 pub(crate) struct FlowControl {
@@ -234,6 +237,7 @@ impl Path {
     /// Sends a probe whenever a batch has been in flight for a whole interval.
     async fn probe_until_idle(self: Arc<Self>) {
         let mut previous_start = None;
+        let mut backlog_since = self.now();
         loop {
             let start = self.now();
             self.router.executor().sleep(PROBE_INTERVAL).await;
@@ -252,7 +256,31 @@ impl Path {
                 }
             }
             previous_start = Some(start);
+            backlog_since = self.log_lasting_backlog(backlog_since);
         }
+    }
+
+    /// Logs a backlog that has exceeded the limit for long enough `since` that time. Returns `since` for the next call.
+    fn log_lasting_backlog(&self, since: MonotonicTime) -> MonotonicTime {
+        let now = self.now();
+        let window = self.window.lock();
+        let backlog = window.backlog_bytes;
+        let limit = window.limit.bytes();
+        drop(window);
+        if backlog <= limit {
+            return now;
+        }
+        if now.since(since) < BACKLOG_LOG_INTERVAL {
+            return since;
+        }
+        trace::debug!(
+            self.router.env(),
+            "producers have a backlog of {backlog} bytes, because the links to leader {} and its followers {:?} are \
+             limited to {limit} bytes in flight",
+            self.nodes.leader,
+            self.nodes.followers.iter().map(|node| node.0).collect::<Vec<_>>()
+        );
+        now
     }
 
     async fn probe(&self) {

@@ -214,6 +214,9 @@ impl SendWindow {
             }
         };
         self.set_leader(leader.as_ref().map(|leader| LeaderAndEpoch { node: leader.node, epoch: leader.epoch }));
+        if leader.is_none() {
+            self.retries.log_election(&self.context.env, &self.partition);
+        }
         if self.retries.paused_until.is_some_and(|retry_at| retry_at <= now) {
             self.retries.paused_until = None;
         }
@@ -362,20 +365,24 @@ impl SendWindow {
             }
             Error::OutOfOrderSequence { .. } if can_renumber => {
                 self.sequencer.bump_epoch_if_current(producer);
-                self.retries.schedule(error, now);
+                self.schedule_retry(error, now);
             }
             Error::ProducerFenced { .. } | Error::InvalidTransactionState { .. } if can_renumber => {
                 // Another writer is using the producer id, so allocate a new id before the retry.
                 self.sequencer.discard_id();
-                self.retries.schedule(error, now);
+                self.schedule_retry(error, now);
             }
-            _ if may_succeed_on_retry(&error) && is_retry_safe => self.retries.schedule(error, now),
+            _ if may_succeed_on_retry(&error) && is_retry_safe => self.schedule_retry(error, now),
             _ if is_in_doubt && !is_transaction_over => {
                 let partition = self.partition.clone();
                 self.fail_head(Error::DeliveryUnknown { partition, cause: Arc::new(error) });
             }
             _ => self.fail_head(error),
         }
+    }
+
+    fn schedule_retry(&mut self, error: Error, now: MonotonicTime) {
+        self.retries.schedule(&self.context.env, &self.partition, error, now);
     }
 
     fn is_head_conditional(&self) -> bool {

@@ -6,8 +6,10 @@ use super::SendContext;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, ErrorKind, OtherError};
 use crate::log::leader::{is_leader_starting, is_routing_error};
-use crate::types::TopicId;
+use crate::log::runtime::environment::Environment;
+use crate::types::{TopicId, TopicPartition};
 use crate::util::backoff::Backoff;
+use crate::util::trace::{self, Subject as _};
 
 /// The retries since a batch was last acknowledged or the leader changed.
 pub(super) struct Retries {
@@ -15,17 +17,34 @@ pub(super) struct Retries {
     election_backoff: Backoff,
     pub(super) paused_until: Option<MonotonicTime>,
     pub(super) last_error: Option<Error>,
+    has_logged_election: bool,
 }
 
 impl Retries {
     pub(super) const fn new(backoff: Backoff) -> Self {
-        Self { backoff, election_backoff: Backoff::after_election(), paused_until: None, last_error: None }
+        Self {
+            backoff,
+            election_backoff: Backoff::after_election(),
+            paused_until: None,
+            last_error: None,
+            has_logged_election: false,
+        }
     }
 
-    pub(super) fn schedule(&mut self, error: Error, now: MonotonicTime) {
+    pub(super) fn schedule(&mut self, env: &Environment, partition: &TopicPartition, error: Error, now: MonotonicTime) {
         let backoff = if is_leader_starting(&error) { &mut self.election_backoff } else { &mut self.backoff };
-        self.paused_until = Some(now.after(backoff.next_delay()));
+        let subject = env.event_fields().partition(partition);
+        let delay = backoff.after_failure(subject, format_args!("sending a batch to {partition}"), &error);
+        self.paused_until = Some(now.after(delay));
         self.last_error = Some(error);
+    }
+
+    /// Logs once that no attempt is possible, because the partition has no leader.
+    pub(super) fn log_election(&mut self, env: &Environment, partition: &TopicPartition) {
+        if !self.has_logged_election {
+            self.has_logged_election = true;
+            trace::debug!(env, partition = partition, "batches wait until {partition} has a leader");
+        }
     }
 }
 
@@ -136,7 +155,7 @@ pub(super) const fn may_have_been_written(error: &Error) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Offset, TopicPartition};
+    use crate::types::Offset;
 
     #[test]
     fn only_known_rejections_count_as_not_written() {

@@ -33,7 +33,7 @@ use crc_fast::{CrcAlgorithm, Digest};
 
 use crate::cluster::transport::{ClusterIdentity, Frame, MAX_FRAME_BYTES};
 use crate::ids::MetadataLogId;
-use crate::protocol::{Encoded, Request};
+use crate::protocol::{Encoded, Request, request_name};
 
 /// The protocol versions that this build supports. `.ci/run upgrade` also makes builds with other ranges.
 pub(super) const VERSIONS: RangeInclusive<u16> = 2..=3;
@@ -147,6 +147,11 @@ pub(crate) struct RawRequest {
 impl RawRequest {
     pub(crate) fn new<R: Request>(request: &R) -> Self {
         Self { api_key: R::API_KEY, api_version: R::VERSION, payload: request.encode() }
+    }
+
+    /// Returns the name of the request's type, for events.
+    pub(crate) fn name(&self) -> &'static str {
+        request_name(self.api_key).unwrap_or("a request")
     }
 }
 

@@ -64,6 +64,7 @@ use crate::types::{NodeId, TopicId};
 use crate::util::backoff::Backoff;
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::{Mutex, Notify};
+use crate::util::trace;
 
 pub(crate) use self::envelope::RawRequest;
 pub(crate) use self::typed::{Call, RawCall, ReceivedResponse};
@@ -72,6 +73,8 @@ pub(crate) use self::typed::{Call, RawCall, ReceivedResponse};
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of queued frames after which the network thread runs the tasks that they have woken.
 const MAX_FRAMES_PER_DISPATCH: usize = 32;
+/// A call is logged if it takes this much longer than a long poll may.
+const OVERDUE_MARGIN: Duration = Duration::from_millis(500);
 
 /// Sends requests to other nodes, and dispatches their requests to handlers.
 pub(crate) struct Router {
@@ -197,7 +200,7 @@ impl Router {
         Call::new(self, self.call_raw(to, RawRequest::new(request), deadline))
     }
 
-    /// Runs a [`LeaderCall`] with this node's backoff.
+    /// Runs a [`LeaderCall`] on this node.
     pub(crate) fn call_leader<'a, T: Send + 'a, F: Future<Output = Result<T>> + Send + 'a>(
         &'a self,
         topics: &'a LocalTopics,
@@ -206,8 +209,8 @@ impl Router {
         deadline: MonotonicTime,
         attempt: impl FnMut(Leader) -> F + Send + 'a,
     ) -> BoxFuture<'a, Result<T>> {
-        let call = LeaderCall { executor: &self.executor, topics, topic, partition, deadline };
-        call.run(self.backoff(), attempt)
+        let call = LeaderCall { env: &self.env, executor: &self.executor, topics, topic, partition, deadline };
+        call.run(attempt)
     }
 
     /// Asks another node for a reply, which needs none of its tasks.
@@ -379,6 +382,7 @@ impl Router {
             if let Some(outcome) = self.executor.timeout_at(wake_at, outcome).await {
                 return outcome;
             }
+            self.log_if_overdue(to, id, request);
             if wake_at == deadline {
                 return Outcome::Unknown;
             }
@@ -386,6 +390,18 @@ impl Router {
                 self.send(to, probe);
             }
         }
+    }
+
+    fn log_if_overdue(&self, to: NodeId, id: u64, request: &RawRequest) {
+        let Some(cluster) = self.env.cluster() else { return };
+        let limit = cluster.max_fetch_wait.saturating_add(OVERDUE_MARGIN);
+        let now = self.executor.now();
+        let Some(silence) = self.with_peer(to, |peer| peer.mark_overdue(id, limit, now)) else { return };
+        trace::debug!(
+            self.env,
+            "{} to node {to} has taken over {limit:?}; the node has been silent for {silence:.1?}",
+            request.name()
+        );
     }
 
     fn with_peer<T>(&self, node: NodeId, operation: impl FnOnce(&mut Outbound) -> T) -> T {

@@ -37,6 +37,9 @@ pub(super) struct Outbound {
     pub(super) foreign_cluster: Option<ClusterIdentity>,
     /// The number of replies of any kind.
     pub(super) reply_count: u64,
+    last_reply_at: MonotonicTime,
+    /// For each API key, the `reply_count` at which a call was last reported as overdue.
+    overdue_reports: SortedMap<i16, u64>,
 }
 
 struct Call {
@@ -46,6 +49,7 @@ struct Call {
     /// The number of retransmissions. Each probe carries this number, and replies with an older number are ignored, so
     /// one loss causes one retransmission.
     attempt: u32,
+    is_overdue: bool,
     /// Once this is set, nothing more is sent for the call.
     outcome: Option<Outcome>,
     waker: Option<Waker>,
@@ -100,7 +104,15 @@ impl Outbound {
         }
         let id = self.next_id;
         self.next_id += 1;
-        let call = Call { request: request.clone(), started_at: now, deadline, attempt: 0, outcome: None, waker: None };
+        let call = Call {
+            request: request.clone(),
+            started_at: now,
+            deadline,
+            attempt: 0,
+            is_overdue: false,
+            outcome: None,
+            waker: None,
+        };
         self.calls.insert(id, call);
         // A request needs a session. The peer opens one in reply to a probe, and `on_reply` then sends the request.
         if self.session == NO_SESSION { self.probe(id) } else { self.request(id, now) }
@@ -117,6 +129,21 @@ impl Outbound {
     pub(super) fn probe(&self, id: u64) -> Option<Envelope> {
         let call = self.unfinished(id)?;
         Some(self.envelope(id, Query::Probe { attempt: call.attempt }))
+    }
+
+    /// Marks a call as overdue once it has taken `limit`. If that should be reported, returns the part of that time for
+    /// which the peer has sent no reply to any call. While a peer is silent, only one call per API key is reported.
+    pub(super) fn mark_overdue(&mut self, id: u64, limit: Duration, now: MonotonicTime) -> Option<Duration> {
+        let call = self.calls.get_mut(&id)?;
+        if call.is_overdue || now.since(call.started_at) < limit {
+            return None;
+        }
+        call.is_overdue = true;
+        let previous_report = self.overdue_reports.insert(call.request.api_key, self.reply_count);
+        if previous_report == Some(self.reply_count) {
+            return None;
+        }
+        Some(now.since(self.last_reply_at.max(call.started_at)))
     }
 
     /// Returns a probe that belongs to no call and no session. The peer replies to it at once, by naming the session.
@@ -148,6 +175,7 @@ impl Outbound {
         let id = call.correlation_id;
         let mut effects = Effects::default();
         self.reply_count += 1;
+        self.last_reply_at = now;
         if call.incarnation != self.incarnation || call.session != self.session {
             return effects;
         }

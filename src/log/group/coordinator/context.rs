@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use super::events::GroupEvents;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::{ClusterConfig, GroupConfig};
 use crate::log::coordinator::runtime::{CoordinatorContext, CoordinatorKind};
@@ -33,6 +34,7 @@ pub(crate) struct GroupContext {
     pub(super) inner: CoordinatorContext<GroupCoordinatorShard, Reply>,
     applied_metadata: Option<AppliedMetadata>,
     pub(super) markers: RecentMarkers,
+    pub(super) events: GroupEvents,
     /// The shard's load count at the last call to `take_wake_up`.
     seen_load_count: Option<u64>,
 }
@@ -87,7 +89,13 @@ impl CoordinatorKind for GroupContext {
     }
 
     fn new(inner: CoordinatorContext<GroupCoordinatorShard, Reply>) -> Self {
-        Self { inner, applied_metadata: None, markers: RecentMarkers::default(), seen_load_count: None }
+        Self {
+            inner,
+            applied_metadata: None,
+            markers: RecentMarkers::default(),
+            events: GroupEvents::default(),
+            seen_load_count: None,
+        }
     }
 
     fn deadline(&self, now: ClockReading) -> Option<MonotonicTime> {

@@ -11,6 +11,7 @@
 #[cfg(feature = "wire")]
 mod clients;
 mod context;
+mod events;
 mod local_members;
 
 use std::fmt;
@@ -350,6 +351,10 @@ impl GroupCoordinator {
     /// in a join or sync, and those in this process. Returns the context's next deadline.
     fn unlock_and_notify(&self, mut context: MutexGuard<'_, GroupContext>, now: ClockReading) -> Option<MonotonicTime> {
         let changed_groups = context.take_changed_groups();
+        let GroupContext { inner, events, .. } = &mut *context;
+        if let Some(shard) = inner.driver.shard() {
+            events.log(&self.env, shard, &changed_groups, now.monotonic);
+        }
         let wakes_waiters = context.take_wake_up();
         let deadline = context.deadline(now);
         drop(context);

@@ -126,7 +126,7 @@ pub(crate) use protocol::{
     MemberDescription, MemberDetails, MemberIdentity, MemberReport, OffsetsOwner, ReconciliationPhase, Subscription,
     TransactionOffsets,
 };
-pub(crate) use reconcile::CurrentAssignment;
+pub(crate) use reconcile::{AwaitedAction, AwaitedMember, CurrentAssignment};
 pub(crate) use state::GroupCoordinatorShard;
 pub(crate) use topics::{AssignableTopic, TopicsSnapshot, compile_pattern};
 pub(crate) use validation::{check_details, check_group_id, check_timeout};

@@ -5,6 +5,8 @@
 //! - Otherwise it moves to the target epoch and receives the target partitions that are free. It becomes `Unreleased`
 //!   if other members still hold some, and `Stable` if not.
 
+use std::time::Duration;
+
 use super::partition_set::PartitionSet;
 use super::protocol::{Epoch, ReconciliationPhase};
 use crate::util::mutants;
@@ -29,6 +31,29 @@ pub(crate) enum Presence {
     Active(Epoch),
     /// A static member that is expected to rejoin (epoch −2 in Kafka).
     TemporarilyLeft,
+}
+
+/// A member that holds up its group, or partitions that other members could read.
+#[derive(Debug)]
+pub(crate) struct AwaitedMember {
+    pub(crate) group: String,
+    pub(crate) member_id: String,
+    pub(crate) action: AwaitedAction,
+    /// The time until the group stops waiting.
+    pub(crate) remaining: Duration,
+}
+
+/// What a group needs from a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AwaitedAction {
+    Heartbeat,
+    /// A static member has left temporarily, and keeps its partitions.
+    Return,
+    Revoke,
+    /// A member of a classic group must join a rebalance.
+    Join,
+    /// The leader of a classic group must send the assignment.
+    Assign,
 }
 
 /// A member's target assignment and the epoch it was computed for.

@@ -11,9 +11,10 @@ use std::time::Duration;
 
 use super::Event;
 use super::classic::{ClassicGroup, ClassicGroupRecord, ClassicGroups, Ticket};
-use super::consumer_group::ConsumerGroup;
+use super::consumer_group::{ConsumerGroup, ConsumerGroupMember};
 use super::offsets::{OffsetCommit, OffsetStore};
-use super::protocol::{GroupState, Incarnation, MemberReport};
+use super::protocol::{Epoch, GroupState, Incarnation, MemberReport};
+use super::reconcile::{AwaitedAction, AwaitedMember};
 use super::topics::TopicResolver;
 use crate::clock::{ClockReading, JumpDetector, MonotonicTime, SteppedClock};
 use crate::config::GroupConfig;
@@ -295,6 +296,44 @@ impl GroupCoordinatorShard {
             group.consumer_group.members().map(move |(member_id, _)| (group_id, member_id))
         });
         members.chain(self.transient.classic.members())
+    }
+
+    /// Returns the state, the epoch and the number of members of a KIP-848 group.
+    pub(crate) fn rebalance_progress(&self, group: &str) -> Option<(GroupState, Epoch, usize)> {
+        let group = &self.group(group)?.consumer_group;
+        Some((group.state(), group.epoch()?, group.members().count()))
+    }
+
+    /// Returns the members that their groups are waiting for, as of the latest command.
+    pub(crate) fn awaited_members(&self) -> Vec<AwaitedMember> {
+        let TransientState { clock, timers, classic, .. } = &self.transient;
+        let mut awaited = Vec::new();
+        for (group, group_timers) in timers {
+            let Some(entry) = self.group(group) else { continue };
+            for (member_id, timers) in group_timers {
+                let Some(member) = entry.consumer_group.member(member_id) else { continue };
+                let Some((action, deadline)) = self.awaited_action(member, timers) else { continue };
+                let remaining = deadline.saturating_sub(clock.elapsed());
+                awaited.push(AwaitedMember { group: group.clone(), member_id: member_id.clone(), action, remaining });
+            }
+        }
+        for group in classic.ids().filter_map(|id| classic.get(id)) {
+            awaited.extend(group.awaited_members(clock.elapsed()));
+        }
+        awaited
+    }
+
+    /// Returns what a KIP-848 group needs from a member, and the time at which it stops waiting.
+    fn awaited_action(&self, member: &ConsumerGroupMember, timers: &MemberTimers) -> Option<(AwaitedAction, Duration)> {
+        if member.has_left_temporarily() {
+            return Some((AwaitedAction::Return, timers.session_deadline));
+        }
+        let heartbeat_interval = self.transient.config.heartbeat_interval.min(timers.session_timeout / 3);
+        let renewed_at = timers.session_deadline.saturating_sub(timers.session_timeout);
+        if self.transient.clock.elapsed() > renewed_at + 2 * heartbeat_interval {
+            return Some((AwaitedAction::Heartbeat, timers.session_deadline));
+        }
+        Some((AwaitedAction::Revoke, timers.revocation_deadline?))
     }
 
     /// Returns the events that remove every member from every group, and keep the committed offsets.

@@ -20,7 +20,7 @@ use super::protocol::{
 use super::record::{CONSUMER_PROTOCOL_TYPE, ClassicGroupRecord, ClassicMemberRecord};
 use crate::config::GroupConfig;
 use crate::error::{Error, MembershipProblem, OtherError, Result};
-use crate::log::group::state_machine::{Epoch, GroupState, MemberIdentity};
+use crate::log::group::state_machine::{AwaitedAction, AwaitedMember, Epoch, GroupState, MemberIdentity};
 use crate::util::collections::{SortedMap, SortedSet};
 
 /// Kafka's defaults for `group.min.session.timeout.ms` and `group.max.session.timeout.ms`.
@@ -534,6 +534,33 @@ impl ClassicGroup {
     /// Returns `true` if [`Self::tick`] would remove a member.
     pub(crate) fn has_expired_members(&self, now: Duration) -> bool {
         self.members.values().any(|member| member.is_expired(now))
+    }
+
+    /// Returns the members that the group is waiting for.
+    pub(crate) fn awaited_members(&self, now: Duration) -> impl Iterator<Item = AwaitedMember> {
+        self.members.iter().filter_map(move |(member_id, member)| {
+            let (action, deadline) = self.awaited_action(member_id, member, now)?;
+            let remaining = deadline.saturating_sub(now);
+            Some(AwaitedMember { group: self.id.clone(), member_id: member_id.clone(), action, remaining })
+        })
+    }
+
+    /// Returns what the group needs from a member, and the time at which it stops waiting.
+    fn awaited_action(&self, member_id: &str, member: &Member, now: Duration) -> Option<(AwaitedAction, Duration)> {
+        if member.is_waiting {
+            return None;
+        }
+        // The member chooses its heartbeat interval, which should be at most a third of its session timeout.
+        if member.session_deadline.saturating_sub(now) < member.session_timeout / 2 {
+            return Some((AwaitedAction::Heartbeat, member.session_deadline));
+        }
+        match self.phase {
+            Phase::Preparing { deadline, .. } => Some((AwaitedAction::Join, deadline)),
+            Phase::Completing if self.leader.as_deref() == Some(member_id) => {
+                Some((AwaitedAction::Assign, member.sync_deadline?))
+            }
+            Phase::Empty | Phase::Completing | Phase::Stable => None,
+        }
     }
 
     /// Removes the members that missed a deadline, and ends the join phase if its time has come.

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::error::OtherError;
+use crate::log::group::state_machine::AwaitedAction;
 use crate::log::group::state_machine::classic::{CONSUMER_PROTOCOL_TYPE, JoinResponse, Ticket};
 use crate::util::random::Random;
 
@@ -308,6 +309,23 @@ fn members_that_do_not_rejoin_are_removed_unless_static() {
         a.resume(&mut harness).unwrap();
         assert_eq!((a.generation, a.joined().members.len()), (Epoch(2), count));
     }
+}
+
+#[test]
+fn group_names_the_member_that_it_waits_for() {
+    let awaited = |harness: &Harness| -> Vec<_> {
+        harness.coordinator.awaited_members().into_iter().map(|member| (member.member_id, member.action)).collect()
+    };
+    let (mut harness, mut a, mut b) = stable_pair(Client::new("a"), Client::new("b"));
+    assert_eq!(awaited(&harness), []);
+    a.join(&mut harness).unwrap();
+    assert_eq!(awaited(&harness), [(b.id(), AwaitedAction::Join)]);
+    b.join(&mut harness).unwrap();
+    a.resume(&mut harness).unwrap();
+    assert_eq!(awaited(&harness), [(a.id(), AwaitedAction::Assign)]);
+    a.sync(&mut harness).unwrap();
+    run_with_heartbeats(&mut harness, &a, 7);
+    assert_eq!(awaited(&harness), [(b.id(), AwaitedAction::Heartbeat)]);
 }
 
 #[test]
