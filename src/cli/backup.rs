@@ -17,7 +17,8 @@ use crate::{Result, directory};
 ///
 /// An update copies only the changes, and removes the records and topics that the log has deleted. It is
 /// refused if it would remove anything else, as when the log was created again. If it is interrupted, the earlier
-/// backup stays usable. The exit status is 1 if DIR belongs to a cluster node that lacks some partitions.
+/// backup stays usable. The exit status is 1 if DIR belongs to a cluster node that lacks some partitions, or is out of
+/// sync. The backup of a node ends at its stored high watermarks, and a warning lists the records above them.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
     /// The log's directory
@@ -41,6 +42,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let report = log.backup_with(&arguments.target, &options).map_err(store::suggest_local_only)?;
     drop(options);
     let missing: Vec<_> = report.missing_partitions.iter().map(ToString::to_string).collect();
+    let out_of_sync: Vec<_> = report.out_of_sync_partitions.iter().map(ToString::to_string).collect();
     out.text(format_args!(
         "backed up {} to {}: copied {} of {}",
         plural(report.end_offsets.len(), "partition"),
@@ -54,10 +56,19 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         "size_bytes": report.size_bytes,
         "copied_bytes": report.copied_bytes,
         "omitted_offsets": store::offsets_to_json(&report.omitted_offsets),
+        "unconfirmed_offsets": store::offsets_to_json(&report.unconfirmed_offsets),
         "missing_partitions": missing,
+        "out_of_sync_partitions": out_of_sync,
     }))?;
     if log.is_cluster_node() {
         note("note: this is one node of a cluster, so the backup is consistent only if all clients were paused");
+    }
+    directory::warn_of_unconfirmed(&report.unconfirmed_offsets);
+    if !out_of_sync.is_empty() {
+        note(format_args!(
+            "problem: this node may lack the latest records of {}; back up a node that is in sync",
+            out_of_sync.join(", ")
+        ));
     }
     if !missing.is_empty() {
         note(format_args!(
@@ -65,7 +76,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
             missing.join(", ")
         ));
     }
-    Ok(exit_code(missing.is_empty()))
+    Ok(exit_code(missing.is_empty() && out_of_sync.is_empty()))
 }
 
 /// Returns options that show a progress bar until they are dropped. The bar counts partitions, because the size of the

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::io::{self, BufWriter, Write};
+use std::ops::Range;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::str::FromStr;
@@ -88,9 +89,14 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     if arguments.follow {
         follow(&log, readers, &mut printer)?;
     } else {
-        for reader in readers.values_mut() {
-            print_to_end(reader, &mut printer)?;
+        let mut unconfirmed = BTreeMap::new();
+        for (name, reader) in &mut readers {
+            let invisible = print_to_end(reader, &mut printer)?;
+            if log.is_cluster_node() && printer.remaining > 0 && !invisible.is_empty() {
+                unconfirmed.insert(name.clone(), invisible);
+            }
         }
+        directory::warn_of_unconfirmed(&unconfirmed);
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -117,14 +123,15 @@ fn add_readers(log: &ReadOnlyLog, sources: &[Source], from: Position, readers: &
     Ok(())
 }
 
-fn print_to_end(reader: &mut ReadOnlyPartition, printer: &mut Printer<'_>) -> Result<()> {
+/// Returns the offsets that were above the high watermark, and that were therefore not printed.
+fn print_to_end(reader: &mut ReadOnlyPartition, printer: &mut Printer<'_>) -> Result<Range<Offset>> {
     // Stop at the current end, so that a fast writer cannot keep the command running.
-    let end = reader.status()?.high_watermark;
+    let status = reader.status()?;
     loop {
         let has_advanced = printer.print_next(reader)?;
-        let is_at_end = reader.position().is_some_and(|position| position >= end);
-        if !has_advanced || is_at_end {
-            return Ok(());
+        let position = reader.position().unwrap_or_default();
+        if !has_advanced || position >= status.high_watermark {
+            return Ok(position.max(status.high_watermark)..status.log_end_offset);
         }
     }
 }

@@ -1,6 +1,8 @@
 //! Opens the log directory that a command names, and reads the files that its options name.
 
+use std::collections::BTreeMap;
 use std::fs;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -11,7 +13,7 @@ use taffrail::clock::{Clock as _, ManualClock, SystemClock};
 use taffrail::config::GroupConfig;
 use taffrail::error::LogDirProblem;
 use taffrail::tools::ReadOnlyLog;
-use taffrail::{Error, Log, LogBuilder};
+use taffrail::{Error, Log, LogBuilder, Offset, TopicPartition};
 
 use crate::Result;
 use crate::output::{describe_error, format_time, note};
@@ -38,6 +40,19 @@ pub(crate) fn open_read_only(directory: &Path, store: &Store) -> Result<ReadOnly
     }
     note_backup(&log)?;
     Ok(log)
+}
+
+/// Warns that a command has left out `offsets`, because they are above the high watermarks of a cluster's node.
+pub(crate) fn warn_of_unconfirmed(offsets: &BTreeMap<TopicPartition, Range<Offset>>) {
+    for (partition, Range { start, end }) in offsets {
+        note(format_args!("warning: left out offsets {start}..{end} of {partition}"));
+    }
+    if !offsets.is_empty() {
+        note(
+            "warning: those records may have been acknowledged, but are above this node's stored high watermark; if \
+             the other nodes are lost, keep this directory, and run `taffrail recover` on it to get them back",
+        );
+    }
 }
 
 /// Prints when the backup was made, if `log` is one.

@@ -269,7 +269,10 @@ pub enum LogDirProblem {
     )]
     InvalidExportTarget,
     /// A node of a cluster was exported, but its metadata is missing or may be outdated.
-    #[error("this node is not a voter, or was not closed cleanly; export the voter that was closed last")]
+    #[error(
+        "this node is not a voter, or was not closed cleanly; export the voter that was closed last, or first recover \
+         the cluster if its other nodes are lost"
+    )]
     NodeNotExportable,
     /// A partition was exported, but the directory may lack some of its committed records.
     #[error(

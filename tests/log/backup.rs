@@ -17,7 +17,7 @@ use taffrail::testkit::{LogTestExt as _, OtherError};
 use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::tools::{BackupOptions, ReadOnlyLog};
 use taffrail::types::TopicId;
-use taffrail::{Error, Log, LogBuilder, NodeId, Offset, Record, Timestamp, TopicConfig};
+use taffrail::{Error, Log, LogBuilder, NodeId, Offset, Record, Timestamp, TopicConfig, TopicPartition};
 
 use crate::support::cluster::{DIRECTORY, TestCluster};
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
@@ -531,4 +531,35 @@ fn backup_of_a_node_leaves_out_a_replica_that_is_moved_away_meanwhile() {
     });
     let report = cluster.log(node).backup_with("backup", &options).unwrap();
     assert_eq!(report.missing_partitions, [("t", 0).into()]);
+}
+
+#[test]
+fn backup_of_a_survivor_reports_the_records_above_its_high_watermark() {
+    let cluster = TestCluster::builder(3).voters([1]).start();
+    cluster.create_topic("t", TopicConfig::new().retention(Retention::forever()));
+    let plan = ReassignmentPlan::new().assign(("t", 0), [2, 1, 3].map(NodeId));
+    cluster.log(0).cluster().unwrap().reassign(&plan).unwrap();
+    append_numbers(&cluster.log(0), "t", 0..5);
+    cluster.run_for(Duration::from_secs(20));
+    assert!(cluster.log(1).backup("first").unwrap().unconfirmed_offsets.is_empty());
+    append_numbers(&cluster.log(0), "t", 5..8);
+    cluster.kill(1);
+
+    let report = builder(&cluster.storage(1), DIRECTORY).open_read_only().unwrap().backup("backup").unwrap();
+    let partition = TopicPartition::from(("t", 0));
+    assert_eq!(report.end_offsets[&partition], Offset(5));
+    assert_eq!(report.unconfirmed_offsets, [(partition, Offset(5)..Offset(8))].into());
+    assert_eq!(report.out_of_sync_partitions, []);
+}
+
+#[test]
+fn backup_of_a_node_reports_its_replicas_that_are_out_of_sync() {
+    let cluster = TestCluster::new(3);
+    cluster.create_topic("t", TopicConfig::new());
+    let node = cluster.followers("t", 0)[0];
+    cluster.block(node, cluster.leader("t", 0));
+    cluster.run_until("the replica has left the ISR", || !cluster.isr("t", 0).contains(&node));
+    append_numbers(&cluster.log(0), "t", 0..5);
+    cluster.run_for(Duration::from_secs(1));
+    assert_eq!(cluster.log(node).backup("backup").unwrap().out_of_sync_partitions, [("t", 0).into()]);
 }

@@ -27,7 +27,7 @@
 //! tries again. That happens at most once for each partition.
 //!
 //! A node of a cluster is an exception. Its replicas lag independently, so a consistent cut may not exist. The copy of
-//! each replica simply ends at its high watermark.
+//! each replica simply ends at its high watermark, and the report lists the offsets above it.
 
 mod cut;
 mod history_check;
@@ -88,8 +88,9 @@ impl Log {
     ///
     /// To restore a backup, use [`ReadOnlyLog::restore`](super::ReadOnlyLog::restore).
     ///
-    /// In a cluster, the backup has only this node's replicas, and is not consistent across partitions. See the
-    /// [runbook](crate::guide::runbook#backup-and-restore).
+    /// In a cluster, the backup has only this node's replicas, and is not consistent across partitions. Each replica is
+    /// copied up to its high watermark, so it can lack acknowledged records. The [`BackupReport`] says what was left
+    /// out. See the [runbook](crate::guide::runbook#backup-and-restore).
     ///
     /// # Errors
     ///
@@ -458,18 +459,29 @@ impl Backup<'_> {
         partitions.filter(|(topic_id, name)| has_partition(&self.first_image, *topic_id, name.partition))
     }
 
+    /// Returns whether `image` shows that this node has all committed records of a partition.
+    fn is_in_sync(&self, image: &MetadataImage, topic_id: TopicId, partition: u32) -> bool {
+        // A partition that is not replicated has no state.
+        let Some(partition) = image.partition(topic_id, partition) else { return true };
+        self.node_id.is_some_and(|node_id| partition.state.is_trusted(node_id))
+    }
+
     /// Stages the metadata, and returns all files of the backup.
     fn finish_staging(&mut self, image: &MetadataImage, cut: &Cut) -> Result<(Vec<BackupFile>, BackupReport)> {
         let mut files = Vec::new();
         let mut start_offsets = SortedMap::new();
         let mut end_offsets = SortedMap::new();
         let mut omitted_offsets = BTreeMap::new();
+        let mut unconfirmed_offsets = BTreeMap::new();
         for (copy, (name, end)) in self.copies.values().zip(cut) {
             files.extend(copy.files(*end, &mut self.staging)?);
             start_offsets.insert(name.clone(), copy.log_start.min(end.offset));
             end_offsets.insert(name.clone(), end.offset);
             if !copy.omitted.is_empty() {
                 omitted_offsets.insert(name.clone(), copy.omitted.clone());
+            }
+            if !copy.unconfirmed_offsets().is_empty() {
+                unconfirmed_offsets.insert(name.clone(), copy.unconfirmed_offsets());
             }
         }
         let highest_epoch = self.copies.values().filter_map(PartitionCopy::latest_epoch).max().unwrap_or_default();
@@ -487,13 +499,21 @@ impl Backup<'_> {
             files.push(self.staging.add_file("", kind.file_name(), &bytes)?);
         }
         self.staging.flush()?;
+        let mut missing_partitions = Vec::new();
+        let mut out_of_sync_partitions = Vec::new();
+        for (topic_id, name) in self.old_partitions(image) {
+            let is_in_sync = |image| self.is_in_sync(image, topic_id, name.partition);
+            if !cut.contains_key(&name) {
+                missing_partitions.push(name);
+            } else if !is_in_sync(&self.first_image) || !is_in_sync(image) {
+                out_of_sync_partitions.push(name);
+            }
+        }
         let report = BackupReport {
             end_offsets: end_offsets.into_iter().collect(),
-            missing_partitions: self
-                .old_partitions(image)
-                .map(|(_, name)| name)
-                .filter(|name| !cut.contains_key(name))
-                .collect(),
+            missing_partitions,
+            out_of_sync_partitions,
+            unconfirmed_offsets,
             omitted_offsets,
             size_bytes: files.iter().map(|file| file.copy.len).sum(),
             copied_bytes: self.staging.copied_bytes(),

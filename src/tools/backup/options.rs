@@ -66,6 +66,15 @@ pub struct BackupReport {
     pub end_offsets: BTreeMap<TopicPartition, Offset>,
     /// The partitions of a cluster that have no replica on this node. They are empty after a restore.
     pub missing_partitions: Vec<TopicPartition>,
+    /// The partitions of a cluster whose replica on this node is not known to be in sync. The backup may lack any
+    /// number of their latest records.
+    pub out_of_sync_partitions: Vec<TopicPartition>,
+    /// The offsets that a node of a cluster has above its high watermark, which the backup has left out.
+    ///
+    /// The node has not learned that these records are committed, but **they may have been acknowledged**. If the other
+    /// nodes are lost, keep this node's directory. Recover the cluster from it with `LogBuilder::plan_recovery` or
+    /// `taffrail recover`, which keeps these records, and then back it up again.
+    pub unconfirmed_offsets: BTreeMap<TopicPartition, Range<Offset>>,
     /// The offsets that the option `local_only` has left out, because they are only in the object store.
     pub omitted_offsets: BTreeMap<TopicPartition, Range<Offset>>,
     /// The size of the whole backup in bytes.

@@ -252,6 +252,11 @@ impl PartitionCopy {
         Ok(true)
     }
 
+    /// Returns the offsets that the source had above its high watermark at the last scan. Only a replica has any.
+    pub(super) const fn unconfirmed_offsets(&self) -> Range<Offset> {
+        self.tail.high_watermark..self.tail.log_end
+    }
+
     pub(super) fn latest_epoch(&self) -> Option<LeaderEpoch> {
         self.epochs.last().map(|(epoch, _)| *epoch)
     }

@@ -48,6 +48,10 @@ use crate::util::sync::Mutex;
 /// a voter stores topic configs, and these can include a change that is not committed yet. On other nodes, the topics
 /// are inferred from the partition directories, and are therefore marked as [imported](StoredTopic::imported).
 ///
+/// If the node has crashed or is cut off, acknowledged records can stay above its high watermark.
+/// [`ReadOnlyPartition::status`] shows their offsets. If the other nodes are lost, `LogBuilder::plan_recovery` makes a
+/// new cluster that has those records.
+///
 /// # Tiered storage
 ///
 /// Pass the log's object store to its [builder](LogBuilder::open_read_only) to read the records that have left the

@@ -222,6 +222,22 @@ fn convert_changes_only_a_standalone_log_and_only_with_write() {
     workspace.fails("cluster convert data --node-id 1 --write", "already belongs to a cluster");
 }
 
+#[test]
+fn backup_and_consume_name_the_records_above_the_high_watermark_of_a_node() {
+    let workspace = Workspace::with_orders(2);
+    workspace.ok("cluster convert data --node-id 1 --write");
+    std::fs::write(workspace.path("data/replication-offset-checkpoint"), "0\n1\norders 0 1\n").unwrap();
+    for command in ["backup data copy", "consume data orders"] {
+        let run = workspace.run(command).success();
+        assert!(
+            run.stderr.contains("offsets 1..2 of orders-0") && run.stderr.contains("`taffrail recover`"),
+            "{run:?}"
+        );
+    }
+    let report = workspace.run("backup data copy --json").success().json();
+    assert_eq!(report["unconfirmed_offsets"], json!({"orders-0": {"start": 1, "end": 2}}));
+}
+
 /// Corrupts `value 2`, the last record of `orders`, which `leader` stores in `directory`. Commands go to `contact`.
 fn lose_the_last_batch(workspace: &Workspace, directory: &str, leader: &str, contact: &str) {
     let run = |command: &str| workspace.run(&format!("cluster --server {contact} {command}"));
