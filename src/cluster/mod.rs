@@ -9,6 +9,7 @@ pub(crate) mod conversion;
 pub(crate) mod disk_monitor;
 pub(crate) mod membership;
 pub(crate) mod peers;
+pub(crate) mod process;
 #[cfg(feature = "raft")]
 pub(crate) mod quorum;
 pub(crate) mod rejoin_backoff;

@@ -9,10 +9,12 @@ use std::sync::{Arc, Weak};
 use super::clients::flow_control::FlowControl;
 use super::clients::group_route::ClusterRoute;
 use super::clients::partitions::ClusterPartitionClient;
+use super::clients::previous_members;
 use super::clients::produce::ProduceClient;
 use super::clients::reads::ReadClient;
 use super::clients::retention_holds::ClusterHoldingGroups;
 use super::clients::send_window::SendContext;
+use super::process::LocalProcess;
 use super::rpc::handlers;
 use super::rpc::handlers::produce::{Continuations, ProduceHandler};
 use super::rpc::router::Router;
@@ -45,6 +47,7 @@ pub(super) struct ClusterPeers {
     pub(super) metadata: Arc<MetadataCache>,
     pub(super) topics: Arc<LocalTopics>,
     pub(super) member: Arc<dyn Membership>,
+    pub(super) process: Arc<LocalProcess>,
     pub(super) config: ClusterConfig,
     pub(super) decompression_slots: Arc<DecompressionSlots>,
 }
@@ -70,12 +73,17 @@ impl Peers for ClusterPeers {
         controller: &Arc<ControllerClient>,
     ) -> Box<dyn CoordinatorRoute> {
         handlers::groups::register(&self.router, groups);
+        let release =
+            previous_members::release(Arc::clone(&self.router), Arc::clone(groups), Arc::clone(&self.process));
+        self.scheduler.executor().spawn(release).detach();
         Box::new(ClusterRoute {
             scheduler: Arc::clone(&self.scheduler),
             router: Arc::clone(&self.router),
             controller: Arc::clone(controller),
             coordinator: Arc::clone(groups),
             leaves: Arc::default(),
+            process: Arc::clone(&self.process),
+            config: self.config.clone(),
         })
     }
 

@@ -6,6 +6,7 @@ use super::clients::flow_control::FlowControl;
 use super::disk_monitor::DiskMonitor;
 use super::membership::{ClusterDirectory, ClusterMember, LoadedMember, MemberContext, MemberOptions};
 use super::peers::ClusterPeers;
+use super::process::LocalProcess;
 use super::replica_manager::ReplicaManager;
 use super::rpc::handlers;
 use super::rpc::router::Router;
@@ -42,6 +43,7 @@ pub(crate) fn open_member(
     }
     let mut directory =
         ClusterDirectory::open(&log_dir, node_id, &config, member.format_if_empty, &*options.clock, options.seed)?;
+    let process = Arc::new(LocalProcess::new(node_id, log_dir.lock_id(), directory.previous_run().clean_node_epoch));
     let startup = Startup::begin(&options, log_dir, meta)?;
     let seed = directory.next_seed();
     let loaded = load_member(&options, &startup, member, directory).inspect_err(|_| startup.abort())?;
@@ -53,7 +55,7 @@ pub(crate) fn open_member(
     let router = Router::new(Arc::clone(&env), Arc::clone(scheduler.executor()), transport);
     let base = startup.finish(env, scheduler, loaded.metadata_partition().cloned(), reserve);
     base.log_manager.start_journal(None);
-    let member = start_member(&base, &router, &disk, loaded);
+    let member = start_member(&base, &router, &disk, &process, loaded);
     let peers = ClusterPeers {
         scheduler: Arc::clone(&base.scheduler),
         flow_control: FlowControl::new(&router, base.log_manager.topics()),
@@ -61,6 +63,7 @@ pub(crate) fn open_member(
         metadata: Arc::clone(&base.metadata),
         topics: Arc::clone(base.log_manager.topics()),
         member: Arc::clone(&member) as _,
+        process,
         decompression_slots: Arc::default(),
         config: config.clone(),
     };
@@ -93,6 +96,7 @@ fn start_member(
     base: &BaseComponents,
     router: &Arc<Router>,
     disk: &Arc<DiskMonitor>,
+    process: &Arc<LocalProcess>,
     loaded: LoadedMember,
 ) -> Arc<ClusterMember> {
     let BaseComponents { env, scheduler, metadata, log_manager, .. } = base;
@@ -100,7 +104,7 @@ fn start_member(
     let MemberOptions { config, replication, .. } = &loaded.options;
     let replicas = ReplicaManager::new(base, config.clone(), Arc::clone(router), Arc::clone(disk), replication.clone());
     handlers::replica_fetch::register(router, &replicas);
-    let context = MemberContext { env, scheduler, router, metadata, log_manager, replicas: &replicas, disk };
+    let context = MemberContext { env, scheduler, router, metadata, log_manager, replicas: &replicas, disk, process };
     let member = ClusterMember::start(&context, loaded);
     replicas.start(Arc::clone(&member) as _);
     handlers::controller::register(router, member.service());

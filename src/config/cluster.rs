@@ -282,6 +282,13 @@ impl ClusterConfig {
         self.heartbeat_interval.min(self.session_timeout / 6)
     }
 
+    /// Returns the default session timeout of a consumer. It leaves time to replace a failed coordinator, so that the
+    /// other members continue to read.
+    pub(crate) fn member_session_timeout(&self) -> Duration {
+        const MIN: Duration = Duration::from_secs(10);
+        self.session_timeout.saturating_mul(3).max(MIN)
+    }
+
     /// Returns the interval at which a node checks that it is running. A pause counts as at most two intervals, which
     /// leaves the other nodes most of every timeout.
     pub(crate) fn pause_check_interval(&self) -> Duration {

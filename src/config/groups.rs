@@ -48,8 +48,8 @@ impl GroupConfig {
     /// Sets how long a member may go without a heartbeat before it is removed and its partitions are reassigned (Kafka:
     /// `group.consumer.session.timeout.ms`). Default: 45 s.
     ///
-    /// The log's background thread sends the heartbeats, so a session expires only if the process is paused or starved.
-    /// A consumer may request a shorter timeout.
+    /// This is the timeout of Kafka's clients that use the protocol of KIP-848. For a [`Consumer`](crate::Consumer), it
+    /// is the upper limit of its own [`session_timeout`](crate::consumer::ConsumerBuilder::session_timeout).
     #[doc(alias = "group.consumer.session.timeout.ms")]
     pub const fn session_timeout(mut self, timeout: Duration) -> Self {
         self.session_timeout = timeout;
@@ -58,8 +58,8 @@ impl GroupConfig {
 
     /// Sets the interval between heartbeats (Kafka: `group.consumer.heartbeat.interval.ms`). Default: 5 s.
     ///
-    /// A member sends at least three heartbeats per session timeout. Members in this process are notified of group
-    /// changes immediately.
+    /// A member sends at least three heartbeats per session timeout. In a cluster, a [`Consumer`](crate::Consumer) sends
+    /// at least one per second. Members in the coordinator's process are notified of group changes immediately.
     #[doc(alias = "group.consumer.heartbeat.interval.ms")]
     pub const fn heartbeat_interval(mut self, interval: Duration) -> Self {
         self.heartbeat_interval = interval;

@@ -108,14 +108,12 @@ impl ConsumerBuilder {
     /// Makes the consumer a static member with the given instance id (KIP-345).
     ///
     /// When a static member is closed or dropped, its partitions stay reserved for one session timeout, and the next
-    /// consumer with the same id receives them immediately. After the log is reopened, the reservation lasts for
-    /// [`GroupConfig::session_timeout`](crate::config::GroupConfig::session_timeout()) even if the member had a shorter
-    /// timeout.
+    /// consumer with the same id receives them immediately.
     ///
     /// If a consumer joins while another with the same id is still in the group, the older one is replaced and fails
     /// with [`Error::FencedInstanceId`]. The new consumer receives the partitions once the older one has noticed that,
-    /// or its session has timed out. After a crash of a cluster's node, the new consumer therefore waits for up to one
-    /// session timeout.
+    /// or its session has timed out. It does not wait for a consumer whose
+    /// [process is known to have ended](crate::guide::concepts#consumer-groups).
     ///
     /// [`Log::remove_static_member`](crate::Log::remove_static_member) ends a reservation or that wait early.
     ///
@@ -162,11 +160,10 @@ impl ConsumerBuilder {
     /// process crashes or stalls, or cannot reach the coordinator. With a short timeout, a brief stall under load can
     /// get the consumer removed.
     ///
-    /// A new coordinator learns this timeout from the next heartbeat. If the consumer and its coordinator fail
-    /// together, no such heartbeat arrives, so the new coordinator applies its own session timeout instead.
-    ///
-    /// Default and maximum: the coordinator's session timeout (45 seconds unless configured). Kafka:
-    /// `session.timeout.ms`.
+    /// Default: 10 seconds in a cluster, or three times the
+    /// [cluster's session timeout](crate::ClusterConfig::session_timeout()) if that is longer. In a standalone log, the
+    /// default is the maximum, which is [`GroupConfig::session_timeout`](crate::config::GroupConfig::session_timeout()).
+    /// Kafka: `session.timeout.ms`.
     #[doc(alias = "session.timeout.ms")]
     #[doc(alias = "group.consumer.session.timeout.ms")]
     pub fn session_timeout(mut self, timeout: Duration) -> Self {

@@ -262,6 +262,7 @@ impl LocalMember for MembershipManager {
     fn send_heartbeats(&self, now: MonotonicTime) {
         loop {
             let _send_guard = self.send_lock.lock();
+            let contact = self.member.lock().contact();
             let heartbeat = self.member.lock().poll_heartbeat(now);
             let Some(heartbeat) = heartbeat else { break };
             let sequence = heartbeat.report.sequence;
@@ -270,7 +271,7 @@ impl LocalMember for MembershipManager {
                 self.node.groups().leave_in_background(heartbeat);
                 continue;
             }
-            match self.node.groups().begin_heartbeat(heartbeat) {
+            match self.node.groups().begin_heartbeat(heartbeat, contact) {
                 Ok(reply) => {
                     let sent = InFlightHeartbeat { sequence, reply: Arc::new(reply) };
                     self.update_in_flight(|in_flight| in_flight.push_back(sent));

@@ -87,6 +87,7 @@ apis! {
     47: OffsetDeleteRequest => OffsetDeleteResponse, 0..=0;
     68: ConsumerGroupHeartbeatRequest => ConsumerGroupHeartbeatResponse, 0..=1, flexible 0;
     69: ConsumerGroupDescribeRequest => ConsumerGroupDescribeResponse, 0..=1, flexible 0;
+    10600: ReleaseMembersRequest => ReleaseMembersResponse, 0..=0, flexible 0;
 
     // Transactions
     22: InitProducerIdRequest => InitProducerIdResponse, 0..=5, flexible 2;

@@ -9,8 +9,8 @@ use super::encoder::LengthType;
 use super::field::Null;
 use super::schema::layout;
 use super::{DecodeError, Decoder, Encoder, Field, Initial, Nullable, structs};
-use crate::ids::PartitionId;
-use crate::types::{PartitionState, TopicId, TopicPartition};
+use crate::ids::{NodeEpoch, PartitionId};
+use crate::types::{NodeId, PartitionState, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 
 const OUT_OF_ORDER: DecodeError = DecodeError::new("keys out of order");
@@ -20,6 +20,13 @@ structs! {
     struct TopicPartitions {
         topic_id: TopicId,
         partitions: Vec<u32>,
+    }
+
+    /// Identifies one run of a node, both in requests and in the records of a group.
+    struct ProcessDescription {
+        node_id: NodeId,
+        node_epoch: NodeEpoch,
+        lock_id: Option<String>,
     }
 }
 

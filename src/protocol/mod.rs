@@ -44,7 +44,7 @@ mod tests;
 
 #[cfg(feature = "cluster")]
 pub(crate) use apis::{is_bulk, request_name};
-pub(crate) use composite::TopicPartitions;
+pub(crate) use composite::{ProcessDescription, TopicPartitions};
 pub(crate) use decoder::{DecodeError, Decoder, Unreadable};
 pub(crate) use encoder::{Encoded, Encoder};
 pub(crate) use errors::{check_error_field, decode_error, encode_error, error_code};

@@ -96,7 +96,16 @@ pub enum LockMode {
 }
 
 /// A lock that is held until it is dropped.
-pub trait StorageLock: Send + Sync + fmt::Debug {}
+pub trait StorageLock: Send + Sync + fmt::Debug {
+    /// Returns a short name for what an exclusive lock has locked, or `None` (the default) if there is no such name.
+    ///
+    /// Two locks with the same id must exclude each other, on any machine. A copy of the directory therefore needs
+    /// another id. A node that restarts with the same id knows that its previous process has ended, so that process's
+    /// consumers leave their groups at once. Without an id, the groups wait for their sessions to expire.
+    fn id(&self) -> Option<String> {
+        None
+    }
+}
 
 /// A file system that stores the log's directories and files.
 ///

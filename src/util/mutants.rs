@@ -81,6 +81,8 @@ pub(crate) const GROUP_IGNORES_TXN_MARKER: &str = "group-ignores-txn-marker";
 pub(crate) const FENCED_MEMBER_COMMITS: &str = "fenced-member-commits";
 /// A recreated topic inherits the committed offsets of the deleted topic.
 pub(crate) const OFFSETS_OUTLIVE_TOPIC: &str = "offsets-outlive-topic";
+/// A restart of a node removes all group members of its earlier processes, even if those may still be running.
+pub(crate) const CLUSTER_RELEASES_RUNNING_MEMBER: &str = "cluster-releases-running-member";
 /// A coordinator responds before its records are replicated.
 pub(crate) const CLUSTER_COORDINATOR_ACKS_EARLY: &str = "cluster-coordinator-acks-early";
 
@@ -188,6 +190,7 @@ const ALL: &[&str] = &[
     CLUSTER_JOURNAL_REPLAYS_TRUNCATED,
     CLUSTER_REPLICA_DROPPED_EARLY,
     CLUSTER_STALE_ISR_CHANGE,
+    CLUSTER_RELEASES_RUNNING_MEMBER,
     CLUSTER_COORDINATOR_ACKS_EARLY,
     CLUSTER_INELIGIBLE_LEADER,
     CLUSTER_TRUSTS_STALE_EPOCH,

@@ -17,6 +17,7 @@ use taffrail::types::IsolationLevel::ReadCommitted;
 use taffrail::{Acks, Consumer, Error, Log, Record, Result, TopicPartition};
 
 use crate::history::{Event, Recorder};
+use crate::node::MEMBER_SESSION_TIMEOUT;
 use crate::support::WATCHDOG;
 
 pub(crate) const INPUT: &str = "input";
@@ -174,7 +175,7 @@ impl Context {
     }
 
     fn consumer(&self, group: &str) -> ConsumerBuilder {
-        self.log.consumer(group).isolation_level(ReadCommitted)
+        self.log.consumer(group).isolation_level(ReadCommitted).session_timeout(MEMBER_SESSION_TIMEOUT)
     }
 
     fn consume(&self) -> Result<()> {

@@ -25,7 +25,7 @@ pub(crate) const TOPICS: [&str; 4] = [INPUT, OUTPUT, "__consumer_offsets", "__tr
 const HISTORY_FILE: &str = "history.txt";
 
 /// Lets only one cluster run at a time, so that one test's load does not lengthen the failovers that another measures.
-static RUNNING: Mutex<()> = Mutex::new(());
+pub(crate) static RUNNING: Mutex<()> = Mutex::new(());
 
 pub(crate) struct Cluster {
     pub(crate) history: History,
@@ -249,9 +249,13 @@ impl Cluster {
         self.wait_for_consumers(started);
     }
 
-    /// Waits until the group has read a record, and the pipeline has committed a transaction, after the time `started`.
+    /// Waits until the group has read a record of each input partition, and the pipeline has committed a transaction,
+    /// after the time `started`.
     pub(crate) fn wait_for_consumers(&mut self, started: Instant) {
-        self.wait_for_event("the group reads", started, |_, event| matches!(event, Event::Polled { .. }));
+        for index in 0..PARTITIONS {
+            let is_read = |_, event| matches!(event, Event::Polled { partition, .. } if partition == index);
+            self.wait_for_event(&format!("the group reads {INPUT}-{index}"), started, is_read);
+        }
         self.wait_for_event("a transaction commits", started, |_, event| matches!(event, Event::Committed { .. }));
     }
 

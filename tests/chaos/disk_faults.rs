@@ -10,7 +10,7 @@ use taffrail::Acks;
 
 use crate::cluster::Cluster;
 use crate::node::{self, CLIENT, NODES, SERVERS, SESSION_TIMEOUT};
-use crate::pauses::longest_pause;
+use crate::pauses::Pause;
 use crate::support::counts;
 use crate::volume::{self, Volume, copy_directory};
 
@@ -89,8 +89,8 @@ fn disk_faults_lose_nothing_and_do_not_stop_the_clients() {
             let started = Instant::now();
             inject(fault, &mut cluster, target, &volumes[&target], &mut rng);
             cluster.wait_for_recovery();
-            let pause = longest_pause(&cluster.history.since(started));
-            println!("{description}: paused {pause:.2?}, took {:.1?}", started.elapsed());
+            let pause = Pause::of(&cluster.history.since(started), &[CLIENT]);
+            println!("{description}: paused {pause}, took {:.1?}", started.elapsed());
         }
     }
     let report = cluster.finish();

@@ -11,7 +11,7 @@ use rustix::process::Signal;
 use crate::clients::PARTITIONS;
 use crate::cluster::{Cluster, TOPICS};
 use crate::history::Event;
-use crate::node::{CLIENT, NODES, SERVERS, SESSION_TIMEOUT};
+use crate::node::{CLIENT, MEMBER_SESSION_TIMEOUT, NODES, SERVERS, SESSION_TIMEOUT};
 use crate::proxy::Link;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -159,7 +159,7 @@ impl Round {
         cluster.wait_for_writes(&NODES.into_iter().filter(|node| *node != target).collect::<Vec<_>>());
         if rng.u8(..5) == 0 {
             // Let the groups remove the target's members, which then return with outdated assignments.
-            thread::sleep(3 * SESSION_TIMEOUT);
+            thread::sleep(MEMBER_SESSION_TIMEOUT);
         }
     }
 

@@ -40,6 +40,8 @@ macro_rules! events {
 events! {
     /// A node's process has started.
     Listening { port: u16 },
+    /// The node has become ready for the first time since its process started.
+    Ready,
     /// The producer is about to send a record.
     Sending { partition: u32, id: u64 },
     Acknowledged { partition: u32, offset: u64, id: u64 },

@@ -10,8 +10,10 @@
 //! ```
 //!
 //! `TEST_SEED` selects the faults and their targets, but the timing still differs between runs. `CHAOS_FAULT=Wipe`
-//! injects only that fault. With `TEST_SCALE=soak`, the test also fails if a failover pauses writes for too long, so it
-//! needs an idle machine.
+//! injects only that fault. With `TEST_SCALE=soak`, the test also fails if a failover pauses writes or reads for too
+//! long, so it needs an idle machine.
+//!
+//! `deploys` has a cluster of its own, which runs the README's program with the default settings.
 //!
 //! The test in `disk_faults` puts each node on a loop-mounted ext4 volume, and breaks those. It needs Linux and root,
 //! so it runs only with `--ignored`. So do the tests of `registers`, which need Go, and run half as many rounds.
@@ -27,6 +29,7 @@ mod support;
 mod checker;
 mod clients;
 mod cluster;
+mod deploys;
 #[cfg(target_os = "linux")]
 mod disk_faults;
 mod faults;
@@ -64,7 +67,7 @@ fn faults_lose_duplicate_and_reorder_nothing() {
         cluster.history.recorder().note(format_args!("round {number}: {round:?}"));
         round.run(&mut cluster);
         let pause = pauses.add(&round, &cluster.history.since(started));
-        println!("round {number}: {round}: paused {pause:.2?}, took {:.1?}", started.elapsed());
+        println!("round {number}: {round}: paused {pause}, took {:.1?}", started.elapsed());
     }
     let report = cluster.finish();
     println!("{pauses}\n{report}");

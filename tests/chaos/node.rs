@@ -23,6 +23,7 @@ pub(crate) const CLIENT: u32 = 0;
 pub(crate) const SERVERS: [u32; 3] = [1, 2, 3];
 pub(crate) const NODES: [u32; 4] = [CLIENT, 1, 2, 3];
 pub(crate) const SESSION_TIMEOUT: Duration = Duration::from_millis(1000);
+pub(crate) const MEMBER_SESSION_TIMEOUT: Duration = SESSION_TIMEOUT.saturating_mul(3);
 pub(crate) const ELECTION_TIMEOUT: Duration = Duration::from_millis(400);
 /// The interval at which a condition is checked while waiting for it.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(20);
@@ -59,7 +60,7 @@ pub(crate) fn open(root: &Path, node: u32, ports: &[u16]) -> (Log, u16) {
     // Every run covers both a single worker and many, as leaders and as followers.
     let config = cluster_config().io_threads(if node.is_multiple_of(2) { 1 } else { 8 });
     let builder = Log::builder(directory(root, node)).cluster(NodeId(node), config, transport);
-    let groups = GroupConfig::new().session_timeout(3 * SESSION_TIMEOUT).heartbeat_interval(SESSION_TIMEOUT / 2);
+    let groups = GroupConfig::new().heartbeat_interval(SESSION_TIMEOUT / 2);
     (builder.groups(groups).client_only(node == CLIENT).open().unwrap(), port)
 }
 

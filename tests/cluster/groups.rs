@@ -518,11 +518,14 @@ const DISAPPEARANCES: [Disappearance; 3] =
     [Disappearance::NodeKilled, Disappearance::KilledWithCoordinator, Disappearance::ClosedOnLastNode];
 const SHORT_SESSION: Duration = Duration::from_secs(10);
 
+fn start_with_short_sessions() -> (TestCluster, [u32; 3]) {
+    let groups = GroupConfig::new().session_timeout(SHORT_SESSION);
+    start_with(TestCluster::builder(3).customize(move |_, builder| builder.groups(groups)))
+}
+
 /// Lets a static member with the instance id `a` disappear. Returns the cluster, and the member's restarted node.
 fn restart_after(disappearance: Disappearance) -> (TestCluster, u32) {
-    let groups = GroupConfig::new().session_timeout(SHORT_SESSION);
-    let builder = TestCluster::builder(3).customize(move |_, builder| builder.groups(groups));
-    let (cluster, [coordinator, second, third]) = start_with(builder);
+    let (cluster, [coordinator, second, third]) = start_with_short_sessions();
     let node = if matches!(disappearance, Disappearance::NodeKilled) { second } else { coordinator };
     let mut member = join(subscriber(&cluster, node).instance_id("a"));
     poll_until_balanced(&cluster, &mut [&mut member]);
@@ -549,25 +552,38 @@ fn wait_of_successor(cluster: &TestCluster, node: u32) -> Duration {
     cluster.now().since(started)
 }
 
-/// The coordinator cannot know that the previous member has stopped reading.
 #[test]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
-fn successor_of_a_static_member_that_never_left_waits_for_its_session() {
+fn successor_of_a_static_member_on_its_restarted_node_does_not_wait_for_its_session() {
     for disappearance in DISAPPEARANCES {
         let (cluster, node) = restart_after(disappearance);
         let wait = wait_of_successor(&cluster, node);
-        assert!(SHORT_SESSION / 2 < wait && wait < 2 * SHORT_SESSION, "{disappearance:?}: {wait:?}");
+        assert!(wait < SHORT_SESSION / 2, "{disappearance:?}: {wait:?}");
     }
+}
+
+/// Kills the node of a static member with the instance id `a`, and does not restart it.
+fn lose_static_member() -> TestCluster {
+    let (cluster, [_, node, _]) = start_with_short_sessions();
+    let mut member = join(subscriber(&cluster, node).instance_id("a"));
+    poll_until_balanced(&cluster, &mut [&mut member]);
+    cluster.kill(node);
+    cluster
+}
+
+/// The coordinator cannot know that the previous member has stopped reading.
+#[test]
+fn successor_of_a_static_member_on_a_lost_node_waits_for_its_session() {
+    let wait = wait_of_successor(&lose_static_member(), 0);
+    assert!(SHORT_SESSION / 2 < wait && wait < 2 * SHORT_SESSION, "{wait:?}");
 }
 
 #[test]
 fn removing_a_static_member_that_never_left_spares_its_successor_the_wait() {
-    for disappearance in DISAPPEARANCES {
-        let (cluster, node) = restart_after(disappearance);
-        cluster.log(node).remove_static_member(GROUP, "a").unwrap();
-        let wait = wait_of_successor(&cluster, node);
-        assert!(wait < SECOND, "{disappearance:?}: {wait:?}");
-    }
+    let cluster = lose_static_member();
+    cluster.log(0).remove_static_member(GROUP, "a").unwrap();
+    let wait = wait_of_successor(&cluster, 0);
+    assert!(wait < SHORT_SESSION / 2, "{wait:?}");
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use taffrail::clock::MonotonicTime;
 use taffrail::consumer::{ListenerResult, PendingRecord, RebalanceContext, RebalanceListener};
 use taffrail::record::RecordView;
 use taffrail::types::IsolationLevel::ReadCommitted;
@@ -13,17 +14,25 @@ use taffrail::{Consumer, ConsumerRecords, Error, Log, Offset, Result, TopicParti
 use crate::end_offsets::EndOffsets;
 use crate::group_model::{Commit, GroupPartition, Progress, UnfinishedRecord};
 use crate::model::{Process, SharedModel, partition_of};
-use crate::plan::{EVENT_PARTITIONS, EVENTS, PartitionId, millis};
+use crate::plan::{EVENT_PARTITIONS, EVENTS, MEMBER_SESSION_TIMEOUT, PartitionId, millis};
 use crate::rng::Rng;
 use crate::world::{Actor, World};
 
 pub(crate) const GROUP: &str = "consumers";
+
+/// The longest that a partition of a healthy cluster may have no running owner. The session of a lost member must
+/// expire first, and a join that was delayed in the network can start one more.
+const MAX_TIME_WITHOUT_OWNER: Duration = MEMBER_SESSION_TIMEOUT.saturating_mul(5);
 
 #[derive(Default)]
 struct Group {
     partitions: [GroupPartition; EVENT_PARTITIONS.len()],
     /// The ends of each member's unfinished `poll_to_end` loop, by member id.
     end_offsets: BTreeMap<u64, EndOffsets>,
+    /// The process of each member whose consumer is open, by member id.
+    processes: BTreeMap<u64, Process>,
+    /// The time since which the cluster has been healthy, and a partition has had no running owner.
+    unowned_since: Option<MonotonicTime>,
 }
 
 #[derive(Clone, Default)]
@@ -37,6 +46,21 @@ impl SharedGroup {
                 partition.acknowledge(*index);
             }
         }
+    }
+
+    /// Checks that no partition goes unread for long while the cluster is healthy.
+    pub(crate) fn check_has_owners(&self, world: &World, is_cluster_healthy: bool) {
+        let group = &mut *self.0.lock();
+        group.processes.retain(|_, process| process.is_alive());
+        let has_owner =
+            |partition: &GroupPartition| partition.owner.is_some_and(|id| group.processes.contains_key(&id));
+        if !is_cluster_healthy || group.processes.is_empty() || group.partitions.iter().all(has_owner) {
+            group.unowned_since = None;
+            return;
+        }
+        let now = world.cluster.now();
+        let duration = now.since(*group.unowned_since.get_or_insert(now));
+        assert!(duration <= MAX_TIME_WITHOUT_OWNER, "liveness: a partition has had no running owner for {duration:?}");
     }
 
     pub(crate) fn check_final_offsets(&self, world: &World) {
@@ -155,6 +179,7 @@ impl Actor for Member {
             None => false,
         };
         if should_end && let Some(ended) = self.session.take() {
+            self.group.0.lock().processes.remove(&ended.id);
             // Half of the sessions are closed explicitly. The others are only dropped.
             if rng.one_in(2) {
                 ended.close(world);
@@ -204,10 +229,12 @@ impl Session {
         let listener = Listener { member: id, group: group.clone(), model: world.model.clone() };
         let commit_mode = rng.pick(&[CommitMode::Explicit, CommitMode::Positions, CommitMode::Automatic]);
         let mut builder = process.log.consumer(GROUP).subscribe([EVENTS]).rebalance_listener(listener);
+        builder = builder.session_timeout(MEMBER_SESSION_TIMEOUT);
         if commit_mode == CommitMode::Automatic {
             builder = builder.auto_commit(millis(rng.pick(&[20, 200, 5_000])));
         }
         let consumer = world.success(&process, format_args!("member {id:x} opens, {commit_mode:?}"), builder.open())?;
+        group.0.lock().processes.insert(id, process.clone());
         Some(Self {
             id,
             consumer,

@@ -29,6 +29,8 @@
 //!
 //! `idle` keeps clients open for days and months without any calls, on a cluster of its own.
 //!
+//! `deploys` restarts a service with the default settings, and limits the time for which its partitions go unread.
+//!
 //! `episodes` checks that a pause, a hung partition or an isolated node affects nothing else, for as many seeds.
 //! `retries` loses a producer's acknowledgements while records are deleted and replicas move.
 //!
@@ -47,6 +49,7 @@ mod admin;
 mod appenders;
 mod committed_log;
 mod corruption;
+mod deploys;
 mod end_offsets;
 mod episodes;
 mod faults;

@@ -63,6 +63,9 @@ impl AppenderPlan {
     }
 }
 
+/// The session timeout of the group members. The nodes allow up to the default of 45 seconds.
+pub(crate) const MEMBER_SESSION_TIMEOUT: Duration = Duration::from_millis(700);
+
 /// The optional background work of the nodes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Upkeep {
@@ -232,7 +235,7 @@ impl Plan {
         };
         builder
             .client_only(self.client_only_node == Some(node))
-            .groups(GroupConfig::new().heartbeat_interval(millis(100)).session_timeout(millis(700)))
+            .groups(GroupConfig::new().heartbeat_interval(millis(100)))
             .journal(self.journal)
             .scrub_interval(self.upkeep.scrubs.then_some(Duration::ZERO))
             .cleaner(CleanerConfig::new().backoff(millis(600)))

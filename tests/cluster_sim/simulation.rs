@@ -87,6 +87,7 @@ pub(crate) fn run(plan: Plan, model: &SharedModel) {
             }
             panic!("liveness: {reason}");
         }
+        group.check_has_owners(world, simulation.is_cluster_healthy());
         world.cluster.run_for(millis(50));
     }
     let Simulation { actors, world } = Arc::into_inner(ManuallyDrop::into_inner(simulation)).unwrap();
@@ -109,6 +110,7 @@ pub(crate) fn run(plan: Plan, model: &SharedModel) {
     outage::restart_majority(&world);
     scenarios::run(plan, model);
     crate::idle::run(plan, model);
+    crate::deploys::run(plan);
     #[cfg(feature = "tiering")]
     if let Some(tier) = plan.tier {
         tier::scenarios::run(plan, tier, model);
@@ -274,6 +276,15 @@ impl Simulation {
             next = next.min(*next_step);
         }
         next
+    }
+
+    /// Returns whether all nodes and partitions have recovered from the faults.
+    fn is_cluster_healthy(&self) -> bool {
+        let are_faults_repaired = self.actors[FAULT_INJECTOR].lock().actor.has_recovered(&self.world);
+        let model = self.world.model.lock();
+        are_faults_repaired
+            && model.metadata.pending_recovery().is_none()
+            && model.partitions.values().all(|partition| partition.pending_recovery().is_none())
     }
 
     /// Describes something that has not recovered from the faults yet.

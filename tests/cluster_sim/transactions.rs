@@ -10,7 +10,7 @@ use taffrail::{Consumer, Error, Offset, Record, Result};
 use crate::committed_log::record_id;
 use crate::groups::final_offsets;
 use crate::model::Process;
-use crate::plan::{EVENTS, millis};
+use crate::plan::{EVENTS, MEMBER_SESSION_TIMEOUT, millis};
 use crate::rng::Rng;
 use crate::world::{Actor, World};
 
@@ -126,8 +126,8 @@ impl Session {
             .delivery_timeout(delivery_timeout)
             .open();
         let producer = world.success(&process, format_args!("producer {id:x} opens as {name}"), result)?;
-        let consumer =
-            if rng.one_in(3) { Ok(None) } else { process.log.consumer(GROUP).subscribe([EVENTS]).open().map(Some) };
+        let builder = process.log.consumer(GROUP).subscribe([EVENTS]).session_timeout(MEMBER_SESSION_TIMEOUT);
+        let consumer = if rng.one_in(3) { Ok(None) } else { builder.open().map(Some) };
         let consumer = world.success(&process, format_args!("producer {id:x} subscribes"), consumer)?;
         Some(Self { id, producer, consumer, process, in_doubt: None, is_fenced: false })
     }

@@ -1,16 +1,19 @@
 //! Sends group requests to their coordinator, which may be on any node, and retries them until their deadline.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use super::groups;
+use super::{groups, reachability};
 use crate::clock::MonotonicTime;
+use crate::cluster::process::LocalProcess;
 use crate::cluster::rpc::router::Router;
+use crate::config::ClusterConfig;
 use crate::error::{Error, Result};
 use crate::log::coordinator::runtime::shard_index;
 use crate::log::coordinator::shard_driver::Responder;
 use crate::log::group::client::{CoordinatorRoute, GroupClient, OnReply, RouteProperties, StartedRequest};
 use crate::log::group::coordinator::{GroupCoordinator, GroupRequest};
-use crate::log::group::state_machine::{Command, GroupSummary, HeartbeatIntent, HeartbeatRequest, Reply};
+use crate::log::group::state_machine::{Command, Contact, GroupSummary, HeartbeatIntent, HeartbeatRequest, Reply};
 use crate::log::leader::Leader;
 use crate::log::manager::local_topics::Topic;
 use crate::log::metadata::controller_client::ControllerClient;
@@ -20,6 +23,14 @@ use crate::log::runtime::executor::BoxFuture;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::util::sync::{Mutex, Notify};
 
+/// A member learns that partitions have become free only from the response to a heartbeat, so it sends them at least
+/// this often.
+const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long one attempt to join waits for the leaders of the subscribed partitions. The member repeats its request
+/// after five seconds.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// The route to the group coordinators of a cluster.
 pub(crate) struct ClusterRoute {
     pub(crate) scheduler: Arc<Scheduler>,
@@ -27,6 +38,8 @@ pub(crate) struct ClusterRoute {
     pub(crate) controller: Arc<ControllerClient>,
     pub(crate) coordinator: Arc<GroupCoordinator>,
     pub(crate) leaves: Arc<BackgroundLeaves>,
+    pub(crate) process: Arc<LocalProcess>,
+    pub(crate) config: ClusterConfig,
 }
 
 impl CoordinatorRoute for ClusterRoute {
@@ -70,7 +83,14 @@ impl CoordinatorRoute for ClusterRoute {
         request: GroupRequest,
         deadline: MonotonicTime,
     ) -> BoxFuture<'a, Result<Reply>> {
-        Box::pin(async move { self.send_with_retries(topic, &request, deadline).await })
+        Box::pin(async move {
+            match request.command {
+                Command::Heartbeat(heartbeat) => {
+                    self.send_heartbeat(topic, *heartbeat, request.contact, deadline).await
+                }
+                _ => self.send_with_retries(topic, &request, deadline).await,
+            }
+        })
     }
 
     fn list_groups<'a>(
@@ -121,12 +141,58 @@ impl CoordinatorRoute for ClusterRoute {
 }
 
 impl ClusterRoute {
-    async fn send_with_retries(&self, topic: &Topic, request: &GroupRequest, deadline: MonotonicTime) -> Result<Reply> {
-        // A join waits until this node's background leave requests for the same group have finished, so that the join
-        // cannot overtake them.
-        if matches!(&request.command, Command::Heartbeat(heartbeat) if heartbeat.intent == HeartbeatIntent::Join) {
-            self.leaves.leave_finished.until_true(|| !self.leaves.is_leaving(request.group())).await;
+    async fn send_heartbeat(
+        &self,
+        topic: &Topic,
+        mut heartbeat: HeartbeatRequest,
+        contact: Contact,
+        deadline: MonotonicTime,
+    ) -> Result<Reply> {
+        if heartbeat.intent == HeartbeatIntent::Join {
+            // A join must not overtake this node's background leave requests for the same group.
+            self.leaves.leave_finished.until_true(|| !self.leaves.is_leaving(&heartbeat.group)).await;
+            self.check_can_join(topic, &heartbeat, deadline).await?;
         }
+        heartbeat.details.process = Some(self.process.identity().await);
+        heartbeat.details.session_timeout.get_or_insert(self.config.member_session_timeout());
+        let request = GroupRequest { contact, ..heartbeat.into() };
+        let mut reply = self.send_with_retries(topic, &request, deadline).await?;
+        if let Reply::Heartbeat(response) = &mut reply {
+            response.heartbeat_interval = response.heartbeat_interval.min(MAX_HEARTBEAT_INTERVAL);
+        }
+        Ok(reply)
+    }
+
+    /// Fails if the new member could not read all subscribed partitions, and would take them from other members.
+    async fn check_can_join(&self, topic: &Topic, join: &HeartbeatRequest, deadline: MonotonicTime) -> Result<()> {
+        let now = self.scheduler.executor().now();
+        let leaders_deadline = now.after(LEADER_TIMEOUT.min(deadline.since(now) / 2));
+        let topics = self.coordinator.runtime().topics();
+        let subscription = &join.details.subscription;
+        let silent_leader =
+            reachability::find_silent_leader(&self.router, topics, subscription, leaders_deadline).await;
+        let Some(leader) = silent_leader else { return Ok(()) };
+
+        // If nobody else reads these topics, it is better to read some of their partitions than none.
+        let describe = Command::Describe { group: join.group.clone() };
+        let members = match self.send_with_retries(topic, &describe.into(), deadline).await {
+            Ok(reply) => reply.into_description()?.members,
+            Err(Error::UnknownGroup { .. }) => Vec::new(),
+            Err(error) => return Err(error),
+        };
+        let mut others = members.iter().filter_map(|member| member.details.as_ref());
+        if !others.any(|other| other.subscription.includes(subscription)) {
+            return Ok(());
+        }
+        let condition = format!(
+            "a response from node {leader}, which leads partitions of group {:?}; this consumer joins the group once \
+             it can read them, so check that node {leader} can connect to this node",
+            join.group
+        );
+        Err(Error::WaitTimedOut { condition })
+    }
+
+    async fn send_with_retries(&self, topic: &Topic, request: &GroupRequest, deadline: MonotonicTime) -> Result<Reply> {
         let check_topics =
             || request.check_topic_ids(|name| Some(self.coordinator.runtime().topics().snapshot().get(name)?.id));
         if check_topics().is_err() {
@@ -139,6 +205,10 @@ impl ClusterRoute {
             // same error from the coordinator is retried, because its metadata may be stale.
             if let Err(error) = check_topics() {
                 return Ok(Err(error));
+            }
+            // If a member could send but not receive, its heartbeats would hold partitions that it cannot read.
+            if request.contact == Contact::Unconfirmed && leader.replica.is_none() {
+                reachability::round_trip(&self.router, leader.node, deadline).await?;
             }
             let request = GroupRequest { coordinator_epoch: Some(leader.epoch), ..request.clone() };
             let reply = match leader.replica {

@@ -5,11 +5,11 @@ use crate::cluster::rpc::group_messages::{self as messages, only_group};
 use crate::cluster::rpc::router::Router;
 use crate::error::{Error, Result};
 use crate::log::group::coordinator::GroupRequest;
-use crate::log::group::state_machine::{Command, GroupSummary, Reply, check_offsets};
+use crate::log::group::state_machine::{Command, GroupSummary, Reply, Restart, check_offsets};
 use crate::protocol::{
     ConsumerGroupDescribeRequest, DeleteGroupsRequest, ListGroupsRequest, OffsetCommitRequest, OffsetDeleteRequest,
     OffsetDeleteRequestPartition, OffsetDeleteRequestTopic, OffsetFetchRequest, OffsetFetchRequestGroup,
-    RequestedPartitions, TxnOffsetCommitRequest, group_by_topic,
+    ReleaseMembersRequest, RequestedPartitions, TxnOffsetCommitRequest, group_by_topic,
 };
 use crate::types::{NodeId, TopicPartition};
 
@@ -118,6 +118,19 @@ pub(super) async fn list(
         summaries.push(messages::decode_summary(group)?);
     }
     Ok(summaries)
+}
+
+/// Tells the coordinator of one partition of the offsets topic that this node has restarted.
+pub(super) async fn release_members(
+    router: &Router,
+    to: NodeId,
+    partition: u32,
+    restart: &Restart,
+    deadline: MonotonicTime,
+) -> Result<()> {
+    let Restart { process, clean_epoch } = restart.clone();
+    router.call(to, &ReleaseMembersRequest { partition, process: process.into(), clean_epoch }, deadline).await?;
+    Ok(())
 }
 
 fn offset_fetch_topics(partitions: Vec<TopicPartition>) -> Vec<RequestedPartitions> {

@@ -70,7 +70,7 @@ impl ClusterDirectory {
     }
 
     /// Returns the facts from which the controller decides whether this node's replicas may have lost records.
-    pub(super) const fn previous_run(&self) -> PreviousRun {
+    pub(crate) const fn previous_run(&self) -> PreviousRun {
         PreviousRun {
             clean_node_epoch: self.clean_node_epoch,
             metadata_version: self.state.applied.version,

@@ -14,6 +14,7 @@ use super::connection::{ControllerConnection, invalid_response, is_unavailable};
 use super::publisher::MetadataPublisher;
 use crate::clock::MonotonicTime;
 use crate::cluster::disk_monitor::DiskMonitor;
+use crate::cluster::process::LocalProcess;
 use crate::error::{Error, OtherError, Result};
 use crate::ids::{MetadataLogId, NodeEpoch};
 use crate::log::manager::log_manager::LogManager;
@@ -35,6 +36,7 @@ pub(super) struct Lifecycle {
     publisher: Arc<MetadataPublisher>,
     log_manager: Arc<LogManager>,
     disk: Arc<DiskMonitor>,
+    process: Arc<LocalProcess>,
     registration: Registration,
     node_epoch: Mutex<Option<NodeEpoch>>,
     /// The node whose disk was slow, according to the latest response to a heartbeat.
@@ -55,6 +57,7 @@ impl Lifecycle {
             publisher,
             log_manager: Arc::clone(context.log_manager),
             disk: Arc::clone(context.disk),
+            process: Arc::clone(context.process),
             registration,
             node_epoch: Mutex::new(None),
             slow_node: Mutex::new(None),
@@ -80,6 +83,7 @@ impl Lifecycle {
             trace::info!(self.env, "registered with node epoch {node_epoch}");
             *self.node_epoch.lock() = Some(node_epoch);
             self.log_manager.log_dir().set_node_epoch(Some(node_epoch));
+            self.process.on_registered(node_epoch);
             self.send_heartbeats(node_epoch).await;
             // The controller forgets a client-only node that has announced its shutdown, and it must stay forgotten.
             if self.is_shutting_down.load(Ordering::Acquire) {

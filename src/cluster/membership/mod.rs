@@ -59,6 +59,7 @@ use self::succession::Retirement;
 use self::topic_admin::TopicAdmin;
 use self::voter_storage::{LocalVoter, VoterStorage};
 use super::disk_monitor::DiskMonitor;
+use super::process::LocalProcess;
 use super::replica::Divergence;
 use super::replica_manager::{ControllerChannel, ReplicaManager, ReplicationFactory};
 use super::rpc::router::Router;
@@ -127,6 +128,7 @@ pub(crate) struct MemberContext<'a> {
     pub(crate) log_manager: &'a Arc<LogManager>,
     pub(crate) replicas: &'a Arc<ReplicaManager>,
     pub(crate) disk: &'a Arc<DiskMonitor>,
+    pub(crate) process: &'a Arc<LocalProcess>,
 }
 
 /// This node's membership in a cluster, and its access to the controller.

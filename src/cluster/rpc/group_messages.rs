@@ -54,6 +54,7 @@ pub(crate) fn encode_heartbeat(heartbeat: HeartbeatRequest) -> ConsumerGroupHear
         session_timeout: details.session_timeout,
         client_id: details.client_id,
         client_host: details.client_host,
+        process: details.process.map(Into::into),
     }
 }
 
@@ -82,6 +83,7 @@ pub(crate) fn decode_heartbeat(request: ConsumerGroupHeartbeatRequest) -> Result
         assignor: request.server_assignor.as_deref().map(decode_assignor).transpose()?,
         rebalance_timeout,
         session_timeout: request.session_timeout,
+        process: request.process.map(Into::into),
     };
     let last_incarnation = request.last_incarnation.as_ref().map(decode_incarnation);
     let report = MemberReport { sequence: request.sequence, last_incarnation, owned: decode_partitions(&owned) };

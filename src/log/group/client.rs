@@ -22,8 +22,8 @@ use crate::error::{Error, OtherError, Result};
 use crate::log::coordinator::keep_alive::{KEEP_ALIVE_INTERVAL, KeepAlive, KeepAlives};
 use crate::log::coordinator::shard_driver::Responder;
 use crate::log::group::state_machine::{
-    Command, CommittedOffsets, GroupSnapshot, GroupSummary, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse,
-    MemberIdentity, MemberReport, OffsetAndMetadata, Reply,
+    Command, CommittedOffsets, Contact, GroupSnapshot, GroupSummary, HeartbeatIntent, HeartbeatRequest,
+    HeartbeatResponse, MemberIdentity, MemberReport, OffsetAndMetadata, Reply,
 };
 use crate::log::manager::local_topics::{LocalTopics, Topic};
 use crate::log::runtime::environment::Environment;
@@ -122,9 +122,14 @@ impl GroupClient {
     }
 
     /// Sends a heartbeat that joins a group or renews a session.
-    pub(crate) fn begin_heartbeat(&self, heartbeat: HeartbeatRequest) -> Result<PendingReply<HeartbeatResponse>> {
+    pub(crate) fn begin_heartbeat(
+        &self,
+        heartbeat: HeartbeatRequest,
+        contact: Contact,
+    ) -> Result<PendingReply<HeartbeatResponse>> {
         let on_reply: OnReply = Box::new(|client| client.members().notify_response());
-        self.begin(heartbeat.into(), self.env.api_deadline(), Reply::into_heartbeat, on_reply)
+        let request = GroupRequest { contact, ..heartbeat.into() };
+        self.begin(request, self.env.api_deadline(), Reply::into_heartbeat, on_reply)
     }
 
     /// Sends a leave request, which finishes when it is committed.

@@ -85,7 +85,7 @@ pub(crate) struct LogDir {
 #[derive(Debug)]
 struct Locks {
     /// An exclusive lock on the directory.
-    _directory: Box<dyn StorageLock>,
+    directory: Box<dyn StorageLock>,
     /// A shared lock on the parent directory, if that is also a log.
     _parent: Option<Box<dyn StorageLock>>,
 }
@@ -122,7 +122,7 @@ impl LogDir {
         if is_new {
             sync_directory(&*storage, directory)?;
         }
-        let locks = Locks { _directory: lock, _parent: parent_lock };
+        let locks = Locks { directory: lock, _parent: parent_lock };
         Ok(Self { has_metadata_log, is_in_cluster, ..Self::new(storage, directory, locks) })
     }
 
@@ -131,7 +131,7 @@ impl LogDir {
         let parent_lock = lock_parent_log(&*storage, directory)?;
         sync_ancestors(&*storage, directory)?;
         let lock = acquire_lock(&*storage, &directory.join(LOCK_FILE_NAME), LockMode::Exclusive)?;
-        Ok(Self::new(storage, directory, Locks { _directory: lock, _parent: parent_lock }))
+        Ok(Self::new(storage, directory, Locks { directory: lock, _parent: parent_lock }))
     }
 
     fn new(storage: Arc<dyn Storage>, directory: &Path, locks: Locks) -> Self {
@@ -595,6 +595,11 @@ impl LogDir {
 
     pub(crate) fn unlock(&self) {
         *self.locks.lock() = None;
+    }
+
+    /// Returns the [id](StorageLock::id) of the directory's lock.
+    pub(crate) fn lock_id(&self) -> Option<String> {
+        self.locks.lock().as_ref()?.directory.id()
     }
 }
 

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use super::common::{OffsetCommitRequestTopic, RequestedPartitions, TopicErrors};
 use crate::error::Error;
-use crate::protocol::{TopicPartitions, structs};
+use crate::ids::NodeEpoch;
+use crate::protocol::{ProcessDescription, TopicPartitions, structs};
 use crate::types::{LeaderEpoch, Timestamp, TopicId};
 
 structs! {
@@ -27,7 +28,19 @@ structs! {
         session_timeout: Option<Duration> [tag 10002],
         client_id: String [tag 10003],
         client_host: String [tag 10004],
+        process: Option<ProcessDescription> [tag 10005],
     }
+
+    /// Tells a coordinator that a node has restarted, so that it removes the members whose processes have ended.
+    struct ReleaseMembersRequest {
+        /// The partition of the offsets topic.
+        partition: u32,
+        process: ProcessDescription,
+        /// The node epoch in the clean-shutdown file that the process found.
+        clean_epoch: Option<NodeEpoch>,
+    }
+
+    struct ReleaseMembersResponse {}
 
     /// Identifies a coordinator instance by the time at which it loaded its partition of `__consumer_offsets`.
     struct CoordinatorIncarnation {

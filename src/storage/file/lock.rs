@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::super::platform::{CreationMode, FileExt as _, Location, Lock, file_info};
+use super::super::platform::{CreationMode, FileExt as _, FileId, Location, Lock, boot_id, file_info};
 use super::super::{LockMode, StorageLock};
 use super::claims::Claims;
 use super::pool::{DescriptorPool, LockSlot};
@@ -26,9 +26,18 @@ pub(super) struct DirectoryLock {
     _file: Option<Lock>,
     _directory: Option<Lock>,
     _slot: Option<LockSlot>,
+    /// The directory, if this is an exclusive lock on the directory itself.
+    locked: Option<FileId>,
 }
 
-impl StorageLock for ProcessLocal<DirectoryLock> {}
+impl StorageLock for ProcessLocal<DirectoryLock> {
+    /// A copy of a whole disk has the same inode numbers. It is another device, or else it is on another machine, which
+    /// has another boot id.
+    fn id(&self) -> Option<String> {
+        let FileId { device, inode } = self.locked?;
+        Some(format!("{}/{device}/{inode}", boot_id()?))
+    }
+}
 
 impl DirectoryLock {
     /// Locks the directory of the lock file at `path`, and creates that file if necessary.
@@ -41,8 +50,9 @@ impl DirectoryLock {
         let descriptor = Arc::new(descriptor);
         let directory = Lock::on_directory(Arc::clone(&descriptor), LockMode::Exclusive)?;
         let file = lock_file(&Location::inside(&descriptor, Path::new(name)), mode)?;
+        let locked = if directory.is_some() { Some(file_info(&descriptor)?.id) } else { None };
         let registration = Registration::new(resolver, parent, LockedDirectory::Root(descriptor));
-        Ok(Self { _registration: Some(registration), _file: Some(file), _directory: directory, _slot: None })
+        Ok(Self { _registration: Some(registration), _file: Some(file), _directory: directory, _slot: None, locked })
     }
 
     /// Locks the directory of the lock file at `location`, without changing anything in it.
@@ -53,7 +63,7 @@ impl DirectoryLock {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(error),
         };
-        Ok(Self { _registration: None, _file: file, _directory: directory, _slot: None })
+        Ok(Self { _registration: None, _file: file, _directory: directory, _slot: None, locked: None })
     }
 
     /// Locks a subdirectory of a locked directory.
@@ -81,7 +91,7 @@ impl DirectoryLock {
         let keeps_lock = slot.is_some() || is_stored_elsewhere;
         let directory = lock.filter(|_| keeps_lock);
         let registration = Registration::new(resolver, &resolver.absolute(path), LockedDirectory::Subdirectory(id));
-        Ok(Self { _registration: Some(registration), _file: None, _directory: directory, _slot: slot })
+        Ok(Self { _registration: Some(registration), _file: None, _directory: directory, _slot: slot, locked: None })
     }
 }
 

@@ -132,4 +132,8 @@ impl Drop for MemoryLock {
     }
 }
 
-impl StorageLock for MemoryLock {}
+impl StorageLock for MemoryLock {
+    fn id(&self) -> Option<String> {
+        Some(self.machine.lock().lock_id(&self.directory))
+    }
+}

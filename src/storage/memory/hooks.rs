@@ -34,7 +34,7 @@ impl MemoryStorage {
     /// leaves `self` usable.
     #[must_use]
     pub fn snapshot(&self) -> Self {
-        Self::from_machine(self.machine.lock().next_process())
+        Self::from_machine(self.machine.lock().copy())
     }
 
     /// Returns whether power was lost through [`Self::crash_at`] or [`Self::crash`].

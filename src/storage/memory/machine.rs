@@ -59,6 +59,10 @@ pub(super) struct SimulatedMachine {
     seed: u64,
     /// The number of reboots so far. It is part of the boot id.
     boot_count: u64,
+    /// Tells a copy of the disk from its original. It lists the number of each copy that led to this one.
+    lineage: Vec<u64>,
+    /// The number of copies that were made of this disk.
+    copy_count: u64,
     run_state: RunState,
     pub(super) random: Random,
     /// The sequence number of the latest change to a file or directory.
@@ -87,6 +91,8 @@ impl SimulatedMachine {
         Self {
             seed,
             boot_count: 0,
+            lineage: Vec::new(),
+            copy_count: 0,
             run_state: RunState::Running,
             random: Random::seeded(seed),
             last_sequence: 0,
@@ -109,6 +115,10 @@ impl SimulatedMachine {
         BootId(format!("memory-{}-{}", self.seed, self.boot_count))
     }
 
+    pub(super) fn lock_id(&self, directory: &str) -> String {
+        format!("{}/{:?}/{directory}", self.boot_id().0, self.lineage)
+    }
+
     pub(super) fn has_lost_power(&self) -> bool {
         self.run_state == RunState::PowerLost
     }
@@ -125,8 +135,16 @@ impl SimulatedMachine {
         self.next_process()
     }
 
+    /// Returns the state that a new process would see on a copy of the disk.
+    pub(super) fn copy(&mut self) -> Self {
+        self.copy_count += 1;
+        let mut copy = self.next_process();
+        copy.lineage.push(self.copy_count);
+        copy
+    }
+
     /// Returns the state that a new process would see.
-    pub(super) fn next_process(&self) -> Self {
+    fn next_process(&self) -> Self {
         let run_state = if self.run_state == RunState::PowerLost { RunState::PowerLost } else { RunState::Running };
         let mut next = Self { run_state, handles: SortedMap::new(), locks: SortedMap::new(), ..self.clone() };
         next.faults = FaultInjector::default();
@@ -148,6 +166,8 @@ impl SimulatedMachine {
         Self {
             run_state: RunState::Running,
             boot_count: self.boot_count + 1,
+            lineage: self.lineage.clone(),
+            copy_count: self.copy_count,
             random: next_random,
             namespace: Namespace::new_durable(tree),
             inodes,

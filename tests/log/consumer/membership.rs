@@ -188,7 +188,7 @@ fn duplicate_instance_id_fences_previous_member(mode: Mode) {
     let mut first = fixture.member("orders").instance_id("a").rebalance_listener(listener.clone()).open().unwrap();
     assert_eq!(fixture.join_and_drain(&mut first).len(), 2);
     let mut second = fixture.member("orders").instance_id("a").open().unwrap();
-    fixture.join_and_drain(&mut second);
+    let early_records = fixture.join_and_drain(&mut second);
     let error = first.commit().unwrap_err();
     assert!(matches!(error, Error::FencedInstanceId { .. }), "{error}");
     listener.take_events();
@@ -207,7 +207,7 @@ fn duplicate_instance_id_fences_previous_member(mode: Mode) {
     assert!(matches!(fixture.try_poll(&mut first), Err(Error::FencedInstanceId { .. })), "fencing should be permanent");
     assert_eq!(listener.take_events(), Vec::<String>::new());
     let consumed = fixture.poll_for(&mut [&mut second], 10);
-    assert_eq!((assigned_names(&second).len(), consumed[0].len()), (2, 2));
+    assert_eq!((assigned_names(&second).len(), early_records.len() + consumed[0].len()), (2, 2));
 }
 
 fn manually_assigned_consumer_can_commit_only_while_group_is_empty(mode: Mode) {

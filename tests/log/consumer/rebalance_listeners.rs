@@ -30,7 +30,8 @@ local_and_remote!(
     revoked_partition_is_not_also_reported_lost
 );
 
-/// Joins two consumers, of which the first uses `listener`. The rebalance is still pending on return.
+/// Joins two consumers, of which the first uses `listener` and reads all records. The rebalance is still pending on
+/// return.
 fn join_two_members(fixture: &ClientFixture, listener: &RecordingListener) -> (Consumer, Consumer) {
     let mut first = fixture.member("orders").rebalance_listener(listener.clone()).open().unwrap();
     fixture.join_and_drain(&mut first);
@@ -63,11 +64,9 @@ fn listener_receives_incremental_changes(mode: Mode) {
 fn listener_can_commit_on_revocation(mode: Mode) {
     for should_commit in [false, true] {
         let fixture = ClientFixture::with_topic(mode, "orders", 2);
+        (0..2).for_each(|partition| fixture.send("orders", partition, 3));
         let (mut first, mut second) =
             join_two_members(&fixture, &RecordingListener { should_commit, ..RecordingListener::default() });
-        (0..2).for_each(|partition| fixture.send("orders", partition, 3));
-        fixture.tick();
-        assert_eq!(fixture.drain(&mut first).len(), 6);
         let consumed = fixture.poll_for(&mut [&mut first, &mut second], 15);
         assert_eq!((assigned_names(&second).len(), consumed[1].len()), (1, if should_commit { 0 } else { 3 }));
     }
@@ -93,9 +92,8 @@ fn commit_retries_with_new_member_epoch(mode: Mode) {
     for synchronous in [true, false] {
         let fixture = ClientFixture::with_topic(mode, "orders", 2);
         let listener = RecordingListener::default();
-        let (mut first, mut second) = join_two_members(&fixture, &listener);
         (0..2).for_each(|partition| fixture.send("orders", partition, 3));
-        assert_eq!(fixture.drain(&mut first).len(), 6);
+        let (mut first, mut second) = join_two_members(&fixture, &listener);
         listener.take_events();
         while listener.events.lock().unwrap().is_empty() {
             fixture.advance(Duration::from_millis(500));

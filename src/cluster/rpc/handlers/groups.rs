@@ -6,13 +6,14 @@ use crate::cluster::rpc::group_messages::{self as messages, only_group};
 use crate::cluster::rpc::router::Router;
 use crate::error::Result;
 use crate::log::group::coordinator::{GroupCoordinator, GroupRequest};
-use crate::log::group::state_machine::{Command, Epoch, MemberIdentity};
+use crate::log::group::state_machine::{Command, Epoch, MemberIdentity, Restart};
 use crate::log::state_machine::ProducerIdentity;
 use crate::protocol::{
     ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, ConsumerGroupHeartbeatRequest,
     ConsumerGroupHeartbeatResponse, DeleteGroupsRequest, DeleteGroupsResponse, ListGroupsRequest, ListGroupsResponse,
     OffsetCommitRequest, OffsetCommitResponse, OffsetDeleteRequest, OffsetDeleteResponse, OffsetFetchRequest,
-    OffsetFetchResponse, OffsetFetchResponseGroup, Request, TxnOffsetCommitRequest, TxnOffsetCommitResponse,
+    OffsetFetchResponse, OffsetFetchResponseGroup, ReleaseMembersRequest, ReleaseMembersResponse, Request,
+    TxnOffsetCommitRequest, TxnOffsetCommitResponse,
 };
 use crate::types::{TopicPartition, check_topic_name};
 use crate::util::collections::SortedSet;
@@ -28,6 +29,7 @@ pub(crate) fn register(router: &Router, groups: &Coordinator) {
     add(router, groups, describe);
     add(router, groups, list);
     add(router, groups, delete);
+    add(router, groups, release_members);
 }
 
 fn add<R: Request + 'static, F>(router: &Router, groups: &Coordinator, handler: fn(Coordinator, R) -> F)
@@ -74,7 +76,7 @@ async fn commit_txn_offsets(groups: Coordinator, request: TxnOffsetCommitRequest
     let command = Command::CommitOffsets { group: request.group_id, member, offsets, producer };
     let transactional_id = Some(request.transactional_id);
     let coordinator_epoch = request.coordinator_epoch;
-    groups.handle(GroupRequest { command, topic_ids, transactional_id, coordinator_epoch, verified_at: None }).await?;
+    groups.handle(GroupRequest { topic_ids, transactional_id, coordinator_epoch, ..command.into() }).await?;
     Ok(TxnOffsetCommitResponse::default())
 }
 
@@ -117,6 +119,12 @@ async fn delete(groups: Coordinator, request: DeleteGroupsRequest) -> Result<Del
     let delete = Command::DeleteGroup { group: only_group(request.groups_names)? };
     groups.handle(GroupRequest { coordinator_epoch: request.coordinator_epoch, ..delete.into() }).await?;
     Ok(DeleteGroupsResponse::default())
+}
+
+async fn release_members(groups: Coordinator, request: ReleaseMembersRequest) -> Result<ReleaseMembersResponse> {
+    let restart = Restart { process: request.process.into(), clean_epoch: request.clean_epoch };
+    groups.release_members(request.partition, &restart).await?;
+    Ok(ReleaseMembersResponse {})
 }
 
 /// Returns the member that commits offsets. A request without an epoch comes from outside the group, and gives `None`.

@@ -172,7 +172,8 @@ impl GroupContext {
     }
 
     fn remove_members_of_previous_run(&mut self, now: ClockReading) {
-        for heartbeat in self.inner.driver.shard().map(leave_requests).unwrap_or_default() {
+        let Some(shard) = self.inner.driver.shard() else { return };
+        for heartbeat in leave_requests(shard.members()) {
             self.inner.submit_detached(now, Command::Heartbeat(Box::new(heartbeat)));
         }
     }
@@ -310,10 +311,10 @@ fn assignable_topic(image: &MetadataImage, topic: &TopicImage) -> AssignableTopi
     }
 }
 
-/// Returns a leave request for every member in the shard.
-fn leave_requests(shard: &GroupCoordinatorShard) -> Vec<HeartbeatRequest> {
+/// Returns the requests that the given `(group id, member id)` pairs would have sent if they had been closed.
+pub(super) fn leave_requests<'a>(members: impl IntoIterator<Item = (&'a String, &'a String)>) -> Vec<HeartbeatRequest> {
     let mut requests = Vec::new();
-    for (group, member) in shard.members() {
+    for (group, member) in members {
         requests.push(HeartbeatRequest {
             group: group.clone(),
             member_id: member.clone(),

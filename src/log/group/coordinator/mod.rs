@@ -6,7 +6,7 @@
 //! When a standalone log (one without a cluster) opens, the coordinator makes all members of the previous run leave.
 //! The members that ran inside the log's process must be gone, because this process now holds the directory lock. Kafka
 //! clients may still be running, and join again. Static members of KIP-848 groups leave temporarily, as if they had
-//! been closed. In a cluster, a new coordinator instead gives every member a full session timeout to reconnect.
+//! been closed. In a cluster, a restarted node calls [`GroupCoordinator::release_members`] instead.
 
 #[cfg(feature = "wire")]
 mod clients;
@@ -18,7 +18,7 @@ use std::fmt;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use self::context::{GroupContext, ShardMetadata};
+use self::context::{GroupContext, ShardMetadata, leave_requests};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::GroupConfig;
 use crate::error::{Error, OtherError, Result};
@@ -26,18 +26,19 @@ use crate::log::coordinator::runtime::{CoordinatorKind, CoordinatorRuntime, shar
 use crate::log::coordinator::shard_driver::{Input, Responder};
 use crate::log::coordinator::txn_marker::{MarkerResponder, TxnMarkerEntry};
 use crate::log::group::state_machine::{
-    Command, GroupSummary, HeartbeatRequest, HeartbeatResponse, OFFSETS_TOPIC, OffsetAndMetadata, Reply, TopicsSnapshot,
+    Command, Contact, GroupSummary, HeartbeatRequest, HeartbeatResponse, OFFSETS_TOPIC, OffsetAndMetadata, Reply,
+    Restart, TopicsSnapshot,
 };
 use crate::log::metadata::controller_client::ControllerClient;
 use crate::log::runtime::completion::Completion;
 use crate::log::runtime::environment::Environment;
-use crate::log::runtime::executor::BoxFuture;
+use crate::log::runtime::executor::{BoxFuture, join_all};
 use crate::log::startup::BaseComponents;
 use crate::log::state_machine::ProducerIdentity;
 use crate::partition::Partition;
 use crate::types::{LeaderEpoch, Offset, ProducerId, TopicId, TopicPartition};
-use crate::util::mutants;
 use crate::util::sync::{Mutex, MutexGuard, Notify};
+use crate::util::{mutants, trace};
 
 pub(crate) use local_members::{LocalMember, LocalMemberId, LocalMembers};
 
@@ -136,7 +137,7 @@ impl GroupCoordinator {
         let (responder, _) = self.submit_to_shard(context, request)?;
         match self.runtime.complete(context, &responder).await? {
             Reply::Heartbeat(response) if self.env.has_failover() => {
-                self.limit_session_timeout(&context.lock(), &group, received_at, response).map(Reply::Heartbeat)
+                Self::limit_session_timeout(&context.lock(), &group, received_at, response).map(Reply::Heartbeat)
             }
             reply => Ok(reply),
         }
@@ -174,7 +175,6 @@ impl GroupCoordinator {
     /// Fails if the limited session would already have ended. Also shortens the heartbeat interval to fit the new
     /// timeout. During a rebalance, the interval is at most `FAST_HEARTBEAT_INTERVAL`.
     fn limit_session_timeout(
-        &self,
         context: &GroupContext,
         group: &str,
         received_at: MonotonicTime,
@@ -187,7 +187,7 @@ impl GroupCoordinator {
         let (Some(shard), Some(confirmed_at)) = (shard, confirmed_at) else {
             return Err(driver.unavailable_error());
         };
-        let session_end = confirmed_at.after(self.shard_metadata.config.session_timeout);
+        let session_end = confirmed_at.after(response.session_timeout);
         let limit = session_end.since(received_at);
         if limit.is_zero() {
             return Err(driver.unavailable_error());
@@ -216,6 +216,33 @@ impl GroupCoordinator {
         }
         let (responder, _) = self.submit_to_shard(context, Command::List.into())?;
         self.runtime.complete(context, &responder).await?.into_groups()
+    }
+
+    /// Makes the members whose process `restart` proves to have ended leave their groups, in one partition of the
+    /// offsets topic. Waits until that is committed.
+    pub(crate) async fn release_members(&self, partition: u32, restart: &Restart) -> Result<()> {
+        let requests = {
+            let context = self.runtime.context_at(partition)?.lock();
+            let driver = &context.inner.driver;
+            let shard = driver.shard().ok_or_else(|| driver.unavailable_error())?;
+            leave_requests(shard.ended_members(restart))
+        };
+        let mut leaves: Vec<BoxFuture<'_, _>> = Vec::new();
+        for request in requests {
+            trace::info!(
+                self.env,
+                group = &*request.group,
+                "member {} leaves group {:?}, because its process on node {} has ended",
+                request.member_id,
+                request.group,
+                restart.process.node
+            );
+            leaves.push(Box::pin(self.handle(request.into())));
+        }
+        for result in join_all(leaves).await {
+            result?;
+        }
+        Ok(())
     }
 
     pub(crate) fn loaded_group_count(&self) -> usize {
@@ -401,6 +428,8 @@ pub(crate) struct GroupRequest {
     /// Set for a Kafka client's transactional commit. The request fails with
     /// [`OtherError::ConcurrentTransactions`] if a marker may have ended the transaction since its verification.
     pub(crate) verified_at: Option<VerifiedAt>,
+    /// Whether the sender of a heartbeat is known to receive the responses.
+    pub(crate) contact: Contact,
 }
 
 /// The point at which a producer's transaction was verified to be ongoing.
@@ -471,7 +500,14 @@ impl GroupRequest {
 
 impl From<Command> for GroupRequest {
     fn from(command: Command) -> Self {
-        Self { command, topic_ids: Vec::new(), transactional_id: None, coordinator_epoch: None, verified_at: None }
+        Self {
+            command,
+            topic_ids: Vec::new(),
+            transactional_id: None,
+            coordinator_epoch: None,
+            verified_at: None,
+            contact: Contact::Confirmed,
+        }
     }
 }
 

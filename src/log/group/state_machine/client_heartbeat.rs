@@ -67,6 +67,7 @@ pub(super) fn complete_details(request: &ClientHeartbeat, stored: Option<&Member
         assignor: request.assignor.or(stored.assignor),
         rebalance_timeout: request.rebalance_timeout.unwrap_or(stored.rebalance_timeout),
         session_timeout: None,
+        process: None,
     }
 }
 

@@ -30,7 +30,7 @@ use super::protocol::{Assignor, Epoch, MemberDetails, PatternScope, Reconciliati
 use super::reconcile::{CurrentAssignment, Presence};
 use super::{ClassicGroupRecord, Event};
 use crate::log::state_machine::CoordinatorRecord;
-use crate::protocol::{Format, TopicPartitions, round_down_to_millis, split_version, structs};
+use crate::protocol::{Format, ProcessDescription, TopicPartitions, round_down_to_millis, split_version, structs};
 use crate::types::{LeaderEpoch, Timestamp, TopicId, TopicPartition};
 
 type DecodeResult<T> = Result<T, String>;
@@ -96,6 +96,8 @@ structs! {
         rebalance_timeout: Duration,
         assignor: Option<String>,
         authorized_topics: Option<Vec<TopicId>> [tag 10001],
+        session_timeout: Option<Duration> [tag 10002],
+        process: Option<ProcessDescription> [tag 10003],
     }
 
     struct TargetAssignmentValue {
@@ -270,6 +272,8 @@ fn encode_member(details: &MemberDetails) -> Vec<u8> {
         rebalance_timeout: round_down_to_millis(details.rebalance_timeout),
         assignor: details.assignor.map(|assignor| assignor.name().to_owned()),
         authorized_topics,
+        session_timeout: details.session_timeout,
+        process: details.process.clone().map(Into::into),
     };
     GROUP_FORMAT.encode_record(&stored, GROUP_RECORD_VERSION)
 }
@@ -292,7 +296,8 @@ fn decode_member(value: &[u8]) -> DecodeResult<MemberDetails> {
         },
         assignor: stored.assignor.and_then(|name| name.parse::<Assignor>().ok()),
         rebalance_timeout: stored.rebalance_timeout,
-        session_timeout: None,
+        session_timeout: stored.session_timeout,
+        process: stored.process.map(Into::into),
     })
 }
 

@@ -8,7 +8,6 @@ use super::protocol::{
 use super::state::GroupCoordinatorShard;
 use super::{Command, CommandResult, Reply, classic_commands, client_heartbeat, commits, expire, heartbeat, sweep};
 use crate::clock::ClockReading;
-use crate::config::GroupConfig;
 use crate::error::Error;
 use crate::util::collections::SortedSet;
 
@@ -44,7 +43,7 @@ pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, comma
         Command::UpdateTopics(topics) => Ok((sweep::update_topics(state, now, topics), Reply::Done)),
         Command::DeleteTopicOffsets { topic } => Ok((sweep::delete_topic_offsets(state, now, topic), Reply::Done)),
         Command::Configure(config) => {
-            configure(state, config);
+            state.configure(config);
             Ok((Vec::new(), Reply::Done))
         }
         Command::Tick => Ok((sweep::tick(state, now), Reply::Done)),
@@ -62,26 +61,6 @@ fn decide_heartbeat(state: &mut GroupCoordinatorShard, now: ClockReading, reques
         return Ok((events, Reply::Left));
     }
     heartbeat::decide(state, now, request)
-}
-
-/// Installs `config`. Members that have sent no heartbeat since the coordinator was loaded have not been granted a
-/// session timeout yet, so their sessions restart with the configured timeout.
-fn configure(state: &mut GroupCoordinatorShard, config: GroupConfig) {
-    state.transient.config = config;
-    let elapsed = state.transient.clock.elapsed();
-    for group_timers in state.transient.timers.values_mut() {
-        for timers in group_timers.values_mut() {
-            // A sequence number of 0 means that no heartbeat has arrived yet.
-            if timers.last_sequence != 0 {
-                continue;
-            }
-            timers.session_timeout = config.session_timeout;
-            timers.session_deadline = elapsed + config.session_timeout;
-            if let Some(deadline) = timers.revocation_deadline {
-                timers.revocation_deadline = Some(deadline.max(timers.session_deadline));
-            }
-        }
-    }
 }
 
 fn describe(state: &GroupCoordinatorShard, group: String) -> CommandResult {

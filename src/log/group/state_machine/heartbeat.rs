@@ -27,6 +27,7 @@ use super::validation::{check_details, check_group_id, check_name, check_timeout
 use super::{CommandResult, Event, Reply};
 use crate::clock::ClockReading;
 use crate::error::{Error, MembershipProblem, OtherError, Result};
+use crate::protocol::round_down_to_millis;
 
 const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -76,7 +77,7 @@ pub(super) fn add_member(
     let consumer_group = state.group(&group).map(|group| &group.consumer_group);
     check_details(&details)?;
     let session_timeout = negotiate_session_timeout(&details, &state.transient)?;
-    let details = to_persisted(details);
+    let details = to_persisted(details, session_timeout);
     let limit = state.transient.config.max_members;
     if let Some(consumer_group) = consumer_group
         && grows_group(consumer_group, &member_id, &details)
@@ -252,7 +253,7 @@ fn keep_alive(
         return Err(fenced_epoch_error(&group, &member_id, epoch));
     }
     let session_timeout = negotiate_session_timeout(&details, &state.transient)?;
-    let details = to_persisted(details);
+    let details = to_persisted(details, session_timeout);
     let details_changed = **old_details != details;
     if details_changed {
         check_details(&details)?;
@@ -533,17 +534,24 @@ fn rejoin_affects_target(old: &ConsumerGroupMember, new: &MemberDetails) -> bool
     old.details.as_ref().is_none_or(|old_details| affects_target(old_details, new))
 }
 
-/// Reduces `details` to what the member record stores: rounds the rebalance timeout down to whole milliseconds, and
-/// drops the session timeout.
-fn to_persisted(details: MemberDetails) -> MemberDetails {
+/// Reduces `details` to what the member record stores. The rebalance timeout is rounded down to whole milliseconds, and
+/// a requested session timeout is replaced with the one that was granted.
+fn to_persisted(details: MemberDetails, session_timeout: Duration) -> MemberDetails {
     let millis = u64::try_from(details.rebalance_timeout.as_millis()).unwrap_or(u64::MAX);
-    MemberDetails { session_timeout: None, rebalance_timeout: Duration::from_millis(millis), ..details }
+    MemberDetails {
+        session_timeout: details.session_timeout.and(Some(session_timeout)),
+        rebalance_timeout: Duration::from_millis(millis),
+        ..details
+    }
 }
 
-/// Returns the requested session timeout, capped at the configured one.
+/// Returns the requested session timeout in whole milliseconds, capped at the configured one.
 fn negotiate_session_timeout(details: &MemberDetails, transient: &TransientState) -> Result<Duration> {
     let max_timeout = transient.config.session_timeout;
-    let session_timeout = details.session_timeout.unwrap_or(max_timeout).min(max_timeout);
+    let session_timeout = match details.session_timeout {
+        Some(requested) => round_down_to_millis(requested.min(max_timeout)),
+        None => max_timeout,
+    };
     check_timeout("session_timeout", session_timeout)?;
     Ok(session_timeout)
 }

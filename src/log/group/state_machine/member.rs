@@ -84,6 +84,13 @@ pub(crate) struct AssignmentChanges {
     pub(crate) assigned: PartitionSet,
 }
 
+/// Whether the coordinator's responses are known to reach a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Contact {
+    Confirmed,
+    Unconfirmed,
+}
+
 /// A consumer's membership in one group, across rejoins.
 #[derive(Debug)]
 pub(crate) struct MemberStateMachine {
@@ -229,6 +236,14 @@ impl MemberStateMachine {
         self.in_flight = Some(InFlightHeartbeat { sequence: self.sequence, sent_at: now, reported });
         self.next_heartbeat = now.after(self.heartbeat_interval);
         Some(heartbeat)
+    }
+
+    /// Returns whether the member has joined, and its latest heartbeat has succeeded.
+    pub(crate) const fn contact(&self) -> Contact {
+        match (&self.state, self.unsuccessful_since) {
+            (State::Joined(_), None) => Contact::Confirmed,
+            _ => Contact::Unconfirmed,
+        }
     }
 
     /// Handles the response to heartbeat `sequence`, ignoring it unless that heartbeat is in flight.
@@ -525,6 +540,8 @@ impl MemberStateMachine {
         self.id = generate_member_id(&mut self.random);
         self.has_sent_id = false;
         self.state = State::Joining;
+        // A join can take longer than the heartbeats of the previous session were given.
+        self.heartbeat_interval = INITIAL_HEARTBEAT_INTERVAL;
         self.next_heartbeat = now;
     }
 }

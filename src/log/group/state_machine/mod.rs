@@ -34,6 +34,9 @@
 //! reading by the time it is removed. A disconnected member resumes reading after a successful heartbeat, which shows
 //! that its partitions were not reassigned.
 //!
+//! A member's record has its session timeout, so a new coordinator waits no longer than the old one would have. In a
+//! cluster, the record also names the member's [`process`]. If that process is proven to have ended, nobody waits.
+//!
 //! # Time
 //!
 //! Session and rebalance timeouts use a clock that advances by at most one second between two commands, so groups
@@ -90,6 +93,7 @@ mod member_size;
 mod memory;
 mod offsets;
 mod partition_set;
+mod process;
 mod protocol;
 mod reconcile;
 mod staged_group;
@@ -117,9 +121,10 @@ pub(crate) use classic::{
     Protocol, SyncRequest,
 };
 pub(crate) use codec::{decode_partitions, encode_partitions};
-pub(crate) use member::{AssignmentChanges, DEFAULT_MAX_POLL_INTERVAL, MemberConfig, MemberStateMachine};
+pub(crate) use member::{AssignmentChanges, Contact, DEFAULT_MAX_POLL_INTERVAL, MemberConfig, MemberStateMachine};
 pub(crate) use offsets::{CommittedOffsets, OffsetAndMetadata, OffsetCommit};
 pub(crate) use partition_set::PartitionSet;
+pub(crate) use process::{NodeProcess, Restart};
 pub use protocol::{Assignor, GroupProtocol, GroupState};
 pub(crate) use protocol::{
     ClientHeartbeat, Epoch, GroupSnapshot, GroupSummary, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse,

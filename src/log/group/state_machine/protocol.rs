@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::offsets::OffsetAndMetadata;
 use super::partition_set::PartitionSet;
+use super::process::NodeProcess;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::Error;
 use crate::types::{TopicId, TopicPartition, named_variants};
@@ -92,8 +93,10 @@ pub(crate) struct MemberDetails {
     pub(crate) assignor: Option<Assignor>,
     /// Time allowed for revoking partitions (Kafka's `max.poll.interval.ms`).
     pub(crate) rebalance_timeout: Duration,
-    /// Requests a session timeout shorter than the coordinator's. Not persisted.
+    /// Requests a session timeout shorter than the coordinator's.
     pub(crate) session_timeout: Option<Duration>,
+    /// The process that the member runs in. `None` in a standalone log, and for a Kafka client.
+    pub(crate) process: Option<NodeProcess>,
 }
 
 /// The topics that a member subscribes to: those named in `topics`, which need not exist yet, and all topics in
@@ -103,6 +106,13 @@ pub(crate) struct Subscription {
     pub(crate) topics: SortedSet<String>,
     pub(crate) pattern: Option<String>,
     pub(crate) pattern_scope: PatternScope,
+}
+
+impl Subscription {
+    /// Returns whether this subscription has all topic names of `other`, and its pattern.
+    pub(crate) fn includes(&self, other: &Self) -> bool {
+        other.topics.is_subset(&self.topics) && (other.pattern.is_none() || other.pattern == self.pattern)
+    }
 }
 
 /// The topics that a pattern can match.

@@ -13,6 +13,7 @@ use super::Event;
 use super::classic::{ClassicGroup, ClassicGroupRecord, ClassicGroups, Ticket};
 use super::consumer_group::{ConsumerGroup, ConsumerGroupMember};
 use super::offsets::{OffsetCommit, OffsetStore};
+use super::process::Restart;
 use super::protocol::{Epoch, GroupState, Incarnation, MemberReport};
 use super::reconcile::{AwaitedAction, AwaitedMember};
 use super::topics::TopicResolver;
@@ -336,6 +337,20 @@ impl GroupCoordinatorShard {
         Some((AwaitedAction::Revoke, timers.revocation_deadline?))
     }
 
+    /// Returns the members whose process `restart` proves to have ended, as `(group id, member id)`.
+    pub(crate) fn ended_members(&self, restart: &Restart) -> Vec<(&String, &String)> {
+        let mut ended = Vec::new();
+        for (group_id, group) in &self.groups {
+            for (member_id, member) in group.consumer_group.members() {
+                let process = member.details.as_ref().and_then(|details| details.process.as_ref());
+                if process.is_some_and(|process| restart.proves_end_of(process)) {
+                    ended.push((group_id, member_id));
+                }
+            }
+        }
+        ended
+    }
+
     /// Returns the events that remove every member from every group, and keep the committed offsets.
     pub(crate) fn member_removals(&self, now: crate::types::Timestamp) -> Vec<Event> {
         let mut events = Vec::new();
@@ -426,23 +441,37 @@ impl GroupCoordinatorShard {
         transient.incarnation = Incarnation(now);
         transient.next_tick = now.monotonic;
         transient.next_expiry = now.monotonic;
-        let session_timeout = transient.config.session_timeout;
         transient.timers.clear();
         let records = self.groups.iter().filter_map(|(id, group)| Some((id, group.current_classic()?)));
         transient.classic = ClassicGroups::load(records);
+        self.start_unconfirmed_sessions();
+    }
+
+    /// Installs `config`, on which the sessions of the loaded members may depend.
+    pub(super) fn configure(&mut self, config: GroupConfig) {
+        self.transient.config = config;
+        self.start_unconfirmed_sessions();
+    }
+
+    /// Gives a full session to each member that has sent no heartbeat since the coordinator was loaded.
+    fn start_unconfirmed_sessions(&mut self) {
+        let transient = &mut self.transient;
+        let elapsed = transient.clock.elapsed();
         for (group_id, group) in &self.groups {
             for (member_id, member) in group.consumer_group.members() {
-                let revocation_timeout = match &member.details {
-                    Some(details) => details.rebalance_timeout.max(session_timeout),
-                    None => session_timeout,
-                };
-                // The clock starts at zero, so each deadline equals its timeout.
-                let revocation_deadline = if member.is_revoking() { Some(revocation_timeout) } else { None };
+                if transient.member_timers(group_id, member_id).is_some_and(|timers| timers.last_sequence != 0) {
+                    continue;
+                }
+                let details = member.details.as_deref();
+                let stored_timeout = details.and_then(|details| details.session_timeout);
+                let session_timeout = stored_timeout.unwrap_or(transient.config.session_timeout);
+                let rebalance_timeout = details.map_or(Duration::ZERO, |details| details.rebalance_timeout);
+                let revocation_deadline = elapsed + rebalance_timeout.max(session_timeout);
                 let timers = MemberTimers {
                     last_sequence: 0,
                     session_timeout,
-                    session_deadline: session_timeout,
-                    revocation_deadline,
+                    session_deadline: elapsed + session_timeout,
+                    revocation_deadline: member.is_revoking().then_some(revocation_deadline),
                 };
                 transient.timers.entry(group_id.clone()).or_default().insert(member_id.clone(), timers);
             }

@@ -97,6 +97,7 @@ fn membership_records_match_kafka() {
         assignor: Some(Assignor::Range),
         rebalance_timeout: Duration::from_secs(60),
         session_timeout: None,
+        process: None,
     };
     assert_eq!((id.as_str(), details.as_ref()), ("m1", &expected));
     // A minimal record, an unknown assignor, and the tagged field of a classic member.
@@ -214,6 +215,7 @@ pub(super) fn any_details() -> impl Strategy<Value = MemberDetails> {
             assignor,
             rebalance_timeout: Duration::from_millis(millis.into()),
             session_timeout: None,
+            process: None,
         },
     )
 }

@@ -166,6 +166,7 @@ fn decode_member(mut value: Bytes) -> MemberDetails {
         assignor,
         rebalance_timeout,
         session_timeout,
+        process: None,
     }
 }
 

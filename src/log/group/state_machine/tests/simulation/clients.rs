@@ -13,7 +13,7 @@ impl Simulation {
             while let Some(request) = self.clients[index].member.as_mut().and_then(|member| member.poll_heartbeat(now))
             {
                 self.check_reported(index, &request);
-                self.send(Packet::Heartbeat(index, request));
+                self.send(Packet::Heartbeat(index, Box::new(request)));
             }
             if self.clients[index].next_poll <= now {
                 self.poll(index);
@@ -126,7 +126,7 @@ impl Simulation {
         let leave = self.clients[index].member.as_mut().and_then(|member| member.close(closed_error()));
         self.stop_client(index);
         if let Some(leave) = leave {
-            self.send(Packet::Heartbeat(index, leave));
+            self.send(Packet::Heartbeat(index, Box::new(leave)));
         }
     }
 

@@ -22,7 +22,7 @@ const LATENCY_ALLOWANCE: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug)]
 enum Packet {
     /// A heartbeat from the client with this index.
-    Heartbeat(usize, HeartbeatRequest),
+    Heartbeat(usize, Box<HeartbeatRequest>),
     /// The response to a heartbeat that the client sent as `member_id`.
     Response { client: usize, member_id: String, sequence: u64, response: Result<HeartbeatResponse> },
     /// A member's request to commit the given offset.

@@ -41,7 +41,7 @@ impl Simulation {
         arrived.sort_by_key(|(arrival, sequence, _)| (*arrival, *sequence));
         for (_, _, packet) in arrived {
             match packet {
-                Packet::Heartbeat(client, request) => self.deliver_heartbeat(client, request),
+                Packet::Heartbeat(client, request) => self.deliver_heartbeat(client, *request),
                 Packet::Response { client, member_id, sequence, response } => {
                     self.deliver_response(client, &member_id, sequence, response);
                 }
