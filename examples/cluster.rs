@@ -43,7 +43,7 @@ fn run() -> AppResult<()> {
     // The clients run on a node that survives.
     let log = if controller == NODES[0] { &nodes[1] } else { &nodes[0] };
     log.create_topic(TOPIC, TopicConfig::new().partitions(PARTITIONS).replication_factor(3))?;
-    let producer = log.producer().delivery_timeout(TIMEOUT).open()?;
+    let mut producer = log.producer().delivery_timeout(TIMEOUT).open()?;
 
     let mut acknowledged = 0;
     let mut pause = Duration::ZERO;

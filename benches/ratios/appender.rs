@@ -35,7 +35,7 @@ pub(crate) fn send_pipelined(log: &Log, source: &mut RecordSource, records: usiz
     // A batch is sent when it is full, and never earlier. The slack is for longer timestamp deltas.
     let batch_size = batch_bytes(RECORD_BYTES, BATCH_RECORDS) + RECORD_BYTES / 2;
     let builder = log.producer().batch_size(batch_size).linger(Duration::from_secs(60));
-    let producer = builder.open()?;
+    let mut producer = builder.open()?;
     let started = Instant::now();
     for _ in 0..records / BATCH_RECORDS {
         for record in next_batch(source) {

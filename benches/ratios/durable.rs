@@ -34,7 +34,7 @@ fn run(partitions: u32, flushes: usize, records_per_flush: usize) -> Result<(Dur
     let mut source = RecordSource::new(RECORD_BYTES);
     let keys: Vec<_> = (0..KEYS).map(|index| format!("customer-{index}")).collect();
     let nodes = Nodes::with_topic(1, TopicConfig::new().partitions(partitions))?;
-    let producer = nodes.logs[0].producer().open()?;
+    let mut producer = nodes.logs[0].producer().open()?;
     // The first appends to a partition create some of its files.
     for _ in 0..3 {
         send_to_each(&producer, partitions, b"")?;

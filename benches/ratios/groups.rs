@@ -112,7 +112,7 @@ pub(crate) fn concurrent_commits(threads: usize, operations: usize) -> Result<Du
 pub(crate) fn commits_async(operations: usize) -> Result<Duration> {
     let nodes = unsynced_log(1)?;
     let log = &nodes.logs[0];
-    let producer = log.producer().open()?;
+    let mut producer = log.producer().open()?;
     for _ in 0..operations {
         producer.send(TOPIC, Record::new("x"))?;
         producer.flush()?;

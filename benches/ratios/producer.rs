@@ -23,7 +23,7 @@ pub(crate) fn send(partitions: u32, records: usize, idempotent: bool) -> Result<
     let mut source = RecordSource::new(RECORD_BYTES);
     let keys: Vec<_> = (0..10_000_u32).map(|index| format!("customer-{index}")).collect();
     let nodes = unsynced_log(partitions)?;
-    let producer = nodes.logs[0].producer().idempotent(idempotent).open()?;
+    let mut producer = nodes.logs[0].producer().idempotent(idempotent).open()?;
     let started = Instant::now();
     for index in 0..records {
         let record = Record::new(source.next_record());
@@ -36,6 +36,7 @@ pub(crate) fn send(partitions: u32, records: usize, idempotent: bool) -> Result<
 
 /// Sends records without keys, and flushes. Returns the time taken.
 pub(crate) fn send_and_flush(producer: &Producer, source: &mut RecordSource, records: usize) -> Result<Duration> {
+    let mut producer = producer.clone();
     let started = Instant::now();
     for _ in 0..records {
         producer.send(TOPIC, Record::new(source.next_record()))?;

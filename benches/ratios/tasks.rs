@@ -54,7 +54,7 @@ pub(crate) fn subject(rounds: usize) -> Result<Workload> {
 /// Sends as many records as there are tasks and then flushes, `rounds` times.
 pub(crate) fn baseline(rounds: usize) -> Result<Workload> {
     let nodes = Nodes::with_topic(1, TopicConfig::new())?;
-    let producer = nodes.logs[0].producer().open()?;
+    let mut producer = nodes.logs[0].producer().open()?;
     Ok(Box::new(move || {
         // Moves the log into the closure, so that it stays open.
         let _nodes = &nodes;

@@ -117,6 +117,7 @@ impl Drop for Nodes {
 
 /// Sends `value` without a key to each partition, and flushes.
 pub fn send_to_each(producer: &Producer, partitions: u32, value: &[u8]) -> Result<()> {
+    let mut producer = producer.clone();
     for partition in 0..partitions {
         producer.send(TOPIC, Record::new(value).partition(partition))?;
     }
@@ -125,6 +126,7 @@ pub fn send_to_each(producer: &Producer, partitions: u32, value: &[u8]) -> Resul
 
 /// Sends `value` with each of the keys `0..count`, and flushes.
 pub fn send_keyed(producer: &Producer, count: u64, value: &[u8]) -> Result<()> {
+    let mut producer = producer.clone();
     for key in 0..count {
         producer.send(TOPIC, Record::new(value).key(&key.to_be_bytes()))?;
     }

@@ -1242,6 +1242,8 @@ impl Log {
     ///
     /// Returns the first error from closing a partition or writing a file. The log is still closed, and the next open
     /// recovers it. In a forked child process, returns [`Error::Forked`] without closing anything.
+    ///
+    /// If a clone has already closed the log, returns the result of that call.
     pub fn close(self) -> Result<()> {
         self.node().close()
     }

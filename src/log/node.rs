@@ -127,8 +127,9 @@ pub(crate) struct Node {
     unseen_failures: UnseenFailures,
     /// The time at which the close of a client last gave up waiting for other nodes.
     close_expired_at: Mutex<Option<MonotonicTime>>,
-    /// Held for the duration of [`Node::close`]. The `ProcessLocal` wrapper lets `drop` detect a forked child.
-    close_lock: ProcessLocal<Mutex<()>>,
+    /// Held for the duration of [`Node::close`], and then keeps its result for later calls. The `ProcessLocal` wrapper
+    /// lets `drop` detect a forked child.
+    close_lock: ProcessLocal<Mutex<Result<()>>>,
     /// The last thread that acquired `close_lock` without waiting.
     closing_thread: Mutex<Option<ThreadId>>,
 }
@@ -229,7 +230,7 @@ impl Node {
             uploads,
             unseen_failures: UnseenFailures::default(),
             close_expired_at: Mutex::new(None),
-            close_lock: ProcessLocal::new(Mutex::new(())),
+            close_lock: ProcessLocal::new(Mutex::new(Ok(()))),
             closing_thread: Mutex::new(None),
         }
     }
@@ -295,8 +296,9 @@ impl Node {
     /// After an error, the remaining partitions are still closed and the directory is unlocked, but the shutdown is not
     /// marked clean. The first error is returned.
     ///
-    /// A concurrent call blocks until the node is closed. If blocking would deadlock, the call returns `Ok` immediately
-    /// instead. For example, the first call joins the background threads, so they must not wait for it.
+    /// A concurrent or later call blocks until the node is closed, and returns the same result. If blocking would
+    /// deadlock, the call returns `Ok` immediately instead. For example, the first call joins the background threads,
+    /// so they must not wait for it.
     pub(crate) fn close(&self) -> Result<()> {
         self.close_with(CloseReason::LogClosed)
     }
@@ -304,7 +306,7 @@ impl Node {
     /// Like [`Self::close`], but sets the reason that later calls report in `Error::Closed`.
     pub(crate) fn close_with(&self, reason: CloseReason) -> Result<()> {
         self.env.check_not_forked()?;
-        let Some(_close_guard) = self.lock_for_close() else { return Ok(()) };
+        let Some(mut close_result) = self.lock_for_close() else { return Ok(()) };
         if let Some(peers) = self.peers() {
             peers.drain();
         }
@@ -322,7 +324,7 @@ impl Node {
         }
         let was_open = self.env.mark_closed(reason);
         if !was_open {
-            return Ok(());
+            return close_result.clone();
         }
         self.scheduler.close();
         // The producers of a standalone log have only now written their last batches.
@@ -349,11 +351,12 @@ impl Node {
         if let Err(error) = &delivered {
             trace::warn!(self.env, error = &error, "the log was closed with an unreported failure");
         }
-        result.and(delivered)
+        *close_result = result.and(delivered);
+        close_result.clone()
     }
 
     /// Acquires the close lock. Returns `None` if another thread holds it, and waiting for that thread would deadlock.
-    fn lock_for_close(&self) -> Option<MutexGuard<'_, ()>> {
+    fn lock_for_close(&self) -> Option<MutexGuard<'_, Result<()>>> {
         let mut closing_thread = self.closing_thread.lock();
         if let Some(guard) = self.close_lock.try_lock() {
             *closing_thread = Some(std::thread::current().id());

@@ -23,6 +23,8 @@ pub(crate) struct Health {
     status: AtomicU8,
     /// Set before the status becomes `Closed`.
     close_reason: OnceLock<CloseReason>,
+    /// Set if the shutdown was not clean.
+    close_error: OnceLock<Error>,
     poison_cause: Mutex<Option<Arc<Error>>>,
     failed_write: Mutex<Option<FailedWrite>>,
     /// Whether the partition is poisoned because the `Log` that owns it has failed. Nothing will reopen the partition,
@@ -58,6 +60,7 @@ impl Health {
         Self {
             status: AtomicU8::new(Status::Open as u8),
             close_reason: OnceLock::new(),
+            close_error: OnceLock::new(),
             poison_cause: Mutex::new(None),
             failed_write: Mutex::new(None),
             has_log_failed: AtomicBool::new(false),
@@ -214,6 +217,18 @@ impl Health {
         self.close_reason.get_or_init(|| reason);
         self.set_status(Status::Closed);
         self.flush.group_commit().fail(&self.closed_error());
+    }
+
+    pub(super) fn record_close_error(&self, error: &Error) {
+        self.close_error.get_or_init(|| error.clone());
+    }
+
+    /// Returns the result of the call that has closed the partition.
+    pub(super) fn close_result(&self) -> Result<()> {
+        match self.close_error.get() {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
+        }
     }
 
     /// Returns whether the partition is neither closed nor poisoned (rejecting writes after a failure).

@@ -594,7 +594,8 @@ impl Components {
         if let Some(inventory) = &self.dir.inventory {
             inventory.close();
         }
-        if result.is_err() {
+        if let Err(error) = &result {
+            self.health.record_close_error(error);
             self.dir.mark_failed_sync();
         }
         self.dir.unlock();

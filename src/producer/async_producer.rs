@@ -158,17 +158,19 @@ impl AsyncProducer {
 
     /// Waits until every record sent before the first poll has failed or is acknowledged, like [`Producer::flush`].
     ///
+    /// Each task that flushes needs a clone of its own, and sends its records through that clone.
+    ///
     /// # Errors
     ///
     /// Returns the same errors as [`Producer::flush`].
     ///
     /// # Cancellation safety
     ///
-    /// If the future is dropped, the records are still written, and the next flush reports any failure.
-    pub async fn flush(&self) -> Result<()> {
+    /// If the future is dropped, the records are still written, and this handle's next flush reports any failure.
+    pub async fn flush(&mut self) -> Result<()> {
         let context = &self.producer.context;
         let producer = self.producer.clone();
-        let already_reported = context.reported_failure_count();
+        let position = self.producer.failure_cursor.flush_position(context);
         let result = if context.sends_in_background() {
             let completion = self.thread.call(move |()| Ok(producer.accumulator.send_all())).await?;
             context.node.scheduler().run_for_client(completion).await
@@ -186,7 +188,7 @@ impl AsyncProducer {
         // Wait for the jobs that were queued meanwhile, because they may fail the batches of a deleted topic, which
         // this flush must report.
         self.thread.call(|()| Ok(())).await?;
-        context.report_failures(already_reported)?;
+        context.report_failures(&mut self.producer.failure_cursor, position)?;
         result
     }
 
@@ -199,7 +201,7 @@ impl AsyncProducer {
     /// # Cancellation safety
     ///
     /// Dropping the future is the same as dropping this handle: the records are still written.
-    pub async fn close(self) -> Result<()> {
+    pub async fn close(mut self) -> Result<()> {
         let context = &self.producer.context;
         if context.sends_in_background() {
             let accumulator = Arc::clone(&self.producer.accumulator);

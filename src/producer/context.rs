@@ -38,6 +38,8 @@ pub(super) struct ProducerContext {
     /// In a standalone log, the thread that blocks on the disk for `run_with_timeout`, so that the caller can time out.
     /// It is started on first use.
     sync_thread: OnceLock<SyncThread>,
+    /// The number of failed batches. It changes only under the lock of `failures`.
+    failure_count: AtomicU64,
     failures: Mutex<Failures>,
     waiting_callers: AtomicUsize,
 }
@@ -70,8 +72,7 @@ pub(super) enum ThreadRole {
 /// Tracks failed batches so that `flush` can report them.
 #[derive(Debug, Default)]
 struct Failures {
-    count: u64,
-    /// The value of `count` when failures were last reported.
+    /// The failure count when a flush of any handle last reported failures.
     reported: u64,
     last: Option<Error>,
     /// The first failure since the application last received one from this producer.
@@ -83,6 +84,49 @@ impl Failures {
         if let Some(key) = self.unseen.take() {
             node.unseen_failures().remove(key);
         }
+    }
+}
+
+/// The failures that one handle of a producer has yet to report, like a file's copy of `errseq_t` in Linux.
+///
+/// The handles share their batches, so a failure is not attributed to any of them. A handle instead reports all
+/// failures after a position, which is a value of the producer's failure count.
+pub(super) struct FailureCursor {
+    /// The position until the handle sends a record.
+    start: u64,
+    /// The failure count before the handle's first record since its last flush. No earlier failure affects its records.
+    first_send: OnceLock<u64>,
+}
+
+impl FailureCursor {
+    /// Returns a cursor that is past all failures so far.
+    pub(super) fn new(context: &ProducerContext) -> Self {
+        Self::at(context.failure_count())
+    }
+
+    const fn at(start: u64) -> Self {
+        Self { start, first_send: OnceLock::new() }
+    }
+
+    /// Returns the cursor for a clone of the handle. The clone may have been made only to flush the handle's records.
+    pub(super) fn for_clone(&self, context: &ProducerContext) -> Self {
+        match self.first_send.get() {
+            Some(position) => Self::at(*position),
+            None => Self::new(context),
+        }
+    }
+
+    /// Must be called before the handle adds a record to a batch.
+    #[inline]
+    pub(super) fn before_send(&self, context: &ProducerContext) {
+        self.first_send.get_or_init(|| context.failure_count());
+    }
+
+    /// Returns the position for a flush that starts now. The flush also reports the failures that no other flush has
+    /// reported, because their handles may have been dropped.
+    pub(super) fn flush_position(&self, context: &ProducerContext) -> u64 {
+        let own_position = self.first_send.get().copied().unwrap_or(self.start);
+        own_position.min(context.failures.lock().reported)
     }
 }
 
@@ -105,6 +149,7 @@ impl ProducerContext {
             is_log_closing: AtomicBool::new(false),
             thread: OnceLock::new(),
             sync_thread: OnceLock::new(),
+            failure_count: AtomicU64::new(0),
             failures: Mutex::default(),
             waiting_callers: AtomicUsize::new(0),
             producer_id,
@@ -198,7 +243,7 @@ impl ProducerContext {
             txn_manager.record_failure(error);
         }
         let mut failures = self.failures.lock();
-        failures.count += 1;
+        self.failure_count.fetch_add(1, Ordering::AcqRel);
         failures.last = Some(error.clone());
         // The records of a deleted topic would be gone anyway.
         if failures.unseen.is_none() && !matches!(error, Error::UnknownTopic { .. }) {
@@ -223,30 +268,30 @@ impl ProducerContext {
         self.failures.lock().last.clone()
     }
 
+    fn failure_count(&self) -> u64 {
+        self.failure_count.load(Ordering::Acquire)
+    }
+
     pub(super) fn has_unreported_failures(&self) -> bool {
         let failures = self.failures.lock();
-        failures.count > failures.reported
+        self.failure_count() > failures.reported
     }
 
-    /// Marks all failures so far as reported.
-    pub(super) fn discard_failures(&self) {
+    /// Moves `cursor` past all failures so far, and marks them as reported.
+    pub(super) fn discard_failures(&self, cursor: &mut FailureCursor) {
         let mut failures = self.failures.lock();
-        failures.reported = failures.count;
+        failures.reported = self.failure_count();
+        *cursor = FailureCursor::at(failures.reported);
     }
 
-    /// Returns the number of failures reported so far.
-    pub(super) fn reported_failure_count(&self) -> u64 {
-        self.failures.lock().reported
-    }
-
-    /// Marks all failures as reported. `already_reported` is the `reported_failure_count` at the start of the flush.
-    /// Returns the latest failure if there are more failures than that, so that concurrent flushes all report it.
-    /// Always succeeds with [`Acks::None`].
-    pub(super) fn report_failures(&self, already_reported: u64) -> Result<()> {
+    /// Ends a flush like [`Self::discard_failures`], but returns the latest failure if it came after `position`, which
+    /// is from [`FailureCursor::flush_position`]. Always succeeds with [`Acks::None`].
+    pub(super) fn report_failures(&self, cursor: &mut FailureCursor, position: u64) -> Result<()> {
         let mut failures = self.failures.lock();
-        failures.reported = failures.count;
+        failures.reported = self.failure_count();
+        *cursor = FailureCursor::at(failures.reported);
         failures.mark_seen(&self.node);
-        let has_new_failures = failures.count > already_reported;
+        let has_new_failures = failures.reported > position;
         if has_new_failures
             && self.config.acks != Acks::None
             && let Some(last) = &failures.last

@@ -90,7 +90,7 @@ pub use transaction::{Transaction, TransactionalProducer, TransactionalProducerB
 
 use accumulator::RecordAccumulator;
 use builder::ProducerConfig;
-use context::{ProducerContext, ProducerThread, ThreadRole};
+use context::{FailureCursor, ProducerContext, ProducerThread, ThreadRole};
 use metadata::{PartitionChoice, ProducerMetadata, TopicRoute};
 use partition_queue::{AcceptedRecord, NoRoom, PartitionQueue, PushResult};
 use standalone_sender::StandaloneSender;
@@ -103,7 +103,9 @@ use transaction_manager::TransactionManager;
 /// same holds for records with the same key, as long as the partition count does not change. A failed batch does not
 /// affect later batches.
 ///
-/// Threads can share a producer by reference or by cloning it. Clones share their batches, memory and producer id.
+/// Threads can share a producer by reference or by cloning it. Clones share their batches, memory and producer id. Each
+/// caller that [flushes](Self::flush) needs a clone of its own, through which it learns of its own failures.
+///
 /// Dropping the last clone appends the open batches without waiting for a sync. In a cluster, the batches are sent in
 /// the background for as long as the log is open. Use [`Producer::close`] to wait and to receive errors. Otherwise,
 /// [`Log::close`](crate::Log::close) reports them.
@@ -114,7 +116,7 @@ use transaction_manager::TransactionManager;
 /// # let path = directory.path().join("data");
 /// let log = Log::open(&path)?;
 /// log.ensure_topic("orders", TopicConfig::new().partitions(4))?;
-/// let producer = log.producer().open()?;
+/// let mut producer = log.producer().open()?;
 ///
 /// // Send one record and wait for its acknowledgement.
 /// let metadata = producer.send("orders", Record::new("placed").key("customer-7"))?.wait()?;
@@ -130,12 +132,24 @@ use transaction_manager::TransactionManager;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[doc(alias = "KafkaProducer")]
-#[derive(Clone)]
 pub struct Producer {
     context: Arc<ProducerContext>,
     accumulator: Arc<RecordAccumulator>,
     metadata: ProcessLocal<Arc<ProducerMetadata>>,
     close_guard: Arc<ProcessLocal<CloseGuard>>,
+    failure_cursor: FailureCursor,
+}
+
+impl Clone for Producer {
+    fn clone(&self) -> Self {
+        Self {
+            context: Arc::clone(&self.context),
+            accumulator: Arc::clone(&self.accumulator),
+            metadata: self.metadata.clone(),
+            close_guard: Arc::clone(&self.close_guard),
+            failure_cursor: self.failure_cursor.for_clone(&self.context),
+        }
+    }
 }
 
 /// A send with a callback blocks if this many jobs are queued for the producer's thread. A job runs the callbacks of at
@@ -157,7 +171,8 @@ impl Producer {
         context.node.scheduler().register(linger_task);
         context.node.scheduler().register(metadata_task);
         let close_guard = Arc::new(ProcessLocal::new(CloseGuard(Arc::clone(&accumulator))));
-        Self { context, accumulator, metadata: ProcessLocal::new(metadata), close_guard }
+        let failure_cursor = FailureCursor::new(&context);
+        Self { context, accumulator, metadata: ProcessLocal::new(metadata), close_guard, failure_cursor }
     }
 
     fn start_thread(node: &Node) -> Result<ClientThread<()>> {
@@ -255,7 +270,7 @@ impl Producer {
     /// # let directory = tempfile::tempdir()?;
     /// # let log = Log::open(directory.path())?;
     /// # log.ensure_topic("orders", TopicConfig::new())?;
-    /// let producer = log.producer().open()?;
+    /// let mut producer = log.producer().open()?;
     /// producer.send_with_callback("orders", Record::new("placed"), |result| match result {
     ///     Ok(metadata) => println!("durable at offset {}", metadata.offset),
     ///     Err(error) => eprintln!("failed to store the order: {error}"),
@@ -304,20 +319,37 @@ impl Producer {
     /// deadlock. It skips this wait if it is called from one of this producer's callbacks, or from a callback of
     /// another producer that one of this producer's callbacks is flushing.
     ///
+    /// A handle reports each failure once, so this method needs exclusive access to it. A caller that shares a producer
+    /// clones it, sends through the clone, and flushes the clone:
+    ///
+    /// ```
+    /// use taffrail::{Producer, Record};
+    ///
+    /// fn store(shared: &Producer, orders: &[&str]) -> taffrail::Result<()> {
+    ///     let mut producer = shared.clone();
+    ///     for order in orders {
+    ///         producer.send("orders", Record::new(*order))?;
+    ///     }
+    ///     producer.flush()
+    /// }
+    /// ```
+    ///
+    /// Until its first send, a clone also reports the failures that the original has yet to report for its records.
+    ///
     /// # Errors
     ///
-    /// Returns an error if any batch has failed since the previous flush, even if a delivery has already returned that
-    /// error. If several batches failed, returns the latest error. See [`Delivery::wait`] for the possible errors. The
-    /// other batches are still flushed. With [`Acks::None`](crate::Acks::None), no failures are reported.
+    /// Returns an error if a record that this handle has sent since its previous flush has failed, even if a delivery
+    /// or the flush of a clone has already returned that error. Clones share their batches, so the flush also fails if
+    /// a clone's record has failed in the meantime, or has failed earlier and no flush has reported it.
+    ///
+    /// If several batches failed, returns the latest error. See [`Delivery::wait`] for the possible errors. The other
+    /// batches are still flushed. With [`Acks::None`](crate::Acks::None), no failures are reported.
     ///
     /// The error describes only one batch, and other records may have been written, so it is never retriable. A
     /// retriable error of the batch becomes [`Error::FlushIncomplete`]. Use each record's delivery to decide whether to
     /// send that record again.
-    ///
-    /// A failure is reported to the next flush on any thread. If several threads flush, use a record's delivery to
-    /// learn its result.
-    pub fn flush(&self) -> Result<()> {
-        let already_reported = self.context.reported_failure_count();
+    pub fn flush(&mut self) -> Result<()> {
+        let position = self.failure_cursor.flush_position(&self.context);
         let result = if self.context.sends_in_background() {
             let _caller = self.context.register_waiting_caller();
             let scheduler = self.context.node.scheduler();
@@ -329,7 +361,7 @@ impl Producer {
         if let Some(thread) = self.context.thread.get() {
             thread.jobs.wait_for_jobs();
         }
-        self.context.report_failures(already_reported)?;
+        self.context.report_failures(&mut self.failure_cursor, position)?;
         result
     }
 
@@ -340,8 +372,8 @@ impl Producer {
     /// them. Flush again instead, which also reports any batches that have failed. A failed sync is returned even if
     /// callbacks are still running.
     #[must_use = "records may have failed, or may still be in flight"]
-    pub fn flush_timeout(&self, timeout: Duration) -> Option<Result<()>> {
-        let already_reported = self.context.reported_failure_count();
+    pub fn flush_timeout(&mut self, timeout: Duration) -> Option<Result<()>> {
+        let position = self.failure_cursor.flush_position(&self.context);
         let scheduler = self.context.node.scheduler();
         let executor = scheduler.executor();
         let deadline = executor.now().after(timeout);
@@ -365,7 +397,7 @@ impl Producer {
                 return None;
             }
         }
-        let reported = self.context.report_failures(already_reported);
+        let reported = self.context.report_failures(&mut self.failure_cursor, position);
         Some(reported.and(result))
     }
 
@@ -387,7 +419,7 @@ impl Producer {
     ///
     /// Returns the same errors as [`Self::flush`]. If the call gives up, the error counts the unacknowledged records,
     /// and names their partitions. This handle is dropped regardless.
-    pub fn close(self) -> Result<()> {
+    pub fn close(mut self) -> Result<()> {
         if self.context.sends_in_background() {
             let scheduler = self.context.node.scheduler();
             let completion = scheduler.executor().call_then_poll_own_tasks(|| self.accumulator.send_all());
@@ -434,6 +466,7 @@ impl Producer {
         mut reservation: Option<buffer_pool::Reservation>,
     ) -> Result<Delivery> {
         let Self { context, accumulator, .. } = self;
+        self.failure_cursor.before_send(context);
         let route = &destination.route;
         let timestamp = record.timestamp.unwrap_or_else(|| context.node.clock().wall());
         let mut buffer = None;

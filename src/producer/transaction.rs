@@ -508,7 +508,7 @@ impl TransactionalProducer {
         self.producer.accumulator.abort_batches();
         // Check only now, because an append that was running on another thread may have added its partition.
         let may_be_registered = self.txn_manager.may_be_registered();
-        self.producer.context.discard_failures();
+        self.producer.context.discard_failures(&mut self.producer.failure_cursor);
         if !may_be_registered || matches!(self.state, SessionState::Fenced(_)) {
             return Ok(false);
         }

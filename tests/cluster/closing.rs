@@ -106,7 +106,7 @@ fn close_reports_uncommitted_offsets_after_the_session_has_expired() {
 fn closing_a_clone_leaves_the_delivery_timeout_to_flush() {
     let cluster = start(&[1, 2, 3]);
     stop_others(&cluster, 3, TestCluster::stop);
-    let producer = sending_producer(&cluster.log(3), 0);
+    let mut producer = sending_producer(&cluster.log(3), 0);
     let start = cluster.now();
     assert_eq!(producer.clone().close().unwrap_err().kind(), ErrorKind::OutcomeUnknown);
     assert!(cluster.now().since(start) < 10 * SECOND);

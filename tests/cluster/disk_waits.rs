@@ -46,7 +46,7 @@ fn elect_replica_with_full_disk(cluster: &TestCluster) {
     cluster.create_topic("full", TopicConfig::new().replication_factor(3));
     let leader = cluster.leader("full", 0);
     let followers = cluster.followers("full", 0);
-    let producer = cluster.log(0).producer().open().unwrap();
+    let mut producer = cluster.log(0).producer().open().unwrap();
     producer.send("full", Record::new("a")).unwrap().wait().unwrap();
     cluster.block(leader, followers[1]);
     producer.send("full", Record::new("b")).unwrap();

@@ -146,7 +146,7 @@ fn read(reader: &mut Reader, count: usize) {
 #[test]
 fn blocked_appends_of_leaders_delay_no_other_partition() {
     let cluster = Cluster::start();
-    let producer = cluster.producer(1);
+    let mut producer = cluster.producer(1);
     let blockade = cluster.block(&SERVERS, HookPoint::BeforeWrite);
     send(&producer, "history");
     blockade.outlast(3, || cluster.use_live_topic());
@@ -156,7 +156,7 @@ fn blocked_appends_of_leaders_delay_no_other_partition() {
 #[test]
 fn blocked_appends_of_followers_delay_neither_other_partitions_nor_metadata() {
     let cluster = Cluster::start();
-    let producer = cluster.producer(CLIENT);
+    let mut producer = cluster.producer(CLIENT);
     let blockade = cluster.block(&[1], HookPoint::BeforeWrite);
     send(&producer, "history");
     blockade.outlast(3, || {
@@ -222,7 +222,7 @@ fn blocked_reads_on_every_thread_for_old_records_delay_no_slow_write() {
     let cluster = Cluster::start();
     let config = TopicConfig::new().partitions(THREADS + 15).replication_factor(1);
     cluster.logs[CLIENT].create_topic("long-history", config).unwrap();
-    let producer = cluster.producer(CLIENT);
+    let mut producer = cluster.producer(CLIENT);
     for index in 0..THREADS + 15 {
         producer.send("long-history", Record::new("a").partition(index)).unwrap();
     }
@@ -359,7 +359,7 @@ fn blocked_coordinators_delay_no_other_partition() {
 #[test]
 fn blocked_appends_delay_no_role_change_of_another_partition() {
     let cluster = Cluster::start();
-    let producer = cluster.producer(CLIENT);
+    let mut producer = cluster.producer(CLIENT);
     let blockade = cluster.block(&[0, 1], HookPoint::BeforeWrite);
     send(&producer, "history");
     // Both nodes block as the leader of one partition, and as a follower of node 2.

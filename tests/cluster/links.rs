@@ -47,6 +47,7 @@ fn time(cluster: &TestCluster, work: impl FnOnce()) -> Duration {
 }
 
 fn write(producer: &Producer, partitions: u32, count: u32, value: &[u8]) {
+    let mut producer = producer.clone();
     for index in 0..count {
         producer.send("t", Record::new(value).partition(index % partitions)).unwrap();
     }
@@ -93,7 +94,7 @@ fn fill_links(narrow_nodes: &[u32], megabits: u64, partitions: u32, nodes: &[u32
             last_check = cluster.now();
         }
     }
-    for producer in &producers {
+    for mut producer in producers {
         producer.flush().unwrap();
     }
     let elapsed = cluster.now().since(start);
@@ -135,7 +136,7 @@ fn reader_does_not_flood_a_narrow_link() {
 #[test]
 fn steady_producer_does_not_wait_during_a_failover() {
     let cluster = start(1, 2 * MILLISECOND);
-    let producer = producer(&cluster, 0);
+    let mut producer = producer(&cluster, 0);
     for step in 0..500 {
         if step == 300 {
             cluster.kill(cluster.leader("t", 0));
@@ -149,7 +150,7 @@ fn steady_producer_does_not_wait_during_a_failover() {
 #[test]
 fn backlog_for_a_dead_leader_does_not_delay_other_partitions() {
     let cluster = start(3, 2 * MILLISECOND);
-    let producer = producer(&cluster, 0);
+    let mut producer = producer(&cluster, 0);
     write(&producer, 3, 3, VALUE);
     cluster.kill(cluster.leader("t", 0));
     for _ in 0..500 {

@@ -182,7 +182,7 @@ fn acks_all_is_rejected_with_two_nodes_down() {
 fn stalled_high_watermark_blocks_acknowledgements_and_limits_batches_in_flight() {
     for is_local in [true, false] {
         let (cluster, [leader, follower, _]) = start();
-        let producer = unbatched(&cluster, if is_local { leader } else { 0 }).open().unwrap();
+        let mut producer = unbatched(&cluster, if is_local { leader } else { 0 }).open().unwrap();
         // The producer has only one batch in flight until its first acknowledgement, and up to five afterwards.
         // `appended` is what the leader holds while the follower is paused.
         for (values, appended) in [("abc", "a"), ("defghij", "abcdefgh")] {
@@ -219,7 +219,7 @@ fn lossy_network_with_failovers_keeps_order_without_duplicates() {
     for seed in (0..6).step_by(fault_stride()) {
         let cluster = TestCluster::builder(3).seed(seed).faults(Faults::LOSSY).start();
         cluster.create_topic(TOPIC, TopicConfig::new().partitions(3).replication_factor(3));
-        let producer = unbatched(&cluster, u32::from(seed % 2 == 0)).open().unwrap();
+        let mut producer = unbatched(&cluster, u32::from(seed % 2 == 0)).open().unwrap();
         let mut deliveries = Vec::new();
         for victim in [2, 1, 3] {
             for step in 0..60 {
@@ -307,7 +307,7 @@ fn retry_is_not_duplicated_after_the_leader_forgets_its_sequence_number() {
 fn expired_batch_is_never_appended_after_a_later_batch() {
     for (idempotent, was_written) in [(true, true), (true, false), (false, true), (false, false)] {
         let (cluster, [leader, ..]) = start();
-        let producer = unbatched(&cluster, 0).idempotent(idempotent).delivery_timeout(SECOND).open().unwrap();
+        let mut producer = unbatched(&cluster, 0).idempotent(idempotent).delivery_timeout(SECOND).open().unwrap();
         produce(&producer, "a");
         if was_written {
             cluster.block(leader, 0);
@@ -390,7 +390,7 @@ fn only_the_default_batch_size_grows() {
     for (is_default, records_in_flight) in [(true, 100), (false, 15)] {
         let (cluster, [leader, follower, _]) = start();
         // Another producer shows the node that its links are fast.
-        let other = cluster.log(leader).producer().open().unwrap();
+        let mut other = cluster.log(leader).producer().open().unwrap();
         for _ in 0..400 {
             send(&other, &value);
         }
@@ -456,10 +456,10 @@ fn topic_deletion_fails_pending_batches() {
     cluster.log(0).delete_topic(TOPIC).unwrap();
     cluster.create_topic(TOPIC, TopicConfig::new());
     cluster.heal();
-    for (producer, deliveries) in producers.iter().zip(deliveries) {
+    for (mut producer, deliveries) in producers.into_iter().zip(deliveries) {
         assert!(matches!(producer.flush(), Err(Error::UnknownTopic { .. })));
         assert!(deliveries.into_iter().all(|delivery| matches!(delivery.wait(), Err(Error::UnknownTopic { .. }))));
-        produce(producer, "a");
+        produce(&producer, "a");
     }
     wait_for_replica_values(&cluster, &nodes, "aa");
 }
@@ -590,7 +590,7 @@ fn threads_share_a_producer_while_a_leader_stops() {
         let third = &third;
         let producer = &producer;
         let threads = [0, 1, 2].map(|partition| {
-            let flushing = scope.spawn(move || run(partition, &|| producer.flush().unwrap()));
+            let flushing = scope.spawn(move || run(partition, &|| producer.clone().flush().unwrap()));
             [flushing, scope.spawn(move || run(partition, &|| third.clone().close().unwrap()))]
         });
         for pair in threads {
@@ -624,7 +624,7 @@ fn send_stops_waiting_for_memory_when_its_node_fails() {
     let leader = cluster.leader(TOPIC, 0);
     // The data nodes are 1 and 2, so `3 - leader` is the follower.
     let builder = unbatched(&cluster, 3 - leader).buffer_memory(100);
-    let producer = builder.buffer_full_policy(BufferFullPolicy::Block(Duration::MAX)).open().unwrap();
+    let mut producer = builder.buffer_full_policy(BufferFullPolicy::Block(Duration::MAX)).open().unwrap();
     cluster.kill(leader);
     send(&producer, "a");
     // Restoring the controller from a backup rolls its metadata back. The producer's node detects that and fails.
@@ -670,7 +670,7 @@ fn closing_the_log_under_load_ends_all_calls_and_frees_the_node() {
     let clients: [Box<dyn FnMut() -> taffrail::Result<()> + Send>; 5] = [
         Box::new(|| producer.send(TOPIC, Record::new("a")).map(drop)),
         Box::new(|| producer.send(TOPIC, Record::new("b"))?.wait().map(drop)),
-        Box::new(|| producer.send(TOPIC, Record::new("c")).and_then(|_| producer.flush())),
+        Box::new(|| producer.send(TOPIC, Record::new("c")).and_then(|_| producer.clone().flush())),
         Box::new(move || consumer.poll(Duration::MAX).and_then(|_| consumer.commit())),
         Box::new(move || {
             let transaction = transactional.begin()?;
@@ -710,7 +710,7 @@ fn delivery_timeout_mentions_the_followers() {
 #[test]
 fn timed_out_waits_leave_the_record_in_flight() {
     let (cluster, replicas) = start();
-    let producer = cluster.log(0).producer().open().unwrap();
+    let mut producer = cluster.log(0).producer().open().unwrap();
     assert_eq!(produce(&producer, "a"), [0]);
     cluster.block(0, replicas[0]);
     let delivery = send(&producer, "b");

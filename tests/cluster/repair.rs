@@ -203,7 +203,7 @@ fn missing_first_segment_is_detected_without_the_segment_list_file() {
 fn lose_first_segment(log_start: u64) -> TestCluster {
     let cluster = TestCluster::new(3);
     cluster.create_topic("t", topic().segment_bytes(200));
-    let producer = cluster.log(0).producer().open().unwrap();
+    let mut producer = cluster.log(0).producer().open().unwrap();
     for batch in values().chunks(3) {
         for value in batch {
             producer.send("t", Record::new(value)).unwrap();

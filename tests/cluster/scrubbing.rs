@@ -293,7 +293,7 @@ fn unreadable_block_is_repaired_if_a_follower_or_compaction_finds_it() {
 fn replica_that_cannot_read_its_last_batch_of_several_records_catches_up() {
     for policy in POLICIES {
         let (cluster, [leader, follower, other]) = start(topic().cleanup_policy(policy));
-        let producer = cluster.log(0).producer().linger(SECOND).open().unwrap();
+        let mut producer = cluster.log(0).producer().linger(SECOND).open().unwrap();
         for key in ["a", "b"] {
             let _delivery = producer.send("t", taffrail::Record::new("value").key(key)).unwrap();
         }

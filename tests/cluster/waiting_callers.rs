@@ -66,7 +66,7 @@ fn callers_share_a_batch_once_the_send_window_is_full() {
         for is_local in [true, false] {
             let (cluster, leader) = start(TopicConfig::new());
             let log = cluster.log(if is_local { leader } else { 0 });
-            let producer = log.producer().linger(Duration::MAX).open().unwrap();
+            let mut producer = log.producer().linger(Duration::MAX).open().unwrap();
             send(&producer, 0).wait().unwrap();
             let mut appender = log.appender((TOPIC, 0)).open().unwrap();
             let mut begin_call = || match call {
@@ -91,7 +91,7 @@ fn callers_share_a_batch_once_the_send_window_is_full() {
 #[test]
 fn flush_waits_for_a_batch_that_cannot_be_sent_yet() {
     let (cluster, _) = start(TopicConfig::new());
-    let producer = cluster.log(0).producer().idempotent(false).linger(Duration::MAX).open().unwrap();
+    let mut producer = cluster.log(0).producer().idempotent(false).linger(Duration::MAX).open().unwrap();
     let deliveries: Vec<_> = (0..10).map(|_| begin_wait(send(&producer, 0))).collect();
     producer.flush().unwrap();
     assert!(deliveries.iter().all(|delivery| matches!(delivery.try_wait(), Some(Ok(_)))));
@@ -174,7 +174,7 @@ fn queued_records_reserve_memory_in_proportion_to_their_size() {
         let cluster = TestCluster::new(1);
         cluster.create_topic(TOPIC, TopicConfig::new().partitions(partitions));
         let memory = 8 * RECORDS as usize * VALUE.len();
-        let producer = cluster.log(0).producer().buffer_memory(memory).open().unwrap();
+        let mut producer = cluster.log(0).producer().buffer_memory(memory).open().unwrap();
         cluster.block(0, 1);
         for index in 0..RECORDS {
             begin_wait(send(&producer, index % partitions));

@@ -180,7 +180,7 @@ fn run(seed: u64) {
     // Another producer's batch lets a deletion pass all of those, and still end inside a batch.
     let other_batches = rng.below(2);
     for _ in 0..other_batches {
-        let other = cluster.log(0).producer().open().unwrap();
+        let mut other = cluster.log(0).producer().open().unwrap();
         for _ in 0..BATCH_RECORDS {
             other.send(EVENTS, Record::new("other").key("other")).unwrap();
         }

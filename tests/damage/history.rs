@@ -327,7 +327,7 @@ impl<'a> History<'a> {
         self.in_flight.clear();
         self.machine.pass_time(self.log, Duration::from_secs(2));
         // Receive the failures of the dropped deliveries, which closing the log would otherwise report.
-        for (_, producer) in &self.producers {
+        for (_, producer) in &mut self.producers {
             let result = producer.flush();
             trace(format_args!("after a full disk: {result:?}"));
         }

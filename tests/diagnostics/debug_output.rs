@@ -84,7 +84,7 @@ fn partition_and_its_reads_print_summaries() {
 }
 
 fn check_clients(log: &Log) {
-    let producer = log.producer().open().unwrap();
+    let mut producer = log.producer().open().unwrap();
     let delivery = producer.send("orders", record()).unwrap();
     assert_summaries(&[log, &producer, &delivery, &KeySpreadPartitioner::new(2).only_keys([SECRET])]);
     producer.flush().unwrap();

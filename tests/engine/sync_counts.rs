@@ -38,7 +38,7 @@ fn append_everywhere(log: &Log, count: u32) -> Vec<Partition> {
 }
 
 fn write_everywhere(log: &Log, count: u32) {
-    let producer = log.producer().open().unwrap();
+    let mut producer = log.producer().open().unwrap();
     for index in 0..count {
         producer.send("t", Record::new("v").partition(index)).unwrap();
     }
@@ -211,7 +211,7 @@ fn flush_does_not_wait_for_records_that_are_sent_during_its_syncs() {
     let storage = HookedStorage::new(MemoryStorage::new(1).shared());
     let log = Log::builder("/log").storage(storage.shared()).background_threads(false).open().unwrap();
     log.create_topic("t", TopicConfig::new().partitions(2)).unwrap();
-    let producer = log.producer().batch_size(1).open().unwrap();
+    let mut producer = log.producer().batch_size(1).open().unwrap();
     let earlier = producer.send("t", Record::new("earlier").partition(0)).unwrap();
     let other_handler = producer.clone();
     storage.set_non_reentrant_hook(HookPoint::AfterSync, move |path| {

@@ -33,7 +33,7 @@ fn dropped_producer_futures_lose_no_accepted_record(fixture: &Fixture) {
         let accepted = run_until(point, producer.send(&topic, Record::new("send").partition(0))).map(Result::unwrap);
         let delivered = run_until(point, send("delivery", 0)).map(Result::unwrap);
         send("flush", 0);
-        let flushed = run_until(point, producer.flush()).map(Result::unwrap);
+        let flushed = run_until(point, producer.clone().flush()).map(Result::unwrap);
         send("close", 0);
         let closed = run_until(point, producer.close()).map(Result::unwrap);
 
@@ -50,7 +50,7 @@ fn dropped_flush_loses_no_failure() {
         let storage = MemoryStorage::new(1);
         let log = Log::builder("/log").storage(storage.shared()).open().unwrap();
         log.create_topic("t", TopicConfig::new()).unwrap();
-        let producer = block_on(log.producer().idempotent(false).open_async()).unwrap();
+        let mut producer = block_on(log.producer().idempotent(false).open_async()).unwrap();
         block_on(producer.try_send("t", Record::new("durable")).unwrap()).unwrap();
         storage.fail_when(|operation| (operation.kind == OperationKind::Sync).then_some(Fault::SyncFailure));
         producer.try_send("t", Record::new("lost")).unwrap();

@@ -22,6 +22,7 @@ in_every_setup!(
     transactions_copy_a_topic_exactly_once,
     closing_the_log_completes_every_future,
     send_follows_topic_changes,
+    every_task_learns_of_its_own_failure,
 );
 
 #[test]
@@ -127,7 +128,7 @@ fn futures_do_not_block_while_the_disk_is_stalled(fixture: &Fixture) {
     let log = &fixture.log;
     let topic = fixture.create_topic(1);
     let input = fixture.topic_with_records(2);
-    let producer = block_on(log.producer().batch_size(100).open_async()).unwrap();
+    let mut producer = block_on(log.producer().batch_size(100).open_async()).unwrap();
     let mut transactional = block_on(log.transactional_producer(fixture.new_name()).open_async()).unwrap();
     let transaction = block_on(transactional.begin()).unwrap();
     let mut member = block_on(log.consumer(fixture.new_name()).subscribe([&input]).open_async()).unwrap();
@@ -229,7 +230,7 @@ fn transactions_copy_a_topic_exactly_once(fixture: &Fixture) {
 fn closing_the_log_completes_every_future(fixture: &Fixture) {
     let log = &fixture.log;
     let topic = fixture.create_topic(1);
-    let producer = block_on(log.producer().linger(HOUR).open_async()).unwrap();
+    let mut producer = block_on(log.producer().linger(HOUR).open_async()).unwrap();
     let mut transactional = block_on(log.transactional_producer("id").open_async()).unwrap();
     let delivery = producer.try_send(&topic, Record::new("a")).unwrap();
     log.clone().close().unwrap();
@@ -255,12 +256,26 @@ fn send_follows_topic_changes(fixture: &Fixture) {
     assert_eq!(fixture.values(&topic), ["c"]);
 }
 
+fn every_task_learns_of_its_own_failure(fixture: &Fixture) {
+    let topic = fixture.create_topic(1);
+    let shared = block_on(fixture.log.producer().linger(HOUR).open_async()).unwrap();
+    let [mut first, mut second, closed] = [(); 3].map(|()| shared.clone());
+    let _deliveries = [&first, &second, &closed].map(|producer| producer.try_send(&topic, Record::new("a")).unwrap());
+    fixture.log.delete_topic(&topic).unwrap();
+    block_on(async {
+        first.flush().await.unwrap_err();
+        second.flush().await.unwrap_err();
+        closed.close().await.unwrap_err();
+        second.flush().await.expect("a handle should report a failure only once");
+    });
+}
+
 #[test]
 fn acknowledged_record_survives_power_loss_and_a_failed_sync_is_reported() {
     let storage = MemoryStorage::new(1);
     let log = Log::builder("/log").storage(storage.shared()).open().unwrap();
     log.create_topic("t", TopicConfig::new()).unwrap();
-    let producer = block_on(log.producer().open_async()).unwrap();
+    let mut producer = block_on(log.producer().open_async()).unwrap();
     block_on(producer.try_send("t", Record::new("a")).unwrap()).unwrap();
     for seed in 0..10 {
         let recovered = Log::builder("/log").storage(storage.crash(seed).shared()).open().unwrap();

@@ -226,7 +226,7 @@ impl World {
     }
 
     fn flush_producer(&mut self, index: usize) {
-        let producer = self.producers[index].producer.as_ref().unwrap();
+        let producer = self.producers[index].producer.as_mut().unwrap();
         let result = producer.flush();
         self.trace.log(format_args!("producer {index} flushes: {result:?}"));
         let actor = &self.producers[index];
@@ -243,7 +243,7 @@ impl World {
     }
 
     pub(super) fn flush_expecting_success(&mut self, index: usize) {
-        let producer = self.producers[index].producer.as_ref().unwrap();
+        let producer = self.producers[index].producer.as_mut().unwrap();
         producer.flush().unwrap_or_else(|error| panic!("flush failed without an injected fault: {error}"));
         self.poll_deliveries(index, LogState::Open);
     }

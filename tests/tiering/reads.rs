@@ -156,7 +156,7 @@ impl Drop for MeteredBuffer {
 /// Writes batches of three records with unordered timestamps to both topics. Transactions span several batches.
 fn write_mixed(log: &Log, rounds: u64, now: Timestamp) {
     let codec = if cfg!(feature = "lz4") { Compression::Lz4 } else { Compression::None };
-    let producer = log.producer().compression(codec).linger(WATCHDOG).open().unwrap();
+    let mut producer = log.producer().compression(codec).linger(WATCHDOG).open().unwrap();
     let mut transactional = log.transactional_producer("id").open().unwrap();
     for topic in [TOPIC, "local"] {
         let mut random = fastrand::Rng::with_seed(rounds);

@@ -400,7 +400,7 @@ fn jitter_shortens_each_segment_differently() {
         broker.log.create_topic("t", TopicConfig::new().partitions(2)).unwrap();
         replace(&mut broker.connect(), &[("segment.ms", "20"), ("segment.jitter.ms", jitter_ms)]);
         let partition = broker.log.partition(("t", index)).unwrap();
-        let producer = broker.log.producer().open().unwrap();
+        let mut producer = broker.log.producer().open().unwrap();
         let mut times = Vec::new();
         for time in 0..64 {
             let segments = partition.stats().segments;

@@ -60,7 +60,7 @@ impl Case {
     fn send(&self, log: &Log) -> Duration {
         let value = self.value();
         let keys: Vec<_> = (0..1000).map(|index| format!("customer-{index}")).collect();
-        let producer = log.producer().open().expect("failed to open the producer");
+        let mut producer = log.producer().open().expect("failed to open the producer");
         let started = Instant::now();
         for index in 0..self.records() {
             let record = Record::new(&value).key(&keys[index % keys.len()]);

@@ -70,6 +70,7 @@ pub(super) fn loops(arguments: &Arguments) -> Result<()> {
 
 /// Sends one event per `interval`. Each key is the event's number.
 fn publish(producer: &Producer, events: u32, start: Instant, interval: Duration) -> Result<()> {
+    let mut producer = producer.clone();
     for number in 0..events {
         thread::sleep((interval * number).saturating_sub(start.elapsed()));
         producer.send(TOPIC, Record::new(&VALUE).key(&number.to_be_bytes()))?;

@@ -19,8 +19,8 @@ pub(crate) fn replica_lag(_directory: &Path, records: u32) -> Result<Costs> {
     leader.cluster()?.wait_for_nodes(2, TIMEOUT)?;
     leader.create_topic(TOPIC, TopicConfig::new().replication_factor(2).min_insync_replicas(1))?;
     follower.close()?;
-    let producer = leader.producer().open()?;
-    let catch_up = |is_cold: bool| -> Result<f64> {
+    let mut producer = leader.producer().open()?;
+    let mut catch_up = |is_cold: bool| -> Result<f64> {
         for _ in 0..records {
             producer.send(TOPIC, Record::new(&[0; 1024]))?;
         }

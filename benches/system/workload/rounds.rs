@@ -70,7 +70,7 @@ fn measure(setup: Setup, partitions: u32, run: Run) -> Result<f64> {
     };
     let log = &deployment.nodes.logs[0];
     log.create_topic(TOPIC, TopicConfig::new().partitions(partitions))?;
-    let producer = log.producer().open()?;
+    let mut producer = log.producer().open()?;
     let mut reader = log.reader().topics([TOPIC]).open()?;
     let mut run_rounds = |rounds| -> Result<()> {
         for _ in 0..rounds {

@@ -11,6 +11,9 @@ impl Partition {
     /// Blocks until everything appended so far is synced to disk. The records are then visible to readers, unless the
     /// application manages the high watermark.
     ///
+    /// This covers the records that are in the log now. If another thread may have truncated or reopened the partition
+    /// since your append, use [`AppendInfo::wait`](crate::partition::AppendInfo::wait), which reports their loss.
+    ///
     /// # Errors
     ///
     /// - [`Error::Poisoned`] if this or an earlier sync failed.
@@ -135,7 +138,8 @@ impl Partition {
     /// If [`Partition::maintain`] or [`Partition::compact`] has begun a round of compaction, this first spends up to
     /// five seconds on finishing it.
     ///
-    /// Other handles return [`Error::Closed`] afterwards. Closing a closed partition succeeds.
+    /// Other handles return [`Error::Closed`] afterwards. Closing a closed partition returns the result of the first
+    /// call.
     ///
     /// # Errors
     ///
@@ -145,7 +149,8 @@ impl Partition {
     /// - [`Error::Forked`] if called in a forked child process.
     pub fn close(self) -> Result<()> {
         self.inner.dir.check_unmanaged("cannot close a partition that belongs to a log; close the log instead")?;
-        self.inner.close(CloseReason::PartitionClosed)
+        self.inner.close(CloseReason::PartitionClosed)?;
+        self.inner.health.close_result()
     }
 
     /// Closes a partition on behalf of the log that owns it.

@@ -52,7 +52,7 @@ fn deadline_tracks_oldest_batch() {
 #[test]
 fn oversized_record_gets_own_batch_in_order() {
     let fixture = Fixture::unsynced(1);
-    let producer = fixture.builder().batch_size(200).linger(HOUR).open().unwrap();
+    let mut producer = fixture.builder().batch_size(200).linger(HOUR).open().unwrap();
     let large = "L".repeat(1000);
     for value in ["a", "b", large.as_str(), "c"] {
         producer.send("orders", Record::new(value)).unwrap();

@@ -64,7 +64,7 @@ fn record_size_limit_is_exact() {
     let size = Record::new(&value).batch_size_bytes();
     let limit = u32::try_from(size).unwrap();
     let fixture = Fixture::new(1, &unsynced_config().max_message_bytes(limit));
-    let producer = fixture.lingering_producer();
+    let mut producer = fixture.lingering_producer();
     send(&producer, &value).wait().unwrap();
     let oversized = format!("{value}v");
     let error = expect_rejected(&producer, &Record::new(&oversized));
@@ -79,7 +79,7 @@ fn record_size_limit_is_exact() {
 #[test]
 fn write_failure_affects_only_its_batch() {
     let fixture = Fixture::unsynced(2);
-    let producer = fixture.lingering_producer();
+    let mut producer = fixture.lingering_producer();
     let before = send(&producer, "before");
     producer.flush().unwrap();
     let failed = ["a", "b"].map(|value| producer.send("orders", Record::new(value).partition(0)).unwrap());
@@ -108,7 +108,7 @@ fn write_failure_affects_only_its_batch() {
 #[test]
 fn partly_failed_flush_is_not_retriable() {
     let flushes: [fn(Producer) -> crate::error::Result<()>; 3] =
-        [|producer| producer.flush(), |producer| producer.flush_timeout(HOUR).unwrap(), Producer::close];
+        [|mut producer| producer.flush(), |mut producer| producer.flush_timeout(HOUR).unwrap(), Producer::close];
     for flush in flushes {
         let fixture = Fixture::unsynced(1);
         let producer = fixture.lingering_producer();
@@ -129,7 +129,7 @@ fn partly_failed_flush_is_not_retriable() {
 fn sync_failure_is_reported_only_with_acks_all() {
     for acks in [Acks::All, Acks::Leader, Acks::None] {
         let fixture = Fixture::new(1, &PartitionConfig::new());
-        let producer = fixture.builder().acks(acks).linger(HOUR).open().unwrap();
+        let mut producer = fixture.builder().acks(acks).linger(HOUR).open().unwrap();
         let delivery = send(&producer, "a");
         fixture.storage.fail_when(|operation| (operation.kind == OperationKind::Sync).then_some(Fault::SyncFailure));
         let result = producer.flush();
@@ -143,7 +143,7 @@ fn sync_failure_is_reported_only_with_acks_all() {
 #[test]
 fn full_disk_after_append_is_not_retriable() {
     let fixture = Fixture::new(1, &PartitionConfig::new());
-    let producer = fixture.lingering_producer();
+    let mut producer = fixture.lingering_producer();
     let delivery = send(&producer, "a");
     producer.accumulator.flush_open_batches();
     fixture.storage.fail_when(|operation| (operation.kind == OperationKind::Write).then_some(Fault::NoSpace));
@@ -162,24 +162,12 @@ fn full_disk_after_append_is_not_retriable() {
     assert_eq!(fixture.values(0), ["a"]);
 }
 
-#[test]
-fn failure_is_reported_to_all_concurrent_flushes() {
-    let fixture = Fixture::unsynced(1);
-    let producer = fixture.lingering_producer();
-    let already_reported = producer.context.reported_failure_count();
-    send(&producer, "a");
-    fixture.storage.set_disk_full();
-    assert!(producer.flush().is_err());
-    assert!(producer.context.report_failures(already_reported).is_err());
-    assert!(producer.flush().is_ok());
-}
-
 /// A batch either stays within the decompression limit or is sent uncompressed.
 #[cfg(feature = "lz4")]
 #[test]
 fn batches_respect_decompression_limit() {
     let fixture = Fixture::new(1, &unsynced_config().max_decompressed_bytes(1000).max_message_bytes(3000));
-    let producer = fixture.builder().compression(crate::types::Compression::Lz4).linger(HOUR).open().unwrap();
+    let mut producer = fixture.builder().compression(crate::types::Compression::Lz4).linger(HOUR).open().unwrap();
     let values = [400, 400, 400, 400, 2900, 400].map(|length| "v".repeat(length));
     let deliveries = values.each_ref().map(|value| send(&producer, value));
     producer.flush().unwrap();
@@ -201,7 +189,7 @@ fn batches_respect_decompression_limit() {
 #[test]
 fn incompressible_oversized_record_is_reported_once() {
     let fixture = Fixture::new(1, &unsynced_config().max_message_bytes(1000));
-    let producer = fixture.builder().compression(crate::types::Compression::Gzip).linger(HOUR).open().unwrap();
+    let mut producer = fixture.builder().compression(crate::types::Compression::Gzip).linger(HOUR).open().unwrap();
     let before = send(&producer, "before");
     let noise: String =
         (0..4000_u32).map(|n| char::from(33 + (n.wrapping_mul(2_654_435_761) >> 24) as u8 % 90)).collect();
@@ -217,7 +205,7 @@ fn incompressible_oversized_record_is_reported_once() {
 fn appends_before_a_reopen_are_not_tracked_without_acks_all() {
     for acks in [Acks::Leader, Acks::None] {
         let fixture = Fixture::unsynced(1);
-        let producer = fixture.builder().acks(acks).open().unwrap();
+        let mut producer = fixture.builder().acks(acks).open().unwrap();
         for _ in 0..3 {
             send(&producer, "a").wait().unwrap();
             fixture.partition(0).reopen().unwrap();

@@ -21,6 +21,7 @@ fn batch_sequences(partition: &Partition) -> Vec<(Option<i64>, Option<i32>, u32)
 
 /// Sends and flushes one batch.
 fn send_batch(producer: &Producer, records: u32, value: &str) -> Result<(), Error> {
+    let mut producer = producer.clone();
     for _ in 0..records {
         producer.send("orders", Record::new(value).partition(0))?;
     }

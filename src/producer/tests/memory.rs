@@ -27,7 +27,7 @@ fn record_for(partition: u32) -> Record<'static> {
 fn fail_policy_returns_immediately_without_io() {
     let fixture = Fixture::unsynced(3);
     let blocking = small_producer(&fixture, BufferFullPolicy::Block(HOUR));
-    let failing = small_producer(&fixture, BufferFullPolicy::Fail);
+    let mut failing = small_producer(&fixture, BufferFullPolicy::Fail);
     let try_send = |record| blocking.try_send("orders", record);
     let failing_send = |record| failing.send("orders", record);
     for send in [&try_send as &dyn Fn(Record<'static>) -> _, &failing_send] {
@@ -149,7 +149,7 @@ fn block_policy_reclaims_batch_opened_while_waiting() {
 #[test]
 fn small_buffer_serves_many_partitions() {
     let fixture = Fixture::unsynced(20);
-    let producer = small_producer(&fixture, BufferFullPolicy::Block(Duration::ZERO));
+    let mut producer = small_producer(&fixture, BufferFullPolicy::Block(Duration::ZERO));
     for count in 0..1000_u32 {
         let value = count.to_string();
         producer.send("orders", Record::new(&value).partition(count * 7 % 20)).unwrap();
@@ -169,7 +169,7 @@ fn buffer_capacity_is_capped_by_topic_limit() {
     let mut fixture = Fixture::new(1, &unsynced_config().max_message_bytes(1000));
     fixture.create_topic("refunds", 2, 1, &unsynced_config().max_message_bytes(2000));
     let builder = fixture.builder().batch_size(1 << 30).buffer_memory(1 << 30).linger(HOUR);
-    let producer = builder.buffer_full_policy(BufferFullPolicy::Fail).open().unwrap();
+    let mut producer = builder.buffer_full_policy(BufferFullPolicy::Fail).open().unwrap();
     producer.send("orders", record_for(0)).unwrap();
     assert_eq!(producer.accumulator.memory_used(), 1000);
     producer.send("refunds", record_for(0)).unwrap();

@@ -24,7 +24,7 @@ fn preserves_send_order_with_compression() {
 /// Each key's counter is locked during `send`, so the calls return in counter order.
 fn assert_send_order(compression: Compression) {
     let fixture = Fixture::unsynced(3);
-    let producer = fixture.builder().batch_size(300).compression(compression).open().unwrap();
+    let mut producer = fixture.builder().batch_size(300).compression(compression).open().unwrap();
     let counters: Vec<Mutex<u64>> = (0..KEYS).map(|_| Mutex::new(0)).collect();
     std::thread::scope(|scope| {
         let senders: Vec<_> = (0..THREADS)

@@ -29,7 +29,7 @@ fn drop_appends_open_batches() {
 #[test]
 fn log_close_flushes_and_rejects_new_sends() {
     let fixture = Fixture::new(1, &PartitionConfig::new());
-    let producer = fixture.lingering_producer();
+    let mut producer = fixture.lingering_producer();
     let delivery = producer.send("orders", Record::new("a")).unwrap();
     crate::log::runtime::scheduled_task::ScheduledTask::close(&*producer.accumulator);
     assert_eq!(fixture.record_counts(), [1]);

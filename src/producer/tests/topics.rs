@@ -7,7 +7,7 @@ use crate::record::builder::Record;
 #[test]
 fn topic_deletion_fails_open_batches() {
     let mut fixture = Fixture::unsynced(1);
-    let producer = fixture.lingering_producer();
+    let mut producer = fixture.lingering_producer();
     let [first, second] = ["a", "b"].map(|value| producer.send("orders", Record::new(value)).unwrap());
     let partition = fixture.partition(0).clone();
     fixture.delete_topic("orders");
@@ -45,7 +45,7 @@ fn send_without_waiting(producer: &crate::producer::Producer, topic: &str) {
 /// A deleted topic's files stay open as long as the producer holds its partitions.
 #[test]
 fn deleted_topic_is_evicted() {
-    type EvictionTrigger = fn(&Fixture, &crate::producer::Producer);
+    type EvictionTrigger = fn(&Fixture, &mut crate::producer::Producer);
     let triggers: [EvictionTrigger; 3] = [
         |fixture, _| fixture.node.scheduler().tick(),
         |_, producer| assert!(producer.flush().is_err_and(|error| matches!(error, Error::UnknownTopic { .. }))),
@@ -54,14 +54,14 @@ fn deleted_topic_is_evicted() {
     for trigger in triggers {
         let mut fixture = Fixture::unsynced(2);
         fixture.create_topic("refunds", 2, 1, &unsynced_config());
-        let producer = fixture.lingering_producer();
+        let mut producer = fixture.lingering_producer();
         let result = producer.send("orders", Record::new("a").partition(0)).unwrap().wait();
         result.unwrap();
         let pending = producer.send("orders", Record::new("b").partition(1)).unwrap();
         send_without_waiting(&producer, "refunds");
         let partitions = [0, 1].map(|index| fixture.partition(index).downgrade());
         fixture.delete_topic("orders");
-        trigger(&fixture, &producer);
+        trigger(&fixture, &mut producer);
         assert!(matches!(pending.try_wait(), Some(Err(Error::UnknownTopic { .. }))));
         drop(pending);
         assert!(partitions.iter().all(|partition| partition.upgrade().is_none()));

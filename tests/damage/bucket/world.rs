@@ -97,7 +97,7 @@ impl<'a> World<'a> {
     fn create_topics(&mut self) {
         let log = self.nodes.running[&0].clone();
         log.create_topic(INPUT, self.topic_config(Topic::Plain)).unwrap();
-        let producer = log.producer().idempotent(false).open().unwrap();
+        let mut producer = log.producer().idempotent(false).open().unwrap();
         for _ in 0..INPUT_RECORDS {
             drop(producer.send(INPUT, taffrail::Record::new("")).unwrap());
         }

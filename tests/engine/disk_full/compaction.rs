@@ -162,7 +162,7 @@ fn transactional_offset_commits_do_not_fill_the_quota() {
     for policy in sample(POLICIES) {
         let disk = Disk::in_memory(32);
         let log = open(&disk, SMALL_QUOTA, policy);
-        let writer = log.producer().linger(DAY).delivery_timeout(2 * DAY).open().unwrap();
+        let mut writer = log.producer().linger(DAY).delivery_timeout(2 * DAY).open().unwrap();
         for _ in 0..149 {
             writer.send("user", Record::new("v")).unwrap();
         }

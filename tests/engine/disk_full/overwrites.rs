@@ -25,7 +25,7 @@ fn write_history(log: &Log) {
     log.create_topic("t", TopicConfig::new().partitions(PARTITIONS)).unwrap();
     send(log, "os", 100).unwrap();
     commit(log, "t", 0).unwrap();
-    let producer = log.producer().open().unwrap();
+    let mut producer = log.producer().open().unwrap();
     for _ in 0..10 {
         for partition in 0..PARTITIONS {
             let _delivery = producer.send("t", Record::new(&[0; 10_000]).partition(partition)).unwrap();

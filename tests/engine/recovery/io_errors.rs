@@ -280,7 +280,10 @@ fn poisoned_partition_writes_no_clean_shutdown_file() {
     fail_syncs(&storage);
     append(&partition, "may be lost").unwrap_err();
     storage.clear_faults();
-    assert!(matches!(partition.close(), Err(Error::Poisoned { .. })));
+    // Every handle learns of the failure, not only the one that closes the partition.
+    for handle in [partition.clone(), partition] {
+        assert!(matches!(handle.close(), Err(Error::Poisoned { .. })));
+    }
     let partition = open(&storage, Durability::Sync).unwrap();
     assert!(!partition.recovery().clean_shutdown);
 }

@@ -483,7 +483,7 @@ fn interrupted_recovery_reuses_no_offset_of_a_lost_directory() {
 #[test]
 fn corrupt_epoch_of_a_partly_deleted_batch_is_reported() {
     let (storage, log) = empty_log(CleanupPolicy::Delete);
-    let producer = log.producer().linger(std::time::Duration::from_secs(60)).open().unwrap();
+    let mut producer = log.producer().linger(std::time::Duration::from_secs(60)).open().unwrap();
     for _ in 0..2 {
         producer.send("t", Record::new("value")).unwrap();
     }

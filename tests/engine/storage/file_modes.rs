@@ -57,8 +57,8 @@ fn journal_is_as_private_as_each_of_its_partitions() {
     let log = log.open().unwrap();
     log.create_topic("t", TopicConfig::new().partitions(4)).unwrap();
     set_mode(&path.join("t-3"), 0o700);
-    let producer = log.producer().open().unwrap();
-    let write_to_first = |count| {
+    let mut producer = log.producer().open().unwrap();
+    let mut write_to_first = |count| {
         for _ in 0..5 {
             for partition in 0..count {
                 producer.send("t", Record::new(SECRET).partition(partition)).unwrap();

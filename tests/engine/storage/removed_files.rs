@@ -159,8 +159,8 @@ fn removed_journal_is_not_used_again() {
     let log = Log::builder(&path).journal(JournalConfig::new().min_partitions(2)).background_threads(false);
     let log = log.open().unwrap();
     log.create_topic("t", TopicConfig::new().partitions(4)).unwrap();
-    let producer = log.producer().open().unwrap();
-    let write_rounds = || {
+    let mut producer = log.producer().open().unwrap();
+    let mut write_rounds = || {
         for _ in 0..5 {
             for partition in 0..4 {
                 producer.send("t", Record::new("v").partition(partition)).unwrap();

@@ -30,7 +30,7 @@ fn collect_records(records: &ConsumerRecords, received: &mut Received) {
 
 /// Produces until `stop` is set, and returns the number of records sent per key.
 fn produce(log: &Log, thread: u64, stop: &AtomicBool) -> BTreeMap<String, u64> {
-    let producer = log.producer().batch_size(500).open().unwrap();
+    let mut producer = log.producer().batch_size(500).open().unwrap();
     let mut sent = BTreeMap::new();
     let started = Instant::now();
     for iteration in 0.. {

@@ -33,7 +33,7 @@ fn open_cluster(storage: &HookedStorage) -> Log {
 fn create_and_fill(log: &Log, topic: &str, durability: Durability) {
     log.create_topic(topic, TopicConfig::new().partitions(PARTITIONS).replication_factor(1).durability(durability))
         .unwrap();
-    let producer = log.producer().open().unwrap();
+    let mut producer = log.producer().open().unwrap();
     let send = |partition| producer.send(topic, Record::new("value").partition(partition)).unwrap();
     let deliveries: Vec<_> = (0..PARTITIONS).map(send).collect();
     producer.flush().unwrap();

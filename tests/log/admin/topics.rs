@@ -107,7 +107,7 @@ fn reader_receives_produced_records_in_order(mode: Mode) {
     let fixture = ClientFixture::new(mode);
     let log = &fixture.log;
     log.ensure_topic("orders", TopicConfig::new().partitions(4)).unwrap();
-    let producer = log.producer().open().unwrap();
+    let mut producer = log.producer().open().unwrap();
     let metadata = producer.send("orders", Record::new("first").key("k")).unwrap().wait().unwrap();
     for index in 0..1000 {
         producer.send("orders", Record::new(&format!("{index}")).key("k")).unwrap();

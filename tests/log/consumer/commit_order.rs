@@ -22,7 +22,7 @@ fn last_async_commit_wins_across_epoch_changes() {
     let builder = Log::builder("data").storage(MemoryStorage::new(1).shared()).groups(groups);
     let log = builder.open().unwrap();
     log.create_topic("t", TopicConfig::new().partitions(2)).unwrap();
-    let producer = log.producer().open().unwrap();
+    let mut producer = log.producer().open().unwrap();
     for index in 0..200 {
         producer.send("t", Record::new("v").partition(index % 2)).unwrap();
     }

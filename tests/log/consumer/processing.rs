@@ -181,7 +181,7 @@ fn dropped_record_stops_only_its_partition(mode: Mode) {
 
 fn record_that_is_never_finished_stops_its_partition_and_is_reported(mode: Mode) {
     let fixture = ClientFixture::with_topic(mode, "t", 1);
-    let producer = fixture.log.producer().open().unwrap();
+    let mut producer = fixture.log.producer().open().unwrap();
     for _ in 0..11_000 {
         producer.send("t", Record::new("")).unwrap();
     }

@@ -286,7 +286,7 @@ fn all_records_are_processed_under_member_churn() {
     });
     let mut pool = WorkerPool { log: log.clone(), shared: Arc::clone(&shared), threads: Vec::new(), spawned: 0 };
     (0..WORKERS).for_each(|_| pool.spawn());
-    let producer = log.producer().open().unwrap();
+    let mut producer = log.producer().open().unwrap();
     let mut exit_modes = [ExitMode::Hang, ExitMode::Drop, ExitMode::Close].into_iter().cycle();
     let mut sequences = BTreeMap::<u64, u64>::new();
     let mut next_change = 0;

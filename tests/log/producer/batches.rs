@@ -89,7 +89,7 @@ fn batch_size_limit_is_exact(mode: Mode) {
         [(three_records - 1, vec![2, 2, 2]), (three_records, vec![3, 3]), (three_records + 1, vec![3, 3])]
     {
         let fixture = Fixture::unsynced(mode, 1);
-        let producer = fixture.builder().batch_size(bytes).linger(HOUR).open().unwrap();
+        let mut producer = fixture.builder().batch_size(bytes).linger(HOUR).open().unwrap();
         for _ in 0..6 {
             producer.send("orders", Record::new(&value)).unwrap();
         }
@@ -103,7 +103,7 @@ fn batch_size_limit_is_exact(mode: Mode) {
 
 fn deliveries_return_partition_and_offset(mode: Mode) {
     let fixture = Fixture::unsynced(mode, 4);
-    let producer = fixture.builder().batch_size(1000).linger(3 * MS).open().unwrap();
+    let mut producer = fixture.builder().batch_size(1000).linger(3 * MS).open().unwrap();
     let mut random = Rng::with_seed(11);
     let mut sent = Vec::new();
     for count in 0..2000 {
@@ -128,7 +128,7 @@ fn deliveries_return_partition_and_offset(mode: Mode) {
 
 fn timestamp_defaults_to_send_time(mode: Mode) {
     let fixture = Fixture::unsynced(mode, 1);
-    let producer = fixture.lingering_producer();
+    let mut producer = fixture.lingering_producer();
     let start = fixture.now();
     let mut deliveries = Vec::new();
     for timestamp in [None, Some(Timestamp(5)), None] {
@@ -179,7 +179,7 @@ fn falls_back_to_uncompressed_if_compressed_batch_is_too_large(mode: Mode) {
 
 fn keyless_records_are_sticky_and_evenly_spread(mode: Mode) {
     let fixture = Fixture::unsynced(mode, 8);
-    let producer = fixture.builder().batch_size(1000).linger(HOUR).open().unwrap();
+    let mut producer = fixture.builder().batch_size(1000).linger(HOUR).open().unwrap();
     // Eight records fill a batch, and nine exceed `batch_size`.
     let value = "v".repeat(110);
     // A run is a series of consecutive records sent to one partition, stored as (partition, length).

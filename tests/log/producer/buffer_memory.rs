@@ -28,7 +28,7 @@ fn rejects_record_larger_than_buffer_memory(mode: Mode) {
 
 fn blocked_send_flushes_lingering_batches(mode: Mode) {
     let fixture = Fixture::unsynced(mode, 5);
-    let producer = small_producer(&fixture, BufferFullPolicy::Block(HOUR / 60));
+    let mut producer = small_producer(&fixture, BufferFullPolicy::Block(HOUR / 60));
     let values: Vec<_> = (0..20).map(|index| index.to_string()).collect();
     for value in &values {
         for partition in 0..5 {
@@ -63,7 +63,7 @@ fn blocking_send_with_acks_all_bounds_the_unsynced_bytes() {
 #[test]
 fn failed_sync_of_the_backlog_fails_only_its_own_partition() {
     let fixture = Fixture::new(Mode::Local, 2, synced_config());
-    let producer = fixture.builder().batch_size(1).max_unsynced_bytes(0).open().unwrap();
+    let mut producer = fixture.builder().batch_size(1).max_unsynced_bytes(0).open().unwrap();
     let failing = producer.send("orders", Record::new("a").partition(0)).unwrap();
     let segment = "orders-0/00000000000000000000.log";
     fixture.storage.fail_when(move |operation| operation.path.ends_with(segment).then_some(Fault::SyncFailure));

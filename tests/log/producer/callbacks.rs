@@ -53,7 +53,7 @@ fn next(results: &Receiver<Result<Offset>>) -> Result<Offset> {
 #[test]
 fn callbacks_run_in_order_before_flush_returns() {
     standalone_and_in_cluster(|log| {
-        let (producer, (sender, results)) = (log.producer().batch_size(100).open().unwrap(), channel());
+        let (mut producer, (sender, results)) = (log.producer().batch_size(100).open().unwrap(), channel());
         for _ in 0..500 {
             producer.send_with_callback("t", Record::new("a"), report_to(&sender)).unwrap();
         }
@@ -65,8 +65,8 @@ fn callbacks_run_in_order_before_flush_returns() {
 #[test]
 fn callback_can_send_and_flush_and_its_panic_affects_nothing_else() {
     standalone_and_in_cluster(|log| {
-        let (producer, (sender, results)) = (log.producer().linger(HOUR).open().unwrap(), channel());
-        let clone = producer.clone();
+        let (mut producer, (sender, results)) = (log.producer().linger(HOUR).open().unwrap(), channel());
+        let mut clone = producer.clone();
         let report = report_to(&sender);
         producer.send_with_callback("t", Record::new("a"), |_| panic!("a bug in the callback")).unwrap();
         let send_again = move |_| {
@@ -169,7 +169,7 @@ fn run_in_callbacks(producers: &[Producer], actions: Vec<Box<dyn FnOnce() + Send
 fn callbacks_that_flush_or_close_each_others_producers_return() {
     standalone_and_in_cluster(|log| {
         for count in [2, 5] {
-            for end in [|producer: Producer| producer.flush(), Producer::close] {
+            for end in [|mut producer: Producer| producer.flush(), Producer::close] {
                 let producers: Vec<_> = (0..count).map(|_| log.producer().open().unwrap()).collect();
                 let mut actions: Vec<Box<dyn FnOnce() + Send>> = Vec::new();
                 for index in 0..count {
@@ -204,7 +204,7 @@ fn callbacks_that_fill_each_others_queues_return() {
 #[test]
 fn callback_that_flushes_another_producer_waits_for_its_callbacks() {
     let log = open(in_memory(&MemoryStorage::new(1)));
-    let other = log.producer().linger(HOUR).open().unwrap();
+    let mut other = log.producer().linger(HOUR).open().unwrap();
     let action = move || {
         let (sender, results) = channel();
         other.send_with_callback("t", Record::new("b"), report_to(&sender)).unwrap();
@@ -219,7 +219,7 @@ fn commit_in_a_callback_returns_while_the_transaction_flushes_that_producer() {
     let log = open(in_memory(&MemoryStorage::new(1)));
     let producer = log.producer().open().unwrap();
     let mut transactional = log.transactional_producer("id").open().unwrap();
-    let clone = producer.clone();
+    let mut clone = producer.clone();
     let action = move || {
         let transaction = transactional.begin().unwrap();
         transaction.send_with_callback("t", Record::new("b"), move |_| clone.flush().unwrap()).unwrap();
@@ -239,7 +239,7 @@ fn callback_closes_the_log_while_a_lag_alert_flushes_its_producer() {
     let barrier = Arc::new(Barrier::new(2));
     let mut once = Some((Arc::clone(&barrier), producer.clone()));
     let on_alert = move |_: &_| {
-        if let Some((barrier, producer)) = once.take() {
+        if let Some((barrier, mut producer)) = once.take() {
             barrier.wait();
             // The flush only has to return, with any result.
             let _ = producer.flush();
@@ -256,7 +256,7 @@ fn callback_closes_the_log_while_a_lag_alert_flushes_its_producer() {
 #[test]
 fn flush_times_out_while_a_callback_blocks() {
     standalone_and_in_cluster(|log| {
-        let producer = log.producer().linger(HOUR).open().unwrap();
+        let mut producer = log.producer().linger(HOUR).open().unwrap();
         let delivery = producer.send("t", Record::new("a")).unwrap();
         assert_eq!(delivery.wait_timeout(WATCHDOG).unwrap().unwrap().offset, Offset(0));
         let (release, released) = channel::<()>();

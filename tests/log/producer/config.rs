@@ -39,7 +39,7 @@ fn open_rejects_disabled_codec(mode: Mode) {
 fn seed_makes_partitioning_reproducible(mode: Mode) {
     let counts_for_seed = |seed| {
         let fixture = Fixture::unsynced(mode, 16);
-        let producer = fixture.builder().seed(seed).batch_size(100).open().unwrap();
+        let mut producer = fixture.builder().seed(seed).batch_size(100).open().unwrap();
         let value = "v".repeat(60);
         for _ in 0..50 {
             producer.send("orders", Record::new(&value)).unwrap();

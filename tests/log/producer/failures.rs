@@ -17,7 +17,10 @@ use crate::support::clients::{Mode, local_and_remote};
 local_and_remote!(
     send_enforces_exact_topic_limits,
     failed_append_of_a_full_batch_does_not_fail_the_next_send,
-    acks_none_reports_failure_only_to_delivery
+    acks_none_reports_failure_only_to_delivery,
+    every_clone_learns_of_its_own_failure,
+    clone_that_only_flushes_reports_the_failure_of_its_original,
+    reported_failure_does_not_fail_later_records
 );
 
 fn send(producer: &Producer, value: &str) -> Delivery {
@@ -32,7 +35,7 @@ fn send_enforces_exact_topic_limits(mode: Mode) {
         .max_timestamp_after(Some(Duration::from_secs(60)))
         .max_message_bytes(batch_size(&record(), 1).try_into().unwrap());
     let fixture = Fixture::new(mode, 1, config);
-    let producer = fixture.lingering_producer();
+    let mut producer = fixture.lingering_producer();
     let latest = fixture.now().0 + 60_000;
     let error = |record| producer.send("orders", record).unwrap_err();
     assert!(matches!(
@@ -69,7 +72,7 @@ fn failed_append_of_a_full_batch_does_not_fail_the_next_send(mode: Mode) {
 
 fn acks_none_reports_failure_only_to_delivery(mode: Mode) {
     let fixture = Fixture::unsynced(mode, 1);
-    let producer = fixture.builder().acks(Acks::None).linger(HOUR).open().unwrap();
+    let mut producer = fixture.builder().acks(Acks::None).linger(HOUR).open().unwrap();
     let delivery = send(&producer, "a");
     for storage in fixture.replica_storages("orders", 0) {
         storage.set_disk_full();
@@ -77,4 +80,58 @@ fn acks_none_reports_failure_only_to_delivery(mode: Mode) {
     producer.flush().unwrap();
     fixture.assert_disk_full(&delivery.wait().expect_err("the delivery should report the failure"));
     producer.close().unwrap();
+}
+
+/// Calls `write` while the disks of the topic's only partition are full.
+fn with_full_disks(fixture: &Fixture, write: impl FnOnce()) {
+    let storages = fixture.replica_storages("orders", 0);
+    for storage in &storages {
+        storage.fail_from(storage.operation_count(), Fault::NoSpace);
+    }
+    write();
+    for storage in &storages {
+        storage.clear_faults();
+    }
+}
+
+fn every_clone_learns_of_its_own_failure(mode: Mode) {
+    let fixture = Fixture::unsynced(mode, 1);
+    let mut first = fixture.lingering_producer();
+    let [mut flushed, mut timed, closed] = [(); 3].map(|()| first.clone());
+    with_full_disks(&fixture, || {
+        let _deliveries = [&first, &flushed, &timed, &closed].map(|producer| send(producer, "lost"));
+        first.flush().unwrap_err();
+    });
+    // A later success does not hide the failure.
+    send(&flushed, "stored").wait().unwrap();
+    flushed.flush().unwrap_err();
+    timed.flush_timeout(HOUR).unwrap().unwrap_err();
+    closed.close().unwrap_err();
+    for mut producer in [first, flushed, timed] {
+        producer.flush().expect("a handle should report a failure only once");
+    }
+}
+
+fn clone_that_only_flushes_reports_the_failure_of_its_original(mode: Mode) {
+    let fixture = Fixture::unsynced(mode, 1);
+    let shared = fixture.lingering_producer();
+    with_full_disks(&fixture, || {
+        let _delivery = send(&shared, "lost");
+        shared.clone().flush().unwrap_err();
+    });
+    shared.clone().flush().unwrap_err();
+}
+
+fn reported_failure_does_not_fail_later_records(mode: Mode) {
+    let fixture = Fixture::unsynced(mode, 1);
+    let shared = fixture.lingering_producer();
+    let idle = shared.clone();
+    with_full_disks(&fixture, || {
+        let _delivery = send(&shared, "lost");
+        shared.clone().flush().unwrap_err();
+    });
+    for mut producer in [idle, shared.clone()] {
+        let _delivery = send(&producer, "stored");
+        producer.flush().unwrap();
+    }
 }

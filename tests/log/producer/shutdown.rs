@@ -79,6 +79,9 @@ fn closing_the_log_reports_a_batch_that_it_cannot_append() {
     producer.send("orders", Record::new(&"v".repeat(2000))).unwrap();
     let config = fixture.log.describe_topic("orders").unwrap().config;
     fixture.log.set_topic_config("orders", config.max_message_bytes(1024)).unwrap();
-    let error = fixture.log.clone().close().unwrap_err();
-    assert!(matches!(error, taffrail::Error::FlushIncomplete { .. }), "{error}");
+    // Every clone learns of the failure, not only the one that closes the log.
+    for log in [fixture.log.clone(), fixture.log.clone()] {
+        let error = log.close().unwrap_err();
+        assert!(matches!(error, taffrail::Error::FlushIncomplete { .. }), "{error}");
+    }
 }

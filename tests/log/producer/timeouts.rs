@@ -39,7 +39,7 @@ fn block_syncs(storage: &HookedStorage, outcome: fn() -> io::Result<()>) -> (Sen
 
 #[test]
 fn waits_time_out_while_a_sync_blocks() {
-    let (storage, log, producer) = open();
+    let (storage, log, mut producer) = open();
     let (blocker, started) = block_syncs(&storage, || Ok(()));
     let delivery = producer.send("t", Record::new("a")).unwrap();
     assert!(delivery.wait_timeout(MOMENT).is_none());
@@ -57,7 +57,7 @@ fn waits_time_out_while_a_sync_blocks() {
 fn send_times_out_while_the_sync_of_its_backlog_blocks() {
     let (storage, log, _producer) = open();
     let builder = log.producer().batch_size(1).max_unsynced_bytes(0);
-    let producer = builder.buffer_full_policy(BufferFullPolicy::Block(MOMENT)).open().unwrap();
+    let mut producer = builder.buffer_full_policy(BufferFullPolicy::Block(MOMENT)).open().unwrap();
     let (blocker, _started) = block_syncs(&storage, || Ok(()));
     producer.send("t", Record::new("a")).unwrap();
     assert!(matches!(producer.send("t", Record::new("b")), Err(Error::BufferExhausted { .. })));
@@ -68,7 +68,7 @@ fn send_times_out_while_the_sync_of_its_backlog_blocks() {
 
 #[test]
 fn repeated_waits_time_out_while_an_append_blocks() {
-    let (storage, _log, producer) = open();
+    let (storage, _log, mut producer) = open();
     let frozen = storage.freeze();
     let delivery = producer.send("t", Record::new("a")).unwrap();
     for _ in 0..100 {
@@ -81,7 +81,7 @@ fn repeated_waits_time_out_while_an_append_blocks() {
 
 #[test]
 fn sync_failure_after_a_timeout_is_reported_to_the_next_flush() {
-    let (storage, _log, producer) = open();
+    let (storage, _log, mut producer) = open();
     let (blocker, _started) = block_syncs(&storage, || Err(io::Error::other("injected")));
     producer.send("t", Record::new("a")).unwrap();
     assert!(producer.flush_timeout(MOMENT).is_none());
@@ -92,7 +92,7 @@ fn sync_failure_after_a_timeout_is_reported_to_the_next_flush() {
 
 #[test]
 fn callback_can_wait_with_a_timeout() {
-    let (_storage, _log, producer) = open();
+    let (_storage, _log, mut producer) = open();
     let (report, results) = channel();
     let clone = producer.clone();
     let callback = move |_| {
@@ -123,7 +123,7 @@ fn flush_appends_to_other_partitions_while_another_thread_blocks_in_one() {
         started.recv_timeout(WATCHDOG).unwrap();
         producer.send("t", Record::new("older")).unwrap();
         producer.send("other", Record::new("newer")).unwrap();
-        scope.spawn(|| producer.flush().unwrap());
+        scope.spawn(|| producer.clone().flush().unwrap());
         let other = log.partition(("other", 0)).unwrap();
         wait_until("the other partition has its record", || other.log_end_offset() == Offset(1));
         drop(blocker);

@@ -109,7 +109,7 @@ fn heap_is_bounded_while_a_peer_is_slow_or_down() {
     isolated(|| {
         for fault in sample([Fault::Slow, Fault::Down]) {
             with_fault(fault, |healthy, _| {
-                let producer = healthy.producer().buffer_memory(4 << 20).open().unwrap();
+                let mut producer = healthy.producer().buffer_memory(4 << 20).open().unwrap();
                 let value = "v".repeat(256 << 10);
                 let before = heap::process_bytes();
                 // The records total 128 MiB.

@@ -81,7 +81,7 @@ fn read_records(consumer: &mut Consumer, count: u32) {
 }
 
 fn assert_sending_uses_bounded_memory(log: &Log) {
-    let producer = log.producer().buffer_memory(BUFFER_MEMORY).open().unwrap();
+    let mut producer = log.producer().buffer_memory(BUFFER_MEMORY).open().unwrap();
     let value = vec![7; RECORD_BYTES];
     let before = heap::process_bytes();
     for index in 0..RECORDS {

@@ -101,7 +101,7 @@ impl Workspace {
         let workspace = Self::new();
         let log = workspace.open();
         log.create_topic("orders", TopicConfig::new().retention(Retention::forever())).unwrap();
-        let producer = log.producer().open().unwrap();
+        let mut producer = log.producer().open().unwrap();
         for index in 0..count {
             producer.send("orders", Record::new(&format!("value {index}"))).unwrap();
             // With fewer than 100 records, each gets its own batch. Otherwise, flush only before the segment rolls.
