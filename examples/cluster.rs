@@ -50,7 +50,7 @@ fn run() -> AppResult<()> {
     for round in 0..ROUNDS {
         let started = Instant::now();
         for number in acknowledged..acknowledged + RECORDS_PER_ROUND {
-            producer.send(TOPIC, Record::new(&number.to_string()).partition(number % PARTITIONS))?;
+            let _ = producer.send(TOPIC, Record::new(&number.to_string()).partition(number % PARTITIONS))?;
         }
         if round == ROUNDS / 2 {
             // To the other nodes, this is a crash. The records of this round are still in flight.

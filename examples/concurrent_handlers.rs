@@ -68,7 +68,7 @@ async fn run() -> AppResult<()> {
     let producer = log.producer().open()?;
     for number in 0..ORDERS {
         let order = format!("order-{number}");
-        producer.send("orders", Record::new(&order).key(&order))?;
+        let _ = producer.send("orders", Record::new(&order).key(&order))?;
     }
     producer.close()?;
 

@@ -134,7 +134,7 @@ pub(crate) fn publish(directory: &Path) -> AppResult<Totals> {
     let producer = log.producer().open()?;
     let mut totals = Totals::new();
     for line in text.lines() {
-        producer.send("flights", Record::new(line))?;
+        let _ = producer.send("flights", Record::new(line))?;
         add_flight(&mut totals, &serde_json::from_str(line)?)?;
     }
     producer.close()?;

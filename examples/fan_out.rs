@@ -129,7 +129,7 @@ impl Simulation {
         self.clock.advance(STEP);
         for _ in 0..PRODUCED_PER_STEP {
             let account = format!("account-{}", self.published % ACCOUNTS);
-            self.producer.send(TOPIC, Record::new(&self.published.to_string()).key(&account))?;
+            let _ = self.producer.send(TOPIC, Record::new(&self.published.to_string()).key(&account))?;
             self.published += 1;
         }
         self.producer.flush()?;

@@ -88,7 +88,7 @@ fn publish(log: &Log, path: &str) -> AppResult<State> {
             serde_json::from_str(line).map_err(|error| format!("{path}, line {number}: {error}"))?;
         // A compacted topic rejects records without a key.
         let Some(tail) = flight["tail"].as_str() else { continue };
-        producer.send(TOPIC, Record::new(line).key(tail))?;
+        let _ = producer.send(TOPIC, Record::new(line).key(tail))?;
         state.apply(tail, Some(line));
     }
     producer.close()?; // Fails unless every record is acknowledged.

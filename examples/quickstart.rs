@@ -66,7 +66,7 @@ fn run(path: &str) -> AppResult<()> {
             record = record.key(tail);
             sent.entry(tail.clone().into_bytes()).or_default().push(line.to_string());
         }
-        producer.send("flights", record)?;
+        let _ = producer.send("flights", record)?;
     }
     producer.close()?; // Retries until the new leaders have committed every record.
 

@@ -88,7 +88,7 @@ fn publish(log: &Log, path: &str) -> AppResult<usize> {
         let flight: serde_json::Value =
             serde_json::from_str(line).map_err(|error| format!("{path}, line {number}: {error}"))?;
         let tail = flight["tail"].as_str().unwrap_or("unknown");
-        producer.send(TOPIC, Record::new(line).key(tail))?;
+        let _ = producer.send(TOPIC, Record::new(line).key(tail))?;
         count += 1;
     }
     producer.close()?; // Fails unless every record is acknowledged.

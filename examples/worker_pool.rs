@@ -191,7 +191,7 @@ impl Pool {
     fn publish(&mut self, count: usize) -> AppResult<()> {
         for _ in 0..count {
             let customer = format!("customer-{}", self.published % CUSTOMERS);
-            self.producer.send(TOPIC, Record::new(&self.published.to_string()).key(&customer))?;
+            let _ = self.producer.send(TOPIC, Record::new(&self.published.to_string()).key(&customer))?;
             self.published += 1;
         }
         self.producer.flush()?;

@@ -39,7 +39,7 @@ pub(crate) fn send_pipelined(log: &Log, source: &mut RecordSource, records: usiz
     let started = Instant::now();
     for _ in 0..records / BATCH_RECORDS {
         for record in next_batch(source) {
-            producer.send(TOPIC, record)?;
+            let _ = producer.send(TOPIC, record)?;
         }
     }
     producer.flush()?;

@@ -35,7 +35,7 @@ pub(crate) fn create_filled_log(directory: &Path, records: usize) -> Result<Log>
     for index in 0..records {
         // Switch partitions every 100 records.
         let partition = u32::try_from(index / 100).unwrap_or(0) % PARTITIONS;
-        producer.send(TOPIC, Record::new(source.next_record()).partition(partition))?;
+        let _ = producer.send(TOPIC, Record::new(source.next_record()).partition(partition))?;
     }
     producer.close()?;
     Ok(log)
@@ -114,7 +114,7 @@ pub(crate) fn commits_async(operations: usize) -> Result<Duration> {
     let log = &nodes.logs[0];
     let mut producer = log.producer().open()?;
     for _ in 0..operations {
-        producer.send(TOPIC, Record::new("x"))?;
+        let _ = producer.send(TOPIC, Record::new("x"))?;
         producer.flush()?;
     }
     let mut consumer = log.consumer(GROUP).subscribe([TOPIC]).max_bytes(1).open()?;

@@ -39,7 +39,7 @@ pub(crate) fn send_and_flush(producer: &Producer, source: &mut RecordSource, rec
     let mut producer = producer.clone();
     let started = Instant::now();
     for _ in 0..records {
-        producer.send(TOPIC, Record::new(source.next_record()))?;
+        let _ = producer.send(TOPIC, Record::new(source.next_record()))?;
     }
     producer.flush()?;
     Ok(started.elapsed())

@@ -61,7 +61,7 @@ pub(crate) fn baseline(rounds: usize) -> Result<Workload> {
         let started = Instant::now();
         for _ in 0..rounds {
             for _ in 0..TASKS {
-                producer.send(TOPIC, Record::new(&VALUE))?;
+                let _ = producer.send(TOPIC, Record::new(&VALUE))?;
             }
             producer.flush()?;
         }

@@ -119,7 +119,7 @@ impl Drop for Nodes {
 pub fn send_to_each(producer: &Producer, partitions: u32, value: &[u8]) -> Result<()> {
     let mut producer = producer.clone();
     for partition in 0..partitions {
-        producer.send(TOPIC, Record::new(value).partition(partition))?;
+        let _ = producer.send(TOPIC, Record::new(value).partition(partition))?;
     }
     Ok(producer.flush()?)
 }
@@ -128,7 +128,7 @@ pub fn send_to_each(producer: &Producer, partitions: u32, value: &[u8]) -> Resul
 pub fn send_keyed(producer: &Producer, count: u64, value: &[u8]) -> Result<()> {
     let mut producer = producer.clone();
     for key in 0..count {
-        producer.send(TOPIC, Record::new(value).key(&key.to_be_bytes()))?;
+        let _ = producer.send(TOPIC, Record::new(value).key(&key.to_be_bytes()))?;
     }
     Ok(producer.flush()?)
 }

@@ -181,7 +181,7 @@ impl fmt::Debug for ReaderBuilder {
 /// # let directory = tempfile::tempdir()?;
 /// # let log = Log::open(directory.path().join("data"))?;
 /// # log.ensure_topic("orders", TopicConfig::new().partitions(4))?;
-/// # log.producer().open()?.send("orders", Record::new("placed").key("customer-7"))?;
+/// # let _ = log.producer().open()?.send("orders", Record::new("placed").key("customer-7"))?;
 /// let mut reader = log.reader().topics(["orders"]).open()?;
 /// loop {
 ///     let records = reader.poll(Duration::from_secs(1))?;

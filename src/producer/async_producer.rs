@@ -78,7 +78,7 @@ impl AsyncProducer {
     }
 
     /// Adds a record to its partition's open batch, like [`Producer::send`], and returns a future for its
-    /// acknowledgement.
+    /// acknowledgement. Await both to know that the record is stored: `producer.send(topic, record).await?.await?`.
     ///
     /// The future of `send` itself normally completes on its first poll. If [buffer
     /// memory](ProducerBuilder::buffer_memory) is exhausted, or the network is behind with the record's partition, it
@@ -222,9 +222,13 @@ impl AsyncProducer {
 /// The first poll flushes the record's batch without waiting for [`linger`](ProducerBuilder::linger). Concurrent
 /// futures share one sync.
 ///
+/// The record can still fail, so the compiler warns if this future is unused. Await it, or pass it to [`drop`] if a
+/// later [`flush`](AsyncProducer::flush) reports the failure.
+///
 /// # Cancellation safety
 ///
 /// The record is sent whether or not this future is polled, so it can be dropped at any time.
+#[must_use = "the record is not stored yet, and may still fail; await this too, or drop it and call `flush`"]
 pub struct DeliveryFuture {
     delivery: Delivery,
     /// Set by the first poll that finds no result.

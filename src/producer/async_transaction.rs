@@ -6,12 +6,15 @@
 
 use std::fmt;
 use std::mem::ManuallyDrop;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
 use crossbeam_channel::{Receiver, bounded};
 
 use super::Producer;
 use super::async_producer::{AsyncProducer, DeliveryFuture};
+use super::delivery::RecordMetadata;
 #[cfg(doc)]
 use super::transaction::Transaction;
 use super::transaction::{CommitFailure, TransactionalProducer, TransactionalProducerBuilder, is_fenced_or_aborted};
@@ -125,7 +128,7 @@ impl AsyncTransaction<'_> {
     /// # Cancellation safety
     ///
     /// If the future is dropped before it completes, the record is not sent, and the transaction can still commit.
-    pub async fn send(&self, topic: &str, record: Record<'_>) -> Result<DeliveryFuture> {
+    pub async fn send(&self, topic: &str, record: Record<'_>) -> Result<TransactionDeliveryFuture> {
         let AsyncTransactionalProducer { producer, txn_manager, thread } = &*self.producer;
         let result = match txn_manager.check_not_failed() {
             Ok(()) => txn_manager.fail_on_error(producer.send(topic, record).await),
@@ -135,7 +138,7 @@ impl AsyncTransaction<'_> {
             Err(error) if is_fenced_or_aborted(&error) => {
                 thread.call(|owner| Err(owner.explain_send_error(error))).await
             }
-            result => result,
+            result => result.map(TransactionDeliveryFuture),
         }
     }
 
@@ -209,5 +212,19 @@ impl Drop for AsyncTransaction<'_> {
                 drop(transaction);
             });
         }
+    }
+}
+
+/// The [`DeliveryFuture`] of a record in an [`AsyncTransaction`].
+///
+/// It can be ignored without a warning, because the commit fails if the record does.
+#[derive(Debug)]
+pub struct TransactionDeliveryFuture(DeliveryFuture);
+
+impl Future for TransactionDeliveryFuture {
+    type Output = Result<RecordMetadata>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.0).poll(context)
     }
 }

@@ -1,6 +1,7 @@
 //! Tracks the result of a sent record.
 
 use std::fmt;
+use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,8 +26,12 @@ pub struct RecordMetadata {
 
 /// A handle to the result of a send, like the future returned by Kafka's `send`.
 ///
+/// The record can still fail, so the compiler warns if a delivery is unused. Call [`Self::wait`], or discard the
+/// delivery with `let _ =` if a later [`flush`](super::Producer::flush) reports the failure.
+///
 /// Dropping it does not cancel the send. It always resolves to [`RecordMetadata`] or an error, even if the producer or
 /// log is closed or the topic is deleted.
+#[must_use = "the record is not stored yet, and may still fail; call `wait`, or discard this and call `flush`"]
 pub struct Delivery {
     batch: Arc<BatchCompletion>,
     /// The index of the record in its batch.
@@ -140,5 +145,36 @@ impl fmt::Debug for Delivery {
             .field("index", &self.index)
             .field("result", &self.batch.result())
             .finish_non_exhaustive()
+    }
+}
+
+/// The [`Delivery`] of a record in a [`Transaction`](super::Transaction).
+///
+/// It can be ignored without a warning, because the commit fails if the record does.
+#[derive(Debug)]
+pub struct TransactionDelivery(pub(super) Delivery);
+
+impl TransactionDelivery {
+    /// Blocks until the record is written, like [`Delivery::wait`]. The transaction can still be aborted afterwards.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Delivery::wait`]. The transaction can then only be aborted.
+    pub fn wait(self) -> Result<RecordMetadata> {
+        self.0.wait()
+    }
+}
+
+impl Deref for TransactionDelivery {
+    type Target = Delivery;
+
+    fn deref(&self) -> &Delivery {
+        &self.0
+    }
+}
+
+impl From<TransactionDelivery> for Delivery {
+    fn from(delivery: TransactionDelivery) -> Self {
+        delivery.0
     }
 }

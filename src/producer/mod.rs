@@ -81,9 +81,9 @@ pub use appender::{Appender, AppenderBuilder};
 #[cfg(feature = "async")]
 pub use async_producer::{AsyncProducer, DeliveryFuture};
 #[cfg(feature = "async")]
-pub use async_transaction::{AsyncTransaction, AsyncTransactionalProducer};
+pub use async_transaction::{AsyncTransaction, AsyncTransactionalProducer, TransactionDeliveryFuture};
 pub use builder::{BufferFullPolicy, ProducerBuilder};
-pub use delivery::{Delivery, RecordMetadata};
+pub use delivery::{Delivery, RecordMetadata, TransactionDelivery};
 pub use partitioner::{DefaultPartitioner, KeySpreadPartitioner, Partitioner, PartitionerContext};
 pub(crate) use transaction::CommitFailure;
 pub use transaction::{Transaction, TransactionalProducer, TransactionalProducerBuilder};
@@ -122,10 +122,10 @@ use transaction_manager::TransactionManager;
 /// let metadata = producer.send("orders", Record::new("placed").key("customer-7"))?.wait()?;
 /// println!("stored in partition {} at offset {}", metadata.partition, metadata.offset);
 ///
-/// // Send many records, then wait for all of them.
+/// // Send many records, and discard their deliveries. The flush waits for all of them.
 /// for amount in 1..=100 {
 ///     let value = format!("{{\"amount\":{amount}}}");
-///     producer.send("orders", Record::new(&value).key("customer-7"))?;
+///     let _ = producer.send("orders", Record::new(&value).key("customer-7"))?;
 /// }
 /// producer.flush()?;
 /// producer.close()?;
@@ -197,7 +197,8 @@ impl Producer {
         })
     }
 
-    /// Adds a record to its partition's open batch, and appends the batch if it is full.
+    /// Adds a record to its partition's open batch, and appends the batch if it is full. `Ok` means only that the
+    /// record was accepted. The [`Delivery`] or a [flush](Self::flush) tells whether it was stored.
     ///
     /// A batch that is not full is appended when its linger time expires, or earlier by [`Delivery::wait`] or
     /// [`Self::flush`]. A record without a timestamp gets the current time.
@@ -328,7 +329,7 @@ impl Producer {
     /// fn store(shared: &Producer, orders: &[&str]) -> taffrail::Result<()> {
     ///     let mut producer = shared.clone();
     ///     for order in orders {
-    ///         producer.send("orders", Record::new(*order))?;
+    ///         let _ = producer.send("orders", Record::new(*order))?;
     ///     }
     ///     producer.flush()
     /// }

@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::builder::ProducerBuilder;
-use super::delivery::{Delivery, RecordMetadata};
+use super::delivery::{RecordMetadata, TransactionDelivery};
 use super::partition_queue::PartitionQueue;
 use super::partitioner::Partitioner;
 use super::standalone_sender::{StandaloneSender, SyncOutcome};
@@ -590,14 +590,14 @@ impl Transaction<'_> {
     /// Sends a record as part of the transaction, like [`Producer::send`].
     ///
     /// The record is written when its batch is full, its delivery is waited on, or the transaction commits.
-    /// Read-committed consumers see it only after the commit.
+    /// Read-committed consumers see it only after the commit, which fails if the record does.
     ///
     /// # Errors
     ///
     /// Returns the same errors as [`Producer::send`], or [`Error::TransactionAbortable`] if the transaction has already
     /// failed. After any error, the transaction can only be aborted.
-    pub fn send<'r>(&self, topic: &str, record: impl Borrow<Record<'r>>) -> Result<Delivery> {
-        self.producer.send_in_transaction(|producer| producer.send(topic, record))
+    pub fn send<'r>(&self, topic: &str, record: impl Borrow<Record<'r>>) -> Result<TransactionDelivery> {
+        self.producer.send_in_transaction(|producer| producer.send(topic, record)).map(TransactionDelivery)
     }
 
     /// Sends a record as part of the transaction, like [`Producer::send_with_callback`].

@@ -103,7 +103,7 @@ impl Clients {
         let producer = self.context.log.producer().open().unwrap();
         for partition in 0..PARTITIONS {
             self.context.recorder.record(Event::Sending { partition, id: END_RECORD_ID });
-            producer.send(INPUT, Record::new(&format!("{END_RECORD_ID} 0")).partition(partition)).unwrap();
+            let _ = producer.send(INPUT, Record::new(&format!("{END_RECORD_ID} 0")).partition(partition)).unwrap();
         }
         producer.close().unwrap();
     }

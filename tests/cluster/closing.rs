@@ -19,7 +19,7 @@ fn start(voters: &[u32]) -> TestCluster {
 fn sending_producer(log: &Log, partition: u32) -> Producer {
     let producer = log.producer().open().unwrap();
     for value in ["a", "b"] {
-        producer.send("t", Record::new(value).partition(partition)).unwrap();
+        let _ = producer.send("t", Record::new(value).partition(partition)).unwrap();
     }
     producer
 }
@@ -63,7 +63,7 @@ fn last_node_closes_soon_and_reports_what_is_unfinished() {
             for _ in 0..3 {
                 reports.push((sending_producer(&log, 0).close(), "2 records for t-0"));
             }
-            appender.append(&[Record::new("d")]).unwrap();
+            let _ = appender.append(&[Record::new("d")]).unwrap();
             drop((appender, transaction, monitor));
             transactional.close().unwrap();
             reports.push((log.close(), "1 record for t-1"));
@@ -127,7 +127,7 @@ fn slow_close_is_not_cut_short_even_without_a_controller() {
         cluster.kill(0);
         cluster.limit_bandwidth(4, leader, Some(20_000));
         for _ in 0..150 {
-            producer.try_send("t", Record::new(&"v".repeat(9000)).partition(1)).unwrap();
+            let _ = producer.try_send("t", Record::new(&"v".repeat(9000)).partition(1)).unwrap();
         }
         let start = cluster.now();
         close(cluster.log(4), producer).unwrap();

@@ -49,7 +49,7 @@ fn elect_replica_with_full_disk(cluster: &TestCluster) {
     let mut producer = cluster.log(0).producer().open().unwrap();
     producer.send("full", Record::new("a")).unwrap().wait().unwrap();
     cluster.block(leader, followers[1]);
-    producer.send("full", Record::new("b")).unwrap();
+    let _ = producer.send("full", Record::new("b")).unwrap();
     cluster.run_for(SECOND);
     let disk = cluster.storage(followers[0]);
     disk.fail_when(|operation| {

@@ -224,7 +224,7 @@ fn blocked_reads_on_every_thread_for_old_records_delay_no_slow_write() {
     cluster.logs[CLIENT].create_topic("long-history", config).unwrap();
     let mut producer = cluster.producer(CLIENT);
     for index in 0..THREADS + 15 {
-        producer.send("long-history", Record::new("a").partition(index)).unwrap();
+        let _ = producer.send("long-history", Record::new("a").partition(index)).unwrap();
     }
     producer.flush().unwrap();
     // After this time, the records count as old.
@@ -261,7 +261,7 @@ fn blocked_sync_of_one_partition_delays_no_sync_of_another() {
     let blockade = cluster.block_topic("stuck", &[leader], HookPoint::BeforeSync);
     // Each append requests another sync.
     for (end, producer) in (2..).zip(&producers) {
-        producer.send("stuck", Record::new("a")).unwrap();
+        let _ = producer.send("stuck", Record::new("a")).unwrap();
         wait_until(|| replica.log_end_offset() == Offset(end) && blockade.blocked.load(Ordering::SeqCst) > 0);
     }
     blockade.outlast(1, || write(&cluster.producer(CLIENT), "synced"));
@@ -278,7 +278,7 @@ fn blocked_syncs_on_all_flush_threads_stop_no_other_partition() {
     }
     let blockade = cluster.block_topic("stuck", &[1], HookPoint::BeforeSync);
     for index in 0..2 {
-        producer.send("stuck", Record::new("a").partition(index)).unwrap();
+        let _ = producer.send("stuck", Record::new("a").partition(index)).unwrap();
         wait_until(|| blockade.blocked.load(Ordering::SeqCst) > index as usize);
     }
     blockade.outlast(2, || {

@@ -49,7 +49,7 @@ fn time(cluster: &TestCluster, work: impl FnOnce()) -> Duration {
 fn write(producer: &Producer, partitions: u32, count: u32, value: &[u8]) {
     let mut producer = producer.clone();
     for index in 0..count {
-        producer.send("t", Record::new(value).partition(index % partitions)).unwrap();
+        let _ = producer.send("t", Record::new(value).partition(index % partitions)).unwrap();
     }
     producer.flush().unwrap();
 }
@@ -85,7 +85,7 @@ fn fill_links(narrow_nodes: &[u32], megabits: u64, partitions: u32, nodes: &[u32
     let mut count = 0;
     while cluster.now().since(start) < 10 * SECOND {
         for producer in &producers {
-            producer.send("t", Record::new(VALUE).partition(count % partitions)).unwrap();
+            let _ = producer.send("t", Record::new(VALUE).partition(count % partitions)).unwrap();
         }
         count += 1;
         assert!(count as usize * nodes.len() < 6_000, "the producers are not limited by the links");
@@ -154,7 +154,7 @@ fn backlog_for_a_dead_leader_does_not_delay_other_partitions() {
     write(&producer, 3, 3, VALUE);
     cluster.kill(cluster.leader("t", 0));
     for _ in 0..500 {
-        producer.try_send("t", Record::new(VALUE).partition(0)).unwrap();
+        let _ = producer.try_send("t", Record::new(VALUE).partition(0)).unwrap();
     }
     assert_eq!(time(&cluster, || drop(producer.send("t", Record::new(VALUE).partition(1)).unwrap())), Duration::ZERO);
     producer.flush().unwrap();

@@ -109,7 +109,7 @@ fn distant_follower_joins_the_isr_under_continuous_load() {
     cluster.limit_bandwidth(1, 3, Some(100_000));
     cluster.restart(3);
     for _ in 0..2_000 {
-        producer.send("t", Record::new("a")).unwrap();
+        let _ = producer.send("t", Record::new("a")).unwrap();
         cluster.run_for(Duration::from_millis(2));
         if cluster.isr("t", 0) == [1, 2, 3] {
             return;

@@ -376,9 +376,9 @@ fn open_batch_waits_only_briefly_for_a_stalled_batch() {
         cluster.run_for(Duration::from_millis(millis));
         cluster.values(leader, TOPIC, 0).concat()
     };
-    send(&producer, "b");
+    let _ = send(&producer, "b");
     assert_eq!(stored_after(1), "ab");
-    send(&producer, "c");
+    let _ = send(&producer, "c");
     assert_eq!(stored_after(4), "ab");
     assert_eq!(stored_after(2), "abc");
 }
@@ -392,7 +392,7 @@ fn only_the_default_batch_size_grows() {
         // Another producer shows the node that its links are fast.
         let mut other = cluster.log(leader).producer().open().unwrap();
         for _ in 0..400 {
-            send(&other, &value);
+            let _ = send(&other, &value);
         }
         other.flush().unwrap();
         let mut builder = cluster.log(leader).producer();
@@ -403,7 +403,7 @@ fn only_the_default_batch_size_grows() {
         produce(&producer, "a");
         cluster.pause(follower);
         for _ in 0..120 {
-            send(&producer, &value);
+            let _ = send(&producer, &value);
         }
         assert_eq!(cluster.values(leader, TOPIC, 0).len(), 401 + records_in_flight);
     }
@@ -547,7 +547,7 @@ fn abort_fails_queued_batches_and_commit_waits_for_them() {
         transaction.commit().unwrap();
         assert!(committed.iter().all(|delivery| delivery.try_wait().is_some()));
         assert_eq!(
-            offsets(committed.into()),
+            offsets(committed.map(Delivery::from).into()),
             (7..15).collect::<Vec<_>>(),
             "six records and a marker should precede them"
         );
@@ -626,7 +626,7 @@ fn send_stops_waiting_for_memory_when_its_node_fails() {
     let builder = unbatched(&cluster, 3 - leader).buffer_memory(100);
     let mut producer = builder.buffer_full_policy(BufferFullPolicy::Block(Duration::MAX)).open().unwrap();
     cluster.kill(leader);
-    send(&producer, "a");
+    let _ = send(&producer, "a");
     // Restoring the controller from a backup rolls its metadata back. The producer's node detects that and fails.
     cluster.restore(0, backup);
     cluster.restart(0);

@@ -178,9 +178,9 @@ fn failed_replica_that_is_moved_away_and_back_before_it_is_reported_rejoins_the_
     let storage = cluster.storage(3);
     storage.fail_from(storage.operation_count(), Fault::Io);
     let producer = cluster.log(0).producer().linger(Duration::ZERO).open().unwrap();
-    producer.send("other", Record::new("fails first")).unwrap();
+    let _ = producer.send("other", Record::new("fails first")).unwrap();
     cluster.run_until("the first failure is reported", || !cluster.isr("other", 0).contains(&3));
-    producer.send("t", Record::new("fails second")).unwrap();
+    let _ = producer.send("t", Record::new("fails second")).unwrap();
     cluster.run_for(SECOND / 10);
 
     cluster.log(0).cluster().unwrap().reassign(&plan(&[1, 2, 4])).unwrap();

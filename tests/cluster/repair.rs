@@ -206,7 +206,7 @@ fn lose_first_segment(log_start: u64) -> TestCluster {
     let mut producer = cluster.log(0).producer().open().unwrap();
     for batch in values().chunks(3) {
         for value in batch {
-            producer.send("t", Record::new(value)).unwrap();
+            let _ = producer.send("t", Record::new(value)).unwrap();
         }
         producer.flush().unwrap();
     }

@@ -145,7 +145,7 @@ fn conflict_fails_all_appends_of_a_shared_batch() {
 fn delivery_timeout_runs_while_an_awaited_batch_stays_open() {
     let cluster = start_with_offline_partition();
     let producer = cluster.log(0).producer().linger(Duration::MAX).delivery_timeout(SECOND).open().unwrap();
-    begin_wait(send(&producer, 0));
+    let _ = begin_wait(send(&producer, 0));
     cluster.run_for(SECOND / 2);
     let sent_at = cluster.now();
     assert_eq!(send(&producer, 0).wait().unwrap_err().kind(), ErrorKind::Retriable);
@@ -177,7 +177,7 @@ fn queued_records_reserve_memory_in_proportion_to_their_size() {
         let mut producer = cluster.log(0).producer().buffer_memory(memory).open().unwrap();
         cluster.block(0, 1);
         for index in 0..RECORDS {
-            begin_wait(send(&producer, index % partitions));
+            let _ = begin_wait(send(&producer, index % partitions));
         }
         cluster.heal();
         producer.flush().unwrap();
@@ -200,7 +200,7 @@ fn batches_do_not_linger_for_an_offline_partition() {
     let cluster = start_with_offline_partition();
     let producer = cluster.log(0).producer().open().unwrap();
     send(&producer, 1).wait().unwrap();
-    send(&producer, 0);
+    let _ = send(&producer, 0);
     cluster.run_for(SECOND);
     let delivery = send(&producer, 1);
     // A round trip takes 2 ms.

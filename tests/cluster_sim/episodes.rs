@@ -127,7 +127,7 @@ impl Episodes {
         for _ in 0..rng.between(1, 3) {
             self.cluster.run_for(millis(rng.below(1_000)));
             let (topic, index) = rng.pick(&PARTITIONS);
-            self.producer.send(topic, Record::new("a").partition(index)).unwrap();
+            let _ = self.producer.send(topic, Record::new("a").partition(index)).unwrap();
             self.cluster.run_for(millis(rng.below(10)));
             self.pause_for(&paused, length);
         }

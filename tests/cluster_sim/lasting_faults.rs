@@ -10,7 +10,7 @@ use std::time::Duration;
 use taffrail::clock::MonotonicTime;
 use taffrail::storage::Storage;
 use taffrail::types::IsolationLevel::ReadUncommitted;
-use taffrail::{Error, Offset};
+use taffrail::{Delivery, Error, Offset};
 
 use crate::model::{Damage, Process};
 use crate::plan::{EVENTS, LastingFault, LastingFaultKind, PartitionId, Plan, USER_PARTITIONS, millis};
@@ -212,7 +212,7 @@ fn write(world: &World, rng: &mut Rng, process: &Process, partition: PartitionId
     let producer = world.success(process, format_args!("round opens a producer"), opened)?;
     let sender = (rng.next_seed(), None);
     let (id, sent) = world.send(rng, partition, sender, &|topic, record| producer.send(topic, record));
-    let result = sent.and_then(taffrail::producer::Delivery::wait);
+    let result = sent.and_then(Delivery::wait);
     let metadata = world.success(process, format_args!("round writes record {id} to {partition:?}"), result)?;
     world.model.lock().history.on_acknowledged(id, metadata.offset);
     Some(metadata.offset)
@@ -247,7 +247,8 @@ fn commit_transaction(world: &World, rng: &mut Rng, process: &Process) -> Option
     let id = world.model.lock().history.begin(Vec::new());
     let sender = (rng.next_seed(), Some(id));
     for partition in USER_PARTITIONS {
-        let (record, sent) = world.send(rng, partition, sender, &|topic, record| transaction.send(topic, record));
+        let (record, sent) =
+            world.send(rng, partition, sender, &|topic, record| transaction.send(topic, record).map(Delivery::from));
         world.success(process, format_args!("transaction {id} sends record {record}"), sent.map(drop))?;
     }
     world.model.lock().history.request_commit(id);

@@ -182,7 +182,7 @@ fn run(seed: u64) {
     for _ in 0..other_batches {
         let mut other = cluster.log(0).producer().open().unwrap();
         for _ in 0..BATCH_RECORDS {
-            other.send(EVENTS, Record::new("other").key("other")).unwrap();
+            let _ = other.send(EVENTS, Record::new("other").key("other")).unwrap();
         }
         other.flush().unwrap();
     }

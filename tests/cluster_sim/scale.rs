@@ -97,7 +97,7 @@ fn start(nodes: u32) -> TestCluster {
 fn write_to_all(cluster: &TestCluster, partitions: u32, value: &str) {
     let mut producer = cluster.log(0).producer().batch_size(200).open().unwrap();
     for partition in 0..partitions {
-        producer.send(EVENTS, Record::new(value).partition(partition)).unwrap();
+        let _ = producer.send(EVENTS, Record::new(value).partition(partition)).unwrap();
     }
     producer.flush().unwrap();
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use taffrail::consumer::ConsumerTransaction;
-use taffrail::producer::{Transaction, TransactionalProducer};
+use taffrail::producer::{Delivery, Transaction, TransactionalProducer};
 use taffrail::types::IsolationLevel::ReadCommitted;
 use taffrail::{Consumer, Error, Offset, Record, Result};
 
@@ -162,7 +162,8 @@ impl Session {
         let id = world.model.lock().history.begin(inputs.clone());
         world.log(format_args!("transaction {id} has {:?} and the inputs {inputs:?}", transaction.output().identity()));
         for partition in world.pick_partitions(rng) {
-            let send_in_transaction = |topic: &str, record: Record<'_>| transaction.output().send(topic, record);
+            let send_in_transaction =
+                |topic: &str, record: Record<'_>| transaction.output().send(topic, record).map(Delivery::from);
             let (record, sent) = world.send(rng, partition, (self.id, Some(id)), &send_in_transaction);
             let result = sent.and_then(|delivery| {
                 if rng.one_in(3) {

@@ -253,7 +253,7 @@ impl<'a> History<'a> {
         self.model.transactions.push(Outcome::Aborted);
         for _ in 0..self.rng.u32(1..=3) {
             let record = self.generate(Some(index))?;
-            self.send(record, Acks::All, |topic, record| transaction.send(topic, record))?;
+            self.send(record, Acks::All, |topic, record| transaction.send(topic, record).map(Delivery::from))?;
         }
         let interleaved = weighted(&mut self.rng, &[(2, Step::Send), (1, Step::Roll), (1, Step::Compact)]);
         self.take(interleaved)?;

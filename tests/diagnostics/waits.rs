@@ -84,13 +84,13 @@ fn stalled_send_names_the_small_isr_and_then_the_election() {
 
 #[test]
 fn stalled_send_names_the_narrow_link() {
-    let (cluster, producer) = cluster_with_orders(1);
+    let (cluster, mut producer) = cluster_with_orders(1);
     let leader = cluster.leader("orders", 0);
     cluster.limit_bandwidth(0, leader, Some(50_000));
     let events = events_of(CLUSTER, || {
         let value = [0; 1000];
         for _ in 0..300 {
-            producer.send("orders", Record::new(&value)).unwrap();
+            let _ = producer.send("orders", Record::new(&value)).unwrap();
         }
         producer.flush().unwrap();
     });
@@ -206,7 +206,7 @@ fn healthy_cluster_logs_nothing_while_idle_or_under_load() {
     let mut work = |rounds| {
         for _ in 0..rounds {
             for key in ["a", "b", "c", "d", "e", "f"] {
-                producer.send("orders", Record::new("placed").key(key)).unwrap();
+                let _ = producer.send("orders", Record::new("placed").key(key)).unwrap();
             }
             for _ in 0..2 {
                 let transaction = transactional.begin().unwrap();

@@ -40,7 +40,7 @@ fn append_everywhere(log: &Log, count: u32) -> Vec<Partition> {
 fn write_everywhere(log: &Log, count: u32) {
     let mut producer = log.producer().open().unwrap();
     for index in 0..count {
-        producer.send("t", Record::new("v").partition(index)).unwrap();
+        let _ = producer.send("t", Record::new("v").partition(index)).unwrap();
     }
     producer.flush().unwrap();
 }
@@ -216,7 +216,7 @@ fn flush_does_not_wait_for_records_that_are_sent_during_its_syncs() {
     let other_handler = producer.clone();
     storage.set_non_reentrant_hook(HookPoint::AfterSync, move |path| {
         if path.starts_with("/log/t-0") {
-            other_handler.send("t", Record::new("later").partition(1)).unwrap();
+            let _ = other_handler.send("t", Record::new("later").partition(1)).unwrap();
         }
     });
     producer.flush().unwrap();

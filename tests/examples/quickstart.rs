@@ -212,7 +212,7 @@ fn publish(producer: &Producer, flights: &[Flight]) {
         if let Some(tail) = &flight.tail {
             record = record.key(tail);
         }
-        producer.send(TOPIC, record).unwrap();
+        let _ = producer.send(TOPIC, record).unwrap();
     }
 }
 

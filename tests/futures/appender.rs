@@ -13,7 +13,7 @@ fn writer_takes_over_replays_and_trims(fixture: &Fixture) {
     let log = &fixture.log;
     block_on(async {
         let mut old = log.appender(wal).open_async().await?;
-        old.append(&[Record::new("a")]).await?;
+        drop(old.append(&[Record::new("a")]).await?);
         old.append(&[Record::new("b")]).await?.await?;
         let mut new = log.appender(wal).open_async().await?;
         assert!(matches!(old.append(&[Record::new("x")]).await?.await, Err(Error::AppendConflict { .. })));

@@ -29,12 +29,12 @@ fn dropped_producer_futures_lose_no_accepted_record(fixture: &Fixture) {
         let producer = block_on(builder.open_async()).unwrap();
         let send = |value, partition| block_on(producer.send(&topic, Record::new(value).partition(partition))).unwrap();
 
-        send("other partition", 1);
+        drop(send("other partition", 1));
         let accepted = run_until(point, producer.send(&topic, Record::new("send").partition(0))).map(Result::unwrap);
         let delivered = run_until(point, send("delivery", 0)).map(Result::unwrap);
-        send("flush", 0);
+        drop(send("flush", 0));
         let flushed = run_until(point, producer.clone().flush()).map(Result::unwrap);
-        send("close", 0);
+        drop(send("close", 0));
         let closed = run_until(point, producer.close()).map(Result::unwrap);
 
         let expected = &["send", "delivery", "flush", "close"][usize::from(accepted.is_none())..];
@@ -53,7 +53,7 @@ fn dropped_flush_loses_no_failure() {
         let mut producer = block_on(log.producer().idempotent(false).open_async()).unwrap();
         block_on(producer.try_send("t", Record::new("durable")).unwrap()).unwrap();
         storage.fail_when(|operation| (operation.kind == OperationKind::Sync).then_some(Fault::SyncFailure));
-        producer.try_send("t", Record::new("lost")).unwrap();
+        drop(producer.try_send("t", Record::new("lost")).unwrap());
         let result = run_until(point, producer.flush());
         let has_completed = result.is_some();
         assert!(result.unwrap_or_else(|| block_on(producer.flush())).is_err(), "{point:?}");

@@ -33,7 +33,7 @@ fn last_node_gives_up_and_reports_what_is_unfinished() {
     drop(logs);
 
     let delivery = producer.try_send("t", Record::new("b")).unwrap();
-    blocking.send("t", Record::new("c")).unwrap();
+    let _ = blocking.send("t", Record::new("c")).unwrap();
     for result in [block_on(consumer.close()), block_on(producer.close()), log.close()] {
         let error = result.unwrap_err().to_string();
         assert!(error.contains("before closing"), "{error}");

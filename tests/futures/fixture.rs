@@ -135,7 +135,7 @@ impl Fixture {
         let topic = self.create_topic(1);
         let producer = self.log.producer().open().unwrap();
         for index in 0..count {
-            producer.send(&topic, Record::new(&index.to_string())).unwrap();
+            let _ = producer.send(&topic, Record::new(&index.to_string())).unwrap();
         }
         producer.close().unwrap();
         topic

@@ -104,7 +104,7 @@ fn unawaited_record_is_written_when_its_linger_time_expires(fixture: &Fixture) {
     block_on(async {
         let producer = fixture.log.producer().linger(Duration::from_millis(1)).open_async().await.unwrap();
         let mut reader = fixture.log.reader().topics([&topic]).open_async().await.unwrap();
-        producer.send(&topic, Record::new("a")).await.unwrap();
+        drop(producer.send(&topic, Record::new("a")).await.unwrap());
         assert_eq!(reader.recv().await.unwrap().value_str(), Some("a"));
     });
 }
@@ -115,7 +115,7 @@ fn lingering_batches_are_flushed_to_free_memory(fixture: &Fixture) {
     block_on(async {
         let producer = builder.buffer_full_policy(BufferFullPolicy::Block(HOUR)).open_async().await.unwrap();
         for index in 0..12 {
-            producer.send(&topic, Record::new("a").partition(index % 4)).await.unwrap();
+            drop(producer.send(&topic, Record::new("a").partition(index % 4)).await.unwrap());
         }
         producer.close().await.unwrap();
     });
@@ -142,7 +142,7 @@ fn futures_do_not_block_while_the_disk_is_stalled(fixture: &Fixture) {
     assert!(poll_once(&mut first).is_none());
     wait_until("a sync stalls", || fixture.started_syncs() > syncs_before);
     for _ in 1..100 {
-        poll_once(producer.send(&topic, Record::new("a"))).unwrap().unwrap();
+        drop(poll_once(producer.send(&topic, Record::new("a"))).unwrap().unwrap());
         poll_once(transaction.send(&input, Record::new(&[b'a'; 1000]))).unwrap().unwrap();
     }
     assert!(poll_once(producer.flush()).is_none());
@@ -250,7 +250,7 @@ fn send_follows_topic_changes(fixture: &Fixture) {
     log.delete_topic(&topic).unwrap();
     assert!(matches!(block_on(producer.send(&topic, Record::new("b"))), Err(Error::UnknownTopic { .. })));
     log.create_topic(&topic, TopicConfig::new()).unwrap();
-    block_on(producer.send(&topic, Record::new("c"))).unwrap();
+    drop(block_on(producer.send(&topic, Record::new("c"))).unwrap());
     assert!(matches!(block_on(lost), Err(Error::UnknownTopic { .. })));
     assert!(matches!(block_on(producer.close()), Err(Error::UnknownTopic { .. })));
     assert_eq!(fixture.values(&topic), ["c"]);
@@ -268,6 +268,29 @@ fn every_task_learns_of_its_own_failure(fixture: &Fixture) {
         closed.close().await.unwrap_err();
         second.flush().await.expect("a handle should report a failure only once");
     });
+}
+
+/// This test fails to compile if a statement that looks finished gets no warning, or one in a transaction gets one.
+#[test]
+#[deny(unused_must_use, unfulfilled_lint_expectations)]
+fn single_await_is_a_warning_except_in_a_transaction() -> taffrail::Result<()> {
+    let fixture = Fixture::standalone();
+    let topic = fixture.create_topic(1);
+    block_on(async {
+        let mut appender = fixture.log.appender((&topic, 0)).open_async().await?;
+        let producer = fixture.log.producer().open_async().await?;
+        #[expect(unused_must_use)]
+        appender.append(&[Record::new("a")]).await?;
+        #[expect(unused_must_use)]
+        producer.send(&topic, Record::new("b")).await?;
+        #[expect(unused_must_use)]
+        producer.try_send(&topic, Record::new("c"))?;
+
+        let mut transactional = fixture.log.transactional_producer("id").open_async().await?;
+        let transaction = transactional.begin().await?;
+        transaction.send(&topic, Record::new("d")).await?;
+        transaction.commit().await
+    })
 }
 
 #[test]

@@ -87,7 +87,7 @@ fn fetch_at_the_end_waits_for_max_wait(mode: Mode) {
 
     // Nothing flushes this record before the fetch starts to wait.
     let producer = fixture.log.producer().linger(max_wait).open().unwrap();
-    producer.send("t", Record::new("late")).unwrap();
+    let _ = producer.send("t", Record::new("late")).unwrap();
     let start = fixture.clock.monotonic();
     assert_eq!(fetch(&fixture.log, Offset(1), DEFAULTS.max_wait(100 * max_wait)).unwrap(), (vec![1], 2));
     assert!(fixture.clock.monotonic().since(start) < 4 * max_wait);

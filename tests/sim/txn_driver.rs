@@ -116,7 +116,8 @@ async fn run_transaction(transaction: Transaction<'_>, mailbox: &Mailbox) {
     loop {
         match mailbox.next_request().await {
             Request::Send(outgoing) => {
-                mailbox.respond(Response::Send(transaction.send(outgoing.topic, outgoing.record())));
+                let sent = transaction.send(outgoing.topic, outgoing.record());
+                mailbox.respond(Response::Send(sent.map(Delivery::from)));
             }
             Request::Commit => return mailbox.respond(Response::End(transaction.commit())),
             Request::Abort => return mailbox.respond(Response::End(transaction.abort())),
@@ -133,7 +134,8 @@ async fn run_consumer_transaction(mut transaction: ConsumerTransaction<'_>, mail
     loop {
         match mailbox.next_request().await {
             Request::Send(outgoing) => {
-                mailbox.respond(Response::Send(transaction.send(outgoing.topic, outgoing.record())));
+                let sent = transaction.send(outgoing.topic, outgoing.record());
+                mailbox.respond(Response::Send(sent.map(Delivery::from)));
             }
             Request::Poll => mailbox.respond(Response::Poll(transaction.poll(Duration::ZERO))),
             Request::Commit => return mailbox.respond(Response::End(transaction.commit())),

@@ -127,7 +127,7 @@ fn rejects_changes_and_applies_no_retention() {
     // A transaction ends although the partition accepts no marker.
     let mut transactional = replica.transactional_producer("id").open().unwrap();
     let transaction = transactional.begin().unwrap();
-    assert!(transaction.send(TOPIC, Record::new("0")).and_then(taffrail::Delivery::wait).is_err());
+    assert!(transaction.send(TOPIC, Record::new("0")).and_then(taffrail::producer::TransactionDelivery::wait).is_err());
     transaction.abort().unwrap();
     fixture.run(&replica, 40);
     assert_eq!(background_problems(&replica), []);

@@ -167,7 +167,7 @@ fn write_mixed(log: &Log, rounds: u64, now: Timestamp) {
                 let mut record =
                     || Record::new(&value).timestamp(Timestamp(now.0 + random.i64(0..20) + 5 * round.cast_signed()));
                 for _ in 0..3 {
-                    producer.send(topic, record()).unwrap();
+                    let _ = producer.send(topic, record()).unwrap();
                 }
                 producer.flush().unwrap();
                 transaction.send(topic, record()).unwrap().wait().unwrap();

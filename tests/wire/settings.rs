@@ -87,7 +87,7 @@ fn enabling_deletion_keeps_the_retention_of_a_compacted_topic() {
     let producer = broker.log.producer().open().unwrap();
     for key in 0..100 {
         let key = key.to_string();
-        producer.send("t", Record::new("v").key(&key).timestamp(Timestamp(NOW.0 - 30 * DAY_MS))).unwrap();
+        let _ = producer.send("t", Record::new("v").key(&key).timestamp(Timestamp(NOW.0 - 30 * DAY_MS))).unwrap();
     }
     producer.close().unwrap();
 
@@ -404,7 +404,7 @@ fn jitter_shortens_each_segment_differently() {
         let mut times = Vec::new();
         for time in 0..64 {
             let segments = partition.stats().segments;
-            producer.send("t", Record::new("v").partition(index).timestamp(Timestamp(NOW.0 + time))).unwrap();
+            let _ = producer.send("t", Record::new("v").partition(index).timestamp(Timestamp(NOW.0 + time))).unwrap();
             producer.flush().unwrap();
             if partition.stats().segments > segments {
                 times.push(time);

@@ -61,7 +61,7 @@ pub(super) fn writes(arguments: &Arguments) -> Result<()> {
         arguments.repeat("wait", least, || Ok(producer.send(TOPIC, record())?.wait()?))?;
         arguments.repeat("flush", least, || {
             let mut producer = producer.clone();
-            producer.send(TOPIC, record())?;
+            let _ = producer.send(TOPIC, record())?;
             Ok(producer.flush()?)
         })?;
         let open = || Ok(log.producer().open()?);

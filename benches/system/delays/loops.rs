@@ -73,7 +73,7 @@ fn publish(producer: &Producer, events: u32, start: Instant, interval: Duration)
     let mut producer = producer.clone();
     for number in 0..events {
         thread::sleep((interval * number).saturating_sub(start.elapsed()));
-        producer.send(TOPIC, Record::new(&VALUE).key(&number.to_be_bytes()))?;
+        let _ = producer.send(TOPIC, Record::new(&VALUE).key(&number.to_be_bytes()))?;
     }
     Ok(producer.flush()?)
 }

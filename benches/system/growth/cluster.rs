@@ -22,7 +22,7 @@ pub(crate) fn replica_lag(_directory: &Path, records: u32) -> Result<Costs> {
     let mut producer = leader.producer().open()?;
     let mut catch_up = |is_cold: bool| -> Result<f64> {
         for _ in 0..records {
-            producer.send(TOPIC, Record::new(&[0; 1024]))?;
+            let _ = producer.send(TOPIC, Record::new(&[0; 1024]))?;
         }
         producer.flush()?;
         if is_cold {

@@ -48,7 +48,7 @@ pub(crate) fn run() -> Result<()> {
 fn write(producer: &Producer, count: u32) -> Result<()> {
     let mut producer = producer.clone();
     for index in 0..count {
-        producer.send("history", Record::new(&[7; 1024]).partition(index % HISTORY_PARTITIONS))?;
+        let _ = producer.send("history", Record::new(&[7; 1024]).partition(index % HISTORY_PARTITIONS))?;
     }
     Ok(producer.flush()?)
 }

@@ -165,7 +165,7 @@ impl Driver {
 /// Sends an event whose key is its send time.
 pub(super) fn send_timed(producer: &Producer, value: &[u8], send_time: Duration) -> Result<()> {
     let key = u64::try_from(send_time.as_nanos())?.to_be_bytes();
-    producer.send(TOPIC, Record::new(value).key(&key))?;
+    let _ = producer.send(TOPIC, Record::new(value).key(&key))?;
     Ok(())
 }
 

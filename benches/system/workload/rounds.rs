@@ -75,7 +75,7 @@ fn measure(setup: Setup, partitions: u32, run: Run) -> Result<f64> {
     let mut run_rounds = |rounds| -> Result<()> {
         for _ in 0..rounds {
             for partition in 0..partitions {
-                producer.send(TOPIC, Record::new(&[7; EVENT_BYTES]).key("key").partition(partition))?;
+                let _ = producer.send(TOPIC, Record::new(&[7; EVENT_BYTES]).key("key").partition(partition))?;
             }
             producer.flush()?;
             let mut received = 0;

@@ -154,9 +154,9 @@ impl Appender {
     /// Appends `records` atomically, and returns the delivery of the last one. [`Record::partition`] is ignored.
     ///
     /// You can append again without waiting. The records are written only if all earlier ones were, so it is enough to
-    /// wait for the last delivery. Appends that cannot be sent at once share a batch, and succeed or fail together. The
-    /// records of one call are always in the same batch. Threads can share an appender through a mutex, and should wait
-    /// for their deliveries after unlocking it.
+    /// wait for the last delivery, and to discard the others with `let _ =`. Appends that cannot be sent at once share
+    /// a batch, and succeed or fail together. The records of one call are always in the same batch. Threads can share
+    /// an appender through a mutex, and should wait for their deliveries after unlocking it.
     ///
     /// A failed delivery ends the appender. After [`Error::AppendConflict`], neither that batch nor a later one was
     /// written. [`Delivery::wait`] lists the other errors, some of which leave the outcome unknown. To learn it, take

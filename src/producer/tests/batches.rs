@@ -55,7 +55,7 @@ fn oversized_record_gets_own_batch_in_order() {
     let mut producer = fixture.builder().batch_size(200).linger(HOUR).open().unwrap();
     let large = "L".repeat(1000);
     for value in ["a", "b", large.as_str(), "c"] {
-        producer.send("orders", Record::new(value)).unwrap();
+        let _ = producer.send("orders", Record::new(value)).unwrap();
     }
     assert_eq!(records_per_batch(fixture.partition(0)), [2, 1]);
     producer.flush().unwrap();

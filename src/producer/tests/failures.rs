@@ -55,7 +55,7 @@ fn send_rejects_invalid_records() {
             Error::Other(OtherError::InvalidTimestamp { timestamp: Timestamp(found), .. }) if found == time
         ));
     }
-    producer.send("orders", record().timestamp(Timestamp(super::START.0 + 60_000))).unwrap();
+    let _ = producer.send("orders", record().timestamp(Timestamp(super::START.0 + 60_000))).unwrap();
 }
 
 #[test]
@@ -70,8 +70,8 @@ fn record_size_limit_is_exact() {
     let error = expect_rejected(&producer, &Record::new(&oversized));
     assert!(matches!(error, Error::BatchTooLarge { size: found, limit } if limit == size && found == size + 1));
     for _ in 0..20 {
-        send(&producer, "v");
-        send(&producer, &value);
+        let _ = send(&producer, "v");
+        let _ = send(&producer, &value);
     }
     producer.flush().unwrap();
 }
@@ -112,7 +112,7 @@ fn partly_failed_flush_is_not_retriable() {
     for flush in flushes {
         let fixture = Fixture::unsynced(1);
         let producer = fixture.lingering_producer();
-        send(&producer, "written");
+        let _ = send(&producer, "written");
         producer.accumulator.flush_open_batches();
         let failed = send(&producer, "failed");
         fixture.storage.fail_when(|operation| (operation.kind == OperationKind::Write).then_some(Fault::NoSpace));

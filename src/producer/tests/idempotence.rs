@@ -23,7 +23,7 @@ fn batch_sequences(partition: &Partition) -> Vec<(Option<i64>, Option<i32>, u32)
 fn send_batch(producer: &Producer, records: u32, value: &str) -> Result<(), Error> {
     let mut producer = producer.clone();
     for _ in 0..records {
-        producer.send("orders", Record::new(value).partition(0))?;
+        let _ = producer.send("orders", Record::new(value).partition(0))?;
     }
     producer.flush()
 }
@@ -129,7 +129,7 @@ fn switches_producer_id_after_truncation() {
     let producer = fixture.lingering_producer();
     send_batch(&producer, 1, "a").unwrap();
     for value in ["b", "c"] {
-        producer.send("orders", Record::new(value)).unwrap();
+        let _ = producer.send("orders", Record::new(value)).unwrap();
         producer.accumulator.flush_open_batches();
     }
     let partition = fixture.partition(0);

@@ -32,15 +32,15 @@ fn fail_policy_returns_immediately_without_io() {
     let failing_send = |record| failing.send("orders", record);
     for send in [&try_send as &dyn Fn(Record<'static>) -> _, &failing_send] {
         for partition in [0, 1, 0] {
-            send(record_for(partition)).unwrap();
+            let _ = send(record_for(partition)).unwrap();
         }
         let operations = fixture.storage.operation_count();
         assert!(matches!(send(record_for(2)), Err(Error::BufferExhausted { limit: 200 })));
         assert_eq!((fixture.storage.operation_count(), fixture.record_counts()), (operations, vec![0, 0, 0]));
-        send(record_for(1)).unwrap();
+        let _ = send(record_for(1)).unwrap();
     }
     failing.flush().unwrap();
-    failing_send(record_for(2)).unwrap();
+    let _ = failing.send("orders", record_for(2)).unwrap();
 }
 
 #[test]
@@ -48,15 +48,15 @@ fn block_policy_flushes_oldest_batches_first() {
     let fixture = Fixture::unsynced(4);
     let producer = small_producer(&fixture, BufferFullPolicy::Block(Duration::ZERO));
     for partition in [1, 0, 1, 2] {
-        producer.send("orders", record_for(partition)).unwrap();
+        let _ = producer.send("orders", record_for(partition)).unwrap();
         fixture.clock.advance(Duration::from_millis(1));
     }
     assert_eq!(fixture.record_counts(), [0, 2, 0, 0]);
-    producer.send("orders", record_for(3)).unwrap();
+    let _ = producer.send("orders", record_for(3)).unwrap();
     assert_eq!(fixture.record_counts(), [1, 2, 0, 0]);
     // This record needs the memory of both open batches.
     let large = "L".repeat(120);
-    producer.send("orders", Record::new(&large).partition(3)).unwrap();
+    let _ = producer.send("orders", Record::new(&large).partition(3)).unwrap();
     assert_eq!(fixture.record_counts(), [1, 2, 1, 2]);
     assert_eq!(producer.accumulator.memory_used(), 0);
 }
@@ -139,7 +139,7 @@ fn block_policy_reclaims_batch_opened_while_waiting() {
         let route = producer.metadata.route("orders").unwrap();
         let queue = route.queue(0).unwrap();
         assert!(queue.push(&record_for(0), START, Compression::None, &mut buffer).is_ok());
-        blocked.join().unwrap().unwrap();
+        let _ = blocked.join().unwrap().unwrap();
     });
     assert!(SystemClock.monotonic().since(started) < timeout / 2, "the sender should be woken before its timeout");
     assert_eq!(fixture.record_counts(), [1, 0]);
@@ -152,7 +152,7 @@ fn small_buffer_serves_many_partitions() {
     let mut producer = small_producer(&fixture, BufferFullPolicy::Block(Duration::ZERO));
     for count in 0..1000_u32 {
         let value = count.to_string();
-        producer.send("orders", Record::new(&value).partition(count * 7 % 20)).unwrap();
+        let _ = producer.send("orders", Record::new(&value).partition(count * 7 % 20)).unwrap();
         assert!(producer.accumulator.memory_used() <= 200);
         fixture.clock.advance(Duration::from_millis(1));
     }
@@ -170,15 +170,15 @@ fn buffer_capacity_is_capped_by_topic_limit() {
     fixture.create_topic("refunds", 2, 1, &unsynced_config().max_message_bytes(2000));
     let builder = fixture.builder().batch_size(1 << 30).buffer_memory(1 << 30).linger(HOUR);
     let mut producer = builder.buffer_full_policy(BufferFullPolicy::Fail).open().unwrap();
-    producer.send("orders", record_for(0)).unwrap();
+    let _ = producer.send("orders", record_for(0)).unwrap();
     assert_eq!(producer.accumulator.memory_used(), 1000);
-    producer.send("refunds", record_for(0)).unwrap();
+    let _ = producer.send("refunds", record_for(0)).unwrap();
     assert_eq!(producer.accumulator.memory_used(), 3000);
     // Raising the topic's limit does not enlarge a batch that is already open.
     fixture.partition(0).set_config(unsynced_config().max_message_bytes(5000)).unwrap();
     let value = "v".repeat(100);
     for _ in 0..100 {
-        producer.send("orders", Record::new(&value)).unwrap();
+        let _ = producer.send("orders", Record::new(&value)).unwrap();
     }
     producer.flush().unwrap();
     let sizes = records_per_batch(fixture.partition(0));

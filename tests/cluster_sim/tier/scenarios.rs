@@ -131,7 +131,7 @@ impl Scenario {
             }
             let is_aborted = self.rng.one_in(2);
             let transaction = producer.begin().unwrap();
-            self.send(is_aborted, &|record| transaction.send(EVENTS, record));
+            self.send(is_aborted, &|record| transaction.send(EVENTS, record).map(Delivery::from));
             transactions.push((transaction, is_aborted));
         }
         for (step, (transaction, is_aborted)) in (2..).zip(transactions) {
@@ -153,7 +153,7 @@ impl Scenario {
         }
         // The coordinator now forgets the outcome of the first transaction, so that only the tier has it.
         let transaction = producers[0].begin().unwrap();
-        self.send(/* is aborted */ true, &|record| transaction.send(EVENTS, record));
+        self.send(/* is aborted */ true, &|record| transaction.send(EVENTS, record).map(Delivery::from));
         transaction.abort().unwrap();
     }
 

@@ -164,7 +164,7 @@ fn transactional_offset_commits_do_not_fill_the_quota() {
         let log = open(&disk, SMALL_QUOTA, policy);
         let mut writer = log.producer().linger(DAY).delivery_timeout(2 * DAY).open().unwrap();
         for _ in 0..149 {
-            writer.send("user", Record::new("v")).unwrap();
+            let _ = writer.send("user", Record::new("v")).unwrap();
         }
         writer.flush().unwrap();
         let mut consumer = log.consumer("g").subscribe(["user"]).max_poll_records(1).open().unwrap();

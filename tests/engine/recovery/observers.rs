@@ -485,7 +485,7 @@ fn corrupt_epoch_of_a_partly_deleted_batch_is_reported() {
     let (storage, log) = empty_log(CleanupPolicy::Delete);
     let mut producer = log.producer().linger(std::time::Duration::from_secs(60)).open().unwrap();
     for _ in 0..2 {
-        producer.send("t", Record::new("value")).unwrap();
+        let _ = producer.send("t", Record::new("value")).unwrap();
     }
     producer.flush().unwrap();
     log.partition(("t", 0)).unwrap().delete_records(Some(Offset(1))).unwrap();

@@ -61,7 +61,7 @@ fn journal_is_as_private_as_each_of_its_partitions() {
     let mut write_to_first = |count| {
         for _ in 0..5 {
             for partition in 0..count {
-                producer.send("t", Record::new(SECRET).partition(partition)).unwrap();
+                let _ = producer.send("t", Record::new(SECRET).partition(partition)).unwrap();
             }
             producer.flush().unwrap();
         }

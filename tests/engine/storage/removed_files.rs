@@ -163,7 +163,7 @@ fn removed_journal_is_not_used_again() {
     let mut write_rounds = || {
         for _ in 0..5 {
             for partition in 0..4 {
-                producer.send("t", Record::new("v").partition(partition)).unwrap();
+                let _ = producer.send("t", Record::new("v").partition(partition)).unwrap();
             }
             producer.flush().unwrap();
         }

@@ -110,7 +110,7 @@ fn reader_receives_produced_records_in_order(mode: Mode) {
     let mut producer = log.producer().open().unwrap();
     let metadata = producer.send("orders", Record::new("first").key("k")).unwrap().wait().unwrap();
     for index in 0..1000 {
-        producer.send("orders", Record::new(&format!("{index}")).key("k")).unwrap();
+        let _ = producer.send("orders", Record::new(&format!("{index}")).key("k")).unwrap();
     }
     producer.flush().unwrap();
     let mut reader = log.reader().topics(["orders"]).open().unwrap();

@@ -24,7 +24,7 @@ fn last_async_commit_wins_across_epoch_changes() {
     log.create_topic("t", TopicConfig::new().partitions(2)).unwrap();
     let mut producer = log.producer().open().unwrap();
     for index in 0..200 {
-        producer.send("t", Record::new("v").partition(index % 2)).unwrap();
+        let _ = producer.send("t", Record::new("v").partition(index % 2)).unwrap();
     }
     producer.flush().unwrap();
     let shutdown = Arc::new(AtomicBool::new(false));

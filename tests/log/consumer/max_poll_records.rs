@@ -33,7 +33,7 @@ local_and_remote!(
 fn send_batch(fixture: &ClientFixture, partition: u32, count: u64, compression: Compression) {
     let producer = fixture.log.producer().linger(Duration::from_secs(60)).compression(compression).open().unwrap();
     for index in 0..count {
-        producer.send("t", Record::new(&format!("{index:03}")).partition(partition)).unwrap();
+        let _ = producer.send("t", Record::new(&format!("{index:03}")).partition(partition)).unwrap();
     }
     producer.close().unwrap();
 }

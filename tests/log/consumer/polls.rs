@@ -25,7 +25,7 @@ const LONG: Duration = Duration::from_secs(10);
 fn send_many(fixture: &ClientFixture, partition: u32, count: usize, bytes: usize) {
     let producer = fixture.log.producer().linger(Duration::from_secs(60)).open().unwrap();
     for _ in 0..count {
-        producer.send("t", Record::new(vec![0; bytes]).partition(partition)).unwrap();
+        let _ = producer.send("t", Record::new(vec![0; bytes]).partition(partition)).unwrap();
     }
     producer.close().unwrap();
 }

@@ -183,7 +183,7 @@ fn record_that_is_never_finished_stops_its_partition_and_is_reported(mode: Mode)
     let fixture = ClientFixture::with_topic(mode, "t", 1);
     let mut producer = fixture.log.producer().open().unwrap();
     for _ in 0..11_000 {
-        producer.send("t", Record::new("")).unwrap();
+        let _ = producer.send("t", Record::new("")).unwrap();
     }
     producer.flush().unwrap();
     let mut consumer = fixture.member("t").max_poll_interval(Duration::from_secs(60)).open().unwrap();

@@ -295,7 +295,7 @@ fn all_records_are_processed_under_member_churn() {
         let sequence = sequences.entry(key).or_default();
         *sequence += 1;
         let record = format!("{key}:{sequence}:{record_id}");
-        producer.send(TOPIC, Record::new(&record).key(&format!("key-{key}"))).unwrap();
+        let _ = producer.send(TOPIC, Record::new(&record).key(&format!("key-{key}"))).unwrap();
         if record_id >= next_change {
             next_change += records / changes + 1;
             if record_id > 0 {

@@ -60,10 +60,10 @@ fn batch_is_appended_when_linger_expires(mode: Mode) {
     let unit = if fixture.is_remote() { HOUR } else { MS };
     let producer = fixture.builder().linger(5 * unit).open().unwrap();
     let send = |partition| producer.send("orders", Record::new("a").partition(partition)).unwrap();
-    send(0);
+    let _ = send(0);
     fixture.clock.advance(3 * unit);
-    send(0);
-    send(1);
+    let _ = send(0);
+    let _ = send(1);
     fixture.advance(unit);
     assert_eq!(fixture.record_counts(), [0, 0]);
     fixture.advance(unit);
@@ -91,7 +91,7 @@ fn batch_size_limit_is_exact(mode: Mode) {
         let fixture = Fixture::unsynced(mode, 1);
         let mut producer = fixture.builder().batch_size(bytes).linger(HOUR).open().unwrap();
         for _ in 0..6 {
-            producer.send("orders", Record::new(&value)).unwrap();
+            let _ = producer.send("orders", Record::new(&value)).unwrap();
         }
         if bytes == three_records {
             assert_eq!(fixture.record_counts(), [6], "a full batch should be appended immediately");
@@ -209,7 +209,7 @@ fn records_are_stored_once_and_in_order_with_any_acks(mode: Mode) {
         let values: Vec<_> =
             (0..100).map(|index| index.to_string().repeat(if index % 10 == 0 { 500 } else { 9 })).collect();
         for value in &values {
-            producer.send("orders", Record::new(value)).unwrap();
+            let _ = producer.send("orders", Record::new(value)).unwrap();
         }
         producer.close().unwrap();
         assert_eq!(fixture.values(0), values, "{acks:?}, idempotent: {idempotent}");

@@ -32,7 +32,7 @@ fn blocked_send_flushes_lingering_batches(mode: Mode) {
     let values: Vec<_> = (0..20).map(|index| index.to_string()).collect();
     for value in &values {
         for partition in 0..5 {
-            producer.send("orders", Record::new(value).partition(partition)).unwrap();
+            let _ = producer.send("orders", Record::new(value).partition(partition)).unwrap();
         }
     }
     producer.flush().unwrap();
@@ -46,7 +46,7 @@ fn max_unsynced_batches(configure: fn(ProducerBuilder) -> ProducerBuilder) -> u6
     let producer = configure(fixture.builder().batch_size(1).max_unsynced_bytes(limit)).open().unwrap();
     let mut max_unsynced = 0;
     for sent in 1..=100 {
-        producer.send("orders", Record::new("v").partition(sent % 5)).unwrap();
+        let _ = producer.send("orders", Record::new("v").partition(sent % 5)).unwrap();
         let synced: u64 = fixture.partitions("orders").iter().map(|partition| partition.synced_offset().0).sum();
         max_unsynced = max_unsynced.max(u64::from(sent) - synced);
     }

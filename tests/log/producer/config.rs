@@ -42,7 +42,7 @@ fn seed_makes_partitioning_reproducible(mode: Mode) {
         let mut producer = fixture.builder().seed(seed).batch_size(100).open().unwrap();
         let value = "v".repeat(60);
         for _ in 0..50 {
-            producer.send("orders", Record::new(&value)).unwrap();
+            let _ = producer.send("orders", Record::new(&value)).unwrap();
         }
         producer.flush().unwrap();
         fixture.record_counts()

@@ -44,7 +44,7 @@ fn send_enforces_exact_topic_limits(mode: Mode) {
     ));
     assert!(matches!(error(record().key("kk")), Error::BatchTooLarge { .. }));
     assert!(matches!(error(Record::new("a")), Error::Other(OtherError::NullKey { .. })));
-    producer.send("orders", record().timestamp(Timestamp(latest))).unwrap();
+    let _ = producer.send("orders", record().timestamp(Timestamp(latest))).unwrap();
     producer.flush().unwrap();
     assert_eq!(fixture.record_counts(), [1]);
 }
@@ -134,4 +134,24 @@ fn reported_failure_does_not_fail_later_records(mode: Mode) {
         let _delivery = send(&producer, "stored");
         producer.flush().unwrap();
     }
+}
+
+/// This test fails to compile if a statement that looks finished gets no warning, or one in a transaction gets one.
+#[test]
+#[deny(unused_must_use, unfulfilled_lint_expectations)]
+fn ignored_delivery_is_a_warning_except_in_a_transaction() -> taffrail::Result<()> {
+    let fixture = Fixture::unsynced(Mode::Local, 1);
+    let mut appender = fixture.log.appender(("orders", 0)).open()?;
+    let producer = fixture.lingering_producer();
+    #[expect(unused_must_use)]
+    appender.append(&[Record::new("a")])?;
+    #[expect(unused_must_use)]
+    producer.send("orders", Record::new("b"))?;
+    #[expect(unused_must_use)]
+    producer.try_send("orders", Record::new("c"))?;
+
+    let mut transactional = fixture.log.transactional_producer("id").open()?;
+    let transaction = transactional.begin()?;
+    transaction.send("orders", Record::new("d"))?;
+    transaction.commit()
 }

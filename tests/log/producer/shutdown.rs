@@ -25,7 +25,7 @@ fn close_waits_until_durable(mode: Mode) {
     let partitions = fixture.partitions("orders");
     let producer = fixture.lingering_producer();
     for partition in 0..3 {
-        producer.send("orders", Record::new("a").partition(partition)).unwrap();
+        let _ = producer.send("orders", Record::new("a").partition(partition)).unwrap();
     }
     producer.close().unwrap();
     assert!(partitions.iter().all(|partition| partition.synced_offset().0 == 1));
@@ -34,7 +34,7 @@ fn close_waits_until_durable(mode: Mode) {
 fn close_reports_failure(mode: Mode) {
     let fixture = Fixture::unsynced(mode, 1);
     let producer = fixture.lingering_producer();
-    producer.send("orders", Record::new("a")).unwrap();
+    let _ = producer.send("orders", Record::new("a")).unwrap();
     for storage in fixture.replica_storages("orders", 0) {
         storage.fail_when(|operation| (operation.kind == OperationKind::Write).then_some(Fault::NoSpace));
     }
@@ -76,7 +76,7 @@ fn closing_the_log_reports_a_failure_that_nobody_has_seen() {
 fn closing_the_log_reports_a_batch_that_it_cannot_append() {
     let fixture = Fixture::unsynced(Mode::Local, 1);
     let producer = fixture.lingering_producer();
-    producer.send("orders", Record::new(&"v".repeat(2000))).unwrap();
+    let _ = producer.send("orders", Record::new(&"v".repeat(2000))).unwrap();
     let config = fixture.log.describe_topic("orders").unwrap().config;
     fixture.log.set_topic_config("orders", config.max_message_bytes(1024)).unwrap();
     // Every clone learns of the failure, not only the one that closes the log.

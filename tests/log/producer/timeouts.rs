@@ -59,7 +59,7 @@ fn send_times_out_while_the_sync_of_its_backlog_blocks() {
     let builder = log.producer().batch_size(1).max_unsynced_bytes(0);
     let mut producer = builder.buffer_full_policy(BufferFullPolicy::Block(MOMENT)).open().unwrap();
     let (blocker, _started) = block_syncs(&storage, || Ok(()));
-    producer.send("t", Record::new("a")).unwrap();
+    let _ = producer.send("t", Record::new("a")).unwrap();
     assert!(matches!(producer.send("t", Record::new("b")), Err(Error::BufferExhausted { .. })));
     drop(blocker);
     producer.flush().unwrap();
@@ -83,7 +83,7 @@ fn repeated_waits_time_out_while_an_append_blocks() {
 fn sync_failure_after_a_timeout_is_reported_to_the_next_flush() {
     let (storage, _log, mut producer) = open();
     let (blocker, _started) = block_syncs(&storage, || Err(io::Error::other("injected")));
-    producer.send("t", Record::new("a")).unwrap();
+    let _ = producer.send("t", Record::new("a")).unwrap();
     assert!(producer.flush_timeout(MOMENT).is_none());
     drop(blocker);
     let result = producer.flush_timeout(WATCHDOG);
@@ -121,8 +121,8 @@ fn flush_appends_to_other_partitions_while_another_thread_blocks_in_one() {
     std::thread::scope(|scope| {
         scope.spawn(|| producer.send("t", Record::new("blocked")).unwrap().wait().unwrap());
         started.recv_timeout(WATCHDOG).unwrap();
-        producer.send("t", Record::new("older")).unwrap();
-        producer.send("other", Record::new("newer")).unwrap();
+        let _ = producer.send("t", Record::new("older")).unwrap();
+        let _ = producer.send("other", Record::new("newer")).unwrap();
         scope.spawn(|| producer.clone().flush().unwrap());
         let other = log.partition(("other", 0)).unwrap();
         wait_until("the other partition has its record", || other.log_end_offset() == Offset(1));

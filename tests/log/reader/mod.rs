@@ -20,7 +20,7 @@ use crate::support::consumers::OnePartition as _;
 fn append(fixture: &ClientFixture, topic: &str, partition: u32, count: u64) {
     let producer = fixture.log.producer().linger(Duration::from_secs(60)).open().unwrap();
     for _ in 0..count {
-        producer.send(topic, Record::new("value").key("key").partition(partition)).unwrap();
+        let _ = producer.send(topic, Record::new("value").key("key").partition(partition)).unwrap();
     }
     producer.close().unwrap();
 }

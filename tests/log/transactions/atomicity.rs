@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use taffrail::config::{CorruptionPolicy, Durability};
-use taffrail::producer::{Transaction, TransactionalProducer};
+use taffrail::producer::{Transaction, TransactionDelivery, TransactionalProducer};
 use taffrail::record::{BatchHeader, EndTxnMarker, TransactionResult, TransactionVersion};
 use taffrail::storage::{Fault, MemoryStorage, Operation, OperationKind};
 use taffrail::testkit::{LogTestExt as _, OtherError};
@@ -387,8 +387,7 @@ fn zombie_cannot_write_to_recreated_topic(mode: Mode) {
             fixture.log.delete_topic("orders").unwrap();
             let config = TopicConfig::new().partitions(2).durability(Durability::Sync);
             fixture.log.create_topic("orders", config).unwrap();
-            let sent =
-                transaction.send("orders", Record::new("y").partition(0)).and_then(taffrail::producer::Delivery::wait);
+            let sent = transaction.send("orders", Record::new("y").partition(0)).and_then(TransactionDelivery::wait);
             assert!(sent.is_err(), "{sent:?}");
             assert_eq!(fixture.partition("orders", 0).log_end_offset().0, 0);
         });
@@ -405,8 +404,7 @@ fn zombie_cannot_write_after_producer_state_expires(mode: Mode) {
             tick_for(&fixture, 27 * Duration::from_secs(3600));
             let partition = fixture.partition("orders", 0);
             let end = partition.log_end_offset();
-            let sent =
-                transaction.send("orders", Record::new("y").partition(0)).and_then(taffrail::producer::Delivery::wait);
+            let sent = transaction.send("orders", Record::new("y").partition(0)).and_then(TransactionDelivery::wait);
             assert!(sent.is_err(), "{sent:?}");
             assert_eq!((partition.log_end_offset(), partition.last_stable_offset()), (end, end));
         });

@@ -114,7 +114,7 @@ fn heap_is_bounded_while_a_peer_is_slow_or_down() {
                 let before = heap::process_bytes();
                 // The records total 128 MiB.
                 for index in 0..512 {
-                    producer.send("t", Record::new(&value).partition(index % PARTITIONS)).unwrap();
+                    let _ = producer.send("t", Record::new(&value).partition(index % PARTITIONS)).unwrap();
                     let growth = heap::process_bytes().saturating_sub(before);
                     assert!(growth < 32 << 20, "{fault:?}: {growth} bytes after {index} records");
                 }

@@ -85,7 +85,7 @@ fn assert_sending_uses_bounded_memory(log: &Log) {
     let value = vec![7; RECORD_BYTES];
     let before = heap::process_bytes();
     for index in 0..RECORDS {
-        producer.send("t", Record::new(&value).partition(index % PARTITIONS)).unwrap();
+        let _ = producer.send("t", Record::new(&value).partition(index % PARTITIONS)).unwrap();
         let growth = heap::process_bytes().saturating_sub(before);
         assert!(growth <= MAX_HEAP_GROWTH, "the heap grew by {growth} bytes after {index} records");
     }

@@ -104,7 +104,7 @@ impl Writers {
         let counts = counts.collect();
         let producer = self.log.producer().open().unwrap();
         for partition in 0..PARTITIONS {
-            producer.send(self.topic, Record::new(END).partition(partition)).unwrap();
+            let _ = producer.send(self.topic, Record::new(END).partition(partition)).unwrap();
         }
         producer.close().unwrap();
         counts

@@ -16,7 +16,7 @@ fn populated_log(workspace: &Workspace, topic: &str) -> Log {
     for time in [10, 20, 30] {
         for partition in [0, 1] {
             let value = format!("{partition} at {time}");
-            producer.send(topic, Record::new(&value).timestamp(Timestamp(time)).partition(partition)).unwrap();
+            let _ = producer.send(topic, Record::new(&value).timestamp(Timestamp(time)).partition(partition)).unwrap();
         }
     }
     producer.close().unwrap();

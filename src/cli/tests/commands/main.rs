@@ -103,7 +103,7 @@ impl Workspace {
         log.create_topic("orders", TopicConfig::new().retention(Retention::forever())).unwrap();
         let mut producer = log.producer().open().unwrap();
         for index in 0..count {
-            producer.send("orders", Record::new(&format!("value {index}"))).unwrap();
+            let _ = producer.send("orders", Record::new(&format!("value {index}"))).unwrap();
             // With fewer than 100 records, each gets its own batch. Otherwise, flush only before the segment rolls.
             if count < 100 || index + 1 == count / 2 {
                 producer.flush().unwrap();
