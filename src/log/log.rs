@@ -1227,11 +1227,15 @@ impl Log {
     /// does the same, but only logs errors. If records were appended and the log was open for less than a minute, it
     /// also applies retention and the disk quota, and spends up to five seconds on compaction that is due.
     ///
-    /// A node of a cluster first waits for its producers, like [`Producer::close`](crate::Producer::close). Meanwhile,
+    /// The first step is to end the transactions of this log's producers, so that they hide no later records. The close
+    /// waits for commits in progress, aborts all other transactions, and rejects new transactions and producers. A
+    /// transaction that cannot be aborted, for example in an outage, ends when it times out.
+    ///
+    /// A node of a cluster next waits for its producers, like [`Producer::close`](crate::Producer::close). Meanwhile,
     /// its consumers have [`ClusterConfig::shutdown_timeout()`] to leave their groups, without committing.
     ///
     /// It then waits up to four heartbeat intervals for the controller to move its leaderships to other nodes.
-    /// With several voters, the second wait lasts up to two election timeouts if that is longer. If the node is the
+    /// With several voters, this last wait takes up to two election timeouts if that is longer. If the node is the
     /// active controller, it also hands that role over to another voter.
     ///
     /// # Errors

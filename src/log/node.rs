@@ -70,7 +70,7 @@
 //! close lock.
 
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::thread::ThreadId;
 use std::{fmt, mem};
 
@@ -125,6 +125,8 @@ pub(crate) struct Node {
     maintenance: Arc<Maintenance>,
     uploads: Option<Arc<UploadManager>>,
     unseen_failures: UnseenFailures,
+    /// Set when [`Node::close`] starts, which is before the node is marked as closed.
+    closing_reason: OnceLock<CloseReason>,
     /// The time at which the close of a client last gave up waiting for other nodes.
     close_expired_at: Mutex<Option<MonotonicTime>>,
     /// Held for the duration of [`Node::close`], and then keeps its result for later calls. The `ProcessLocal` wrapper
@@ -229,6 +231,7 @@ impl Node {
             maintenance,
             uploads,
             unseen_failures: UnseenFailures::default(),
+            closing_reason: OnceLock::new(),
             close_expired_at: Mutex::new(None),
             close_lock: ProcessLocal::new(Mutex::new(Ok(()))),
             closing_thread: Mutex::new(None),
@@ -291,7 +294,8 @@ impl Node {
         }
     }
 
-    /// Flushes the producers, stops the threads, closes all partitions and writes the clean-shutdown file.
+    /// Ends the producers' transactions, flushes the producers, stops the threads, closes all partitions and writes the
+    /// clean-shutdown file.
     ///
     /// After an error, the remaining partitions are still closed and the directory is unlocked, but the shutdown is not
     /// marked clean. The first error is returned.
@@ -307,6 +311,9 @@ impl Node {
     pub(crate) fn close_with(&self, reason: CloseReason) -> Result<()> {
         self.env.check_not_forked()?;
         let Some(mut close_result) = self.lock_for_close() else { return Ok(()) };
+        self.closing_reason.get_or_init(|| reason);
+        // A commit that includes a consumer's offsets must finish before that consumer leaves its group.
+        self.scheduler.end_transactions();
         if let Some(peers) = self.peers() {
             peers.drain();
         }
@@ -376,6 +383,19 @@ impl Node {
 
     pub(crate) fn check_open(&self) -> Result<()> {
         self.env.check_open()
+    }
+
+    /// Like [`Self::check_open`], but also fails while the node is closing.
+    pub(crate) fn check_not_closing(&self) -> Result<()> {
+        self.check_open()?;
+        match self.closing_reason() {
+            Some(reason) => Err(self.env.client_closed_error(reason)),
+            None => Ok(()),
+        }
+    }
+
+    pub(crate) fn closing_reason(&self) -> Option<CloseReason> {
+        self.closing_reason.get().copied()
     }
 
     pub(crate) fn clock(&self) -> &Arc<dyn Clock> {

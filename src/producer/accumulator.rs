@@ -271,6 +271,26 @@ impl RecordAccumulator {
         race(completed, expired).await
     }
 
+    /// Waits until a close should stop waiting for a transaction to end. An outage of any topic counts, because the
+    /// coordinator may be waiting to write the previous transaction's markers to it.
+    async fn transaction_wait_expired(&self) {
+        let topics = self.context.node.local_topics().snapshot();
+        let names: Vec<_> = topics.values().map(|topic| &*topic.name).collect();
+        let timer = CloseTimer::new(&self.context.node);
+        timer.expired(&names, &|| self.context.acknowledged_batches.load(Ordering::Relaxed)).await;
+    }
+
+    /// Waits until a dropped producer has left nothing for a close of the log to finish. `completion` comes from
+    /// [`Self::send_all`].
+    pub(super) async fn wait_until_finished(&self, completion: impl Future<Output = ()>) {
+        completion.await;
+        if let Some(txn_manager) = &self.context.txn_manager {
+            let executor = self.context.node.scheduler().executor();
+            // After its timeout, the coordinator aborts the transaction by itself.
+            executor.timeout_at(executor.now().after(txn_manager.timeout), txn_manager.unregistered()).await;
+        }
+    }
+
     /// Fails with a description of the records that wait for other nodes, if there are any.
     fn check_no_pending_records(&self) -> Result<()> {
         let mut queues = SortedMap::new();
@@ -339,9 +359,23 @@ impl ScheduledTask for RecordAccumulator {
         self.flush_expired(now);
     }
 
+    fn end_transaction(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let Some(txn_manager) = &self.context.txn_manager else { return };
+            let closed = self.context.closed_error();
+            race(txn_manager.fail_unless_committed(&closed), self.transaction_wait_expired()).await;
+            // If the wait has expired, the abort competes with the commit, and the coordinator accepts only one.
+            txn_manager.record_failure(&closed);
+            txn_manager.end();
+            self.abort_batches();
+            // The first future is ready if no abort is needed, or once the producer's own abort has succeeded.
+            let abort = txn_manager.abort_abandoned(&self.context.node, txn_manager.producer());
+            race(race(txn_manager.unregistered(), abort), self.transaction_wait_expired()).await;
+        })
+    }
+
     fn drain(&self) -> BoxFuture<'_, ()> {
         // A record that was accepted from now on could be cut off, even in a healthy cluster.
-        self.context.is_log_closing.store(true, Ordering::Release);
         self.close();
         let completion = self.send_all();
         Box::pin(async move {

@@ -157,6 +157,7 @@ impl AsyncTransaction<'_> {
         self,
         offsets: TransactionOffsets,
     ) -> Receiver<std::result::Result<(), CommitFailure>> {
+        self.producer.txn_manager.start_commit();
         let (sender, receiver) = bounded(1);
         // The job ends the transaction, so `drop` must not abort it.
         let transaction = ManuallyDrop::new(self);
@@ -179,6 +180,8 @@ impl AsyncTransaction<'_> {
     /// Dropping the future before its first poll aborts the transaction. After that, the commit continues and is still
     /// atomic, but its result is not reported.
     pub async fn commit(self) -> Result<()> {
+        // A close of the log waits for the commit from now on, even while its job is still queued.
+        self.producer.txn_manager.start_commit();
         self.end(|producer| producer.open_transaction().commit()).await
     }
 

@@ -248,13 +248,13 @@ impl ProducerBuilder {
     pub(super) fn open_with_deadline(self, deadline: MonotonicTime) -> Result<Producer> {
         let (node, config) = self.into_validated()?;
         let producer_id = if config.idempotent { Some(node.producer_ids().allocate(deadline)?) } else { None };
-        Ok(Producer::new(node, config, producer_id, None))
+        Producer::new(node, config, producer_id, None)
     }
 
     /// Checks that the configuration is valid and the node is open, and returns both.
     pub(super) fn into_validated(self) -> Result<(Arc<Node>, ProducerConfig)> {
         self.config.validate()?;
-        self.node.check_open()?;
+        self.node.check_not_closing()?;
         Ok((self.node, self.config))
     }
 }

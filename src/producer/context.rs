@@ -1,6 +1,6 @@
 //! State shared by a producer's partition queues: configuration, identity, buffer pool and failures.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -31,8 +31,6 @@ pub(super) struct ProducerContext {
     pub(super) batch_sender: Option<Arc<dyn BatchSender>>,
     /// In a cluster, shows a close that the producer is making progress.
     pub(super) acknowledged_batches: AtomicU64,
-    /// Set when a node of a cluster closes this producer, which it does before it marks itself as closed.
-    pub(super) is_log_closing: AtomicBool,
     /// Set by the first send with a callback, or when an async producer is opened.
     pub(super) thread: OnceLock<ProducerThread>,
     /// In a standalone log, the thread that blocks on the disk for `run_with_timeout`, so that the caller can time out.
@@ -146,7 +144,6 @@ impl ProducerContext {
             buffer_pool: BufferPool::new(config.buffer_memory),
             sync_backlog: SyncBacklog::default(),
             acknowledged_batches: AtomicU64::new(0),
-            is_log_closing: AtomicBool::new(false),
             thread: OnceLock::new(),
             sync_thread: OnceLock::new(),
             failure_count: AtomicU64::new(0),
@@ -232,8 +229,7 @@ impl ProducerContext {
 
     #[cold]
     pub(super) fn closed_error(&self) -> Error {
-        let is_log_closing = self.is_log_closing.load(Ordering::Acquire);
-        let reason = if is_log_closing { CloseReason::LogClosed } else { CloseReason::ProducerClosed };
+        let reason = self.node.closing_reason().unwrap_or(CloseReason::ProducerClosed);
         self.node.env().client_closed_error(reason)
     }
 

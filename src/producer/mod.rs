@@ -162,7 +162,7 @@ impl Producer {
         config: ProducerConfig,
         producer_id: Option<ProducerId>,
         txn_manager: Option<Arc<TransactionManager>>,
-    ) -> Self {
+    ) -> Result<Self> {
         let context = ProducerContext::new(node, config, producer_id, txn_manager);
         let accumulator = RecordAccumulator::new(&context);
         let metadata = Arc::new(ProducerMetadata::new(&accumulator));
@@ -170,9 +170,11 @@ impl Producer {
         let metadata_task: Weak<ProducerMetadata> = Arc::downgrade(&metadata);
         context.node.scheduler().register(linger_task);
         context.node.scheduler().register(metadata_task);
+        // A close that has started before the registration would not finish this producer's records.
+        context.node.check_not_closing()?;
         let close_guard = Arc::new(ProcessLocal::new(CloseGuard(Arc::clone(&accumulator))));
         let failure_cursor = FailureCursor::new(&context);
-        Self { context, accumulator, metadata: ProcessLocal::new(metadata), close_guard, failure_cursor }
+        Ok(Self { context, accumulator, metadata: ProcessLocal::new(metadata), close_guard, failure_cursor })
     }
 
     fn start_thread(node: &Node) -> Result<ClientThread<()>> {
@@ -350,6 +352,19 @@ impl Producer {
     /// retriable error of the batch becomes [`Error::FlushIncomplete`]. Use each record's delivery to decide whether to
     /// send that record again.
     pub fn flush(&mut self) -> Result<()> {
+        let result = self.flush_records();
+        self.wait_for_callbacks();
+        result
+    }
+
+    fn wait_for_callbacks(&self) {
+        if let Some(thread) = self.context.thread.get() {
+            thread.jobs.wait_for_jobs();
+        }
+    }
+
+    /// Like [`Self::flush`], but does not wait for the application's callbacks.
+    fn flush_records(&mut self) -> Result<()> {
         let position = self.failure_cursor.flush_position(&self.context);
         let result = if self.context.sends_in_background() {
             let _caller = self.context.register_waiting_caller();
@@ -359,8 +374,9 @@ impl Producer {
         } else {
             append_and_sync(&self.accumulator, &self.metadata)
         };
-        if let Some(thread) = self.context.thread.get() {
-            thread.jobs.wait_for_jobs();
+        if let Some(thread) = self.context.append_thread() {
+            // Its jobs may fail the batches of a deleted topic, which this flush must report.
+            thread.wait_for_jobs();
         }
         self.context.report_failures(&mut self.failure_cursor, position)?;
         result
@@ -582,13 +598,13 @@ impl Drop for CloseGuard {
         self.0.context.run_blocking(move || {
             accumulator.close();
             let node = Arc::clone(&accumulator.context.node);
-            if accumulator.context.sends_in_background() {
-                // Keep the accumulator registered, so that closing the log drains or fails the remaining batches.
+            let txn_manager = accumulator.context.txn_manager.as_deref();
+            let has_open_transaction = txn_manager.is_some_and(TransactionManager::may_be_registered);
+            if accumulator.context.sends_in_background() || has_open_transaction {
+                // Keep the accumulator registered, so that closing the log drains or fails the remaining batches, and
+                // aborts a transaction that is still open.
                 let completion = accumulator.send_all();
-                let keep_alive = async move {
-                    completion.await;
-                    drop(accumulator);
-                };
+                let keep_alive = async move { accumulator.wait_until_finished(completion).await };
                 node.scheduler().executor().spawn(keep_alive).detach();
             }
         });

@@ -145,12 +145,11 @@ impl TransactionalProducerBuilder {
         let (_, config) = producer.into_validated()?;
         let identity = node.txn_client().init_producer_id(&id, timeout)?;
         let keep_alive = node.txn_client().keep_alive(&id);
-        let txn_manager = TransactionManager::new(id, identity);
-        let producer = Producer::new(node, config, None, Some(Arc::clone(&txn_manager)));
+        let txn_manager = TransactionManager::new(id, timeout, identity);
+        let producer = Producer::new(node, config, None, Some(Arc::clone(&txn_manager)))?;
         Ok(TransactionalProducer {
             producer,
             txn_manager,
-            timeout,
             state: SessionState::Ready,
             sole_batch: None,
             _keep_alive: keep_alive,
@@ -200,7 +199,6 @@ impl fmt::Debug for TransactionalProducerBuilder {
 pub struct TransactionalProducer {
     pub(super) producer: Producer,
     pub(super) txn_manager: Arc<TransactionManager>,
-    timeout: Duration,
     state: SessionState,
     /// The only batch of the transaction that is being committed, if its sync was left until after the coordinator's
     /// decision to commit.
@@ -249,6 +247,10 @@ impl TransactionalProducer {
     pub fn begin(&mut self) -> Result<Transaction<'_>> {
         self.producer.accumulator.check_open()?;
         self.producer.context.node.check_open()?;
+        if self.txn_manager.is_open() {
+            // The previous transaction was leaked, so nothing has aborted it.
+            self.abort()?;
+        }
         let identity = match self.state.clone() {
             SessionState::Ready => self.txn_manager.producer(),
             SessionState::EndInDoubt(outcome) => self.end_transaction(outcome)?,
@@ -258,6 +260,8 @@ impl TransactionalProducer {
         self.state = SessionState::Ready;
         self.sole_batch = None;
         self.txn_manager.begin(identity);
+        // Check only now, so that a close either finds the transaction open, or prevents it.
+        self.node().check_not_closing()?;
         Ok(self.open_transaction())
     }
 
@@ -304,7 +308,7 @@ impl TransactionalProducer {
 
     fn reinitialize(&mut self) -> Result<ProducerIdentity> {
         let producer = self.txn_manager.producer();
-        let result = self.node().txn_client().reinitialize(&self.txn_manager.id, self.timeout, producer);
+        let result = self.node().txn_client().reinitialize(&self.txn_manager.id, self.txn_manager.timeout, producer);
         if let Err(error @ Error::ProducerFenced { .. }) = &result {
             self.state = SessionState::Fenced(error.clone());
         }
@@ -437,10 +441,18 @@ impl TransactionalProducer {
     fn flush(&mut self) -> Result<()> {
         self.append_sole_batch();
         self.add_pending_partitions(&self.pending_partitions())?;
-        self.producer.flush()
+        self.producer.flush_records()
     }
 
     fn commit(&mut self) -> std::result::Result<(), CommitFailure> {
+        let result = self.flush_and_commit();
+        // A close of the log waits for the commit, and a callback may close the log, so end the commit first.
+        self.txn_manager.end();
+        self.producer.wait_for_callbacks();
+        result
+    }
+
+    fn flush_and_commit(&mut self) -> std::result::Result<(), CommitFailure> {
         if let Some(cause) = self.txn_manager.failure() {
             return Err(CommitFailure::Aborted(self.handle_commit_failure(cause)));
         }
@@ -453,11 +465,9 @@ impl TransactionalProducer {
             if let Err(error) = self.verify_identity() {
                 return Err(CommitFailure::Aborted(self.on_commit_rejected(error)));
             }
-            self.txn_manager.end();
             return Ok(());
         }
         let identity = self.end_transaction(TransactionResult::Committed).map_err(CommitFailure::InDoubt)?;
-        self.txn_manager.end();
         self.txn_manager.set_producer(identity);
         Ok(())
     }
@@ -510,6 +520,7 @@ impl TransactionalProducer {
         let may_be_registered = self.txn_manager.may_be_registered();
         self.producer.context.discard_failures(&mut self.producer.failure_cursor);
         if !may_be_registered || matches!(self.state, SessionState::Fenced(_)) {
+            self.txn_manager.unregister(self.txn_manager.producer());
             return Ok(false);
         }
         if let SessionState::EndInDoubt(TransactionResult::Committed) = self.state {
@@ -529,7 +540,11 @@ impl TransactionalProducer {
         let needs_abort = self.prepare_abort()?;
         if needs_abort {
             self.state = SessionState::NeedsReinit;
-            self.node().txn_client().abort_in_background(self.txn_manager.id.clone(), self.txn_manager.producer());
+            let node = Arc::clone(self.node());
+            let txn_manager = Arc::clone(&self.txn_manager);
+            let producer = txn_manager.producer();
+            let abort = async move { txn_manager.abort_abandoned(&node, producer).await };
+            self.node().scheduler().executor().spawn(abort).detach();
         }
         Ok(())
     }
@@ -546,7 +561,10 @@ impl TransactionalProducer {
         let identity = match result {
             Ok(identity) => identity,
             // The new owner of the transactional id has already aborted the transaction.
-            Err(error) if has_lost_transactional_id(&error) => return Ok(()),
+            Err(error) if has_lost_transactional_id(&error) => {
+                self.txn_manager.unregister(self.txn_manager.producer());
+                return Ok(());
+            }
             Err(error) => return Err(error),
         };
         self.state = SessionState::Ready;
@@ -578,6 +596,7 @@ impl CommitFailure {
 }
 
 /// An open transaction. It is aborted when dropped. In a cluster, that abort finishes in the background.
+/// [`Log::close`](crate::Log::close) aborts it too, unless its commit has been called.
 ///
 /// To commit a consumer's offsets too, use [`Consumer::begin_transaction`](crate::Consumer::begin_transaction).
 #[must_use = "a transaction is aborted when dropped"]
@@ -624,6 +643,7 @@ impl Transaction<'_> {
 
     /// Commits the transaction together with a consumer's offsets.
     pub(crate) fn commit_with(mut self, offsets: TransactionOffsets) -> std::result::Result<(), CommitFailure> {
+        self.producer.txn_manager.start_commit();
         if !offsets.offsets.is_empty()
             && let Err(error) = self.producer.start_flush(&offsets.group)
         {
@@ -660,8 +680,8 @@ impl Transaction<'_> {
     ///
     /// After these errors, the transaction is aborted and none of its records are visible:
     ///
-    /// - [`Error::TransactionAbortable`] if a send failed, or if the transaction is empty and the coordinator is
-    ///   unavailable.
+    /// - [`Error::TransactionAbortable`] if a send failed, if the log was closed before this call, or if the
+    ///   transaction is empty and the coordinator is unavailable.
     /// - [`Error::TransactionTimedOut`] if the transaction exceeded its timeout.
     /// - [`Error::ProducerFenced`] if another producer acquired the transactional id, even if the transaction is empty.
     /// - [`Error::TransactionAborted`] if the coordinator aborted it and no longer knows the reason, or
@@ -672,6 +692,7 @@ impl Transaction<'_> {
     /// partition, reopen that first.
     #[doc(alias = "commitTransaction")]
     pub fn commit(mut self) -> Result<()> {
+        self.producer.txn_manager.start_commit();
         // If the commit fails, `drop` cleans up.
         self.producer.commit().map_err(CommitFailure::into_error)?;
         self.is_ended = true;
@@ -685,7 +706,7 @@ impl Transaction<'_> {
     ///
     /// Returns a storage error, such as [`Error::Io`], if the coordinator cannot write its state, or a retriable error
     /// if it is unavailable. The transaction is then aborted by the next
-    /// [`begin`](TransactionalProducer::begin), or when it times out.
+    /// [`begin`](TransactionalProducer::begin), by closing the log, or when it times out.
     #[doc(alias = "abortTransaction")]
     pub fn abort(mut self) -> Result<()> {
         self.is_ended = true;

@@ -2,7 +2,8 @@
 //!
 //! `begin` moves the manager from idle to open. The first batch for each partition adds that partition to the
 //! transaction at the coordinator. After a failed send, the transaction can only be aborted. A commit or abort returns
-//! the manager to idle, with a new producer epoch.
+//! the manager to idle, with a new producer epoch. Closing the log waits for a commit in progress, and aborts any other
+//! transaction that the coordinator may know.
 //!
 //! Only in a standalone log does the producer add the partition itself. In a cluster, the partition's leader adds it on
 //! receiving the batch (KIP-890). In both cases, the group coordinator adds its `__consumer_offsets` partition when it
@@ -18,6 +19,7 @@
 //! Late batches from a fenced or timed-out producer are therefore never appended.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::error::{Error, OtherError, Result};
 use crate::ids::PartitionId;
@@ -26,13 +28,17 @@ use crate::log::produce::StandaloneLeader;
 use crate::log::state_machine::ProducerIdentity;
 use crate::types::{TopicId, TopicPartition};
 use crate::util::collections::SortedSet;
-use crate::util::sync::Mutex;
+use crate::util::sync::{Mutex, Notify};
+use crate::util::trace;
 
 /// A transactional id and the state of its current transaction.
 #[derive(Debug)]
 pub(super) struct TransactionManager {
     pub(super) id: String,
+    pub(super) timeout: Duration,
     state: Mutex<State>,
+    /// Fires when the phase becomes idle, and when the coordinator has ended the transaction.
+    ended: Notify,
 }
 
 #[derive(Debug)]
@@ -58,9 +64,12 @@ pub(super) struct TxnPartition {
 enum Phase {
     Idle,
     Open,
+    /// Like `Open`, but the application has called `commit`.
+    Committing,
 }
 
-/// Whether the coordinator knows the transaction. This only advances, in the order of the variants.
+/// Whether the coordinator knows the transaction. This only advances, in the order of the variants, until the
+/// coordinator has ended the transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Registration {
     None,
@@ -71,16 +80,18 @@ enum Registration {
 }
 
 impl TransactionManager {
-    pub(super) fn new(id: String, producer: ProducerIdentity) -> Arc<Self> {
-        Arc::new(Self { id, state: Mutex::new(State::new(producer, Phase::Idle)) })
+    pub(super) fn new(id: String, timeout: Duration, producer: ProducerIdentity) -> Arc<Self> {
+        let state = Mutex::new(State::new(producer, Phase::Idle));
+        Arc::new(Self { id, timeout, state, ended: Notify::default() })
     }
 
     pub(super) fn producer(&self) -> ProducerIdentity {
         self.state.lock().producer
     }
 
-    /// Sets the producer id and epoch for the next transaction.
+    /// Sets the producer id and epoch for the next transaction, once the coordinator has ended the current one.
     pub(super) fn set_producer(&self, producer: ProducerIdentity) {
+        self.unregister(self.producer());
         self.state.lock().producer = producer;
     }
 
@@ -89,12 +100,61 @@ impl TransactionManager {
         *self.state.lock() = State::new(producer, Phase::Open);
     }
 
+    pub(super) fn is_open(&self) -> bool {
+        self.state.lock().phase != Phase::Idle
+    }
+
+    /// Makes a close of the log wait until [`Self::end`] is called.
+    pub(super) fn start_commit(&self) {
+        let mut state = self.state.lock();
+        if state.phase == Phase::Open {
+            state.phase = Phase::Committing;
+        }
+    }
+
     /// Rejects further batches.
     pub(super) fn end(&self) {
         self.state.lock().phase = Phase::Idle;
+        self.ended.notify();
     }
 
-    /// Returns `true` if the coordinator may have registered the transaction.
+    /// Waits for a commit in progress. If there is none, marks the open transaction as failed, so that none can start.
+    pub(super) async fn fail_unless_committed(&self, error: &Error) {
+        loop {
+            self.ended.until_true(|| self.state.lock().phase != Phase::Committing).await;
+            let mut state = self.state.lock();
+            if state.phase != Phase::Committing {
+                state.record_failure(error);
+                return;
+            }
+        }
+    }
+
+    /// Asks the coordinator to abort the transaction of `producer`. A failure is only logged, because no caller waits.
+    pub(super) async fn abort_abandoned(&self, node: &Node, producer: ProducerIdentity) {
+        let id = &self.id;
+        match node.txn_client().abort_if_open(id, producer).await {
+            Ok(()) => self.unregister(producer),
+            Err(error) => trace::warn!(node.env(), error = &error, "failed to abort an abandoned transaction of {id}"),
+        }
+    }
+
+    /// Records that the coordinator has ended the transaction of `producer`.
+    pub(super) fn unregister(&self, producer: ProducerIdentity) {
+        let mut state = self.state.lock();
+        if state.producer == producer {
+            state.registration = Registration::None;
+        }
+        drop(state);
+        self.ended.notify();
+    }
+
+    /// Waits until the coordinator is known to have no open transaction of this producer.
+    pub(super) async fn unregistered(&self) {
+        self.ended.until_true(|| !self.may_be_registered()).await;
+    }
+
+    /// Returns `true` if the coordinator may have registered the transaction, and is not known to have ended it.
     pub(super) fn may_be_registered(&self) -> bool {
         self.state.lock().registration != Registration::None
     }
@@ -116,10 +176,7 @@ impl TransactionManager {
 
     /// Marks the open transaction as failed. Only the first error is kept.
     pub(super) fn record_failure(&self, error: &Error) {
-        let mut state = self.state.lock();
-        if state.phase == Phase::Open && state.failure.is_none() {
-            state.failure = Some(error.clone());
-        }
+        self.state.lock().record_failure(error);
     }
 
     /// Marks the open transaction as failed if `result` is an error. Returns `result`.
@@ -135,9 +192,10 @@ impl TransactionManager {
         self.state.lock().failure.clone()
     }
 
-    /// Returns [`Error::TransactionAbortable`] if the transaction has failed.
+    /// Returns [`Error::TransactionAbortable`] if the transaction has failed, or [`Error::Closed`] if a close is why.
     pub(super) fn check_not_failed(&self) -> Result<()> {
         match self.failure() {
+            Some(closed @ Error::Closed { .. }) => Err(closed),
             Some(failure) => Err(abortable_error(&failure)),
             None => Ok(()),
         }
@@ -195,6 +253,12 @@ impl TransactionManager {
 impl State {
     fn new(producer: ProducerIdentity, phase: Phase) -> Self {
         Self { producer, phase, partitions: SortedSet::new(), registration: Registration::None, failure: None }
+    }
+
+    fn record_failure(&mut self, error: &Error) {
+        if self.phase != Phase::Idle && self.failure.is_none() {
+            self.failure = Some(error.clone());
+        }
     }
 
     /// Returns the producer id and epoch if a transaction is open and has not failed.

@@ -23,6 +23,7 @@ in_every_setup!(
     closing_the_log_completes_every_future,
     send_follows_topic_changes,
     every_task_learns_of_its_own_failure,
+    close_finishes_a_commit_in_progress,
 );
 
 #[test]
@@ -240,6 +241,46 @@ fn closing_the_log_completes_every_future(fixture: &Fixture) {
     assert!(matches!(block_on(producer.flush()), Ok(()) | Err(Error::Closed { .. })));
     assert!(matches!(block_on(transactional.begin()), Err(Error::Closed { .. })));
     assert!(matches!(block_on(log.producer().open_async()), Err(Error::Closed { .. })));
+}
+
+fn close_finishes_a_commit_in_progress(fixture: &Fixture) {
+    let log = &fixture.log;
+    let topic = fixture.create_topic(2);
+    let mut producer = block_on(log.transactional_producer("committing").open_async()).unwrap();
+    let mut idle = block_on(log.transactional_producer("idle").open_async()).unwrap();
+    let transaction = block_on(producer.begin()).unwrap();
+    for partition in 0..2 {
+        block_on(transaction.send(&topic, Record::new("a").partition(partition))).unwrap();
+    }
+    let stall = fixture.stall_syncs();
+    let mut commit = Box::pin(transaction.commit());
+    assert!(poll_once(&mut commit).is_none());
+    std::thread::scope(|scope| {
+        scope.spawn(|| log.clone().close().unwrap());
+        wait_until("the close rejects transactions", || block_on(idle.begin()).is_err());
+        assert!(matches!(log.producer().open(), Err(Error::Closed { .. })));
+        drop(stall);
+    });
+    block_on(commit).unwrap();
+}
+
+#[test]
+fn close_aborts_a_dropped_transaction() {
+    let storage = MemoryStorage::new(1);
+    for round in 1..=5 {
+        let log = Log::builder("/log").storage(storage.shared()).open().unwrap();
+        log.ensure_topic("t", TopicConfig::new()).unwrap();
+        let mut producer = block_on(log.transactional_producer(round.to_string()).open_async()).unwrap();
+        let transaction = block_on(producer.begin()).unwrap();
+        block_on(block_on(transaction.send("t", Record::new("aborted"))).unwrap()).unwrap();
+        log.producer().open().unwrap().send("t", Record::new("later")).unwrap().wait().unwrap();
+        drop(transaction);
+        drop(producer);
+        log.close().unwrap();
+
+        let log = Log::builder("/log").storage(storage.shared()).open().unwrap();
+        assert_eq!(log.reader().topics(["t"]).open().unwrap().try_poll().unwrap().len(), round);
+    }
 }
 
 fn send_follows_topic_changes(fixture: &Fixture) {

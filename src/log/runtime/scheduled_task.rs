@@ -20,6 +20,12 @@ pub(crate) trait ScheduledTask: Send + Sync {
     /// Runs the task. It must not block on other nodes or on readers.
     fn run(&self, now: ClockReading);
 
+    /// Ends a client's open transaction. This is the first step of a close, while everything else still works. The
+    /// future must end by itself.
+    fn end_transaction(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+
     /// Finishes work that needs other nodes. Called only in a cluster, before the node is marked as closed. The future
     /// of a coordinator is dropped after the shutdown timeout. That of a client must end by itself.
     fn drain(&self) -> BoxFuture<'_, ()> {

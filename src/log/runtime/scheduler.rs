@@ -280,6 +280,17 @@ impl Scheduler {
         &self.partition_workers
     }
 
+    /// Lets all clients end their open transactions, concurrently.
+    pub(crate) fn end_transactions(self: &Arc<Self>) {
+        if self.env.check_open().is_err() {
+            return;
+        }
+        let clients = self.client_tasks.all();
+        let ends = clients.iter().map(|client| client.end_transaction()).collect();
+        // The shutdown continues even if the node fails meanwhile.
+        let _ = self.block_on(join_all(ends));
+    }
+
     /// Lets all tasks finish the work that needs other nodes, concurrently. The coordinators get `timeout`, because
     /// their work is optional. The clients decide for themselves when to give up.
     pub(crate) fn drain(self: &Arc<Self>, timeout: Duration) {

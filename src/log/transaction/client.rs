@@ -4,7 +4,6 @@
 //! standalone log, and over the network in a cluster.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 #[cfg(feature = "wire")]
@@ -31,8 +30,6 @@ use crate::log::transaction::state_machine::{Reply, validate_id, validate_timeou
 use crate::partition::Partition;
 use crate::record::control::{TransactionResult, TransactionVersion};
 use crate::types::{TopicId, TopicPartition};
-use crate::util::sync::Notify;
-use crate::util::trace;
 
 /// The entry point for transaction requests, and the owner of this node's coordinator.
 ///
@@ -43,23 +40,13 @@ pub(crate) struct TransactionClient {
     env: Arc<Environment>,
     scheduler: Arc<Scheduler>,
     coordinator: Arc<TransactionCoordinator>,
-    /// The number of unfinished calls to [`Self::abort_in_background`].
-    pending_aborts: AtomicUsize,
-    abort_finished: Notify,
     keep_alives: KeepAlives,
 }
 
 impl TransactionClient {
     pub(crate) fn new(base: &BaseComponents, coordinator: Arc<TransactionCoordinator>) -> Self {
         let keep_alives = KeepAlives::new(KEEP_ALIVE_INTERVAL);
-        Self {
-            env: Arc::clone(&base.env),
-            scheduler: Arc::clone(&base.scheduler),
-            coordinator,
-            pending_aborts: AtomicUsize::new(0),
-            abort_finished: Notify::default(),
-            keep_alives,
-        }
+        Self { env: Arc::clone(&base.env), scheduler: Arc::clone(&base.scheduler), coordinator, keep_alives }
     }
 
     pub(crate) fn start(&self) {
@@ -221,22 +208,14 @@ impl TransactionClient {
         }
     }
 
-    /// Starts to abort the producer's transaction. Later transactions have other epochs and are not affected.
-    pub(crate) fn abort_in_background(self: &Arc<Self>, id: String, producer: ProducerIdentity) {
-        let this = Arc::clone(self);
-        self.pending_aborts.fetch_add(1, Ordering::AcqRel);
-        let abort = async move {
-            let request = TxnRequest::EndTxn { producer, outcome: TransactionResult::Aborted };
-            let result = this.call(&id, request, this.env.api_deadline(), /* attempts */ &mut 0).await;
-            if let Err(error) = result
-                && !is_rejection(&error)
-            {
-                trace::warn!(this.env, error = &error, "failed to abort a dropped transaction of {id}");
-            }
-            this.pending_aborts.fetch_sub(1, Ordering::AcqRel);
-            this.abort_finished.notify();
-        };
-        self.scheduler.executor().spawn(abort).detach();
+    /// Aborts the producer's transaction, unless it has ended. Later transactions have other epochs and are not
+    /// affected.
+    pub(crate) async fn abort_if_open(&self, id: &str, producer: ProducerIdentity) -> Result<()> {
+        let request = TxnRequest::EndTxn { producer, outcome: TransactionResult::Aborted };
+        match self.call(id, request, self.env.api_deadline(), /* attempts */ &mut 0).await {
+            Err(error) if !is_rejection(&error) => Err(error),
+            _ => Ok(()),
+        }
     }
 
     /// Blocks on [`Self::call`], for a request whose reply is a producer id and epoch.
@@ -291,12 +270,6 @@ impl ScheduledTask for TransactionClient {
 
     fn fail(&self, error: &Error) {
         self.coordinator.runtime().fail_all(error);
-    }
-
-    /// Waits for the aborts of dropped transactions, which would otherwise block `read_committed` consumers until the
-    /// transaction timeout.
-    fn drain(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.abort_finished.until_true(|| self.pending_aborts.load(Ordering::Acquire) == 0))
     }
 }
 

@@ -13,6 +13,7 @@ use tempfile::TempDir;
 
 use crate::support::on_disk::{names, send, values};
 use crate::support::platform::symlink;
+use crate::support::trees::copy_tree;
 use crate::support::wal;
 
 /// A closed log with the topics `t` and `u`. `t-0` has one record, and is a link to another directory.
@@ -24,12 +25,23 @@ struct LinkedLog {
 impl LinkedLog {
     fn new() -> Self {
         let root = tempfile::tempdir().unwrap();
-        let path = root.path().join("data");
-        let log = Log::open(&path).unwrap();
+        let log = Log::open(root.path().join("data")).unwrap();
         log.create_topic("t", TopicConfig::new().partitions(2)).unwrap();
         log.create_topic("u", TopicConfig::new()).unwrap();
         send(&log, "old").unwrap();
         log.close().unwrap();
+        Self::link(root)
+    }
+
+    /// Returns the log as a crash would leave it now.
+    fn crash(&self) -> Self {
+        let root = tempfile::tempdir().unwrap();
+        copy_tree(&self.path, &root.path().join("data"));
+        Self::link(root)
+    }
+
+    fn link(root: TempDir) -> Self {
+        let path = root.path().join("data");
         fs::rename(path.join("t-0"), root.path().join("disk")).unwrap();
         symlink(root.path().join("disk"), path.join("t-0")).unwrap();
         Self { root, path }
@@ -116,9 +128,8 @@ fn transaction_does_not_complete_without_its_unavailable_partition() {
     let mut producer = log.transactional_producer("id").open().unwrap();
     let transaction = producer.begin().unwrap();
     transaction.send("t", Record::new("open").partition(0)).unwrap().wait().unwrap();
-    log.close().unwrap();
-    drop(transaction);
 
+    let linked = linked.crash();
     linked.unmount();
     let log = linked.open();
     log.transactional_producer("id").open().unwrap_err();

@@ -266,3 +266,15 @@ fn flush_times_out_while_a_callback_blocks() {
         producer.flush_timeout(WATCHDOG).unwrap().unwrap();
     });
 }
+
+#[test]
+fn callback_closes_the_log_while_its_transaction_commits() {
+    standalone_and_in_cluster(|log| {
+        let mut producer = log.transactional_producer("id").open().unwrap();
+        let transaction = producer.begin().unwrap();
+        let (sender, closed) = channel();
+        transaction.send_with_callback("t", Record::new("a"), move |_| sender.send(log.close()).unwrap()).unwrap();
+        transaction.commit().unwrap();
+        closed.recv_timeout(WATCHDOG).unwrap().unwrap();
+    });
+}

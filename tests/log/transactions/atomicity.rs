@@ -581,22 +581,16 @@ fn imported_open_transaction_is_kept_until_topic_is_configured() {
     let to = directory.path().join("to");
     let open = |path: &Path| Log::builder(path).background_threads(false).open().unwrap();
     {
+        let log = open(&to);
+        let producer = log.transactional_producer("ours").open().unwrap();
+        drop(producer);
+        log.close().unwrap();
         let log = open(&from);
         log.create_topic("orders", TopicConfig::new()).unwrap();
         let mut producer = log.transactional_producer("theirs").open().unwrap();
         let transaction = producer.begin().unwrap();
         transaction.send("orders", Record::new("a")).unwrap().wait().unwrap();
-        std::mem::forget(transaction);
-        log.close().unwrap();
-        let log = open(&to);
-        let producer = log.transactional_producer("ours").open().unwrap();
-        drop(producer);
-        log.close().unwrap();
-    }
-    std::fs::create_dir(to.join("orders-0")).unwrap();
-    for file in std::fs::read_dir(from.join("orders-0")).unwrap() {
-        let file = file.unwrap();
-        std::fs::copy(file.path(), to.join("orders-0").join(file.file_name())).unwrap();
+        support::trees::copy_tree(&from.join("orders-0"), &to.join("orders-0"));
     }
     let is_open = |log: &Log| {
         let partition = log.partition(("orders", 0)).unwrap();

@@ -1,6 +1,7 @@
 //! Transactions and transactional offset commits.
 
 mod atomicity;
+mod closing;
 mod concurrency;
 mod empty;
 mod input;
