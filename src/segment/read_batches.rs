@@ -470,10 +470,14 @@ pub(super) fn read_batches_strict(
         let batch_end = batch_position + header.size();
         if chunk_end < batch_end && batch_end <= log.size() {
             // The chunk ends in the middle of a batch. If that is the first batch, read again with its full size.
-            if batches.is_empty() {
+            if !batches.is_empty() {
+                return Ok(batches);
+            }
+            if max_bytes < header.size() {
                 return read_batches_strict(log, batch_position, header.size(), expected.offset, bounds);
             }
-            return Ok(batches);
+            // The whole batch was requested, so the file has been truncated since it was opened.
+            return Err(corrupt_error(Corruption::Truncated { needed: header.size(), available: rest.len() as u64 }));
         }
         validator.validate(&header, rest, expected).map_err(corrupt_error)?;
         batches.push(start, header, log.max_decompressed_bytes()).map_err(|error| error.into_error(corrupt_error))?;

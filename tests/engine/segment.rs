@@ -1,19 +1,21 @@
 //! Tests the public API of segments. Most segment tests are unit tests, in `src/segment/tests`.
 
 use std::fs;
-use std::io::IoSlice;
+use std::io::{ErrorKind, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
+use taffrail::error::Corruption;
 use taffrail::segment::{IndexEntry, TimeIndex, TimeIndexEntry, TxnIndex};
-use taffrail::storage::{Fault, MemoryStorage, OperationKind};
+use taffrail::storage::{Fault, FileStorage, MemoryStorage, OperationKind, Storage};
 use taffrail::{
     BatchBuilder, Error, Log, Offset, OffsetIndex, Partition, PartitionConfig, Record, Segment, Timestamp, TopicConfig,
 };
 
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
+use crate::support::on_disk::FIRST_SEGMENT;
 
 /// A second sync starts while the first is in progress. It must make the transaction index durable itself, instead of
 /// assuming that the first has done so.
@@ -261,6 +263,63 @@ fn batch_that_is_being_written_is_not_corrupt() {
     let segment = Segment::builder("/", Offset(100)).storage(hooks.shared()).open().unwrap();
     assert_eq!(read_offsets(&segment, 0), [100, 101]);
     hooks.clear_hooks();
+}
+
+/// Opens the segment at offset 0, and makes its storage close the descriptor.
+fn open_and_evict(directory: &Path) -> Segment {
+    let storage: Arc<dyn Storage> = Arc::new(FileStorage::new().max_open_files(1));
+    let open = || Segment::builder(directory, Offset(0)).storage(Arc::clone(&storage)).open().unwrap();
+    let segment = open();
+    drop(open());
+    segment
+}
+
+#[test]
+fn evicted_segment_is_readable_after_its_writer_has_rolled() {
+    let directory = tempfile::tempdir().unwrap();
+    let partition = Partition::open(&directory, PartitionConfig::new()).unwrap();
+    for _ in 0..3 {
+        partition.append(&mut batch()).unwrap().wait().unwrap();
+    }
+    let segment = open_and_evict(directory.path());
+    let file_len = || fs::metadata(segment.reader().path()).unwrap().len();
+    let preallocated_len = file_len();
+    partition.roll().unwrap();
+    partition.close().unwrap();
+    assert!(file_len() < preallocated_len);
+    assert_eq!(read_offsets(&segment, 0), [0, 1, 2, 3, 4, 5]);
+    assert_eq!(segment.end_offset().unwrap(), Offset(6));
+}
+
+#[test]
+fn changes_to_an_evicted_segment_are_not_blamed_on_the_disk() {
+    type Change = fn(&Path);
+    type Check = fn(&Error) -> bool;
+    let replace: Change = |path| {
+        fs::copy(path, path.with_extension("copy")).unwrap();
+        fs::rename(path.with_extension("copy"), path).unwrap();
+    };
+    let cases: [(Change, Check); 3] = [
+        (|path| fs::remove_file(path).unwrap(), is_not_found),
+        (replace, is_not_found),
+        (
+            |path| fs::write(path, &encoded_batch(0)[..200]).unwrap(),
+            |error| matches!(error, Error::Corrupt { reason: Corruption::Truncated { .. }, .. }),
+        ),
+    ];
+    for (change, is_expected) in cases {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join(FIRST_SEGMENT);
+        fs::write(&path, encoded_batch(0)).unwrap();
+        let segment = open_and_evict(directory.path());
+        change(&path);
+        let error = segment.read(Offset(0)).next().unwrap().unwrap_err();
+        assert!(is_expected(&error), "{error}");
+    }
+}
+
+fn is_not_found(error: &Error) -> bool {
+    matches!(error, Error::Io { source, .. } if source.kind() == ErrorKind::NotFound)
 }
 
 #[test]

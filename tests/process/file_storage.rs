@@ -153,7 +153,8 @@ fn evicted_file_detects_external_truncation() {
     file.sync().unwrap();
     create(&storage, &temp_dir.path().join("other"), b"x").sync().unwrap();
     fs::File::options().write(true).open(&path).unwrap().set_len(3).unwrap();
-    assert_eq!(file.read(0..7).unwrap_err().to_string(), "the file was truncated externally");
+    assert_eq!(file.read(0..7).unwrap(), "con");
+    assert_eq!(file.write(7, &[IoSlice::new(b"x")]).unwrap_err().to_string(), "the file was truncated externally");
 }
 
 #[cfg(target_os = "linux")]

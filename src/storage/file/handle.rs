@@ -17,7 +17,9 @@
 //! A reader that needs a new map while the writer is busy copies instead. A reader of an open file therefore never
 //! waits for another thread's I/O, and a write takes one uncontended lock.
 //!
-//! A closed file is reopened at its current path and must have the same identity.
+//! A closed file is reopened at its current path and must have the same identity. It may have become shorter, for
+//! example because its writer is another handle and has removed the preallocated zeros. Reads then end early, as they
+//! would through a descriptor that had stayed open.
 //!
 //! A file may be a hard or symbolic link to a file of another log, for example after `cp -al`. Before its first
 //! modification, a handle therefore replaces such a link with a copy. If the directory's sync then fails, a power loss
@@ -249,8 +251,8 @@ fn folio_bytes(append_bytes: u64) -> u64 {
     best.next_power_of_two().clamp(MIN_PREALLOCATION_BYTES, MAX_PREALLOCATION_BYTES)
 }
 
-fn file_replaced_error() -> io::Error {
-    io::Error::other("the file was replaced or modified externally")
+fn file_replaced_error(kind: io::ErrorKind) -> io::Error {
+    io::Error::new(kind, "the file was replaced or modified externally")
 }
 
 fn file_truncated_error() -> io::Error {
@@ -343,10 +345,12 @@ impl FileHandle {
         let resolved = self.resolver.resolve(&location.path)?;
         let OpenedFile { file, metadata, is_writable } = open_with_eviction(&self.pool, &resolved)?;
         if identity(&metadata) != location.identity {
-            return Err(file_replaced_error());
+            // The file of this handle is gone, just as if nothing had taken its place.
+            return Err(file_replaced_error(io::ErrorKind::NotFound));
         }
         if metadata.len < self.mmap_slot.length() {
-            return Err(file_truncated_error());
+            // A write must notice the truncation.
+            self.next_path_check.store(0, Ordering::Relaxed);
         }
         let file = Arc::new(file);
         self.is_writable.store(is_writable, Ordering::Release);
@@ -363,7 +367,7 @@ impl FileHandle {
         let metadata = file_info(&file)?;
         let same_identity = identity(&metadata) == location.identity;
         let same_length = self.file.read().is_some() || metadata.len == self.mmap_slot.length();
-        if same_identity && same_length { Ok(()) } else { Err(file_replaced_error()) }
+        if same_identity && same_length { Ok(()) } else { Err(file_replaced_error(io::ErrorKind::Other)) }
     }
 
     #[inline]
@@ -435,6 +439,10 @@ impl FileHandle {
     fn try_map(&self, writer: &mut Writer, len: u64) -> Option<FileMap> {
         // The pool may have closed the file again.
         let file = self.file.read().clone()?;
+        // Accessing a map beyond the end of its file raises `SIGBUS`.
+        if file_info(&file).ok()?.len < writer.extent.length() {
+            return None;
+        }
         writer.file = Some(Arc::clone(&file));
         let mut claim_holder: Option<Box<dyn Send + Sync>> = None;
         if !system::map_keeps_locks(&file) {

@@ -103,8 +103,9 @@ fn check_in_place(subdirectory: &Location, id: FileId) -> io::Result<()> {
     if subdirectory.id()? == id {
         return Ok(());
     }
-    // This is not `NotFound`, which callers may take to mean that an optional file was never written.
-    Err(io::Error::other(
+    // Callers may take `NotFound` to mean that an optional file was never written, and `Other` to mean a bad block.
+    Err(io::Error::new(
+        io::ErrorKind::StaleNetworkFileHandle,
         "the partition's directory was replaced or unmounted while in use; put it back, and open the log again",
     ))
 }

@@ -5,8 +5,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use taffrail::config::{Durability, JournalConfig};
-use taffrail::storage::{FileStorage, Storage};
-use taffrail::{Error, Log, Offset, Partition, PartitionConfig, Record, Result, TopicConfig};
+use taffrail::error::Corruption;
+use taffrail::storage::{FileStorage, ReadMode, Storage};
+use taffrail::{
+    CleanupPolicy, Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, Result, TopicConfig,
+};
 
 use crate::support::on_disk::{FIRST_SEGMENT, assert_locked, open_partition, open_with_topic, send, values};
 use crate::support::trees::{copy_tree, snapshot_directory};
@@ -59,6 +62,23 @@ fn durable_writes_fail_once_their_segment_is_truncated() {
         fs::write(root.path().join("t-0").join(FIRST_SEGMENT), []).unwrap();
         assert_names_segment(send(&log, &value));
         send(&log, "later").unwrap_err();
+    }
+}
+
+#[test]
+fn compaction_reports_a_segment_that_was_truncated_inside_a_batch() {
+    for max_open_files in [1, 100] {
+        let root = tempfile::tempdir().unwrap();
+        let storage = FileStorage::new().read_mode(ReadMode::Buffered).max_open_files(max_open_files);
+        let log = Log::builder(root.path()).storage(Arc::new(storage)).background_threads(false).open().unwrap();
+        log.create_topic("t", TopicConfig::new().cleanup_policy(CleanupPolicy::Compact)).unwrap();
+        let producer = log.producer().open().unwrap();
+        producer.send("t", Record::new(&[7_u8; 500]).key("key")).unwrap().wait().unwrap();
+        log.partition(("t", 0)).unwrap().roll().unwrap();
+        let path = root.path().join("t-0").join(FIRST_SEGMENT);
+        fs::File::options().write(true).open(path).unwrap().set_len(200).unwrap();
+        let error = log.compact(("t", 0)).unwrap_err();
+        assert!(matches!(error, Error::Corrupt { reason: Corruption::Truncated { .. }, .. }), "{error}");
     }
 }
 
@@ -149,6 +169,23 @@ fn log_leaves_a_replaced_partition_directory_alone() {
     send(&log, "b").unwrap_err();
     log.close().unwrap_err();
     assert!(snapshot_directory(&path.join("t-0")) == before);
+}
+
+#[test]
+#[cfg_attr(windows, ignore = "removes or moves files that are in use")]
+fn replaced_partition_directory_is_not_blamed_on_the_disk() {
+    let root = tempfile::tempdir().unwrap();
+    let path = root.path().join("data");
+    let storage: Arc<dyn Storage> = Arc::new(FileStorage::new().max_open_files(1));
+    let log = Log::builder(&path).storage(Arc::clone(&storage)).background_threads(false).open().unwrap();
+    log.create_topic("t", TopicConfig::new()).unwrap();
+    send(&log, "a").unwrap();
+    let partition = log.partition(("t", 0)).unwrap();
+    // This closes the descriptor of the segment.
+    storage.create(&root.path().join("other"), 0).unwrap();
+    fs::rename(path.join("t-0"), root.path().join("moved")).unwrap();
+    copy_tree(&root.path().join("moved"), &path.join("t-0"));
+    assert_names_segment(partition.read(Offset(0), ReadOptions::new()));
 }
 
 /// The acknowledged records must be in a journal that exists, or else in synced segments.
