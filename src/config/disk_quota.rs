@@ -40,6 +40,9 @@ pub struct DiskQuota {
 #[non_exhaustive]
 pub enum QuotaPolicy {
     /// An append that would exceed the quota fails as on a full disk. See [`Error::is_disk_full`].
+    ///
+    /// A segment of a tiered topic leaves the disk only after its copy in the object store has been verified. While the
+    /// store is down, the log therefore fills its quota, and then rejects appends.
     RejectWrites,
     /// The segments with the oldest timestamps are deleted, even if their retention has not expired or a consumer group
     /// in `Retention::hold_for_groups` has not read them. Deletion runs once per second, so the log can exceed the

@@ -184,6 +184,43 @@ fn quota_evicts_but_never_deletes() {
 }
 
 #[test]
+fn quota_that_rejects_writes_evicts_nothing_during_an_outage() {
+    let fixture = Fixture::new();
+    let quota = DiskQuota::new(20 * BATCH_BYTES, QuotaPolicy::RejectWrites);
+    let log = fixture.builder("/log").disk_quota(quota).open().unwrap();
+    log.create_topic(TOPIC, tiered_topic().local_retention_bytes(None)).unwrap();
+    append(&log, 0..12);
+    fixture.run(&log, 8);
+    set_outage(&fixture, Some(ErrorKind::TimedOut));
+    let assert_rejected = |value: &[u8]| {
+        let sent = log.producer().open().unwrap().send(TOPIC, Record::new(value)).and_then(taffrail::Delivery::wait);
+        assert!(sent.unwrap_err().is_disk_full());
+    };
+    // After a rejected write, the maintenance tries to free space although little of the quota is used.
+    assert_rejected(&[0; 1500]);
+    fixture.run(&log, 3);
+    append(&log, 12..20);
+    assert_rejected(b"0");
+    fixture.run(&log, 3);
+    assert_eq!(offsets(&log), [0, 0, 12]);
+    assert!(!log.background_errors().is_empty());
+
+    // Further writes do not wait for the store.
+    let has_request = Arc::new(AtomicBool::new(false));
+    let shared = Arc::clone(&has_request);
+    fixture.store.intercept(move |_| {
+        shared.store(true, Ordering::Relaxed);
+        None
+    });
+    assert_rejected(b"0");
+    assert!(!has_request.load(Ordering::Relaxed));
+
+    fixture.run(&log, 10);
+    append(&log, 20..30);
+    assert_readable(&log, 0..30);
+}
+
+#[test]
 fn compaction_waits_for_the_upload_and_nothing_is_evicted() {
     let config = tiered_topic().cleanup_policy(CleanupPolicy::Compact);
     let (fixture, log) = uploaded(config.clone());

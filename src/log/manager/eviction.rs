@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::local_topics::{LocalTopics, Topics};
+use crate::config::QuotaPolicy;
 use crate::error::Error;
 use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::environment::Environment;
@@ -33,6 +34,9 @@ pub(crate) struct Evictor {
     evictions: AtomicU64,
     /// Held during a pass, so that only one runs at a time.
     pass_lock: Mutex<()>,
+    /// The segment that a pass could not evict because of an outage. Until a background task has evicted it, the store
+    /// is taken to be still unavailable, so that not every rejected write waits for a store that hangs.
+    stalled_segment: Mutex<Option<(TopicPartition, Offset)>>,
 }
 
 /// The evictions and uploads that would free the requested number of bytes.
@@ -45,6 +49,20 @@ struct Plan<'t> {
 }
 
 impl Plan<'_> {
+    /// Returns the partition and the local log start offset of the first eviction.
+    fn first_segment(&self) -> Option<(TopicPartition, Offset)> {
+        let (partition, _) = self.evictions.first()?;
+        Some((partition.name().clone(), partition.local_log_start_offset()))
+    }
+
+    /// Leaves the plan to background tasks, which verify the uploaded records before they evict their segments.
+    fn request_all(&self) {
+        for &(partition, end) in &self.evictions {
+            partition.tier().request_eviction(end);
+        }
+        self.request_uploads();
+    }
+
     fn request_uploads(&self) {
         for partition in &self.uploads {
             partition.tiered_log().request_upload();
@@ -54,7 +72,14 @@ impl Plan<'_> {
 
 impl Evictor {
     pub(super) fn new(env: Arc<Environment>, topics: Arc<LocalTopics>, quota: Option<Arc<QuotaUsage>>) -> Self {
-        Self { env, topics, quota, evictions: AtomicU64::new(0), pass_lock: Mutex::new(()) }
+        Self {
+            env,
+            topics,
+            quota,
+            evictions: AtomicU64::new(0),
+            pass_lock: Mutex::new(()),
+            stalled_segment: Mutex::new(None),
+        }
     }
 
     /// Tries to keep a quarter of the quota free, so that appends have room while earlier records are being uploaded.
@@ -123,16 +148,27 @@ impl Evictor {
     ///
     /// This normally downloads and verifies the uploaded records before it evicts their segments. If the whole store is
     /// unavailable, however, waiting for it would stop the appends. The segments are then evicted without the download,
-    /// on the evidence that their records were committed to the manifest.
+    /// on the evidence that their records were committed to the manifest. A log whose quota rejects writes has chosen
+    /// its records over its appends, so it keeps the segments.
     fn evict_now(&self, bytes: u64, now: Timestamp) -> bool {
         let topics = self.topics.snapshot();
         let plan = self.plan(&topics, bytes, now);
-        let mut has_evicted = false;
+        let first_segment = plan.first_segment();
+        if first_segment.is_some() && *self.stalled_segment.lock() == first_segment {
+            plan.request_all();
+            return false;
+        }
         // All partitions use the same store, so it is enough for one of them to test it.
         let outage = plan.evictions.first().and_then(|(first, _)| first.downloader().find_outage());
         if let Some(error) = &outage {
             report_error!(self.env, error, "failed to verify uploaded segments before their urgent eviction");
+            if self.quota.as_ref().is_some_and(|usage| usage.quota().policy == QuotaPolicy::RejectWrites) {
+                *self.stalled_segment.lock() = first_segment;
+                plan.request_all();
+                return false;
+            }
         }
+        let mut has_evicted = false;
         for &(partition, end) in &plan.evictions {
             let previous_start = partition.local_log_start_offset();
             if outage.is_none()
@@ -150,15 +186,9 @@ impl Evictor {
         has_evicted
     }
 
-    /// Asks a background task to free `bytes`, and does not wait for it. That task verifies the uploaded records before
-    /// it evicts their segments.
+    /// Asks a background task to free `bytes`, and does not wait for it.
     fn evict_later(&self, bytes: u64, now: Timestamp) {
-        let topics = self.topics.snapshot();
-        let plan = self.plan(&topics, bytes, now);
-        for &(partition, end) in &plan.evictions {
-            partition.tier().request_eviction(end);
-        }
-        plan.request_uploads();
+        self.plan(&self.topics.snapshot(), bytes, now).request_all();
     }
 
     /// Selects uploaded segments from all partitions, oldest first, until their sizes add up to at least `bytes`. If
