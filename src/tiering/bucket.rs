@@ -2,7 +2,6 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 use std::{fmt, io};
 
 use bytes::Bytes;
@@ -11,28 +10,25 @@ use super::format::{
     CATALOG_KEY, Catalog, Chunk, Encoded, Manifest, ObjectEntry, ObjectId, ObjectIndex, Page, PageEntry,
     PartitionPrefix, ProducerSnapshot, ScannedObject,
 };
+use super::retries::{Failures, Retries, RetryMode, Sleep};
 use super::store::{Object, ObjectStore, ObjectVersion, PutCondition, PutOutcome};
 use crate::clock::{Clock as _, SystemClock};
 use crate::error::{Error, Result, TierProblem};
 use crate::segment::AbortedRange;
 use crate::storage::checkpoint::ParseError;
 use crate::types::Timestamp;
-use crate::util::backoff::Backoff;
 use crate::util::metrics;
-use crate::util::random::Random;
 
 const MAX_KEYS_PER_DELETE: usize = 1000;
 /// The attempts before an object counts as missing or corrupt. A transfer can end early, and the manifest that listed
 /// the object can be out of date.
 pub(crate) const CORRUPT_ATTEMPTS: u32 = 5;
-/// The time after which a caller that waits for the store gets an error.
-pub(crate) const RETRY_TIME: Duration = Duration::from_secs(30);
 
 /// An object store that holds a tiered log. All methods block. Everything that they return has been verified.
 #[derive(Clone, Debug)]
 pub(crate) struct Bucket {
     store: Arc<dyn ObjectStore>,
-    retry_time: Duration,
+    retries: Retries,
     observer: Option<Arc<dyn FaultObserver>>,
 }
 
@@ -107,7 +103,7 @@ pub(crate) struct RestartPoint {
 impl Bucket {
     /// Creates a bucket that attempts each request once.
     pub(crate) fn new(store: Arc<dyn ObjectStore>) -> Self {
-        Self { store, retry_time: Duration::ZERO, observer: None }
+        Self { store, retries: Retries::default(), observer: None }
     }
 
     pub(crate) fn observed_by(self, observer: Arc<dyn FaultObserver>) -> Self {
@@ -118,10 +114,16 @@ impl Bucket {
         Self { observer: None, ..self.clone() }
     }
 
-    /// Returns a bucket that sleeps and retries while the store is unavailable, for up to [`RETRY_TIME`] per request.
-    /// Only an application's thread may use it.
+    /// Returns a bucket that sleeps and retries while the store is unavailable. Use it only on an application's
+    /// thread.
     pub(crate) fn retrying(&self) -> Self {
-        Self { retry_time: RETRY_TIME, ..self.clone() }
+        self.with_retries(RetryMode::WithPauses(Arc::new(Sleep)))
+    }
+
+    pub(crate) fn with_retries(&self, mode: RetryMode) -> Self {
+        let mut bucket = self.clone();
+        bucket.retries.mode = mode;
+        bucket
     }
 
     /// Returns the store's name followed by `key`.
@@ -377,76 +379,30 @@ impl Bucket {
     }
 
     fn request<T>(&self, action: &str, key: &str, attempt: &dyn Fn() -> io::Result<T>) -> Result<T> {
-        let mut backoff = StoreBackoff::default();
-        let started = SystemClock.monotonic();
-        let mut waited = Duration::ZERO;
+        let mut failures = Failures::new(SystemClock.monotonic());
         loop {
             let result = attempt();
             metrics::TIER_REQUESTS.increment(&[action], 1);
             metrics::TIER_ERRORS.increment(&[action], result.is_err().into());
-            let error = match result {
-                Ok(value) => return Ok(value),
-                Err(error) => error,
+            let cause = match result {
+                Ok(value) => {
+                    self.retries.record_success();
+                    return Ok(value);
+                }
+                Err(cause) => cause,
             };
-            let problem = match error.kind() {
+            let problem = match cause.kind() {
                 io::ErrorKind::PermissionDenied => TierProblem::AccessDenied,
                 io::ErrorKind::NotFound => TierProblem::Missing,
                 io::ErrorKind::Unsupported => TierProblem::Unsupported,
                 io::ErrorKind::InvalidInput => TierProblem::Misconfigured,
                 _ => TierProblem::Unavailable,
             };
-            let elapsed = SystemClock.monotonic().since(started);
-            if problem != TierProblem::Unavailable || waited.max(elapsed) >= self.retry_time {
-                return Err(self.raise(key, problem, format!("failed to {action}: {error}")));
+            let error = self.raise(key, problem, format!("failed to {action}: {cause}"));
+            if problem != TierProblem::Unavailable {
+                return Err(error);
             }
-            let delay = backoff.next_delay(Random::from_system().below(u64::MAX));
-            std::thread::sleep(delay);
-            // A request that keeps timing out gets at most three attempts, however short the store's time limit is.
-            waited += if error.kind() == io::ErrorKind::TimedOut { delay + RETRY_TIME / 2 } else { delay };
+            self.retries.prepare_retry(&mut failures, cause.kind(), error)?;
         }
-    }
-}
-
-/// Exponential backoff from 100 ms to 5 s, with jitter so that many partitions do not retry at once.
-#[derive(Clone, Debug)]
-pub(crate) struct StoreBackoff(Backoff);
-
-impl Default for StoreBackoff {
-    fn default() -> Self {
-        Self(Backoff::between(Duration::from_millis(100), Duration::from_secs(5)))
-    }
-}
-
-impl StoreBackoff {
-    /// Returns the time to wait before the next attempt. `random` selects it from the upper half of the current limit.
-    pub(crate) fn next_delay(&mut self, random: u64) -> Duration {
-        let limit_millis = u64::try_from(self.0.next_delay().as_millis()).unwrap_or(u64::MAX);
-        Duration::from_millis(limit_millis - random % (limit_millis / 2))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::cell::Cell;
-
-    use super::*;
-    use crate::tiering::MemoryObjectStore;
-
-    fn count_attempts(retry_time: Duration, timeout: Duration) -> u32 {
-        let bucket = Bucket { store: Arc::new(MemoryObjectStore::new()), retry_time, observer: None };
-        let attempts = Cell::new(0);
-        let result = bucket.request::<()>("read", "key", &|| {
-            attempts.set(attempts.get() + 1);
-            std::thread::sleep(timeout);
-            Err(io::ErrorKind::TimedOut.into())
-        });
-        assert!(matches!(result, Err(Error::Tier { problem: TierProblem::Unavailable, .. })));
-        attempts.get()
-    }
-
-    #[test]
-    fn attempts_count_towards_the_retry_time() {
-        assert_eq!(count_attempts(Duration::from_millis(10), Duration::from_millis(20)), 1);
-        assert_eq!(count_attempts(RETRY_TIME, Duration::ZERO), 3);
     }
 }

@@ -13,6 +13,7 @@ pub(crate) mod format;
 pub(crate) mod manifest_reader;
 mod probe;
 mod restore;
+pub(crate) mod retries;
 pub(crate) mod store;
 
 pub use attach::{AttachMode, AttachReport};

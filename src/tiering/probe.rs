@@ -19,6 +19,9 @@ const MAX_WRONG_REJECTIONS: usize = 3;
 impl Bucket {
     /// Fails unless the store accepts exactly the writes whose conditions hold. Call this only once the prefix is known
     /// not to be another log's.
+    ///
+    /// The bucket must repeat failed requests. Some servers close the connection after a rejection, so repeating the
+    /// whole probe would fail in the same way.
     pub(crate) fn probe_conditions(&self, random: u64) -> Result<()> {
         let mut probe = Probe { bucket: self, content: random };
         let mut stored = probe.read()?;
@@ -45,7 +48,7 @@ struct Probe<'a> {
 
 impl Probe<'_> {
     fn read(&self) -> Result<Option<Object>> {
-        retry_once(|| self.bucket.get(PROBE_KEY, None))
+        self.bucket.get(PROBE_KEY, None)
     }
 
     /// Conditionally replaces `expected`, or whatever another node has written since. Returns the new object.
@@ -80,7 +83,7 @@ impl Probe<'_> {
     }
 
     fn expect_rejection(&self, condition: &PutCondition) -> Result<()> {
-        let outcome = retry_once(|| self.bucket.put(PROBE_KEY, &[], condition))?;
+        let outcome = self.bucket.put(PROBE_KEY, &[], condition)?;
         if outcome == PutOutcome::ConditionFailed {
             return Ok(());
         }
@@ -89,14 +92,6 @@ impl Probe<'_> {
 
     fn unsupported(&self, detail: &str) -> Error {
         self.bucket.raise(PROBE_KEY, TierProblem::Unsupported, detail)
-    }
-}
-
-/// Some servers close the connection after a rejection. Repeating the whole probe would fail in the same way.
-fn retry_once<T>(request: impl Fn() -> Result<T>) -> Result<T> {
-    match request() {
-        Err(Error::Tier { problem: TierProblem::Unavailable, .. }) => request(),
-        result => result,
     }
 }
 

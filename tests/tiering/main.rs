@@ -20,6 +20,7 @@ mod isolation;
 mod log_start;
 mod older_formats;
 mod probe;
+mod progress;
 mod read_replicas;
 mod reads;
 mod restore;

@@ -14,8 +14,9 @@ use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::executor::race;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::log::tier::restart;
-use crate::tiering::bucket::{StoreBackoff, is_fault};
+use crate::tiering::bucket::is_fault;
 use crate::tiering::format::PartitionPrefix;
+use crate::tiering::retries::StoreBackoff;
 use crate::types::Offset;
 
 /// Runs a task for each replica that waits for a [`TierClaim`].
@@ -49,8 +50,9 @@ impl TierClaims {
         let env = self.scheduler.env();
         let executor = self.scheduler.executor();
         let mut backoff = StoreBackoff::default();
+        let mut verified_end = Offset::ZERO;
         let first_lost = loop {
-            match self.adopt_uploads(replica, claim).await {
+            match self.adopt_uploads(replica, claim, &mut verified_end).await {
                 Ok(Some(offset)) => break offset,
                 Ok(None) => return,
                 Err(error) => report_error!(
@@ -71,7 +73,13 @@ impl TierClaims {
     }
 
     /// Returns the first offset that the election may have lost, or `None` if the replica no longer needs `claim`.
-    async fn adopt_uploads(&self, replica: &Arc<ClusterReplica>, claim: TierClaim) -> Result<Option<Offset>> {
+    /// `verified_end` keeps the progress of the verification for the next attempt.
+    async fn adopt_uploads(
+        &self,
+        replica: &Arc<ClusterReplica>,
+        claim: TierClaim,
+        verified_end: &mut Offset,
+    ) -> Result<Option<Offset>> {
         let gate = replica.tier_access().gate(replica.partition())?;
         let prefix = PartitionPrefix { tier: claim.tier, partition: replica.partition().name().partition };
         let point = restart::fence_and_load(&gate, replica.partition(), prefix, claim.leader_epoch).await;
@@ -79,7 +87,8 @@ impl TierClaims {
         let matching_end = offsets.matching_end(&point.manifest);
         if matching_end < point.manifest.end {
             // The replica is about to drop these records. Once it knows of a fault, it sets them aside instead.
-            match gate.remote.verifier.verify(prefix, &point.manifest, offsets.local_log_start..matching_end).await {
+            *verified_end = offsets.local_log_start.max(*verified_end);
+            match gate.remote.verifier.verify(prefix, &point.manifest, verified_end, matching_end).await {
                 Err(error) if is_fault(&error) => {}
                 result => result?,
             }

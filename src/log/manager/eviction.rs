@@ -175,6 +175,8 @@ impl Evictor {
                 && let Err(error) = partition.downloader().verify_uploaded(end)
             {
                 self.report(partition.name(), &error);
+                // The next pass would start over, whereas the background task keeps its progress.
+                partition.tier().request_eviction(end);
                 continue;
             }
             if let Err(error) = partition.retention().evict(end) {

@@ -117,8 +117,8 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Tier`] if the log has no store, a request fails, or the objects belong to another log or to
-    /// another copy of this one. The call can be repeated after an error or a crash.
+    /// Returns [`Error::Tier`] if the log has no store, a request keeps failing, or the objects belong to another log
+    /// or to another copy of this one. The call can be repeated after an error or a crash.
     ///
     /// Returns a non-retriable error if an in-sync follower has records that would be lost. Make it the leader first.
     pub fn attach_store(&self, mode: AttachMode) -> Result<AttachReport> {

@@ -234,7 +234,8 @@ impl CatalogGate {
             return Ok(());
         }
         let random = self.remote.env().next_seed();
-        let request = self.remote.call(move |bucket| bucket.probe_conditions(random));
+        let request =
+            self.remote.call_with(&self.remote.retrying_bucket, move |bucket| bucket.probe_conditions(random));
         self.probes.get(self.remote.executor(), MAX_AGE, request).await?;
         self.has_passed_probe.store(true, Ordering::Release);
         Ok(())

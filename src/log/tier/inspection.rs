@@ -12,9 +12,10 @@ use super::catalog_gate::CatalogGate;
 use crate::error::Error;
 use crate::log::runtime::background_errors::report_error;
 use crate::partition::{Destruction, Partition};
-use crate::tiering::bucket::{Bucket, StoreBackoff, is_fault};
+use crate::tiering::bucket::{Bucket, is_fault};
 use crate::tiering::format::PartitionPrefix;
 use crate::tiering::manifest_reader::{ManifestReader, manifest_gone, manifest_outdated};
+use crate::tiering::retries::StoreBackoff;
 use crate::types::{Fault, Offset};
 use crate::util::sync::Mutex;
 
@@ -26,6 +27,8 @@ pub(super) struct Inspection {
     pub(super) gate: Arc<CatalogGate>,
     pub(super) prefix: PartitionPrefix,
     pub(super) partition: Partition,
+    /// The offset up to which the records of the eviction have been verified.
+    pub(super) verified_end: Offset,
 }
 
 struct Failure {
@@ -39,9 +42,12 @@ impl Inspection {
         !partition.tier().faults().is_empty() || partition.tiered_log().requested_eviction().is_some()
     }
 
-    pub(super) async fn run(self) {
+    /// Returns the offset at which an error has interrupted the verification, if one has. An inspection that follows
+    /// at once can continue there.
+    pub(super) async fn run(mut self) -> Option<Offset> {
         self.resolve_faults().await;
-        let Some(end) = self.partition.tiered_log().requested_eviction() else { return };
+        let end = self.partition.tiered_log().requested_eviction()?;
+        let mut interrupted_at = None;
         if let Err(error) = self.verify_and_evict(end).await {
             if is_fault(&error) {
                 self.partition.tiered_log().update_faults(self.prefix.tier, |faults| faults.add_seen(Fault::Manifest));
@@ -52,23 +58,26 @@ impl Inspection {
                     partition = self.partition.name(),
                     "failed to check the uploaded records"
                 );
+                interrupted_at = Some(self.verified_end);
                 self.gate.remote.executor().sleep(RETRY_DELAY).await;
             }
         }
         // The next maintenance repeats the request if it still applies.
         self.partition.tier().end_eviction_request(end);
         self.resolve_faults().await;
+        interrupted_at
     }
 
     /// Evicts the segments below `end`, each as soon as its records have been found intact in the bucket.
-    async fn verify_and_evict(&self, end: Offset) -> Result<(), Error> {
+    async fn verify_and_evict(&mut self, end: Offset) -> Result<(), Error> {
         let remote = &self.gate.remote;
         let end = end.min(self.partition.tier().permitted_end(Destruction::Evict));
         let manifest = self.read_manifest(remote.bucket.clone()).await?.manifest;
-        let mut verified_end = self.partition.local_log_start_offset();
-        while verified_end < end {
-            verified_end = remote.verifier.verify_first_objects(self.prefix, &manifest, verified_end..end).await?;
-            self.evict(verified_end).await;
+        self.verified_end = self.verified_end.max(self.partition.local_log_start_offset());
+        while self.verified_end < end {
+            let offsets = self.verified_end..end;
+            self.verified_end = remote.verifier.verify_first_objects(self.prefix, &manifest, offsets).await?;
+            self.evict(self.verified_end).await;
         }
         Ok(())
     }
@@ -117,7 +126,7 @@ impl Inspection {
     }
 
     async fn inspect(&self, fault: Fault) -> Result<(), Failure> {
-        let bucket = self.gate.remote.bucket.unobserved();
+        let bucket = self.gate.remote.retrying_bucket.unobserved();
         let reader = self.read_manifest(bucket).await.map_err(|error| Failure { part: Fault::Manifest, error })?;
         let Fault::Object(offset) = fault else { return Ok(()) };
         let listed = reader.manifest.log_start..reader.manifest.end;

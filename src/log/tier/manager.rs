@@ -23,8 +23,8 @@ use crate::log::replica::Replica;
 use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::executor::{Task, race};
 use crate::partition::Partition;
-use crate::tiering::bucket::StoreBackoff;
 use crate::tiering::format::{CATALOG_KEY, PartitionPrefix, tier_prefix};
+use crate::tiering::retries::StoreBackoff;
 use crate::tiering::{AttachMode, AttachReport};
 use crate::types::{Fault, Offset};
 use crate::util::collections::SortedMap;
@@ -73,7 +73,7 @@ impl Drop for Pause<'_> {
 
 struct RunningInspection {
     replica: Arc<Replica>,
-    task: Task<()>,
+    task: Task<Option<Offset>>,
 }
 
 type Inspections = SortedMap<PartitionPrefix, RunningInspection>;
@@ -212,19 +212,24 @@ impl UploadManager {
 
     /// Starts the inspections that are needed, and cancels those of closed replicas.
     fn update_inspections(&self, mut previous: Inspections) -> Inspections {
-        previous.retain(|_, running| running.task.try_take().is_none());
         let mut inspections = Inspections::new();
         for (prefix, replica) in self.tiered_replicas() {
-            let task = match previous.remove(&prefix) {
-                Some(running) if Arc::ptr_eq(&running.replica, &replica) => running.task,
-                _ if Inspection::is_needed(replica.partition()) => {
-                    let partition = replica.partition().clone();
-                    let inspection = Inspection { gate: Arc::clone(&self.gate), prefix, partition };
-                    self.gate.remote.executor().spawn(inspection.run())
-                }
-                _ => continue,
-            };
-            inspections.insert(prefix, RunningInspection { replica, task });
+            let mut verified_end = Offset::ZERO;
+            if let Some(running) = previous.remove(&prefix)
+                && Arc::ptr_eq(&running.replica, &replica)
+            {
+                let Some(interrupted_at) = running.task.try_take() else {
+                    inspections.insert(prefix, running);
+                    continue;
+                };
+                verified_end = interrupted_at.unwrap_or_default();
+            }
+            if Inspection::is_needed(replica.partition()) {
+                let partition = replica.partition().clone();
+                let inspection = Inspection { gate: Arc::clone(&self.gate), prefix, partition, verified_end };
+                let task = self.gate.remote.executor().spawn(inspection.run());
+                inspections.insert(prefix, RunningInspection { replica, task });
+            }
         }
         inspections
     }

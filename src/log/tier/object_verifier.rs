@@ -16,13 +16,14 @@ use crate::log::runtime::scheduler::Scheduler;
 use crate::tiering::bucket::Bucket;
 use crate::tiering::format::{CATALOG_KEY, Manifest, ObjectEntry, PartitionPrefix};
 use crate::tiering::manifest_reader::{ManifestReader, manifest_gone, manifest_outdated};
+use crate::tiering::retries::RetryMode;
 use crate::types::Offset;
 use crate::util::sync::{self, Signal, signal_waker};
 
 /// The time without any downloaded chunk after which a blocked thread takes the store to be unavailable.
 const MAX_SILENCE: Duration = Duration::from_secs(5);
-/// A segment can take hundreds of requests, so one failure must not end its verification.
-const ATTEMPTS: u32 = 3;
+/// The number of times that the store must fail the test for an outage.
+const OUTAGE_ATTEMPTS: u32 = 3;
 
 /// Verifies objects for all partitions of a node. The bucket reports any fault to the partition that it concerns.
 pub(crate) struct ObjectVerifier {
@@ -39,15 +40,18 @@ impl ObjectVerifier {
         Self { scheduler: Arc::clone(scheduler), bucket, pool, threads, verified_chunks: Arc::default() }
     }
 
-    /// Fails unless the bucket has intact records at those of `offsets` that have not expired.
+    /// Fails unless the bucket has intact records at those offsets from `verified_end` to `end` that have not expired.
+    ///
+    /// Advances `verified_end` as it goes, so that a caller continues there after an error.
     pub(crate) async fn verify(
         &self,
         prefix: PartitionPrefix,
         manifest: &Arc<Manifest>,
-        mut offsets: Range<Offset>,
+        verified_end: &mut Offset,
+        end: Offset,
     ) -> Result<()> {
-        while !offsets.is_empty() {
-            offsets.start = self.verify_first_objects(prefix, manifest, offsets.clone()).await?;
+        while *verified_end < end {
+            *verified_end = self.verify_first_objects(prefix, manifest, *verified_end..end).await?;
         }
         Ok(())
     }
@@ -81,20 +85,18 @@ impl ObjectVerifier {
 
     /// Like [`Self::verify`] with the current manifest, but blocks the thread for as long as the store keeps answering.
     pub(super) fn verify_blocking(&self, prefix: PartitionPrefix, offsets: Range<Offset>) -> Result<()> {
+        let Range { mut start, end } = offsets;
         self.block_on(prefix, async {
             let manifest = self.call(move |bucket| current_manifest(bucket, prefix)).await?;
-            self.verify(prefix, &manifest, offsets).await
+            self.verify(prefix, &manifest, &mut start, end).await
         })
     }
 
     /// Blocks, and returns an error if the whole store is unavailable. One unreadable object does not show that.
     pub(super) fn find_outage(&self, prefix: PartitionPrefix) -> Option<Error> {
-        let probe = self.call(move |bucket| match bucket.manifest(prefix) {
-            Err(Error::Tier { problem: TierProblem::Unavailable, .. }) => bucket.catalog().map(drop),
-            result => result.map(drop),
-        });
-        let failure = self.block_on(prefix, probe).err();
-        failure.filter(|error| matches!(error, Error::Tier { problem: TierProblem::Unavailable, .. }))
+        let bucket = self.bucket.clone();
+        let test = self.pool.call(move || check_available(&bucket, prefix));
+        self.block_on(prefix, test).err().filter(is_unavailable)
     }
 
     fn block_on(&self, prefix: PartitionPrefix, requests: impl Future<Output = Result<()>>) -> Result<()> {
@@ -134,19 +136,30 @@ impl ObjectVerifier {
         self.call(verify).await
     }
 
-    async fn call<T: Send + 'static>(&self, requests: impl Fn(&Bucket) -> Result<T> + Send + 'static) -> Result<T> {
-        let bucket = self.bucket.clone();
-        let attempts = move || {
-            for _ in 1..ATTEMPTS {
-                match requests(&bucket) {
-                    Err(Error::Tier { problem: TierProblem::Unavailable, .. }) => {}
-                    result => return result,
-                }
-            }
-            requests(&bucket)
-        };
-        self.pool.call(attempts).await
+    /// Does not pause between attempts, because an append may be waiting. The asynchronous callers back off themselves.
+    async fn call<T: Send + 'static>(&self, requests: impl FnOnce(&Bucket) -> Result<T> + Send + 'static) -> Result<T> {
+        let bucket = self.bucket.with_retries(RetryMode::AtOnce);
+        self.pool.call(move || requests(&bucket)).await
     }
+}
+
+/// Fails if the store keeps failing the requests for both the manifest and the catalog.
+fn check_available(bucket: &Bucket, prefix: PartitionPrefix) -> Result<()> {
+    let test = || match bucket.manifest(prefix) {
+        Err(error) if is_unavailable(&error) => bucket.catalog().map(drop),
+        result => result.map(drop),
+    };
+    for _ in 1..OUTAGE_ATTEMPTS {
+        match test() {
+            Err(error) if is_unavailable(&error) => {}
+            result => return result,
+        }
+    }
+    test()
+}
+
+const fn is_unavailable(error: &Error) -> bool {
+    matches!(error, Error::Tier { problem: TierProblem::Unavailable, .. })
 }
 
 fn current_manifest(bucket: &Bucket, prefix: PartitionPrefix) -> Result<Arc<Manifest>> {

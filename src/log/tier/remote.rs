@@ -1,7 +1,9 @@
 //! A node's connection to its object store.
 
+use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::object_verifier::ObjectVerifier;
 use super::trigger::Trigger;
@@ -17,10 +19,14 @@ use crate::log::runtime::executor::Executor;
 use crate::log::runtime::request_pool::RequestPool;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::partition::{CopySource, LastWrite, Partition};
-use crate::tiering::bucket::{Bucket, Replacement, StoreBackoff};
+use crate::tiering::bucket::{Bucket, Replacement};
 use crate::tiering::format::{Manifest, PartitionPrefix};
+use crate::tiering::retries::{Pause, RetryMode, StoreBackoff};
 use crate::tiering::store::{ObjectStore, ObjectVersion};
 use crate::types::{Offset, TopicPartition};
+
+/// A request is reported once its pauses have grown to this length.
+const REPORTED_PAUSE: Duration = Duration::from_secs(1);
 
 /// The options of a node that concern tiered storage.
 #[derive(Clone, Debug, Default)]
@@ -42,7 +48,12 @@ impl TierOptions {
 /// Lets the executor's tasks use the bucket without blocking.
 pub(crate) struct Remote {
     pub(crate) scheduler: Arc<Scheduler>,
+    /// Attempts each request once, for callers that lose nothing by starting over.
     pub(crate) bucket: Bucket,
+    /// Repeats a failed request at once, for a series of requests on threads that must not sleep.
+    pub(crate) retrying_bucket: Bucket,
+    /// Also outlasts a short outage, if the log has background threads. For [`Self::read_copy`] and for attaching.
+    pub(crate) waiting_bucket: Bucket,
     pub(crate) config: TieringConfig,
     /// `None` in a cluster, where elections decide which copy of a partition is current.
     pub(super) sequences: Option<Arc<SequenceFiles>>,
@@ -71,10 +82,18 @@ impl Remote {
         let repair_pool = RequestPool::with_spare_threads(scheduler, "taffrail-repair", options.config.copier_threads);
         let verifier = ObjectVerifier::new(scheduler, bucket.clone(), options.config.reader_threads);
         let env = scheduler.env();
+        let retrying_bucket = bucket.with_retries(RetryMode::AtOnce);
+        let waiting_bucket = if scheduler.has_background_threads() {
+            bucket.with_retries(RetryMode::WithPauses(Arc::new(BackgroundPause(Arc::clone(env)))))
+        } else {
+            retrying_bucket.clone()
+        };
         let sequences = if env.has_failover() { None } else { Some(Arc::new(SequenceFiles::new(Arc::clone(env)))) };
         Some(Arc::new(Self {
             scheduler: Arc::clone(scheduler),
             bucket,
+            retrying_bucket,
+            waiting_bucket,
             config: options.config,
             sequences,
             metadata: Arc::clone(metadata),
@@ -103,7 +122,16 @@ impl Remote {
         &self,
         requests: impl FnOnce(&Bucket) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let bucket = self.bucket.clone();
+        self.call_with(&self.bucket, requests).await
+    }
+
+    /// Like [`Self::call`], with the retries of `bucket`.
+    pub(crate) async fn call_with<T: Send + 'static>(
+        &self,
+        bucket: &Bucket,
+        requests: impl FnOnce(&Bucket) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let bucket = bucket.clone();
         self.pool.call(move || requests(&bucket)).await
     }
 
@@ -124,9 +152,10 @@ impl Remote {
         Err(self.bucket.unobserved().raise(&key, TierProblem::Diverged, detail))
     }
 
-    /// Makes one attempt to replace a manifest, like [`Bucket::replace`].
+    /// Replaces a manifest, like [`Bucket::replace`].
     pub(crate) async fn replace_manifest(
         &self,
+        bucket: &Bucket,
         prefix: PartitionPrefix,
         manifest: Manifest,
         expected: Option<ObjectVersion>,
@@ -139,7 +168,7 @@ impl Remote {
             }
             bucket.replace(&prefix.manifest_key(), &manifest, expected.as_ref())
         };
-        self.call(write).await
+        self.call_with(bucket, write).await
     }
 
     /// Adds `error` to the background errors, and waits until the next attempt. `action` completes "failed to".
@@ -156,8 +185,9 @@ impl Remote {
 }
 
 impl CopySource for Remote {
+    #[expect(clippy::misnamed_getters, reason = "the callers block, so their requests may pause between attempts")]
     fn bucket(&self) -> &Bucket {
-        &self.bucket
+        &self.waiting_bucket
     }
 
     fn verify(&self, prefix: PartitionPrefix, offsets: Range<Offset>) -> Result<()> {
@@ -172,5 +202,24 @@ impl CopySource for Remote {
         let Some(sequences) = &self.sequences else { return Ok(None) };
         let owner_epoch = self.metadata.image().owner_epoch();
         Ok(sequences.get(prefix)?.map(|sequence| LastWrite { owner_epoch, sequence }))
+    }
+}
+
+/// Sleeps on a thread for requests. Reports a failure that lasts, and ends the attempts when the log closes.
+struct BackgroundPause(Arc<Environment>);
+
+impl Pause for BackgroundPause {
+    fn wait(&self, delay: Duration, cause: &Error) -> Result<()> {
+        if delay >= REPORTED_PAUSE {
+            report_error!(self.0, cause, "failed to reach the object store");
+        }
+        std::thread::sleep(delay);
+        self.0.check_open()
+    }
+}
+
+impl fmt::Debug for BackgroundPause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BackgroundPause").finish_non_exhaustive()
     }
 }

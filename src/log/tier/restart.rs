@@ -7,9 +7,10 @@ use super::catalog_gate::CatalogGate;
 use super::upload::claim::{Claimable, fenced};
 use crate::error::Result;
 use crate::partition::Partition;
-use crate::tiering::bucket::{Bucket, RestartPoint, StoreBackoff};
+use crate::tiering::bucket::{Bucket, RestartPoint};
 use crate::tiering::format::{PartitionPrefix, Writer};
 use crate::tiering::manifest_reader::manifest_gone;
+use crate::tiering::retries::StoreBackoff;
 use crate::types::{LeaderEpoch, Offset, TopicPartition};
 
 /// Returns the current end of a partition's manifest. Reports errors and retries until it succeeds.
@@ -23,9 +24,10 @@ pub(crate) async fn load(
     local: Range<Offset>,
     leader_local_start: Offset,
 ) -> RestartPoint {
+    let mut unverified = [local, leader_local_start..Offset::MAX];
     let mut backoff = StoreBackoff::default();
     loop {
-        match try_load(gate, prefix, [local.clone(), leader_local_start..Offset::MAX]).await {
+        match try_load(gate, prefix, &mut unverified).await {
             Ok(point) => return point,
             Err(error) => {
                 gate.remote.back_off("restart a replica from the tier", Some(name), &error, &mut backoff).await;
@@ -34,7 +36,12 @@ pub(crate) async fn load(
     }
 }
 
-async fn try_load(gate: &CatalogGate, prefix: PartitionPrefix, on_disks: [Range<Offset>; 2]) -> Result<RestartPoint> {
+/// Removes from `unverified` the offsets that it verifies, even if it fails later.
+async fn try_load(
+    gate: &CatalogGate,
+    prefix: PartitionPrefix,
+    unverified: &mut [Range<Offset>],
+) -> Result<RestartPoint> {
     let reader = Writer { owner_epoch: gate.metadata.image().owner_epoch(), ..Writer::default() };
     let read = move |bucket: &Bucket| {
         let stored = bucket.manifest(prefix)?.ok_or_else(|| manifest_gone(bucket, prefix))?;
@@ -43,10 +50,10 @@ async fn try_load(gate: &CatalogGate, prefix: PartitionPrefix, on_disks: [Range<
         }
         bucket.restart_point(prefix, Arc::new(stored.value))
     };
-    let point = gate.remote.call(read).await?;
-    for offsets in on_disks {
-        let uploaded = offsets.start..offsets.end.min(point.manifest.end);
-        gate.remote.verifier.verify(prefix, &point.manifest, uploaded).await?;
+    let point = gate.remote.call_with(&gate.remote.retrying_bucket, read).await?;
+    for offsets in unverified {
+        let uploaded_end = offsets.end.min(point.manifest.end);
+        gate.remote.verifier.verify(prefix, &point.manifest, &mut offsets.start, uploaded_end).await?;
     }
     Ok(point)
 }

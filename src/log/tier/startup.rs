@@ -16,8 +16,9 @@ use crate::log::fetch::partition_client::{PartitionClient, RetryPolicy};
 use crate::log::fetch::read_service::PartitionQuery;
 use crate::log::metadata::state_machine::{MetadataImage, TopicImage};
 use crate::log::runtime::executor::BoxFuture;
-use crate::tiering::bucket::{StoreBackoff, is_fault};
+use crate::tiering::bucket::is_fault;
 use crate::tiering::format::{Catalog, PartitionPrefix};
+use crate::tiering::retries::StoreBackoff;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Limits one call of [`query_comparisons`]. It does not shrink with the budget, so the last call can still finish.

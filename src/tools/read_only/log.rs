@@ -56,7 +56,8 @@ use crate::util::sync::Mutex;
 ///
 /// Pass the log's object store to its [builder](LogBuilder::open_read_only) to read the records that have left the
 /// disk. Without it, the offsets are still correct, but a call that needs such a record fails with [`Error::Tier`].
-/// Requests run on the calling thread and are retried for 30 seconds. Up to about 64 MiB of records are cached.
+/// Requests run on the calling thread and are retried for 30 seconds, or for about two minutes if a store that was
+/// working begins to hang. Up to about 64 MiB of records are cached.
 ///
 /// # Examples
 ///

@@ -35,7 +35,8 @@ pub(super) async fn attach(
     let gate = &controller.gate;
     let remote = &gate.remote;
     let mut report = AttachReport::default();
-    let found = remote.call(|bucket| bucket.load_even_if_corrupt::<Catalog>(CATALOG_KEY)).await?;
+    let found =
+        remote.call_with(&remote.waiting_bucket, |bucket| bucket.load_even_if_corrupt::<Catalog>(CATALOG_KEY)).await?;
     let image = controller.latest_image().await?;
     let Some(identity) = image.bucket() else { return Ok(report) };
     gate.check_may_write()?;
@@ -115,7 +116,8 @@ async fn obsolete_conflicts(remote: &Remote, partitions: &[Arc<LedPartition>]) -
             Scope::Log => true,
         };
         let requested = key.clone();
-        let version = remote.call(move |bucket: &Bucket| bucket.version(&requested)).await?;
+        let version =
+            remote.call_with(&remote.waiting_bucket, move |bucket: &Bucket| bucket.version(&requested)).await?;
         if version.is_none() {
             keys.push(key);
         } else if is_blocking {

@@ -28,7 +28,8 @@ pub(super) async fn run(controller: &ControllerLink, led: &Arc<LedPartition>, su
         // Another bucket may still have the records, and must not take their loss for a deletion.
         controller.execute(write_marks::raise(&controller.image(), &prefix.manifest_key(), manifest.claim)).await?;
     }
-    if let Replacement::Conflict(_) = remote.replace_manifest(prefix, manifest.clone(), expected).await? {
+    let replacement = remote.replace_manifest(&remote.waiting_bucket, prefix, manifest.clone(), expected).await?;
+    if let Replacement::Conflict(_) = replacement {
         return Err(remote.bucket.changed_meanwhile(&prefix.manifest_key()));
     }
     let adopt = move |partition: &Partition| partition.restore().adopt_rebuilt_manifest(prefix.tier, &manifest);
@@ -69,7 +70,7 @@ impl ManifestBuilder {
         while let Some(page) = self.draft.full_page(self.led.remote.config.page_entries()) {
             let id = self.new_id(page.objects[0].id.start);
             let key = self.led.prefix.page_key(id);
-            self.led.remote.bucket.create(&key, &[page.encode(&key)])?;
+            self.led.remote.waiting_bucket.create(&key, &[page.encode(&key)])?;
             self.draft.add_page(id, page);
         }
         let mut manifest = self.draft.manifest;
@@ -122,7 +123,7 @@ impl ManifestBuilder {
     fn write(&mut self, object: DataObject, default_timestamp: Timestamp) -> Result<()> {
         let id = self.new_id(object.offsets.start);
         let (entry, parts) = object.encode(self.led.prefix, id, default_timestamp);
-        self.led.remote.bucket.create(&self.led.prefix.data_key(id), &parts)?;
+        self.led.remote.waiting_bucket.create(&self.led.prefix.data_key(id), &parts)?;
         self.draft.manifest.objects.push(entry);
         Ok(())
     }

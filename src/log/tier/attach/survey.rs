@@ -59,7 +59,7 @@ impl Survey {
         let led = Arc::clone(led);
         let remote = Arc::clone(&led.remote);
         let survey = move |_: &Partition| {
-            let previous = led.remote.bucket.load_even_if_corrupt::<Manifest>(&led.prefix.manifest_key())?;
+            let previous = led.remote.waiting_bucket.load_even_if_corrupt::<Manifest>(&led.prefix.manifest_key())?;
             let surveyor = Surveyor::new(&led, writer, previous.value.as_ref(), tiered_offset, verify)?;
             surveyor.run(writer, min_claim, previous)
         };
@@ -112,7 +112,7 @@ impl<'a> Surveyor<'a> {
         verify: Verify,
     ) -> Result<Self> {
         let partition = led.partition();
-        let bucket = &led.remote.bucket;
+        let bucket = &led.remote.waiting_bucket;
         let manifest = found.cloned().unwrap_or_default();
         if writer.is_fenced_by(manifest.writer) {
             return Err(fenced(bucket, led.prefix, writer, manifest.writer));

@@ -19,8 +19,9 @@ use crate::error::{Error, Result, TierProblem};
 use crate::log::metadata::controller_client::{ControllerClient, ControllerMode};
 use crate::log::metadata::state_machine::{BucketIdentity, Command, MetadataImage, Reply};
 use crate::log::runtime::executor::{BoxFuture, race};
-use crate::tiering::bucket::{Found, RETRY_TIME, Replacement, StoreBackoff, Stored};
+use crate::tiering::bucket::{Bucket, Found, Replacement, Stored};
 use crate::tiering::format::{CATALOG_KEY, Catalog};
+use crate::tiering::retries::{RETRY_TIME, StoreBackoff};
 use crate::tiering::store::ObjectVersion;
 use crate::util::sync::{self, Notify};
 
@@ -41,7 +42,7 @@ pub(crate) trait CatalogController: Sync {
 
 /// Maintains the catalog until the future is dropped.
 pub(crate) async fn run(gate: &CatalogGate, controller: &dyn CatalogController) {
-    let client = CatalogClient { gate, controller };
+    let client = CatalogClient { gate, controller, bucket: &gate.remote.bucket };
     let sweeper = Trigger::default();
     race(Box::pin(writer::run(client, &sweeper)), Box::pin(sweeper::run(client, &sweeper))).await;
 }
@@ -60,8 +61,8 @@ pub(super) async fn rewrite(
     identity: BucketIdentity,
     found: Found<Catalog>,
 ) -> Result<()> {
-    let client = CatalogClient { gate: &controller.gate, controller };
     let remote = &controller.gate.remote;
+    let client = CatalogClient { gate: &controller.gate, controller, bucket: &remote.waiting_bucket };
     let catalog = writer::describe(remote, image, identity, found.value).await?;
     let replacement = client.replace(catalog, found.version).await?;
     if let Replacement::Conflict(_) = replacement {
@@ -76,6 +77,8 @@ pub(super) async fn rewrite(
 struct CatalogClient<'a> {
     gate: &'a CatalogGate,
     controller: &'a dyn CatalogController,
+    /// The bucket through which the catalog is written.
+    bucket: &'a Bucket,
 }
 
 impl CatalogClient<'_> {
@@ -106,7 +109,8 @@ impl CatalogClient<'_> {
             self.controller.execute(write_marks::raise(&image, CATALOG_KEY, catalog.metadata_version)).await?;
         }
         catalog.write_id = remote.env().next_seed();
-        let outcome = remote.call(move |bucket| bucket.replace(CATALOG_KEY, &catalog, expected.as_ref())).await;
+        let write = move |bucket: &Bucket| bucket.replace(CATALOG_KEY, &catalog, expected.as_ref());
+        let outcome = remote.call_with(self.bucket, write).await;
         if let Err(error) = &outcome {
             self.gate.record_write_failure(error);
         }

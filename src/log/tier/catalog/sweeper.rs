@@ -11,8 +11,9 @@ use crate::error::{Result, TierProblem};
 use crate::log::runtime::background_errors::report_error;
 use crate::log::tier::remote::Remote;
 use crate::log::tier::trigger::Trigger;
-use crate::tiering::bucket::{Replacement, StoreBackoff, Stored};
+use crate::tiering::bucket::{Replacement, Stored};
 use crate::tiering::format::{CATALOG_KEY, Catalog, DeletedTier, PROBE_KEY, tier_prefix};
+use crate::tiering::retries::StoreBackoff;
 use crate::types::{TierId, Timestamp};
 use crate::util::collections::{SortedMap, SortedSet};
 
@@ -76,12 +77,12 @@ impl Sweeper<'_> {
         if schedule.next_sweep <= now.monotonic {
             loop {
                 let prefix = tier_prefix(tier.id);
-                let keys = remote.call(move |bucket| bucket.list(&prefix, None)).await?;
+                let keys = remote.call_with(&remote.retrying_bucket, move |bucket| bucket.list(&prefix, None)).await?;
                 if keys.is_empty() {
                     break;
                 }
                 *schedule = Schedule::new(remote.env().now(), None);
-                remote.call(move |bucket| bucket.delete(&keys)).await?;
+                remote.call_with(&remote.retrying_bucket, move |bucket| bucket.delete(&keys)).await?;
             }
             if schedule.ends_at <= now.monotonic {
                 return Ok(None);
@@ -152,7 +153,7 @@ async fn find_unknown_prefixes(remote: &Remote, known: &SortedSet<String>) -> Re
     let mut unknown = SortedSet::new();
     let mut after: Option<String> = None;
     while unknown.len() < MAX_REPORTED_PREFIXES {
-        let keys = remote.call(move |bucket| bucket.list("", after.as_deref())).await?;
+        let keys = remote.call_with(&remote.retrying_bucket, move |bucket| bucket.list("", after.as_deref())).await?;
         for key in &keys {
             let prefix = key.split_inclusive('/').next().unwrap_or_default().to_owned();
             if !known.contains(&prefix) && unknown.len() < MAX_REPORTED_PREFIXES {

@@ -10,8 +10,9 @@ use crate::log::runtime::executor::race;
 use crate::log::tier::catalog_check::describe_topics;
 use crate::log::tier::remote::Remote;
 use crate::log::tier::trigger::Trigger;
-use crate::tiering::bucket::{Bucket, Replacement, StoreBackoff, Stored};
+use crate::tiering::bucket::{Bucket, Replacement, Stored};
 use crate::tiering::format::{Catalog, DeletedTier, tier_prefix};
+use crate::tiering::retries::StoreBackoff;
 use crate::types::{LeaderEpoch, TierId};
 
 /// Runs until the future is dropped. The two parts are separate, so that a topic gets its id even if the store hangs.
@@ -127,7 +128,7 @@ pub(crate) async fn check_last_writer(remote: &Remote, tier: TierId) -> Result<(
             Ok(None) | Err(Error::Tier { problem: TierProblem::Corrupt, .. }) => Ok(()),
             Err(error) => Err(error),
         };
-        remote.call(check).await?;
+        remote.call_with(&remote.retrying_bucket, check).await?;
     }
     Ok(())
 }

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use crate::clock::MonotonicTime;
 use crate::error::{Error, ErrorKind};
-use crate::tiering::bucket::{CORRUPT_ATTEMPTS, RETRY_TIME, StoreBackoff};
+use crate::tiering::bucket::CORRUPT_ATTEMPTS;
+use crate::tiering::retries::{RETRY_TIME, StoreBackoff};
 
 /// The failures of one read.
 pub(super) struct Retry {

@@ -54,7 +54,8 @@ impl Claimable {
     pub(crate) async fn claim(self, gate: &CatalogGate) -> Result<Option<Stored<Manifest>>> {
         gate.wait_until_writable().await?;
         let claimed = self.manifest.claimed_by(self.writer);
-        let replacement = gate.remote.replace_manifest(self.prefix, claimed.clone(), self.version).await?;
+        let remote = &gate.remote;
+        let replacement = remote.replace_manifest(&remote.bucket, self.prefix, claimed.clone(), self.version).await?;
         let Replacement::Written(version) = replacement else { return Ok(None) };
         // If the tier was deleted and swept meanwhile, no manifest has fenced this leader. It must not upload records
         // there and then evict them.

@@ -15,9 +15,10 @@ use crate::log::runtime::executor::race;
 use crate::log::tier::catalog_gate::{self, CatalogGate};
 use crate::partition::Destruction;
 use crate::tiering::ObjectVersion;
-use crate::tiering::bucket::{Replacement, StoreBackoff, Stored, is_fault};
+use crate::tiering::bucket::{Replacement, Stored, is_fault};
 use crate::tiering::format::{Encoded, Manifest};
 use crate::tiering::manifest_reader::manifest_gone;
+use crate::tiering::retries::StoreBackoff;
 use crate::types::Offset;
 use crate::util::mutants;
 use crate::util::sync::Mutex;
@@ -185,7 +186,10 @@ impl Committer {
             let bytes = manifest.encode(&key);
             led.retry_request(Activity::Commit, move |bucket| bucket.create(&key, &[bytes])).await;
         });
-        let write = || led.remote.replace_manifest(led.prefix, self.draft.manifest.clone(), Some(self.version.clone()));
+        let remote = &led.remote;
+        let write = || {
+            remote.replace_manifest(&remote.bucket, led.prefix, self.draft.manifest.clone(), Some(self.version.clone()))
+        };
         match led.retry(Activity::Commit, write).await {
             Replacement::Written(version) => self.version = version,
             Replacement::Conflict(current) => return Err(self.explain_conflict(current)),

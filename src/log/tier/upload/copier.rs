@@ -10,7 +10,7 @@ use super::slots::Slot;
 use crate::error::Result;
 use crate::log::runtime::executor::race;
 use crate::partition::{Upload, UploadReader};
-use crate::tiering::bucket::StoreBackoff;
+use crate::tiering::retries::StoreBackoff;
 use crate::types::Offset;
 use crate::util::sync::Mutex;
 

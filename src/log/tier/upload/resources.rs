@@ -23,8 +23,8 @@ use crate::error::Result;
 use crate::log::runtime::request_pool::RequestPool;
 use crate::log::runtime::throttle::Throttle;
 use crate::log::tier::remote::Remote;
-use crate::tiering::bucket::StoreBackoff;
 use crate::tiering::format::ObjectEntry;
+use crate::tiering::retries::StoreBackoff;
 use crate::util::sync::Mutex;
 
 /// The time after which an upload is overdue, and should give up its slot.

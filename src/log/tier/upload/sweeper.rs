@@ -147,8 +147,9 @@ impl Sweeper {
         let prefix = self.led.prefix;
         let manifest = self.objects.lock().in_use().manifest;
         let offsets = self.led.partition().local_log_start_offset()..manifest.end;
-        let check = move |bucket: &Bucket| {
-            let mut reader = ManifestReader::new(bucket.clone(), prefix, manifest);
+        let bucket = self.led.remote.retrying_bucket.clone();
+        let check = move |_: &Bucket| {
+            let mut reader = ManifestReader::new(bucket, prefix, manifest);
             match reader.check_objects_exist(offsets) {
                 // The bucket has reported the fault to the partition, so there is nothing to retry.
                 Err(error) if is_fault(&error) => Ok(()),

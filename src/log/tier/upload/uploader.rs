@@ -15,10 +15,11 @@ use crate::error::{Error, ErrorKind, Result, TierProblem};
 use crate::log::tier::catalog::ControllerLink;
 use crate::log::tier::catalog_gate::{self, Authorization};
 use crate::log::tier::trust::conflicts::Scope;
-use crate::partition::Partition;
-use crate::tiering::bucket::{Bucket, StoreBackoff, Stored, is_fault};
+use crate::partition::{Destruction, Partition};
+use crate::tiering::bucket::{Bucket, Stored, is_fault};
 use crate::tiering::format::Manifest;
 use crate::tiering::manifest_reader::manifest_gone;
+use crate::tiering::retries::StoreBackoff;
 use crate::types::Offset;
 use crate::util::sync::Mutex;
 use crate::util::trace;
@@ -36,6 +37,9 @@ pub(crate) struct Uploader {
     inherited_end: Offset,
     /// From then on, a manifest that is ahead of the log is the work of another copy, and not a sign of local loss.
     has_matched_manifest: bool,
+    /// The manifest whose copy has been compared with the log for the next claim. A failed claim can be repeated
+    /// without downloading that copy again.
+    compared: Option<Arc<Manifest>>,
 }
 
 /// What a leader does with the objects that it has claimed.
@@ -49,7 +53,7 @@ enum Plan {
 impl Uploader {
     pub(crate) fn new(led: Arc<LedPartition>, controller: ControllerLink, resources: Arc<CopyResources>) -> Self {
         let inherited_end = led.partition().log_end_offset();
-        Self { led, controller, resources, inherited_end, has_matched_manifest: false }
+        Self { led, controller, resources, inherited_end, has_matched_manifest: false, compared: None }
     }
 
     pub(crate) async fn run(mut self) {
@@ -112,9 +116,11 @@ impl Uploader {
         self.download_before_claim(&claimable.manifest).await?;
         let plan = self.plan(&claimable).await?;
         self.has_matched_manifest = true;
+        self.compared = Some(Arc::clone(&claimable.manifest));
         self.restore_earlier_producers(&claimable.manifest).await;
         self.led.remote.conflicts.remove(&self.led.prefix.manifest_key());
         let Some(claimed) = claimable.claim(&self.controller.gate).await? else { return Ok(()) };
+        self.compared = None;
         self.led.clear_all_failures();
         self.upload(claimed, plan).await
     }
@@ -167,13 +173,20 @@ impl Uploader {
         }
     }
 
+    /// Returns whether the log was compared with the objects of `manifest`, and has shown no damage since.
+    fn has_compared(&self, manifest: &Manifest) -> bool {
+        let Some(compared) = &self.compared else { return false };
+        let has_same_objects = compared.pages == manifest.pages && compared.objects == manifest.objects;
+        has_same_objects && self.led.partition().tier().permits(Destruction::Replace)
+    }
+
     async fn compare_with_copy(&self, manifest: &Arc<Manifest>) -> Result<()> {
-        if !self.led.partition().tiered_log().may_have_gaps() {
+        if !self.led.partition().tiered_log().may_have_gaps() || self.has_compared(manifest) {
             return Ok(());
         }
         let is_large = self.led.is_compacted && manifest.bytes() > SMALL_COPY_BYTES;
         let _slot = if is_large { Some(self.resources.comparison_slots.acquire().await) } else { None };
-        let bucket = self.led.remote.bucket.clone();
+        let bucket = self.led.remote.waiting_bucket.clone();
         let prefix = self.led.prefix;
         let manifest = Arc::clone(manifest);
         let compare = move |partition: &Partition| partition.downloader().compare_with_copy(&bucket, prefix, manifest);

@@ -249,7 +249,7 @@ impl UploadedCopy {
         let piece = loop {
             match self.reader.chunk_at(offset) {
                 Ok(chunk) => break Piece { end: chunk.offsets.end, batches: Ok(chunk.batches_from(offset).to_vec()) },
-                Err(_) if attempts < CORRUPT_ATTEMPTS => attempts += 1,
+                Err(error) if is_damage(&error) && attempts < CORRUPT_ATTEMPTS => attempts += 1,
                 Err(error) if is_damage(&error) => {
                     self.check_still_listed(offset)?;
                     break Piece { end: self.end_of_damage(offset)?, batches: Err(error) };
