@@ -4,20 +4,16 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use super::buffer_pool::{Buffer, Reservation};
 use super::builder::BufferFullPolicy;
-use super::cluster_sender::ClusterSender;
-use super::context::ProducerContext;
+use super::context::{ProducerContext, SendMode};
 use super::linger_queue::LingerQueue;
-use super::partition_queue::PartitionQueue;
-use super::standalone_sender::StandaloneSender;
+use super::partition_queue::{FlushScope, PartitionQueue};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
 use crate::log::close_timer::{CloseTimer, close_timed_out, list_partitions};
 use crate::log::manager::local_topics::Topic;
-use crate::log::produce::StandaloneLeader;
 use crate::log::runtime::clock_driver::ClockDriver;
 use crate::log::runtime::executor::{BoxFuture, race};
 use crate::log::runtime::parallelism::Parallelism;
@@ -26,10 +22,6 @@ use crate::partition::BatchLimits;
 use crate::types::TopicPartition;
 use crate::util::collections::SortedMap;
 use crate::util::sync::{self, Signal};
-
-/// In a cluster, the longest time that an open batch keeps collecting records because other batches are in flight.
-/// Kafka's producers always wait this long by default.
-const BUSY_LINGER: Duration = Duration::from_millis(5);
 
 pub(super) struct RecordAccumulator {
     pub(super) context: Arc<ProducerContext>,
@@ -40,7 +32,7 @@ pub(super) struct RecordAccumulator {
 
 impl RecordAccumulator {
     pub(super) fn new(context: &Arc<ProducerContext>) -> Arc<Self> {
-        let busy_linger = if context.sends_in_background() { BUSY_LINGER } else { Duration::ZERO };
+        let busy_linger = context.mode.busy_linger();
         let scheduler = Arc::clone(context.node.scheduler());
         Arc::new_cyclic(|this: &Weak<Self>| Self {
             context: Arc::clone(context),
@@ -49,19 +41,9 @@ impl RecordAccumulator {
         })
     }
 
-    /// Creates the queue for one partition of `topic`, with the sender for this kind of log.
+    /// Creates the queue for one partition of `topic`.
     pub(super) fn new_queue(&self, topic: &Topic, index: u32, topic_limits: &BatchLimits) -> Arc<PartitionQueue> {
-        let Self { context, linger_queue, .. } = self;
-        if let Some(batch_sender) = &context.batch_sender {
-            let partition = TopicPartition::from((&*topic.name, index));
-            let sender = ClusterSender::new(Arc::clone(batch_sender).for_partition(topic.id, partition));
-            return PartitionQueue::new(context, linger_queue, topic, index, topic_limits.clone(), Box::new(sender));
-        }
-        let leader = topic.route(index).ok().and_then(StandaloneLeader::of);
-        let leader = leader.expect("a standalone log stores every partition of its topics");
-        let limits = leader.limits();
-        let sender = StandaloneSender::new(context, topic, index, leader);
-        PartitionQueue::new(context, linger_queue, topic, index, limits, Box::new(sender))
+        PartitionQueue::new(&self.context, &self.linger_queue, topic, index, topic_limits)
     }
 
     /// Returns [`Error::Closed`] if the producer is closed.
@@ -177,7 +159,7 @@ impl RecordAccumulator {
             }
             let (batch_id, queue) = self.linger_queue.oldest(last_tried)?;
             // A failure is reported through the batch's deliveries.
-            let _ = queue.try_flush_batch(batch_id);
+            let _ = queue.try_flush(batch_id);
             last_tried = Some(batch_id);
         }
     }
@@ -210,7 +192,7 @@ impl RecordAccumulator {
         let expired = self.linger_queue.expired(time);
         parallelism.sync_each(expired.len(), &|index| {
             let (batch_id, queue) = &expired[index];
-            let result = queue.try_flush_batch(*batch_id);
+            let result = queue.try_flush(*batch_id);
             if let Some(Err(error)) = result {
                 on_failure(queue, &error);
             }
@@ -221,17 +203,16 @@ impl RecordAccumulator {
     pub(super) fn flush_open_batches(&self) {
         for queue in self.linger_queue.open_queues() {
             // A failure is reported through the batch's deliveries and the next `flush`.
-            let _ = queue.flush_all();
+            let _ = queue.flush(FlushScope::All);
         }
     }
 
     /// Starts to write all open batches, without waiting for a sync or for other nodes.
     pub(super) fn start_flush(&self) {
-        if self.context.sends_in_background() {
+        match self.context.mode {
+            SendMode::Standalone => self.flush_open_batches(),
             // The batches are sent even if nothing awaits the future.
-            drop(self.send_all());
-        } else {
-            self.flush_open_batches();
+            SendMode::Cluster(_) => drop(self.send_all()),
         }
     }
 
@@ -239,9 +220,9 @@ impl RecordAccumulator {
     /// and all earlier batches are acknowledged or have failed.
     pub(super) fn send_all(&self) -> impl Future<Output = ()> + use<> {
         let mut pending = Vec::new();
-        self.context.send_together(|| {
+        self.context.mode.send_together(|| {
             for queue in self.linger_queue.incomplete_queues() {
-                queue.sender.begin_flush(&queue, &mut pending);
+                queue.send_all(&mut pending);
             }
         });
         // The newest batch usually completes last. Waiting for it first saves waking up for the others.
@@ -296,7 +277,7 @@ impl RecordAccumulator {
         let mut queues = SortedMap::new();
         for queue in self.linger_queue.incomplete_queues() {
             // The sender counts only closed batches. A failure is reported through the batch's deliveries.
-            let _ = queue.flush_all();
+            let _ = queue.flush(FlushScope::All);
             queues.insert(TopicPartition::from((&*queue.topic, queue.index())), queue);
         }
         let records = match queues.values().map(|queue| queue.sender.pending_records()).sum::<usize>() {
@@ -319,7 +300,7 @@ impl RecordAccumulator {
     pub(super) fn fail_unacknowledged(&self, error: &Error) {
         for queue in self.linger_queue.incomplete_queues() {
             // A failure is reported through the batch's deliveries and the next `flush`.
-            let _ = queue.flush_all();
+            let _ = queue.flush(FlushScope::All);
             queue.sender.fail_in_flight(error);
         }
     }
@@ -330,7 +311,7 @@ impl RecordAccumulator {
         let queues = self.linger_queue.close();
         self.context.buffer_pool.notify();
         for queue in queues {
-            if let Err(error) = queue.flush_all() {
+            if let Err(error) = queue.flush(FlushScope::All) {
                 queue.log_failure(&error);
             }
         }
@@ -348,15 +329,18 @@ impl ScheduledTask for RecordAccumulator {
     }
 
     fn run(&self, now: ClockReading) {
-        if self.context.sends_in_background() {
-            let send = || self.context.send_together(|| self.flush_expired(now));
-            self.context.node.scheduler().executor().call_then_poll_tasks(send);
-            return;
+        match self.context.mode {
+            SendMode::Standalone => {
+                if !self.context.is_async() {
+                    self.append_uncontended(now.monotonic, PartitionQueue::log_failure);
+                }
+                self.flush_expired(now);
+            }
+            SendMode::Cluster(_) => {
+                let send = || self.context.mode.send_together(|| self.flush_expired(now));
+                self.context.node.scheduler().executor().call_then_poll_tasks(send);
+            }
         }
-        if !self.context.is_async() {
-            self.append_uncontended(now.monotonic, PartitionQueue::log_failure);
-        }
-        self.flush_expired(now);
     }
 
     fn end_transaction(&self) -> BoxFuture<'_, ()> {

@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 use super::Producer;
 use super::buffer_pool::Reservation;
 use super::builder::{BufferFullPolicy, ProducerBuilder};
-use super::context::ThreadRole;
+use super::context::{SendMode, ThreadRole};
 use super::delivery::{Delivery, RecordMetadata};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
@@ -171,19 +171,22 @@ impl AsyncProducer {
         let context = &self.producer.context;
         let producer = self.producer.clone();
         let position = self.producer.failure_cursor.flush_position(context);
-        let result = if context.sends_in_background() {
-            let completion = self.thread.call(move |()| Ok(producer.accumulator.send_all())).await?;
-            context.node.scheduler().run_for_client(completion).await
-        } else {
-            let flush = move |(): &mut ()| {
-                let result = super::append_and_sync(&producer.accumulator, &producer.metadata);
-                // Record any failure for the next flush, because this future may be dropped before the job finishes.
-                if let Err(error) = &result {
-                    producer.context.record_failure(error);
-                }
-                result
-            };
-            self.thread.call(flush).await
+        let result = match context.mode {
+            SendMode::Standalone => {
+                let flush = move |(): &mut ()| {
+                    let result = super::append_and_sync(&producer.accumulator, &producer.metadata);
+                    // Record a failure for the next flush, because this future may be dropped before the job ends.
+                    if let Err(error) = &result {
+                        producer.context.record_failure(error);
+                    }
+                    result
+                };
+                self.thread.call(flush).await
+            }
+            SendMode::Cluster(_) => {
+                let completion = self.thread.call(move |()| Ok(producer.accumulator.send_all())).await?;
+                context.node.scheduler().run_for_client(completion).await
+            }
         };
         // Wait for the jobs that were queued meanwhile, because they may fail the batches of a deleted topic, which
         // this flush must report.
@@ -203,7 +206,7 @@ impl AsyncProducer {
     /// Dropping the future is the same as dropping this handle: the records are still written.
     pub async fn close(mut self) -> Result<()> {
         let context = &self.producer.context;
-        if context.sends_in_background() {
+        if let SendMode::Cluster(_) = context.mode {
             let accumulator = Arc::clone(&self.producer.accumulator);
             let completion = self.thread.call(move |()| Ok(accumulator.send_all())).await?;
             let accumulator = Arc::clone(&self.producer.accumulator);

@@ -23,7 +23,8 @@ pub(super) struct BatchSize {
 }
 
 impl BatchSize {
-    pub(super) fn new(context: &ProducerContext, partitions: u32) -> Self {
+    /// The first batch gets a buffer of `first_buffer_bytes`, or a larger one if its first record needs it.
+    pub(super) fn new(context: &ProducerContext, partitions: u32, first_buffer_bytes: usize) -> Self {
         let config = &context.config;
         let min = config.batch_size;
         let max = if config.is_batch_size_fixed {
@@ -33,9 +34,7 @@ impl BatchSize {
             let share = config.buffer_memory / partitions.max(1) as usize;
             (share / 2).min(MAX_BATCH_BYTES)
         };
-        // In a standalone log, no batch waits for a leader, so each gets a full buffer.
-        let expected = if context.sends_in_background() { 0 } else { min };
-        Self { current: AtomicUsize::new(min), expected: AtomicUsize::new(expected), min, max }
+        Self { current: AtomicUsize::new(min), expected: AtomicUsize::new(first_buffer_bytes), min, max }
     }
 
     /// Returns the capacity to allocate for a batch that needs `bytes` now, and is full at `limit`. It is a power of

@@ -27,8 +27,7 @@ pub(super) struct ProducerContext {
     pub(super) sync_backlog: SyncBacklog,
     /// Set if the producer is transactional.
     pub(super) txn_manager: Option<Arc<TransactionManager>>,
-    /// `None` in a standalone log.
-    pub(super) batch_sender: Option<Arc<dyn BatchSender>>,
+    pub(super) mode: SendMode,
     /// In a cluster, shows a close that the producer is making progress.
     pub(super) acknowledged_batches: AtomicU64,
     /// Set by the first send with a callback, or when an async producer is opened.
@@ -40,6 +39,33 @@ pub(super) struct ProducerContext {
     failure_count: AtomicU64,
     failures: Mutex<Failures>,
     waiting_callers: AtomicUsize,
+}
+
+/// How a producer's batches reach their partitions.
+pub(super) enum SendMode {
+    /// The thread that flushes a batch also appends it. Whoever waits for the batch then syncs it.
+    Standalone,
+    /// Flushing a batch only queues it for a background task, which sends it until it is acknowledged or has failed.
+    Cluster(Arc<dyn BatchSender>),
+}
+
+impl SendMode {
+    /// Returns the longest time that an open batch keeps collecting records because other batches are in flight.
+    pub(super) const fn busy_linger(&self) -> Duration {
+        match self {
+            Self::Standalone => Duration::ZERO,
+            // Kafka's producers always wait this long by default.
+            Self::Cluster(_) => Duration::from_millis(5),
+        }
+    }
+
+    /// Calls `send`. In a cluster, the batches that it sends share requests.
+    pub(super) fn send_together(&self, mut send: impl FnMut()) {
+        match self {
+            Self::Standalone => send(),
+            Self::Cluster(sender) => sender.send_together(&mut send),
+        }
+    }
 }
 
 /// Counts a thread in [`ProducerContext::waiting_callers`] until it is dropped.
@@ -137,8 +163,12 @@ impl ProducerContext {
     ) -> Arc<Self> {
         let transaction = txn_manager.clone().map(|manager| manager as _);
         let options = SenderOptions { acks: config.acks, producer_id, transaction };
+        let mode = match node.batch_sender(options) {
+            Some(batch_sender) => SendMode::Cluster(batch_sender),
+            None => SendMode::Standalone,
+        };
         Arc::new(Self {
-            batch_sender: node.batch_sender(options),
+            mode,
             node,
             txn_manager,
             buffer_pool: BufferPool::new(config.buffer_memory),
@@ -183,8 +213,9 @@ impl ProducerContext {
     /// Waits until the unsynced batches are within their limit. Returns [`Error::BufferExhausted`] after `timeout`.
     /// Does nothing in a cluster, where a batch keeps its buffer until it is acknowledged.
     pub(super) fn wait_for_sync_backlog(self: &Arc<Self>, timeout: Duration) -> Result<()> {
+        let SendMode::Standalone = self.mode else { return Ok(()) };
         let limit = self.config.max_unsynced_bytes;
-        if self.sends_in_background() || !self.sync_backlog.exceeds(limit) {
+        if !self.sync_backlog.exceeds(limit) {
             return Ok(());
         }
         let context = Arc::clone(self);
@@ -200,20 +231,6 @@ impl ProducerContext {
         match self.append_thread() {
             Some(thread) => thread.submit(|()| work()),
             None => work(),
-        }
-    }
-
-    /// Returns `true` in a cluster, where flushing a batch only queues it for a background task. In a standalone log,
-    /// the thread that flushes a batch also appends it.
-    pub(super) const fn sends_in_background(&self) -> bool {
-        self.batch_sender.is_some()
-    }
-
-    /// Calls `send`. In a cluster, the batches that it sends share requests.
-    pub(super) fn send_together(&self, mut send: impl FnMut()) {
-        match &self.batch_sender {
-            Some(sender) => sender.send_together(&mut send),
-            None => send(),
         }
     }
 

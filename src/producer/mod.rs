@@ -42,7 +42,6 @@ mod async_transaction;
 mod batch_size;
 mod buffer_pool;
 mod builder;
-mod cluster_sender;
 mod context;
 mod delivery;
 mod linger_queue;
@@ -52,7 +51,6 @@ mod partition_queue;
 mod partitioner;
 mod sequencer;
 mod settings;
-mod standalone_sender;
 mod sticky;
 mod sync_backlog;
 mod sync_thread;
@@ -90,10 +88,9 @@ pub use transaction::{Transaction, TransactionalProducer, TransactionalProducerB
 
 use accumulator::RecordAccumulator;
 use builder::ProducerConfig;
-use context::{FailureCursor, ProducerContext, ProducerThread, ThreadRole};
+use context::{FailureCursor, ProducerContext, ProducerThread, SendMode, ThreadRole};
 use metadata::{PartitionChoice, ProducerMetadata, TopicRoute};
-use partition_queue::{AcceptedRecord, NoRoom, PartitionQueue, PushResult};
-use standalone_sender::StandaloneSender;
+use partition_queue::{AcceptedRecord, FlushScope, NoRoom, PartitionQueue, PushResult, StandaloneSender};
 use sticky::BatchState;
 use transaction_manager::TransactionManager;
 
@@ -366,13 +363,13 @@ impl Producer {
     /// Like [`Self::flush`], but does not wait for the application's callbacks.
     fn flush_records(&mut self) -> Result<()> {
         let position = self.failure_cursor.flush_position(&self.context);
-        let result = if self.context.sends_in_background() {
-            let _caller = self.context.register_waiting_caller();
-            let scheduler = self.context.node.scheduler();
-            let completion = scheduler.executor().call_then_poll_own_tasks(|| self.accumulator.send_all());
-            scheduler.block_on(completion)
-        } else {
-            append_and_sync(&self.accumulator, &self.metadata)
+        let result = match self.context.mode {
+            SendMode::Standalone => append_and_sync(&self.accumulator, &self.metadata),
+            SendMode::Cluster(_) => {
+                let _caller = self.context.register_waiting_caller();
+                let completion = self.send_all_from_this_thread();
+                self.context.node.scheduler().block_on(completion)
+            }
         };
         if let Some(thread) = self.context.append_thread() {
             // Its jobs may fail the batches of a deleted topic, which this flush must report.
@@ -394,18 +391,13 @@ impl Producer {
         let scheduler = self.context.node.scheduler();
         let executor = scheduler.executor();
         let deadline = executor.now().after(timeout);
-        let result = if self.context.sends_in_background() {
-            let _caller = self.context.register_waiting_caller();
-            let completion = executor.call_then_poll_own_tasks(|| self.accumulator.send_all());
-            scheduler.block_on(executor.timeout_at(deadline, completion)).transpose()?
-        } else if self.is_idle() {
-            Ok(())
-        } else {
-            // The job can outlive this call, so give it only the parts that it needs. A clone of the producer would
-            // keep the producer open after the application has dropped it.
-            let accumulator = Arc::clone(&self.accumulator);
-            let metadata = Arc::clone(&self.metadata);
-            self.context.run_with_timeout(timeout, Box::new(move || append_and_sync(&accumulator, &metadata)))?
+        let result = match self.context.mode {
+            SendMode::Standalone => self.append_and_sync_timeout(timeout)?,
+            SendMode::Cluster(_) => {
+                let _caller = self.context.register_waiting_caller();
+                let completion = self.send_all_from_this_thread();
+                scheduler.block_on(executor.timeout_at(deadline, completion)).transpose()?
+            }
         };
         if let Some(thread) = self.context.thread.get() {
             let has_timed_out = thread.jobs.wait_for_jobs_timeout(deadline.since(executor.now()));
@@ -418,12 +410,30 @@ impl Producer {
         Some(reported.and(result))
     }
 
+    /// In a cluster, sends the open batches without waking another thread if possible. Returns a future that waits
+    /// until all batches so far are acknowledged or have failed.
+    fn send_all_from_this_thread(&self) -> impl Future<Output = ()> + use<> {
+        self.context.node.scheduler().executor().call_then_poll_own_tasks(|| self.accumulator.send_all())
+    }
+
+    /// Like [`append_and_sync`], but returns `None` after `timeout`.
+    fn append_and_sync_timeout(&self, timeout: Duration) -> Option<Result<()>> {
+        if self.is_idle() {
+            return Some(Ok(()));
+        }
+        // The job can outlive this call, so give it only the parts that it needs. A clone of the producer would keep
+        // the producer open after the application has dropped it.
+        let accumulator = Arc::clone(&self.accumulator);
+        let metadata = Arc::clone(&self.metadata);
+        self.context.run_with_timeout(timeout, Box::new(move || append_and_sync(&accumulator, &metadata)))
+    }
+
     /// In a standalone log, returns `true` if there is nothing to append or sync.
     fn is_idle(&self) -> bool {
         if !self.accumulator.linger_queue.is_empty() {
             return false;
         }
-        self.metadata.queues().iter().filter_map(|queue| StandaloneSender::of(queue)).all(StandaloneSender::is_idle)
+        self.metadata.queues().iter().filter_map(|queue| queue.sender.as_standalone()).all(StandaloneSender::is_idle)
     }
 
     /// Flushes the producer, and closes it unless it has other clones. Existing deliveries remain valid.
@@ -437,9 +447,9 @@ impl Producer {
     /// Returns the same errors as [`Self::flush`]. If the call gives up, the error counts the unacknowledged records,
     /// and names their partitions. This handle is dropped regardless.
     pub fn close(mut self) -> Result<()> {
-        if self.context.sends_in_background() {
+        if let SendMode::Cluster(_) = self.context.mode {
             let scheduler = self.context.node.scheduler();
-            let completion = scheduler.executor().call_then_poll_own_tasks(|| self.accumulator.send_all());
+            let completion = self.send_all_from_this_thread();
             // If the log closes meanwhile, the flush reports that.
             if let Ok(Err(error)) = scheduler.block_on(self.accumulator.wait_while_closing(completion)) {
                 self.give_up(error)?;
@@ -506,7 +516,7 @@ impl Producer {
             }
 
             match reason {
-                NoRoom::BatchFull(batch_id) => queue.flush_full_batch(batch_id),
+                NoRoom::BatchFull(batch_id) => queue.send_full_batch(batch_id),
                 NoRoom::NeedsBuffer => {
                     if let BufferFullPolicy::Block(timeout) = policy {
                         context.wait_for_sync_backlog(timeout)?;
@@ -537,7 +547,7 @@ impl Producer {
             route.update_sticky(&self.context.config, choice.partition, bytes, state);
         }
         if let Some(batch_id) = full_batch {
-            route.queue(choice.partition)?.flush_full_batch(batch_id);
+            route.queue(choice.partition)?.send_full_batch(batch_id);
             // An async producer flushes in the background, so it reports a size error only through the delivery.
             if !self.context.is_async()
                 && let Some(error) = delivery.size_error()
@@ -576,8 +586,8 @@ fn append_and_sync(accumulator: &RecordAccumulator, metadata: &ProducerMetadata)
     let mut pending = Vec::with_capacity(queues.len());
     for queue in &queues {
         // This also waits for appends on other threads. The context records any failure.
-        let _ = queue.flush_all();
-        if let Some(sender) = StandaloneSender::of(queue) {
+        let _ = queue.flush(FlushScope::All);
+        if let Some(sender) = queue.sender.as_standalone() {
             pending.push((sender, sender.tickets()));
         }
     }
@@ -600,7 +610,8 @@ impl Drop for CloseGuard {
             let node = Arc::clone(&accumulator.context.node);
             let txn_manager = accumulator.context.txn_manager.as_deref();
             let has_open_transaction = txn_manager.is_some_and(TransactionManager::may_be_registered);
-            if accumulator.context.sends_in_background() || has_open_transaction {
+            let may_have_batches_in_flight = matches!(accumulator.context.mode, SendMode::Cluster(_));
+            if may_have_batches_in_flight || has_open_transaction {
                 // Keep the accumulator registered, so that closing the log drains or fails the remaining batches, and
                 // aborts a transaction that is still open.
                 let completion = accumulator.send_all();

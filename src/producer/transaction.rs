@@ -29,9 +29,8 @@ use std::time::Duration;
 
 use super::builder::ProducerBuilder;
 use super::delivery::{RecordMetadata, TransactionDelivery};
-use super::partition_queue::PartitionQueue;
+use super::partition_queue::{FlushScope, PartitionQueue, SyncOutcome};
 use super::partitioner::Partitioner;
-use super::standalone_sender::{StandaloneSender, SyncOutcome};
 use super::transaction_manager::{TransactionManager, TxnPartition, abortable_error};
 use super::{BufferFullPolicy, Producer};
 use crate::error::{Error, Result};
@@ -324,7 +323,7 @@ impl TransactionalProducer {
         result.map_err(|error| self.explain_send_error(error))
     }
 
-    /// Replaces a partition's claim that the producer is fenced, if the transaction has only timed out.
+    /// Replaces a partition's report that the producer is fenced, if the transaction has only timed out.
     pub(super) fn explain_send_error(&self, error: Error) -> Error {
         if !is_fenced_or_aborted(&error) {
             return error;
@@ -371,7 +370,7 @@ impl TransactionalProducer {
         let identity = self.txn_manager.producer();
         let mut partitions = Vec::new();
         for queue in self.producer.metadata.queues() {
-            if let Some(sender) = StandaloneSender::of(&queue)
+            if let Some(sender) = queue.sender.as_standalone()
                 && !sender.is_in_transaction(identity)
                 && queue.has_unsent_batch()
             {
@@ -414,12 +413,12 @@ impl TransactionalProducer {
         // either in the list or has already registered the transaction with the coordinator.
         let queues = self.producer.accumulator.linger_queue.incomplete_queues();
         let [queue] = queues.as_slice() else { return };
-        let Some(sender) = StandaloneSender::of(queue) else { return };
+        let Some(sender) = queue.sender.as_standalone() else { return };
         if self.txn_manager.may_be_registered() {
             return;
         }
         // The flush that follows reports a failure.
-        let _ = queue.flush_all();
+        let _ = queue.flush(FlushScope::All);
         if let Some(ticket) = sender.take_unsynced_ticket() {
             self.sole_batch = Some((Arc::clone(queue), ticket));
         }
@@ -429,7 +428,7 @@ impl TransactionalProducer {
     /// before it could be synced, the transaction counts as aborted.
     fn sync_sole_batch(&self) -> Result<()> {
         let Some((queue, ticket)) = &self.sole_batch else { return Ok(()) };
-        let Some(sender) = StandaloneSender::of(queue) else { return Ok(()) };
+        let Some(sender) = queue.sender.as_standalone() else { return Ok(()) };
         match sender.sync_unless_lost(*ticket) {
             Ok(SyncOutcome::Durable) => Ok(()),
             Ok(SyncOutcome::Lost) => Err(Error::TransactionAborted),

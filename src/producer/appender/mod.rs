@@ -14,6 +14,7 @@ use std::time::Duration;
 use super::Producer;
 use super::buffer_pool::Reservation;
 use super::builder::{BufferFullPolicy, ProducerBuilder};
+use super::context::SendMode;
 use super::delivery::Delivery;
 use super::metadata::TopicRoute;
 use crate::clock::MonotonicTime;
@@ -204,7 +205,7 @@ impl Appender {
         let delivery = self.append(&[Record::tombstone("")])?;
         let Producer { context, accumulator, .. } = &self.producer;
         let timeout = deadline.since(context.node.clock().monotonic());
-        if context.sends_in_background() && delivery.wait_timeout(timeout).is_none() {
+        if matches!(context.mode, SendMode::Cluster(_)) && delivery.wait_timeout(timeout).is_none() {
             // Stop the retries, which could otherwise end an appender that is opened later.
             let condition = format!("a leader and enough in-sync replicas of {}", self.partition);
             accumulator.fail_unacknowledged(&Error::WaitTimedOut { condition });

@@ -3,7 +3,6 @@
 use super::{Fixture, HOUR, unsynced_config};
 use crate::config::{CleanupPolicy, PartitionConfig};
 use crate::error::{Error, ErrorKind, OtherError};
-use crate::producer::standalone_sender::StandaloneSender;
 use crate::producer::{Delivery, Partitioner, PartitionerContext, Producer};
 use crate::record::builder::Record;
 use crate::storage::{Fault, OperationKind};
@@ -211,6 +210,6 @@ fn appends_before_a_reopen_are_not_tracked_without_acks_all() {
             fixture.partition(0).reopen().unwrap();
         }
         producer.flush().unwrap();
-        assert_eq!(StandaloneSender::of(&producer.metadata.queues()[0]).unwrap().stale_ticket_count(), 0);
+        assert_eq!(producer.metadata.queues()[0].sender.as_standalone().unwrap().stale_ticket_count(), 0);
     }
 }

@@ -14,30 +14,42 @@
 //! batch to a queue, and the producer's thread sends the batch from there. Flushing a batch first sends the full
 //! batches before it.
 //!
+//! To flush a batch is to take it from the queue and pass it to the [`Sender`]. The occasion decides how:
+//!
+//! | Method | Occasion | If the partition is busy |
+//! |---|---|---|
+//! | [`PartitionQueue::flush`] | The batches must leave now. | It waits for the send lock. |
+//! | [`PartitionQueue::try_flush`] | The caller can turn to another partition. | It does nothing. |
+//! | [`PartitionQueue::flush_expired`] | The linger time has expired. | In a cluster, the batch stays open. |
+//!
 //! Invariants:
 //!
 //! - Records keep their push order, within a batch and across batches.
 //! - Every batch is open, full, owned by the holder of the send lock, queued in the cluster sender, or complete.
 
-use std::any::Any;
+mod cluster_sender;
+mod sender;
+mod standalone_sender;
+
 use std::collections::VecDeque;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
+use self::cluster_sender::ClusterSender;
+use self::sender::Sender;
+pub(super) use self::standalone_sender::{StandaloneSender, SyncOutcome};
 use super::batch_size::BatchSize;
 use super::buffer_pool::Buffer;
-use super::context::ProducerContext;
+use super::context::{ProducerContext, SendMode};
 use super::linger_queue::{BatchId, LingerQueue};
-use super::overload::Overload;
 use crate::error::{Error, Result};
 use crate::log::manager::local_topics::Topic;
-use crate::log::produce::Acknowledgement;
+use crate::log::produce::{Acknowledgement, StandaloneLeader};
 use crate::partition::{AppendCondition, AppendTicket, BatchLimits};
 use crate::record::builder::{BatchBuilder, Record};
-use crate::types::{Compression, Timestamp};
+use crate::types::{Compression, Timestamp, TopicPartition};
 use crate::util::sync::{Latch, Mutex};
 use crate::util::trace;
 
@@ -50,7 +62,7 @@ pub(super) struct PartitionQueue {
     limits: BatchLimits,
     pub(super) batch_size: BatchSize,
     batches: Mutex<UnsentBatches>,
-    pub(super) sender: Box<dyn Sender>,
+    pub(super) sender: Sender,
 }
 
 /// The batches that no thread has taken yet.
@@ -68,57 +80,6 @@ pub(super) enum FlushScope {
     All,
     /// This batch and the older ones.
     UpTo(BatchId),
-}
-
-/// Delivers the batches of a [`PartitionQueue`], and waits for their acknowledgements. It owns the send lock.
-pub(super) trait Sender: Any + Send + Sync {
-    /// Waits for the send lock, then sends the batches in `scope`.
-    fn flush(&self, queue: &PartitionQueue, scope: FlushScope) -> Result<()>;
-
-    /// Implements [`PartitionQueue::try_flush_batch`].
-    fn try_flush(&self, queue: &PartitionQueue, last: BatchId) -> Option<Result<()>>;
-
-    /// Implements [`PartitionQueue::flush_expired`].
-    fn flush_expired(&self, queue: &Arc<PartitionQueue>, last: BatchId) -> Result<()> {
-        self.flush(queue, FlushScope::UpTo(last))
-    }
-
-    /// Returns the number of flushed records that wait for other nodes.
-    fn pending_records(&self) -> usize {
-        0
-    }
-
-    /// Returns what a caller should wait for before it adds another record.
-    fn overload(&self) -> Option<Overload> {
-        None
-    }
-
-    /// Flushes a batch that the calling thread will probably wait for.
-    fn flush_before_wait(&self, batch: &BatchCompletion) {
-        batch.flush();
-    }
-
-    /// Flushes `batch` if it is still open, and blocks until it is acknowledged or has failed.
-    fn wait(&self, batch: &BatchCompletion) -> Result<Acknowledgement>;
-
-    /// Like [`Self::wait`], but returns `None` after `timeout`.
-    fn wait_timeout(&self, batch: &Arc<BatchCompletion>, timeout: Duration) -> Option<Result<Acknowledgement>>;
-
-    /// Returns the result of [`Self::wait`] if it is available without flushing or blocking.
-    fn try_wait(&self, batch: &BatchCompletion) -> Option<Result<Acknowledgement>>;
-
-    /// Flushes all batches for a caller that will wait for them. They have a result once the batches that this adds to
-    /// `pending` are complete.
-    fn begin_flush(&self, queue: &PartitionQueue, _pending: &mut Vec<Arc<BatchCompletion>>) {
-        // A failure is reported through the batch's deliveries and the next `flush`.
-        let _ = queue.flush_all();
-    }
-
-    /// Fails the flushed batches that have no result yet.
-    fn fail_in_flight(&self, _error: &Error) {}
-
-    /// Tells a sender that does not watch the metadata that its topic was deleted.
-    fn on_topic_deleted(&self) {}
 }
 
 /// A batch that is being filled or appended.
@@ -161,21 +122,36 @@ pub(super) struct AcceptedRecord {
 }
 
 impl PartitionQueue {
+    /// Creates the queue for one partition of `topic`, with the sender for this kind of log.
     pub(super) fn new(
         context: &Arc<ProducerContext>,
         linger_queue: &Arc<LingerQueue<Self>>,
         topic: &Topic,
         index: u32,
-        limits: BatchLimits,
-        sender: Box<dyn Sender>,
+        topic_limits: &BatchLimits,
     ) -> Arc<Self> {
+        let (sender, limits, first_buffer_bytes) = match &context.mode {
+            SendMode::Standalone => {
+                let leader = topic.route(index).ok().and_then(StandaloneLeader::of);
+                let leader = leader.expect("a standalone log stores every partition of its topics");
+                let limits = leader.limits();
+                let sender = StandaloneSender::new(context, topic, index, leader);
+                // No batch waits for a leader, so each gets a full buffer.
+                (Sender::Standalone(Box::new(sender)), limits, context.config.batch_size)
+            }
+            SendMode::Cluster(batch_sender) => {
+                let partition = TopicPartition::from((&*topic.name, index));
+                let sender = ClusterSender::new(Arc::clone(batch_sender).for_partition(topic.id, partition));
+                (Sender::Cluster(Box::new(sender)), topic_limits.clone(), 0)
+            }
+        };
         Arc::new(Self {
             context: Arc::clone(context),
             linger_queue: Arc::clone(linger_queue),
             topic: Arc::clone(&topic.name),
             index,
             limits,
-            batch_size: BatchSize::new(context, topic.partition_count()),
+            batch_size: BatchSize::new(context, topic.partition_count(), first_buffer_bytes),
             batches: Mutex::default(),
             sender,
         })
@@ -284,7 +260,7 @@ impl PartitionQueue {
         let has_room = self.make_room(batch, batch.buffer.builder.size_bytes() as u64 + added_bytes);
         if !has_room {
             drop(batches);
-            self.flush_full_batch(completion.id);
+            self.send_full_batch(completion.id);
             return Ok(None);
         }
         let mut last_index = 0;
@@ -313,8 +289,14 @@ impl PartitionQueue {
 
         if self.context.is_async() {
             completion.request_flush()?;
-        } else {
-            self.sender.flush_before_wait(&completion);
+            return Ok(completion);
+        }
+        match &self.sender {
+            Sender::Standalone(_) => {
+                // A failure is stored in the batch.
+                let _ = self.flush(FlushScope::UpTo(completion.id));
+            }
+            Sender::Cluster(sender) => sender.flush_before_wait(&completion),
         }
         Ok(completion)
     }
@@ -383,10 +365,10 @@ impl PartitionQueue {
 
     /// Flushes a batch that `send` found full. An async producer's thread does so in the background.
     #[inline]
-    pub(super) fn flush_full_batch(self: &Arc<Self>, batch_id: BatchId) {
+    pub(super) fn send_full_batch(self: &Arc<Self>, batch_id: BatchId) {
         let Some(thread) = self.context.append_thread() else {
             // A failure is reported through the batch's deliveries.
-            let _ = self.flush_batch(batch_id);
+            let _ = self.flush(FlushScope::UpTo(batch_id));
             return;
         };
         let mut batches = self.batches.lock();
@@ -399,41 +381,55 @@ impl PartitionQueue {
         let queue = Arc::clone(self);
         thread.submit(move |()| {
             // A failure is reported through the batch's deliveries.
-            let _ = queue.flush_batch(batch_id);
+            let _ = queue.flush(FlushScope::UpTo(batch_id));
         });
     }
 
-    /// Waits for the send lock, then sends the unsent batches up to and including `batch_id`.
+    /// Waits for the send lock, then sends the unsent batches in `scope`.
     ///
     /// An error is also reported through the batch's deliveries. In a cluster, this only queues the batches, so most
     /// errors occur after it has returned.
-    pub(super) fn flush_batch(&self, batch_id: BatchId) -> Result<()> {
-        let result = self.sender.flush(self, FlushScope::UpTo(batch_id));
+    pub(super) fn flush(&self, scope: FlushScope) -> Result<()> {
+        let result = match &self.sender {
+            Sender::Standalone(sender) => sender.flush(self, scope),
+            Sender::Cluster(sender) => sender.flush(self, scope),
+        };
         self.notify_unlocked();
         result
     }
 
-    /// Like [`Self::flush_batch`], for all unsent batches.
-    pub(super) fn flush_all(&self) -> Result<()> {
-        let result = self.sender.flush(self, FlushScope::All);
-        self.notify_unlocked();
-        result
-    }
-
-    /// Like [`Self::flush_batch`], but returns `None` if another batch is in flight. A caller that needs memory can
-    /// wait for that batch instead.
-    pub(super) fn try_flush_batch(&self, batch_id: BatchId) -> Option<Result<()>> {
-        let result = self.sender.try_flush(self, batch_id)?;
+    /// Like [`Self::flush`] for the batches up to `last`, but returns `None` if another batch is in flight. A caller
+    /// that needs memory can wait for that batch instead.
+    pub(super) fn try_flush(&self, last: BatchId) -> Option<Result<()>> {
+        let result = match &self.sender {
+            Sender::Standalone(sender) => sender.try_flush(self, last)?,
+            Sender::Cluster(sender) => sender.try_flush(self, last)?,
+        };
         self.notify_unlocked();
         Some(result)
     }
 
-    /// Flushes a batch whose linger time has expired. While the partition is congested, the batch stays
-    /// open instead, so that the buffer memory does not fill up with nearly empty batches.
+    /// Flushes a batch whose linger time has expired. While a partition of a cluster is congested, the batch stays open
+    /// instead, so that the buffer memory does not fill up with nearly empty batches.
     pub(super) fn flush_expired(self: &Arc<Self>, batch_id: BatchId) -> Result<()> {
-        let result = self.sender.flush_expired(self, batch_id);
+        let result = match &self.sender {
+            Sender::Standalone(sender) => sender.flush(self, FlushScope::UpTo(batch_id)),
+            Sender::Cluster(sender) => sender.flush_expired(self, batch_id),
+        };
         self.notify_unlocked();
         result
+    }
+
+    /// Sends all batches for a caller that will wait for them. They have a result once the batches that this adds to
+    /// `pending` are complete.
+    pub(super) fn send_all(&self, pending: &mut Vec<Arc<BatchCompletion>>) {
+        match &self.sender {
+            Sender::Standalone(_) => {
+                // A failure is reported through the batch's deliveries and the next `flush`.
+                let _ = self.flush(FlushScope::All);
+            }
+            Sender::Cluster(sender) => sender.send_all(self, pending),
+        }
     }
 
     /// Wakes the threads that wait for buffer memory. They flush batches to free some, and may have skipped this queue
@@ -444,11 +440,7 @@ impl PartitionQueue {
 
     /// Passes the batches in `scope` to `send`, oldest first, and returns the first error. The caller must hold the
     /// send lock.
-    pub(super) fn take_batches(
-        &self,
-        scope: FlushScope,
-        mut send: impl FnMut(ProducerBatch) -> Result<()>,
-    ) -> Result<()> {
+    fn take_batches(&self, scope: FlushScope, mut send: impl FnMut(ProducerBatch) -> Result<()>) -> Result<()> {
         let mut batches = self.batches.lock();
         let Some(newest) = batches.newest() else { return Ok(()) };
         let last_id = match scope {
@@ -476,12 +468,12 @@ impl PartitionQueue {
     }
 
     /// Returns the unsent batches, oldest first.
-    pub(super) fn unsent_batches(&self) -> Vec<Arc<BatchCompletion>> {
+    fn unsent_batches(&self) -> Vec<Arc<BatchCompletion>> {
         let batches = self.batches.lock();
         batches.full.iter().chain(&batches.open).map(|batch| Arc::clone(&batch.completion)).collect()
     }
 
-    pub(super) fn is_only_unsent_batch(&self, batch_id: BatchId) -> bool {
+    fn is_only_unsent_batch(&self, batch_id: BatchId) -> bool {
         let batches = self.batches.lock();
         batches.full.is_empty() && batches.newest() == Some(batch_id)
     }
@@ -489,8 +481,11 @@ impl PartitionQueue {
     /// Fails all batches that are not acknowledged. Called after the topic is deleted.
     pub(super) fn fail_pending(&self) {
         // A failure is reported through the batch's deliveries and the next `flush`.
-        let _ = self.flush_all();
-        self.sender.on_topic_deleted();
+        let _ = self.flush(FlushScope::All);
+        // In a cluster, the background sender sees the deletion in the metadata.
+        if let Sender::Standalone(sender) = &self.sender {
+            sender.on_topic_deleted();
+        }
     }
 
     /// Logs a batch failure, because there may be no caller left to observe it.
@@ -536,10 +531,7 @@ impl ProducerBatch {
     }
 
     /// Runs `operation`, which compresses the batch. Repeats it without compression if the result is too large.
-    pub(super) fn with_compression<T>(
-        &mut self,
-        mut operation: impl FnMut(&mut BatchBuilder) -> Result<T>,
-    ) -> Result<T> {
+    fn with_compression<T>(&mut self, mut operation: impl FnMut(&mut BatchBuilder) -> Result<T>) -> Result<T> {
         if self.compression == Compression::None {
             return operation(&mut self.buffer.builder);
         }
@@ -558,7 +550,7 @@ impl ProducerBatch {
     }
 
     /// Completes the batch on the thread that flushes it.
-    pub(super) fn complete_in_flush(&self, result: Result<BatchMetadata>) {
+    fn complete_in_flush(&self, result: Result<BatchMetadata>) {
         let is_returned_by_send = self.filled_by_one_record && result.as_ref().is_err_and(is_too_large);
         if is_returned_by_send {
             self.completion.set_result(result);
@@ -645,7 +637,7 @@ impl BatchCompletion {
     }
 
     /// Records that a caller wants the batch flushed. Returns `true` for the first such caller, which must flush it.
-    pub(super) fn claim_flush(&self) -> bool {
+    fn mark_flush_requested(&self) -> bool {
         let was_requested = self.is_flush_requested.swap(true, Ordering::Relaxed);
         !was_requested
     }
@@ -688,7 +680,7 @@ impl BatchCompletion {
         if self.result.get().is_some() {
             return Ok(());
         }
-        let is_first_caller = self.claim_flush();
+        let is_first_caller = self.mark_flush_requested();
         if !is_first_caller {
             return Ok(());
         }
@@ -699,11 +691,6 @@ impl BatchCompletion {
             let _ = queue.flush_expired(id);
         });
         Ok(())
-    }
-
-    pub(super) fn flush(&self) {
-        // A failure is stored in `self.result`.
-        let _ = self.queue.flush_batch(self.id);
     }
 }
 

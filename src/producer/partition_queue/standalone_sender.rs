@@ -5,25 +5,24 @@
 //! lost if the partition is truncated, or is *reopened*, which runs recovery on its files again. Both events advance
 //! the reset count of the partition, and a ticket records the reset count of its append.
 
-use std::any::Any;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::context::ProducerContext;
-use super::linger_queue::BatchId;
-use super::partition_queue::{BatchCompletion, BatchMetadata, FlushScope, PartitionQueue, ProducerBatch, Sender};
-use super::sequencer::Sequencer;
-use super::transaction_manager::{TransactionManager, TxnPartition};
+use super::{BatchCompletion, BatchMetadata, FlushScope, PartitionQueue, ProducerBatch};
 use crate::error::{Error, Result};
 use crate::log::manager::local_topics::Topic;
 use crate::log::produce::{Acknowledgement, StandaloneLeader};
 use crate::log::state_machine::ProducerIdentity;
 use crate::partition::{AppendCondition, AppendInfo, AppendTicket};
+use crate::producer::context::ProducerContext;
+use crate::producer::linger_queue::BatchId;
+use crate::producer::sequencer::Sequencer;
+use crate::producer::transaction_manager::{TransactionManager, TxnPartition};
 use crate::record::builder::BatchBuilder;
 use crate::types::{Acks, Sequence, TopicId, TopicPartition};
 use crate::util::sync::Mutex;
 
-pub(super) struct StandaloneSender {
+pub(in crate::producer) struct StandaloneSender {
     context: Arc<ProducerContext>,
     topic: Arc<str>,
     topic_id: TopicId,
@@ -56,7 +55,7 @@ struct TxnSequence {
 }
 
 /// The result of [`StandaloneSender::sync_unless_lost`].
-pub(super) enum SyncOutcome {
+pub(in crate::producer) enum SyncOutcome {
     Durable,
     Lost,
 }
@@ -76,12 +75,6 @@ impl StandaloneSender {
             leader,
             send_state: Mutex::default(),
         }
-    }
-
-    /// Returns the sender of `queue`, or `None` in a cluster.
-    pub(super) fn of(queue: &PartitionQueue) -> Option<&Self> {
-        let sender: &dyn Any = &*queue.sender;
-        sender.downcast_ref()
     }
 
     fn append_and_complete(&self, state: &mut SendState, batch: ProducerBatch) -> Result<()> {
@@ -150,7 +143,7 @@ impl StandaloneSender {
     }
 
     #[cfg(test)]
-    pub(super) fn stale_ticket_count(&self) -> usize {
+    pub(in crate::producer) fn stale_ticket_count(&self) -> usize {
         self.send_state.lock().stale_tickets.len()
     }
 
@@ -231,11 +224,11 @@ impl StandaloneSender {
         Ok(state.txn_sequence.insert(TxnSequence { producer, next_sequence }))
     }
 
-    pub(super) fn is_in_transaction(&self, producer: ProducerIdentity) -> bool {
+    pub(in crate::producer) fn is_in_transaction(&self, producer: ProducerIdentity) -> bool {
         self.send_state.lock().txn_sequence.is_some_and(|current| current.producer == producer)
     }
 
-    pub(super) fn txn_partition(&self) -> TxnPartition {
+    pub(in crate::producer) fn txn_partition(&self) -> TxnPartition {
         TxnPartition { topic_id: self.topic_id, index: self.partition_index, leader: self.leader.clone() }
     }
 
@@ -288,7 +281,7 @@ impl StandaloneSender {
     /// Removes and returns the latest ticket if its append still needs a sync, so that a flush does not wait for it. A
     /// transaction that consists of one batch uses this to postpone the sync until the coordinator has accepted the
     /// commit. The transaction then calls `sync_unless_lost`.
-    pub(super) fn take_unsynced_ticket(&self) -> Option<AppendTicket> {
+    pub(in crate::producer) fn take_unsynced_ticket(&self) -> Option<AppendTicket> {
         let mut state = self.send_state.lock();
         if self.try_wait_durable(state.last_ticket?).is_some() {
             return None;
@@ -298,7 +291,7 @@ impl StandaloneSender {
 
     /// Syncs an append. Unlike [`Self::wait_durable`], this checks whether recovery kept the append when the partition
     /// was reopened. An error means that it is still unknown whether the append will survive.
-    pub(super) fn sync_unless_lost(&self, ticket: AppendTicket) -> Result<SyncOutcome> {
+    pub(in crate::producer) fn sync_unless_lost(&self, ticket: AppendTicket) -> Result<SyncOutcome> {
         match self.leader.wait_durable(ticket) {
             Ok(()) => return Ok(SyncOutcome::Durable),
             // A deleted topic can never be synced, so an error would leave the outcome unknown forever. The append
@@ -312,7 +305,7 @@ impl StandaloneSender {
     }
 
     /// Returns the tickets that cover all appends so far, unless those are known to be durable.
-    pub(super) fn tickets(&self) -> Vec<AppendTicket> {
+    pub(in crate::producer) fn tickets(&self) -> Vec<AppendTicket> {
         self.send_state.lock().tickets()
     }
 
@@ -320,7 +313,7 @@ impl StandaloneSender {
     ///
     /// A permanent failure is returned once. After a transient one, such as a full disk, the next call waits for the
     /// same append again.
-    pub(super) fn wait_all_durable(&self, tickets: &[AppendTicket]) -> Result<()> {
+    pub(in crate::producer) fn wait_all_durable(&self, tickets: &[AppendTicket]) -> Result<()> {
         if self.context.config.acks != Acks::All {
             return Ok(());
         }
@@ -352,26 +345,25 @@ impl StandaloneSender {
     }
 
     /// Returns `true` if [`Self::wait_all_durable`] has nothing to wait for or to report. Never blocks.
-    pub(super) fn is_idle(&self) -> bool {
+    pub(in crate::producer) fn is_idle(&self) -> bool {
         let Some(state) = self.send_state.try_lock() else { return false };
         self.context.config.acks != Acks::All || state.tickets().is_empty()
     }
-}
 
-impl Sender for StandaloneSender {
-    fn flush(&self, queue: &PartitionQueue, scope: FlushScope) -> Result<()> {
+    pub(super) fn flush(&self, queue: &PartitionQueue, scope: FlushScope) -> Result<()> {
         let mut state = self.send_state.lock();
         queue.take_batches(scope, |batch| self.append_and_complete(&mut state, batch))
     }
 
-    fn try_flush(&self, queue: &PartitionQueue, last: BatchId) -> Option<Result<()>> {
+    pub(super) fn try_flush(&self, queue: &PartitionQueue, last: BatchId) -> Option<Result<()>> {
         let mut state = self.send_state.try_lock()?;
         Some(queue.take_batches(FlushScope::UpTo(last), |batch| self.append_and_complete(&mut state, batch)))
     }
 
-    fn wait(&self, batch: &BatchCompletion) -> Result<Acknowledgement> {
+    pub(super) fn wait(&self, batch: &BatchCompletion) -> Result<Acknowledgement> {
         if batch.result().is_none() {
-            batch.flush();
+            // A failure is stored in the batch.
+            let _ = batch.queue.flush(FlushScope::UpTo(batch.id));
         }
         let result = batch.result().ok_or(Error::Internal { reason: "the batch was flushed but has no result" })?;
         let appended = result.clone()?;
@@ -381,7 +373,11 @@ impl Sender for StandaloneSender {
         Ok(appended.position)
     }
 
-    fn wait_timeout(&self, batch: &Arc<BatchCompletion>, timeout: Duration) -> Option<Result<Acknowledgement>> {
+    pub(super) fn wait_timeout(
+        &self,
+        batch: &Arc<BatchCompletion>,
+        timeout: Duration,
+    ) -> Option<Result<Acknowledgement>> {
         let awaited = Arc::clone(batch);
         let wait = move || awaited.queue.sender.wait(&awaited).map(drop);
         match self.context.run_with_timeout(timeout, Box::new(wait))? {
@@ -390,7 +386,7 @@ impl Sender for StandaloneSender {
         }
     }
 
-    fn try_wait(&self, batch: &BatchCompletion) -> Option<Result<Acknowledgement>> {
+    pub(super) fn try_wait(&self, batch: &BatchCompletion) -> Option<Result<Acknowledgement>> {
         if let Ok(BatchMetadata { position, required_sync: Some(ticket) }) = batch.result()? {
             let durable = self.try_wait_durable(*ticket)?;
             return Some(durable.map(|()| *position));
@@ -399,7 +395,7 @@ impl Sender for StandaloneSender {
     }
 
     /// Fails all appends that are not yet durable.
-    fn on_topic_deleted(&self) {
+    pub(super) fn on_topic_deleted(&self) {
         let tickets = self.send_state.lock().take_tickets();
         if self.context.config.acks != Acks::All {
             return;

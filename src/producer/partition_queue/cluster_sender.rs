@@ -12,15 +12,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::context::ProducerContext;
-use super::linger_queue::BatchId;
-use super::overload::Overload;
-use super::partition_queue::{BatchCompletion, BatchMetadata, FlushScope, PartitionQueue, ProducerBatch, Sender};
+use super::{BatchCompletion, BatchMetadata, FlushScope, PartitionQueue, ProducerBatch};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::log::produce::{Acknowledgement, ClosedBatch, MAX_IN_FLIGHT, PartitionSender, Readiness};
 use crate::log::runtime::executor::Task;
 use crate::partition::AppendCondition;
+use crate::producer::context::ProducerContext;
+use crate::producer::linger_queue::BatchId;
+use crate::producer::overload::Overload;
 use crate::record::builder::BatchBuilder;
 use crate::types::Compression;
 use crate::util::sync::Mutex;
@@ -36,7 +36,7 @@ const MAX_GATHERING_TIME: Duration = Duration::from_millis(50);
 /// number, so that its last record still gets most of that time.
 const OPEN_TIME_DIVISOR: u32 = 10;
 
-pub(super) struct ClusterSender {
+pub(in crate::producer) struct ClusterSender {
     background: Arc<dyn PartitionSender>,
     send_lock: Mutex<SendState>,
     /// Whether the partition was overloaded when its last batch was sent. It saves most records a lock.
@@ -93,6 +93,85 @@ impl ClusterSender {
         Self { background, send_lock: Mutex::default(), was_overloaded: AtomicBool::new(false) }
     }
 
+    pub(super) fn flush(&self, queue: &PartitionQueue, scope: FlushScope) -> Result<()> {
+        self.send_batches(queue, &mut self.send_lock.lock(), scope)
+    }
+
+    pub(super) fn try_flush(&self, queue: &PartitionQueue, last: BatchId) -> Option<Result<()>> {
+        if self.background.readiness() != Readiness::Idle {
+            return None;
+        }
+        let mut state = self.send_lock.try_lock()?;
+        Some(self.send_batches(queue, &mut state, FlushScope::UpTo(last)))
+    }
+
+    pub(super) fn flush_expired(&self, queue: &Arc<PartitionQueue>, last: BatchId) -> Result<()> {
+        self.flush_due(queue, last, Trigger::LingerExpired)
+    }
+
+    pub(super) fn overload(&self) -> Option<Overload> {
+        let is_overloaded = self.was_overloaded.load(Ordering::Relaxed) && self.background.is_overloaded();
+        is_overloaded.then(|| Overload(Arc::clone(&self.background)))
+    }
+
+    /// Flushes a batch that the calling thread will probably wait for.
+    pub(super) fn flush_before_wait(&self, batch: &BatchCompletion) {
+        if self.background.readiness() == Readiness::Idle {
+            // Save the time of waking another thread.
+            batch.queue.context.node.scheduler().executor().call_then_poll_own_tasks(|| self.flush_awaited(batch));
+        } else {
+            self.flush_awaited(batch);
+        }
+    }
+
+    pub(super) fn wait(&self, batch: &BatchCompletion) -> Result<Acknowledgement> {
+        if let Some(result) = batch.position() {
+            return result;
+        }
+        let _caller = batch.queue.context.register_waiting_caller();
+        let scheduler = batch.queue.context.node.scheduler();
+        scheduler.executor().call_then_poll_own_tasks(|| self.flush_awaited(batch));
+        scheduler.block_on(batch.completed())?;
+        batch.position().ok_or(Error::Internal { reason: "the batch is complete but has no result" })?
+    }
+
+    pub(super) fn wait_timeout(
+        &self,
+        batch: &Arc<BatchCompletion>,
+        timeout: Duration,
+    ) -> Option<Result<Acknowledgement>> {
+        let _caller = batch.queue.context.register_waiting_caller();
+        let scheduler = batch.queue.context.node.scheduler();
+        let executor = scheduler.executor();
+        let deadline = executor.now().after(timeout);
+        executor.call_then_poll_own_tasks(|| self.flush_awaited(batch));
+        match scheduler.block_on(executor.timeout_at(deadline, batch.completed())) {
+            Ok(_) => batch.position(),
+            Err(error) => Some(Err(error)),
+        }
+    }
+
+    pub(super) fn send_all(&self, queue: &PartitionQueue, pending: &mut Vec<Arc<BatchCompletion>>) {
+        // With the send lock, no batch is on its way from the queue to the background sender.
+        let state = self.send_lock.lock();
+        pending.extend(state.last_sent.upgrade());
+        let unsent = queue.unsent_batches();
+        drop(state);
+        if let Some(newest) = unsent.last() {
+            // A failure is reported through the batch's deliveries and the flush.
+            let _ = self.flush_due(&newest.queue, newest.id, Trigger::CallerWaits);
+        }
+        pending.extend(unsent);
+    }
+
+    pub(super) fn pending_records(&self) -> usize {
+        self.background.pending_records()
+    }
+
+    pub(super) fn fail_in_flight(&self, error: &Error) {
+        self.background.fail_all(error);
+    }
+
     /// Sends the batches up to `last`. If that is the open batch, it may stay open until it can be sent.
     fn flush_due(&self, queue: &Arc<PartitionQueue>, last: BatchId, trigger: Trigger) -> Result<()> {
         let mut state = self.send_lock.lock();
@@ -112,7 +191,7 @@ impl ClusterSender {
 
     /// Makes `batch` due, unless an earlier caller has done so.
     fn flush_awaited(&self, batch: &BatchCompletion) {
-        let is_first_caller = batch.claim_flush();
+        let is_first_caller = batch.mark_flush_requested();
         if is_first_caller {
             // A failure is stored in the batch.
             let _ = self.flush_due(&batch.queue, batch.id, Trigger::CallerWaits);
@@ -164,7 +243,7 @@ impl ClusterSender {
             let executor = queue.context.node.scheduler().executor();
             executor.timeout_at(latest, until_ready(&queue, &*background, trigger)).await;
             // A failure is reported through the batch's deliveries.
-            let _ = queue.flush_batch(batch_id);
+            let _ = queue.flush(FlushScope::UpTo(batch_id));
         });
         DeferredFlush { due_at, trigger, _task: task }
     }
@@ -176,86 +255,6 @@ async fn until_ready(queue: &PartitionQueue, sender: &dyn PartitionSender, trigg
     let gathering_time = sender.progressed().until(|| trigger.gathering_time(queue, sender.readiness())).await;
     let idle = sender.progressed().until_true(|| sender.readiness() == Readiness::Idle);
     executor.timeout_at(executor.now().after(gathering_time), idle).await;
-}
-
-impl Sender for ClusterSender {
-    fn flush(&self, queue: &PartitionQueue, scope: FlushScope) -> Result<()> {
-        self.send_batches(queue, &mut self.send_lock.lock(), scope)
-    }
-
-    fn try_flush(&self, queue: &PartitionQueue, last: BatchId) -> Option<Result<()>> {
-        if self.background.readiness() != Readiness::Idle {
-            return None;
-        }
-        let mut state = self.send_lock.try_lock()?;
-        Some(self.send_batches(queue, &mut state, FlushScope::UpTo(last)))
-    }
-
-    fn flush_expired(&self, queue: &Arc<PartitionQueue>, last: BatchId) -> Result<()> {
-        self.flush_due(queue, last, Trigger::LingerExpired)
-    }
-
-    fn overload(&self) -> Option<Overload> {
-        let is_overloaded = self.was_overloaded.load(Ordering::Relaxed) && self.background.is_overloaded();
-        is_overloaded.then(|| Overload(Arc::clone(&self.background)))
-    }
-
-    fn flush_before_wait(&self, batch: &BatchCompletion) {
-        if self.background.readiness() == Readiness::Idle {
-            // Save the time of waking another thread.
-            batch.queue.context.node.scheduler().executor().call_then_poll_own_tasks(|| self.flush_awaited(batch));
-        } else {
-            self.flush_awaited(batch);
-        }
-    }
-
-    fn wait(&self, batch: &BatchCompletion) -> Result<Acknowledgement> {
-        if let Some(result) = batch.position() {
-            return result;
-        }
-        let _caller = batch.queue.context.register_waiting_caller();
-        let scheduler = batch.queue.context.node.scheduler();
-        scheduler.executor().call_then_poll_own_tasks(|| self.flush_awaited(batch));
-        scheduler.block_on(batch.completed())?;
-        batch.position().ok_or(Error::Internal { reason: "the batch is complete but has no result" })?
-    }
-
-    fn wait_timeout(&self, batch: &Arc<BatchCompletion>, timeout: Duration) -> Option<Result<Acknowledgement>> {
-        let _caller = batch.queue.context.register_waiting_caller();
-        let scheduler = batch.queue.context.node.scheduler();
-        let executor = scheduler.executor();
-        let deadline = executor.now().after(timeout);
-        executor.call_then_poll_own_tasks(|| self.flush_awaited(batch));
-        match scheduler.block_on(executor.timeout_at(deadline, batch.completed())) {
-            Ok(_) => batch.position(),
-            Err(error) => Some(Err(error)),
-        }
-    }
-
-    fn try_wait(&self, batch: &BatchCompletion) -> Option<Result<Acknowledgement>> {
-        batch.position()
-    }
-
-    fn begin_flush(&self, queue: &PartitionQueue, pending: &mut Vec<Arc<BatchCompletion>>) {
-        // With the send lock, no batch is on its way from the queue to the background sender.
-        let state = self.send_lock.lock();
-        pending.extend(state.last_sent.upgrade());
-        let unsent = queue.unsent_batches();
-        drop(state);
-        if let Some(newest) = unsent.last() {
-            // A failure is reported through the batch's deliveries and the flush.
-            let _ = self.flush_due(&newest.queue, newest.id, Trigger::CallerWaits);
-        }
-        pending.extend(unsent);
-    }
-
-    fn pending_records(&self) -> usize {
-        self.background.pending_records()
-    }
-
-    fn fail_in_flight(&self, error: &Error) {
-        self.background.fail_all(error);
-    }
 }
 
 /// A batch that has been passed to its [`PartitionSender`].
