@@ -10,7 +10,7 @@
 //! [`read_batches_strict`] serves compaction, which reads by byte position.
 
 use std::hint::black_box;
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
 
@@ -67,15 +67,19 @@ pub(super) struct RejectedBatch {
     pub(super) error: BatchError,
 }
 
-/// The reason that a `BatchCollector` stopped. It is returned as an `Err` even if the read ended normally.
-enum StopReason {
+/// Why a read ended normally.
+enum ReadEnd {
     EndOfSegment,
     LimitReached,
+}
+
+/// Why a read cannot continue at the current position.
+enum ReadFailure {
     Rejected(BatchError),
     Io(Error),
 }
 
-impl From<Corruption> for StopReason {
+impl From<Corruption> for ReadFailure {
     fn from(reason: Corruption) -> Self {
         Self::Rejected(BatchError::Corrupt(reason))
     }
@@ -124,16 +128,12 @@ pub(super) fn read_batches(
         batches_start: position,
         next_offset: request.from,
     };
-    let reason = loop {
-        if let Err(reason) = collector.step() {
-            break reason;
-        }
-    };
-    let end_of_segment = matches!(reason, StopReason::EndOfSegment);
-    let rejected = match reason {
-        StopReason::EndOfSegment | StopReason::LimitReached => None,
-        StopReason::Rejected(error) => Some(RejectedBatch { position: collector.position, error }),
-        StopReason::Io(error) => return Err(error),
+    let outcome = collector.run();
+    let end_of_segment = matches!(outcome, Ok(ReadEnd::EndOfSegment));
+    let rejected = match outcome {
+        Ok(_) => None,
+        Err(ReadFailure::Rejected(error)) => Some(RejectedBatch { position: collector.position, error }),
+        Err(ReadFailure::Io(error)) => return Err(error),
     };
     if request.decoding == Decoding::ChecksumOnly {
         release_earlier_bytes(log, position..collector.position);
@@ -154,17 +154,34 @@ fn release_earlier_bytes(log: &LogFile, read: Range<u64>) {
 }
 
 impl BatchCollector<'_> {
+    /// Collects batches until the read ends. After a failure, the batches collected so far are still valid.
+    #[inline]
+    fn run(&mut self) -> std::result::Result<ReadEnd, ReadFailure> {
+        loop {
+            let flow = self.step()?;
+            if let ControlFlow::Break(end) = flow {
+                return Ok(end);
+            }
+        }
+    }
+
     /// Collects or skips the next batch.
     #[inline]
-    fn step(&mut self) -> std::result::Result<(), StopReason> {
+    fn step(&mut self) -> std::result::Result<ControlFlow<ReadEnd>, ReadFailure> {
         if self.position >= self.request.segment_size {
             self.check_gap(None)?;
-            return Err(StopReason::EndOfSegment);
+            return Ok(ControlFlow::Break(ReadEnd::EndOfSegment));
         }
         if self.is_full() {
-            return Err(StopReason::LimitReached);
+            return Ok(ControlFlow::Break(ReadEnd::LimitReached));
         }
-        self.fill(HEADER_BYTES as u64)?;
+        if !self.is_buffered(HEADER_BYTES as u64) {
+            // All collected batches must share one chunk.
+            if !self.batches.is_empty() {
+                return Ok(ControlFlow::Break(ReadEnd::LimitReached));
+            }
+            self.read_chunk(HEADER_BYTES as u64)?;
+        }
         let header = self.parse_header()?;
         self.check_index_entry(&header)?;
         if header.last_offset() < self.request.from {
@@ -177,13 +194,16 @@ impl BatchCollector<'_> {
             }
         } else {
             self.check_gap(Some(header.base_offset()))?;
-            self.add_batch(header)?;
+            let flow = self.add_batch(header)?;
+            if flow.is_break() {
+                return Ok(flow);
+            }
             self.advance(&header);
             if self.is_next_offset_confirmed() && self.request.decoding == Decoding::Records && !self.is_full() {
                 self.add_consecutive_batches();
             }
         }
-        Ok(())
+        Ok(ControlFlow::Continue(()))
     }
 
     #[inline]
@@ -203,7 +223,7 @@ impl BatchCollector<'_> {
     /// If no batch has the requested offset, the read continues after the offset gap. A corrupt header in the last
     /// skipped batch could look like such a gap, so that batch is verified first.
     #[inline]
-    fn check_gap(&mut self, found: Option<Offset>) -> std::result::Result<(), StopReason> {
+    fn check_gap(&mut self, found: Option<Offset>) -> std::result::Result<(), ReadFailure> {
         let Some(position) = self.skipped_position.take() else { return Ok(()) };
         if self.request.validator.contiguous || found.is_some_and(|base| base <= self.request.from) {
             return Ok(());
@@ -217,7 +237,7 @@ impl BatchCollector<'_> {
         match cursor.verify_batch(position, validator, validator.expected_anywhere()) {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(reason)) => Err(reason.into()),
-            Err(error) => Err(StopReason::Io(self.log.read_error(error))),
+            Err(error) => Err(ReadFailure::Io(self.log.read_error(error))),
         }
     }
 
@@ -277,27 +297,20 @@ impl BatchCollector<'_> {
         black_box(combined);
     }
 
-    /// Buffers the next `len` bytes, or the rest of the segment. All collected batches must share one chunk, so once
-    /// a batch has been collected, this stops the read instead of loading another chunk.
+    /// Returns `true` if the chunk has the next `len` bytes, or the rest of the segment.
     #[inline]
-    fn fill(&mut self, len: u64) -> std::result::Result<(), StopReason> {
-        if self.buffered().len() as u64 >= len.min(self.request.segment_size - self.position) {
-            return Ok(());
-        }
-        if !self.batches.is_empty() {
-            return Err(StopReason::LimitReached);
-        }
-        self.read_chunk(len)
+    fn is_buffered(&self, len: u64) -> bool {
+        self.buffered().len() as u64 >= len.min(self.request.segment_size - self.position)
     }
 
     /// Replaces the chunk with one that starts at the current position and has at least `len` bytes, if they exist.
     #[inline(never)]
-    fn read_chunk(&mut self, len: u64) -> std::result::Result<(), StopReason> {
+    fn read_chunk(&mut self, len: u64) -> std::result::Result<(), ReadFailure> {
         let max_skipped = u64::from(self.log.config.index_interval_bytes).min(VERIFY_CHUNK_BYTES);
         let read_size = (self.request.max_bytes as u64).saturating_add(max_skipped + READ_AHEAD_BYTES).max(len);
         let read_end = self.position.saturating_add(read_size).min(self.request.segment_size);
         let result = if_readable(read_ahead(self.log.file(), self.position..read_end, len));
-        let chunk = result.map_err(|e| StopReason::Io(self.log.read_error(e)))?;
+        let chunk = result.map_err(|e| ReadFailure::Io(self.log.read_error(e)))?;
         self.chunk = chunk.ok_or(Corruption::Unreadable)?;
         self.chunk_start = self.position;
         if let Some(indexed_offset) = self.indexed_offset {
@@ -341,20 +354,27 @@ impl BatchCollector<'_> {
         Ok(())
     }
 
-    /// Validates a batch and adds it to the result.
+    /// Validates a batch and adds it to the result, unless a limit ends the read before it.
     #[inline]
-    fn add_batch(&mut self, header: BatchHeader) -> std::result::Result<(), StopReason> {
+    fn add_batch(&mut self, header: BatchHeader) -> std::result::Result<ControlFlow<ReadEnd>, ReadFailure> {
         let exceeds_limit = header.next_offset() > self.request.up_to;
         if (exceeds_limit && !self.batches.is_empty()) || !self.fits(&header) {
-            return Err(StopReason::LimitReached);
+            return Ok(ControlFlow::Break(ReadEnd::LimitReached));
         }
-        self.fill(header.size())?;
+        if !self.is_buffered(header.size()) {
+            // All collected batches must share one chunk.
+            if !self.batches.is_empty() {
+                return Ok(ControlFlow::Break(ReadEnd::LimitReached));
+            }
+            self.read_chunk(header.size())?;
+        }
         if self.conflicts_with_successors(&header)? {
             let found = header.base_offset().to_i64();
             return Err(Corruption::UnexpectedBaseOffset { found, expected: self.expected.offset }.into());
         }
         if exceeds_limit {
-            return Err(self.stop_at_limit(&header));
+            self.stop_at_limit(&header)?;
+            return Ok(ControlFlow::Break(ReadEnd::LimitReached));
         }
         if self.batches.is_empty() {
             self.batches_start = self.position;
@@ -364,36 +384,34 @@ impl BatchCollector<'_> {
         let start = usize::try_from(self.position - self.batches_start).unwrap_or(usize::MAX);
         match self.request.decoding {
             Decoding::Records => {
-                self.batches.push(start, header, self.log.max_decompressed_bytes()).map_err(StopReason::Rejected)?;
+                self.batches.push(start, header, self.log.max_decompressed_bytes()).map_err(ReadFailure::Rejected)?;
             }
             Decoding::ShortLivedRecords => {
                 let limit = self.log.max_decompressed_bytes();
-                self.batches.push_short_lived(start, header, limit).map_err(StopReason::Rejected)?;
+                self.batches.push_short_lived(start, header, limit).map_err(ReadFailure::Rejected)?;
             }
             Decoding::ChecksumOnly => self.batches.push_undecoded(start, header)?,
         }
         self.next_offset = header.next_offset();
-        Ok(())
+        Ok(ControlFlow::Continue(()))
     }
 
     /// Handles a first batch that extends past `up_to`. The batch is verified first, so that a corrupt header is not
     /// mistaken for the read limit. If the batch starts at or after `up_to`, no records remain below that limit, so the
     /// next offset becomes `up_to`.
     #[cold]
-    fn stop_at_limit(&mut self, header: &BatchHeader) -> StopReason {
+    fn stop_at_limit(&mut self, header: &BatchHeader) -> std::result::Result<(), Corruption> {
         let size = usize::try_from(header.size()).unwrap_or(usize::MAX);
         let bytes = self.buffered().get(..size).unwrap_or_else(|| self.buffered());
-        if let Err(reason) = verify_checksum(bytes, header) {
-            return reason.into();
-        }
+        verify_checksum(bytes, header)?;
         if header.next_offset() > self.request.log_end_offset {
             let found = header.base_offset().to_i64();
-            return Corruption::UnexpectedBaseOffset { found, expected: self.expected.offset }.into();
+            return Err(Corruption::UnexpectedBaseOffset { found, expected: self.expected.offset });
         }
         if header.base_offset() >= self.request.up_to {
             self.next_offset = self.next_offset.max(self.request.up_to);
         }
-        StopReason::LimitReached
+        Ok(())
     }
 
     /// Returns `true` if the batch fits the limit on the result size. The first batch always fits.
@@ -414,7 +432,7 @@ impl BatchCollector<'_> {
     /// Returns `true` if the following batches show that this batch has a wrong base offset. This only applies if the
     /// exact base offset is not known from the previous batch.
     #[inline]
-    fn conflicts_with_successors(&self, header: &BatchHeader) -> std::result::Result<bool, StopReason> {
+    fn conflicts_with_successors(&self, header: &BatchHeader) -> std::result::Result<bool, ReadFailure> {
         if self.expected.exact || self.position + header.size() >= self.request.segment_size {
             return Ok(false);
         }
@@ -427,7 +445,7 @@ impl BatchCollector<'_> {
         }
         let mut cursor = self.log.header_cursor(self.request.segment_size);
         let check = compare_with_successors(&mut cursor, self.position, header, &self.request.validator, self.expected)
-            .map_err(|e| StopReason::Io(self.log.read_error(e)))?;
+            .map_err(|e| ReadFailure::Io(self.log.read_error(e)))?;
         Ok(check != BaseOffsetCheck::Valid)
     }
 }
