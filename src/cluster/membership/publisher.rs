@@ -1,12 +1,16 @@
 //! Applies committed metadata to this node, like Kafka's `BrokerMetadataPublisher`.
 //!
-//! Each round takes the latest image and updates, in this order, the replicas on disk, their roles, and the routes that
-//! clients and coordinators see. Nothing happens until an image contains this node's registration: an earlier image
-//! could name the node as a leader although the node has lost data. Such an image could also lack newer topics, whose
-//! directories would then be removed.
+//! A [`MetadataImage`] is the cluster's metadata at one version. The publisher runs a loop, in which each round applies
+//! the latest image. It first opens and deletes the replicas on disk, and then makes each replica a leader or a
+//! follower. Last, it updates the routes, in which clients and coordinators look up a partition's leader and its local
+//! replica.
 //!
-//! If a round finds replicas that are offline or have lost data, it *reports* them to the controller. The next round
-//! applies the image in which the controller has recorded that.
+//! Nothing is applied until an image shows that this process has registered with the controller. An earlier image could
+//! name the node as a leader although the node has lost data. It could also lack newer topics, whose directories would
+//! then be removed.
+//!
+//! If a round finds replicas that are offline or have lost data, the publisher reports them to the controller. It then
+//! waits for the image in which the controller has recorded those reports, and applies that image in the next round.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -40,7 +44,9 @@ pub(super) struct MetadataPublisher {
     incarnation_id: IncarnationId,
     /// Serializes changes to the log directory with maintenance and shutdown.
     loader: Mutex<ReplicaLoader>,
+    /// Finds the followers that have stopped responding to this node.
     silence: Arc<SilenceDetector>,
+    /// The replicas that were opened in the background since the latest round began. They need another round.
     opened: Arc<WorkQueue>,
     /// The version of the latest image that was applied, except for `unfinished_topics`.
     applied_version: AtomicU64,
@@ -54,8 +60,9 @@ pub(super) struct MetadataPublisher {
 /// The work that remains after a round.
 #[derive(Default)]
 struct Remaining {
+    /// The changes in the condition of replicas that the controller has yet to record.
     reports: Vec<ReplicaReport>,
-    /// `None` if the same image needs no further round.
+    /// The delay before the same image is applied again, or `None` if that is not necessary.
     next_round_in: Option<Duration>,
 }
 
@@ -92,7 +99,7 @@ impl MetadataPublisher {
     }
 
     /// Returns the latest applied version at which the controller knew about all failed replicas. Heartbeats carry this
-    /// version, so that a starting node stays fenced until it has reported those replicas.
+    /// version, so that the controller does not let a starting node lead or join an ISR before it has those reports.
     pub(super) fn ready_version(&self) -> u64 {
         self.ready_version.load(Ordering::Acquire)
     }
@@ -120,7 +127,7 @@ impl MetadataPublisher {
         };
         let applied = async {
             let version = self.changed.until(matching_version).await;
-            // The image is published before the partition routes are updated, so also wait for that update.
+            // The cache has the image before the routes are updated, so also wait until the whole image is applied.
             self.changed.until_true(|| self.applied_version.load(Ordering::Acquire) >= version).await;
         };
         let outcome = self.connection.executor().timeout_at(deadline, applied).await;
@@ -208,12 +215,13 @@ impl MetadataPublisher {
                 self.until_committed(version).await;
                 recorded = remaining.reports;
             } else {
-                // Wait for the next image. New voters also need a round, which stores them in `node.taffrail`.
+                // Wait for the next image. Also wake up if the voters change, to save them in `node.taffrail`.
                 let wait = remaining.next_round_in.unwrap_or(Duration::MAX);
                 let has_different_voters =
                     |quorum: &QuorumState| quorum.voters.iter().map(|voter| &voter.node_id).ne(&voters);
                 let voters_changed = self.connection.locator().until(&has_different_voters);
-                // The replicas learn of a slow disk, a hang or silent followers through their assignments.
+                // Applying an image also tells the replicas whether the disk is slow or hangs, and which followers have
+                // stopped responding. If any of that changes, the same image must be applied again.
                 let disk_changed = disk.changed().until_true(|| disk.condition() != disk_condition);
                 let health_changed = race(disk_changed, self.silence.until_changed(&silent_followers));
                 let next_image = self.until_committed(version.saturating_add(1));
@@ -229,7 +237,7 @@ impl MetadataPublisher {
         self.feed.changed().until_true(|| self.feed.image().version() >= version).await;
     }
 
-    /// Returns the node epoch if `image` has the registration of this process.
+    /// Returns the node epoch (Kafka's broker epoch) if `image` has the registration of this process.
     pub(super) fn node_epoch(&self, image: &MetadataImage) -> Option<NodeEpoch> {
         let node = image.node(self.connection.env().node_id())?;
         if node.registration.incarnation_id == self.incarnation_id { Some(node.epoch) } else { None }

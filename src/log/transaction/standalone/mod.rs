@@ -1,9 +1,12 @@
 //! Runs the transaction coordinator on the threads of its callers, for a standalone log.
 //!
-//! The thread that ends a transaction appends its markers, but does not sync them. They are synced in the background,
-//! or by the next request for the same transactional id. No request waits for a timer or a background thread.
+//! As in Kafka, the coordinator has one shard for each partition of `__transaction_state`. A [`TransactionContext`]
+//! holds one shard, and the commit or abort markers that the shard is writing to other partitions.
 //!
-//! To *advance* a context is to do all of its work that needs no waiting.
+//! The thread that ends a transaction appends its markers, but does not sync them. They are synced in the background,
+//! or by the next request for the same transactional id. No request waits for a timer or a background thread. The
+//! caller instead runs [`TransactionCoordinator::advance`], which does the shard's pending work without blocking, and
+//! then waits for the syncs itself.
 
 mod local_markers;
 mod startup_check;
@@ -55,8 +58,9 @@ impl StandaloneTransactions {
         }
     }
 
-    /// Ends the *hanging* transactions: those that were open in a partition at startup, but that no shard still tracks.
-    /// They occur if a power loss has dropped a marker, or if a shard has lost records.
+    /// Ends the transactions that were open in a partition at startup, but that the coordinator no longer tracks. Kafka
+    /// calls them hanging transactions. They occur if a power loss has dropped a marker, or if `__transaction_state`
+    /// has lost records.
     fn end_hanging_transactions(&self, coordinator: &Arc<TransactionCoordinator>) {
         let runtime = coordinator.runtime();
         self.startup_check.resolve(runtime);
@@ -67,12 +71,14 @@ impl StandaloneTransactions {
         }
     }
 
-    /// Writes and syncs the markers of the prepared transaction of the transactional id `id`. Failed markers are
-    /// retried later.
+    /// Writes and syncs the markers for the transactional id `id`, whose transaction the coordinator has decided to
+    /// commit or abort. A marker that cannot be written is retried later.
     ///
-    /// The next command for `id` then completes the transaction, in the same append as its own events.
+    /// This does not record in `__transaction_state` that the transaction is complete. The next request for `id` does
+    /// that, in the same append as its own changes.
     fn sync_markers(&self, coordinator: &Arc<TransactionCoordinator>, context: &Mutex<TransactionContext>, id: &str) {
-        // The decision is durable, because the caller has a reply that depends on it. Start to write the markers.
+        // Start to write the markers. The decision to commit or abort is already durable, because the caller has
+        // received a reply that depends on it.
         coordinator.advance(context);
 
         // Wait until the group coordinator has appended the markers for `__consumer_offsets`.
@@ -156,8 +162,8 @@ impl TransactionMode for StandaloneTransactions {
     ) -> Result<&'a Mutex<TransactionContext>> {
         let context = coordinator.runtime().ensure_context_for(id)?;
         if !self.startup_check.is_finished() {
-            // Resolve the transactions that were open at startup first. The shard remembers only the latest result for
-            // each transactional id, and the command may overwrite it.
+            // End the hanging transactions first. The shard remembers only whether the latest transaction of each
+            // transactional id was committed or aborted, and this request may overwrite that.
             sync_shard(coordinator, context);
             self.end_hanging_transactions(coordinator);
         }

@@ -1,4 +1,9 @@
-//! Reads the local and the uploaded copy of a partition in the same form, either of which may be damaged.
+//! Reads a partition's batches from its local segments ([`LocalCopy`]) or from the bucket ([`UploadedCopy`]).
+//!
+//! Either copy may be damaged. Both return a [`Piece`] for each read, which has either the batches of an offset range
+//! or the reason why that range is unreadable. A caller can thus compare the copies, and continue after any damage.
+//!
+//! In the bucket, the batches are stored in objects, and the partition's [`Manifest`] lists those objects.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -18,14 +23,18 @@ use crate::tiering::manifest_reader::ManifestReader;
 use crate::types::{Offset, TierId};
 use crate::util::sync;
 
-/// The latest version of a manifest that a directory may have written.
+/// Identifies the newest version of a manifest that this log directory may have written to the bucket.
+///
+/// A newer version must come from another copy of the log, such as one that was restored from the same bucket.
 pub(crate) struct LastWrite {
+    /// The number of restores that had taken over the bucket at the time.
     pub(crate) owner_epoch: u64,
-    /// Comparable only within the owner epoch, because a restore counts from whichever version it finds.
+    /// The manifest's count of its changes. Two counts can be compared only if their owner epochs are equal, because a
+    /// restored log continues to count from whichever version it finds.
     pub(crate) sequence: u64,
 }
 
-/// The bucket of a partition's log.
+/// Gives a partition access to the bucket that has its uploaded records.
 pub(crate) trait CopySource: Send + Sync {
     fn bucket(&self) -> &Bucket;
 
@@ -34,12 +43,12 @@ pub(crate) trait CopySource: Send + Sync {
         Err(Error::Internal { reason: "only a running log evicts segments" })
     }
 
-    /// Blocks, and returns an error if the store answers no requests at all.
+    /// Checks whether the object store is available, and returns the error if it is not. Blocks during the check.
     fn find_outage(&self, _prefix: PartitionPrefix) -> Option<Error> {
         None
     }
 
-    /// Returns `None` if it is unknown what this directory has written.
+    /// Returns the newest version of the manifest that this log directory may have written, or `None` if unknown.
     fn last_write(&self, _prefix: PartitionPrefix) -> Result<Option<LastWrite>> {
         Ok(None)
     }
@@ -51,10 +60,10 @@ impl CopySource for Bucket {
     }
 }
 
-/// The content of a copy from the requested offset up to `end`.
+/// The result of one read, which covers the offsets from the requested one up to `end`.
 pub(super) struct Piece {
     pub(super) end: Offset,
-    /// The error tells why these offsets are unreadable.
+    /// The batches at these offsets, or the reason why they are unreadable.
     pub(super) batches: Result<Vec<(BatchHeader, Bytes)>>,
 }
 
@@ -84,7 +93,7 @@ impl LocalCopy {
         self.view.next_base(self.view.segment_index(offset)).unwrap_or(self.log_end).min(self.log_end)
     }
 
-    /// Reads at an offset below the log end offset.
+    /// Reads from `offset`, which must be below the log end offset.
     pub(super) fn read(&self, offset: Offset) -> Result<Piece> {
         let index = self.view.segment_index(offset);
         let segment = self.view.segments.get(index).ok_or(Error::LogChanged { offset })?;
@@ -144,7 +153,7 @@ impl LocalCopy {
     }
 }
 
-/// The objects that one version of a manifest lists.
+/// A partition's records in the bucket, as listed by one version of its manifest.
 pub(super) struct UploadedCopy {
     bucket: Bucket,
     reader: ManifestReader,
@@ -153,7 +162,7 @@ pub(super) struct UploadedCopy {
     pub(super) author: Author,
 }
 
-/// The log that has written a version of a manifest, according to its owner epoch and sequence number.
+/// Which log wrote a version of a manifest, as found by comparing that version with [`LastWrite`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Author {
     ThisLog,
@@ -181,7 +190,8 @@ impl UploadedCopy {
         let stored = confirm_damage(|| bucket.manifest(prefix))?;
         let last_write = source.last_write(prefix)?;
         let Some(stored) = stored else {
-            // The first version of a manifest is only a claim.
+            // A leader writes the first version of a manifest before it uploads anything. If this log has written no
+            // later version, no records are missing.
             if tiered_offset == Offset::ZERO && last_write.is_none_or(|last| last.sequence <= 1) {
                 return Ok(None);
             }
@@ -212,7 +222,7 @@ impl UploadedCopy {
         self.bucket.restart_point(self.reader.prefix, self.manifest())
     }
 
-    /// Returns the producer state at the end of the manifest, or `None` if no intact object has it.
+    /// Returns the producer state after the last uploaded batch, or `None` if the last object is missing or damaged.
     pub(super) fn producers(&self) -> Result<Option<ProducerSnapshot>> {
         let Some(last) = self.reader.manifest.objects.last() else { return Ok(None) };
         match confirm_damage(|| self.bucket.producers(self.reader.prefix, last)) {
@@ -225,7 +235,7 @@ impl UploadedCopy {
         self.bucket.raise(&self.reader.prefix.manifest_key(), TierProblem::Diverged, detail)
     }
 
-    /// Returns whether a part of `damaged` can be downloaded, or has been deleted.
+    /// Returns whether any offset in `damaged` can be downloaded, or is below [`Self::offsets`] and so was deleted.
     pub(super) fn covers_any(&mut self, damaged: &Range<Offset>) -> Result<bool> {
         let mut offset = damaged.start;
         // For an empty range, check the offset at which it starts.
@@ -243,7 +253,7 @@ impl UploadedCopy {
         Ok(false)
     }
 
-    /// Reads at one of [`Self::offsets`].
+    /// Reads from `offset`, which must be in [`Self::offsets`].
     pub(super) fn read(&mut self, offset: Offset) -> Result<Piece> {
         let mut attempts = 1;
         let piece = loop {
@@ -266,7 +276,8 @@ impl UploadedCopy {
         Ok(self.reader.index(&object)?.aborted.clone())
     }
 
-    /// Fails if retention or a replacement may have removed the object at `offset` since the manifest was read.
+    /// Fails if the object at `offset` may have been deleted on purpose since the manifest was read. Retention deletes
+    /// objects, and so does a leader that has uploaded the partition again after compacting it.
     fn check_still_listed(&self, offset: Offset) -> Result<()> {
         let stored = confirm_damage(|| self.bucket.manifest(self.reader.prefix))?;
         let current = stored.map(|stored| stored.value).unwrap_or_default();
@@ -275,7 +286,11 @@ impl UploadedCopy {
         if is_listed { Ok(()) } else { Err(Error::LogChanged { offset }) }
     }
 
-    /// Returns the end of the unreadable chunk, object or page at `offset`.
+    /// Returns the offset at which reading can continue after the damage at `offset`.
+    ///
+    /// The manifest lists its older objects in separately stored pages, and an object's index lists its chunks of
+    /// batches. A damaged page thus hides all its objects, and a damaged index hides the whole object. Otherwise, only
+    /// one chunk is unreadable.
     fn end_of_damage(&mut self, offset: Offset) -> Result<Offset> {
         let object = match self.reader.object_at(offset) {
             Err(error) if is_damage(&error) => {
