@@ -18,7 +18,7 @@
 //!    read-only, except for an [`AppendMap`], which the handle drops before it overwrites or truncates anything.
 //! 5. *No reference covers other bytes.* The map is held as a raw pointer and is never sliced as a whole.
 //! 6. *No other descriptor interferes.* A handle tracks only the loans of its current descriptor. Before it maps or
-//!    changes a file, it therefore claims the bytes with a lock that all processes see (`file/claims.rs`). Files are
+//!    changes a file, it therefore takes a range lock that all processes see (`file/range_locks.rs`). Files are
 //!    mapped only where such a lock can last as long as the map.
 //! 7. *A fork hides no loan.* A child inherits the loans and shares the descriptor. It neither writes nor lends through
 //!    that descriptor, and the parent assumes that the loans from before the fork never end ([`ForkMark`]).
@@ -50,7 +50,7 @@ pub(super) struct FileMap {
     residency: Residency,
     _reservation: ProcessLocal<MapReservation>,
     created: ForkMark,
-    _claim_holder: Option<Box<dyn Send + Sync>>,
+    _lock_holder: Option<Box<dyn Send + Sync>>,
 }
 
 impl fmt::Debug for FileMap {
@@ -62,11 +62,11 @@ impl fmt::Debug for FileMap {
 impl FileMap {
     /// Maps `len` bytes from the start of the file. `len` may exceed the file's length.
     ///
-    /// The descriptor must have claimed the file (rule 6). If the map alone does not keep that claim, `claim_holder`
+    /// The descriptor must have locked the file (rule 6). If the map alone does not keep that lock, `lock_holder`
     /// must keep it.
     ///
     /// Fails if the map would exceed the process-wide limit on the number or total size of maps.
-    pub(super) fn new(file: &File, len: u64, claim_holder: Option<Box<dyn Send + Sync>>) -> io::Result<Self> {
+    pub(super) fn new(file: &File, len: u64, lock_holder: Option<Box<dyn Send + Sync>>) -> io::Result<Self> {
         let len = usize::try_from(len).map_err(|_| io::Error::from(io::ErrorKind::OutOfMemory))?;
         let reservation = MapReservation::new(len).ok_or(io::ErrorKind::OutOfMemory)?;
         let raw = MmapOptions::new().len(len).map_raw_read_only(file)?;
@@ -76,7 +76,7 @@ impl FileMap {
             residency: Residency::new(len.div_ceil(page_bytes())),
             _reservation: ProcessLocal::new(reservation),
             created: ForkMark::now(),
-            _claim_holder: claim_holder,
+            _lock_holder: lock_holder,
         })
     }
 
@@ -107,7 +107,7 @@ pub(super) struct AppendMap {
 }
 
 impl AppendMap {
-    /// Maps `range`, which must stay within the file. The descriptor must have claimed the file both for writes and
+    /// Maps `range`, which must stay within the file. The descriptor must have locked the file both for writes and
     /// for a map, for as long as this value lives. The limits of [`FileMap::new`] apply.
     pub(super) fn new(file: &File, range: Range<u64>) -> io::Result<Self> {
         let len = usize::try_from(range.end.saturating_sub(range.start)).unwrap_or(usize::MAX);

@@ -2,7 +2,7 @@
 //!
 //! Startup uses [`ClusterDirectory`] before any replica is opened. A directory goes through these stages:
 //!
-//! 1. It is *claimed* when `meta.properties` and `node.taffrail` (see [`NodeState`]) assign it to one node.
+//! 1. It is *assigned* when `meta.properties` and `node.taffrail` (see [`NodeState`]) tie it to one node.
 //! 2. The directory of a new cluster's voter is also *formatted*, which creates its metadata log. That happens
 //!    either before the node is opened, or while it runs.
 //! 3. It has *joined* the cluster once it stores the *log id*, a random id of the cluster's metadata log. From then on,
@@ -54,7 +54,7 @@ impl ClusterDirectory {
         if config.voters == [node_id] && is_empty && !format_if_empty {
             return Err(log_dir.error(LogDirProblem::NotFormatted));
         }
-        let mut directory = Self::claim(log_dir, node_id, config, clock, seed)?;
+        let mut directory = Self::assign(log_dir, node_id, config, clock, seed)?;
         // Check again with the stored voters, which replace the configured ones once the node has joined.
         let has_joined_cluster = directory.state.log_id.is_some();
         let can_run_alone = if has_joined_cluster { log_dir.has_metadata_log } else { format_if_empty };
@@ -155,7 +155,7 @@ impl ClusterDirectory {
         clock: &Arc<dyn Clock>,
         seed: u64,
     ) -> Result<()> {
-        let Self { mut state, mut random, .. } = Self::claim(log_dir, node_id, config, &**clock, seed)?;
+        let Self { mut state, mut random, .. } = Self::assign(log_dir, node_id, config, &**clock, seed)?;
         if state.log_id.is_some() || VoterIdentity::read(log_dir)?.is_some() {
             return Err(log_dir.error(LogDirProblem::AlreadyFormatted));
         }
@@ -183,7 +183,7 @@ impl ClusterDirectory {
     }
 
     /// Checks that the directory belongs to `node_id`, or assigns it to that node if it is unused.
-    fn claim(log_dir: &LogDir, node_id: NodeId, config: &ClusterConfig, clock: &dyn Clock, seed: u64) -> Result<Self> {
+    fn assign(log_dir: &LogDir, node_id: NodeId, config: &ClusterConfig, clock: &dyn Clock, seed: u64) -> Result<Self> {
         let mut random = Self::id_generator(node_id, clock, seed);
         let state = NodeState::read_or_create(log_dir, DirectoryId(random.uuid()))?;
         if state.recovery.as_ref().is_some_and(|recovery| recovery.is_unfinished) {

@@ -31,7 +31,7 @@ struct State {
     /// The keys of `removals` that new replicas wait for.
     needed_names: SortedSet<String>,
     /// The keys of `removals` that a thread is working on.
-    claimed: SortedSet<String>,
+    in_progress: SortedSet<String>,
     has_thread: bool,
 }
 
@@ -79,8 +79,12 @@ impl RemovalQueue {
     /// directory leaves the queue.
     pub(super) fn remove_next(&self, log_dir: &LogDir) -> Option<(String, Result<()>)> {
         let mut state = self.state.lock();
-        let next =
-            state.needed_names.iter().chain(state.removals.keys()).find(|name| !state.claimed.contains(*name)).cloned();
+        let next = state
+            .needed_names
+            .iter()
+            .chain(state.removals.keys())
+            .find(|name| !state.in_progress.contains(*name))
+            .cloned();
         state.has_thread = next.is_some();
         let directory = next?;
         let result = self.remove(state, &directory, log_dir)?;
@@ -94,7 +98,7 @@ impl RemovalQueue {
             let next = state
                 .removals
                 .iter()
-                .find(|(name, removal)| removal.belongs_to(topic) && !state.claimed.contains(*name));
+                .find(|(name, removal)| removal.belongs_to(topic) && !state.in_progress.contains(*name));
             let Some(directory) = next.map(|(name, _)| name.clone()) else { break };
             // After an error, the last step of the deletion tries again, and reports it.
             let _ = self.remove(state, &directory, log_dir);
@@ -102,11 +106,11 @@ impl RemovalQueue {
         self.wait_for_topic(topic);
     }
 
-    /// Claims a directory, and works on it without the lock. Returns `None` if it is not queued.
+    /// Marks a directory as in progress, and works on it without the lock. Returns `None` if it is not queued.
     fn remove(&self, mut state: MutexGuard<'_, State>, directory: &str, log_dir: &LogDir) -> Option<Result<()>> {
         let removal = state.removals.get(directory)?.clone();
         let is_needed = state.needed_names.contains(directory);
-        state.claimed.insert(directory.to_owned());
+        state.in_progress.insert(directory.to_owned());
         drop(state);
 
         let should_pause = || !is_needed && !self.state.lock().needed_names.is_empty();
@@ -122,7 +126,7 @@ impl RemovalQueue {
         });
         let is_paused = should_pause();
         let mut state = self.state.lock();
-        state.claimed.remove(directory);
+        state.in_progress.remove(directory);
         if !is_paused {
             state.removals.remove(directory);
             state.needed_names.remove(directory);

@@ -4,13 +4,13 @@
 //!
 //! A mapped read returns a *loan*: a reference to bytes in the memory map, which must not change while it is held. Only
 //! bytes before the *stable end* can be loaned. An `Extent` tracks that position and the file's length. The
-//! descriptor's [claims](super::claims) protect the loans from other handles and processes.
+//! descriptor's [range locks](super::range_locks) protect the loans from other handles and processes.
 //!
 //! Locks are acquired in this order:
 //!
 //! | Lock | Guards | Held during |
 //! |---|---|---|
-//! | `writer` | the writer's descriptor, extent and claims | write, extend, truncate, map, close |
+//! | `writer` | the writer's descriptor, extent and range locks | write, extend, truncate, map, close |
 //! | `location` | the file's path and identity | open, rename, truncate |
 //! | `file`, [`MmapSlot`] | pointers | a pointer clone or swap |
 //!
@@ -49,8 +49,8 @@ use super::super::mmap::{AppendMap, FileMap, loan_into_bytes};
 use super::super::platform::{
     self, Directory, FileExt as _, FileId, FileInfo, Location, file_info, id_and_len_at, removed_error,
 };
-use super::claims::Claims;
 use super::pool::{CloseResult, DescriptorPool, PooledFile};
+use super::range_locks::RangeLocks;
 use super::resolver::Resolver;
 use super::system;
 use super::{
@@ -146,7 +146,7 @@ struct FileLocation {
 struct Writer {
     file: Option<Arc<fs::File>>,
     extent: sync::Arc<Extent>,
-    claims: Claims,
+    range_locks: RangeLocks,
     /// A map of the preallocated space. It must be dropped before the file is truncated.
     append_map: Option<AppendMap>,
     /// Whether this handle has made sure that the file is not a link to another one.
@@ -160,15 +160,15 @@ impl Writer {
 
     /// Returns whether the maps of other descriptors allow changing the bytes from `position` onwards.
     #[inline]
-    fn try_claim_writes(&mut self, position: u64) -> io::Result<bool> {
+    fn try_lock_for_writes(&mut self, position: u64) -> io::Result<bool> {
         let file = self.file.as_deref().expect("ensure_writer_open was called first");
-        self.claims.try_claim_writes(file, position)
+        self.range_locks.try_lock_for_writes(file, position)
     }
 
     /// Returns whether the file is open, and may be mapped.
-    fn try_claim_map(&mut self) -> bool {
+    fn try_lock_for_map(&mut self) -> bool {
         let Some(file) = &self.file else { return false };
-        self.claims.try_claim_map(file, self.extent.length())
+        self.range_locks.try_lock_for_map(file, self.extent.length())
     }
 
     /// Writes the slices, through the map if it covers them, and returns the end position.
@@ -217,12 +217,12 @@ impl Writer {
 }
 
 impl Drop for Writer {
-    /// Reduces the descriptor's claims to those that its loans still need.
+    /// Reduces the descriptor's range locks to those that its loans still need.
     fn drop(&mut self) {
         self.append_map = None;
         let loaned_end = self.extent.stop_lending_from(0);
         if let Some(file) = &self.file {
-            self.claims.release(file, loaned_end);
+            self.range_locks.release(file, loaned_end);
         }
     }
 }
@@ -277,11 +277,11 @@ impl FileHandle {
     ) -> Arc<Self> {
         let OpenedFile { file, metadata, is_writable } = opened;
         let length = metadata.len;
-        // Linux claims that all pages are in memory if the process may not write the file.
+        // Linux reports that all pages are in memory if the process may not write the file.
         let maps_reads = methods.maps_reads && is_writable && capacity.max(length) >= MIN_MAPPED_BYTES;
         let extent = sync::Arc::new(Extent::new(length, length));
         let file = Arc::new(file);
-        let claims = Claims::new();
+        let range_locks = RangeLocks::new();
         let handle = Arc::new_cyclic(|weak_self| Self {
             weak_self: Weak::clone(weak_self),
             pool: Arc::clone(pool),
@@ -301,7 +301,7 @@ impl FileHandle {
             location: Mutex::new(FileLocation { path: resolver.absolute(path), identity: identity(&metadata) }),
             file: RwLock::new(Some(Arc::clone(&file))),
             mmap_slot: MmapSlot::new(sync::Arc::clone(&extent)),
-            writer: Mutex::new(Writer { file: Some(file), extent, claims, append_map: None, is_unshared: false }),
+            writer: Mutex::new(Writer { file: Some(file), extent, range_locks, append_map: None, is_unshared: false }),
         });
         pool.register(handle.as_pooled_file());
         handle
@@ -444,16 +444,16 @@ impl FileHandle {
             return None;
         }
         writer.file = Some(Arc::clone(&file));
-        let mut claim_holder: Option<Box<dyn Send + Sync>> = None;
+        let mut lock_holder: Option<Box<dyn Send + Sync>> = None;
         if !system::map_keeps_locks(&file) {
             let slot = self.pool.reserve_for_lock()?;
-            claim_holder = Some(Box::new((Arc::clone(&file), slot)));
+            lock_holder = Some(Box::new((Arc::clone(&file), slot)));
         }
-        let is_claimed = writer.try_claim_map();
-        if !is_claimed {
+        let is_locked = writer.try_lock_for_map();
+        if !is_locked {
             return None;
         }
-        FileMap::new(&file, len, claim_holder).ok()
+        FileMap::new(&file, len, lock_holder).ok()
     }
 
     /// Reads `range` without copying. Returns `None` if a buffered read is required.
@@ -560,8 +560,8 @@ impl FileHandle {
             self.copy_if_shared(writer)?;
         }
         let stable_end = writer.extent.stable_end();
-        let is_claimed = writer.try_claim_writes(stable_end)?;
-        if !is_claimed {
+        let is_locked = writer.try_lock_for_writes(stable_end)?;
+        if !is_locked {
             self.switch_to_full_copy(writer)?;
         }
         Ok(())
@@ -613,11 +613,11 @@ impl FileHandle {
     /// Returns whether the bytes beyond `position` can be modified in place, because no reader of any handle holds
     /// them. If so, also prevents new loans of them.
     fn try_reclaim_from(&self, writer: &mut Writer, position: u64) -> io::Result<bool> {
-        let is_claimed = writer.try_claim_writes(position)?;
-        if !is_claimed {
+        let is_locked = writer.try_lock_for_writes(position)?;
+        if !is_locked {
             return Ok(false);
         }
-        Ok(self.mmap_slot.try_reclaim_from(&writer.extent, position, || writer.claims.has_forked()))
+        Ok(self.mmap_slot.try_reclaim_from(&writer.extent, position, || writer.range_locks.has_forked()))
     }
 
     /// Prevents new loans on the bytes that are about to be overwritten. If a reader may already hold those bytes and
@@ -653,7 +653,7 @@ impl FileHandle {
         if result.is_err() {
             let _ = temporary.remove(); // report the original error
         }
-        let (copy, metadata, claims) = result?;
+        let (copy, metadata, range_locks) = result?;
         self.needs_directory_sync.store(true, Ordering::Release);
         let copy = Arc::new(copy);
         let extent = sync::Arc::new(Extent::new(len, stable_end));
@@ -664,7 +664,7 @@ impl FileHandle {
             self.pool.register(self.as_pooled_file());
         }
         self.mmap_slot.replace(sync::Arc::clone(&extent));
-        *writer = Writer { file: Some(copy), extent, claims, append_map: None, is_unshared: true };
+        *writer = Writer { file: Some(copy), extent, range_locks, append_map: None, is_unshared: true };
         drop(previous);
         directory.sync_all().map_err(failed_sync)?;
         self.needs_directory_sync.store(false, Ordering::Release);
@@ -679,7 +679,7 @@ impl FileHandle {
         temporary: &Location,
         target: &Location,
         len: u64,
-    ) -> io::Result<(fs::File, FileInfo, Claims)> {
+    ) -> io::Result<(fs::File, FileInfo, RangeLocks)> {
         let copy = retry_with_eviction(&self.pool, || copy_prefix(writer.file(), temporary, len))?;
         if self.is_dirty() {
             // After a failed writeback, the copy may have been read from outdated blocks. Only the original can report
@@ -754,8 +754,8 @@ impl StorageFile for FileHandle {
         }
         let mut writer = self.writer.lock();
         self.prepare_modification(&mut writer)?;
-        let is_claimed = writer.try_claim_writes(position)?;
-        if !is_claimed {
+        let is_locked = writer.try_lock_for_writes(position)?;
+        if !is_locked {
             self.switch_to_full_copy(&mut writer)?;
         }
         write_slices(writer.file(), position, &slices)?;
@@ -818,8 +818,8 @@ impl StorageFile for FileHandle {
         let len = writer.extent.length();
         if is_mapped && len >= range.end {
             // Without a map, the appends use system calls.
-            let is_claimed = writer.try_claim_map();
-            if is_claimed {
+            let is_locked = writer.try_lock_for_map();
+            if is_locked {
                 writer.append_map = AppendMap::new(writer.file(), range.start..len).ok();
             }
         }
@@ -945,11 +945,11 @@ impl PooledFile for FileHandle {
         if self.is_dirty() {
             return CloseResult::Dirty;
         }
-        // The loans and claims belong to the descriptor, so the next one starts without any.
+        // The loans and range locks belong to the descriptor, so the next one starts without any.
         let extent = sync::Arc::new(Extent::new(writer.extent.length(), writer.extent.stable_end()));
         self.mmap_slot.replace(sync::Arc::clone(&extent));
-        let claims = Claims::new();
-        *writer = Writer { file: None, extent, claims, append_map: None, is_unshared: writer.is_unshared };
+        let range_locks = RangeLocks::new();
+        *writer = Writer { file: None, extent, range_locks, append_map: None, is_unshared: writer.is_unshared };
         let file = self.file.write().take();
         if file.is_some() { CloseResult::Closed } else { CloseResult::AlreadyClosed }
     }

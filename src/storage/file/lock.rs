@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use super::super::platform::{CreationMode, FileExt as _, FileId, Location, Lock, boot_id, file_info};
 use super::super::{LockMode, StorageLock};
-use super::claims::Claims;
 use super::pool::{DescriptorPool, LockSlot};
+use super::range_locks::RangeLocks;
 use super::resolver::{LockedDirectory, Resolver};
 use crate::error::is_out_of_space;
 use crate::storage::directory::if_exists;
@@ -138,9 +138,9 @@ fn open_lock_file(location: &Location, mode: CreationMode) -> io::Result<fs::Fil
 
 /// Replaces the contents of the lock file with the process id, unless a handle has mapped them.
 fn write_process_id(file: &fs::File) -> io::Result<()> {
-    let mut claims = Claims::new();
-    let is_claimed = claims.try_claim_writes(file, 0)?;
-    if !is_claimed {
+    let mut range_locks = RangeLocks::new();
+    let is_locked = range_locks.try_lock_for_writes(file, 0)?;
+    if !is_locked {
         return Ok(());
     }
     let process_id = std::process::id().to_string();

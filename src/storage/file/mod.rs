@@ -5,12 +5,12 @@
 //! directory changes or a locked directory is renamed ([`resolver`]). The calls that differ between operating systems
 //! are in [`platform`].
 
-mod claims;
 #[cfg(target_os = "linux")]
 mod direct;
 mod handle;
 mod lock;
 mod pool;
+mod range_locks;
 mod resolver;
 mod system;
 
@@ -27,10 +27,10 @@ use crate::error::is_out_of_descriptors;
 use crate::types::{Timestamp, named_variants};
 use crate::util::collections::SortedMap;
 use crate::util::sync::{Mutex, ProcessLocal};
-use claims::Claims;
 use handle::{AccessMethods, FileHandle};
 use lock::DirectoryLock;
 use pool::DescriptorPool;
+use range_locks::RangeLocks;
 use resolver::Resolver;
 use system::FileSystem;
 
@@ -517,16 +517,16 @@ fn write_coalesced(file: &fs::File, mut position: u64, slices: &[IoSlice<'_>]) -
 }
 
 /// Writes a synced copy of the first `len` bytes of `file` to `target`.
-fn copy_prefix(file: &fs::File, target: &Location, len: u64) -> io::Result<(fs::File, FileInfo, Claims)> {
+fn copy_prefix(file: &fs::File, target: &Location, len: u64) -> io::Result<(fs::File, FileInfo, RangeLocks)> {
     const BLOCK_BYTES: u64 = 256 << 10;
     // A leftover of an interrupted copy may itself be a link by now.
     if target.has_entry() {
         target.remove()?;
     }
     let copy = target.open_or_create(0o600)?;
-    let mut claims = Claims::new();
-    let is_claimed = claims.try_claim_writes(&copy, 0)?;
-    if !is_claimed {
+    let mut range_locks = RangeLocks::new();
+    let is_locked = range_locks.try_lock_for_writes(&copy, 0)?;
+    if !is_locked {
         return Err(io::Error::new(io::ErrorKind::ResourceBusy, "another handle is using the file's temporary copy"));
     }
     platform::copy_permissions(&copy, file)?;
@@ -541,5 +541,5 @@ fn copy_prefix(file: &fs::File, target: &Location, len: u64) -> io::Result<(fs::
     }
     copy.sync_all()?;
     let metadata = file_info(&copy)?;
-    Ok((copy, metadata, claims))
+    Ok((copy, metadata, range_locks))
 }

@@ -27,7 +27,7 @@ use crate::types::NodeId;
 /// win an election, for example because that log removes it from the quorum.
 const MAX_ELECTION_TIMEOUTS: u32 = 10;
 
-/// The maximum number of voters to ask, which bounds the memory that their responses can claim.
+/// The maximum number of voters to ask, which bounds the memory that their responses can use.
 const MAX_ASKED_VOTERS: usize = 64;
 
 /// The term and the Raft index of a log's last entry. A greater value is a more up-to-date log.

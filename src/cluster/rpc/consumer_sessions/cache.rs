@@ -179,16 +179,16 @@ impl State {
         Some(id)
     }
 
-    /// Returns the least recently used session of an owner with more than half of the cache, unless `claimant` would
+    /// Returns the least recently used session of an owner with more than half of the cache, unless `requester` would
     /// have that much with a new session of `size`.
-    fn find_excess(&self, claimant: &[u8], size: usize) -> Option<i32> {
-        let mut shares = SortedMap::from([(claimant, Share { sessions: 1, size })]);
+    fn find_excess(&self, requester: &[u8], size: usize) -> Option<i32> {
+        let mut shares = SortedMap::from([(requester, Share { sessions: 1, size })]);
         for entry in self.entries.values() {
             let share = shares.entry(entry.owner.as_slice()).or_default();
             share.sessions += 1;
             share.size += entry.size;
         }
-        if shares[&claimant].exceeds_half() {
+        if shares[&requester].exceeds_half() {
             return None;
         }
         let (owner, _) = shares.iter().find(|(_, share)| share.exceeds_half())?;

@@ -252,7 +252,7 @@ impl ConsumerGroup {
         }
     }
 
-    /// Gives `instance_id` to the member that claimed it last, or forgets it if no member has it.
+    /// Gives `instance_id` to the member that took it last, or forgets it if no member has it.
     fn update_instance_owner(&mut self, instance_id: String) {
         let mut latest = None;
         for (member_id, member) in &self.members {

@@ -1,22 +1,22 @@
 //! Keeps the handles of a file, in any process, from changing the bytes that another handle has mapped.
 //!
-//! A descriptor announces what it is about to do with a *claim*, which is a shared, advisory lock on a byte range:
+//! A descriptor announces what it is about to do by taking a shared, advisory lock on a byte range:
 //!
-//! | Locked bytes | Claim |
+//! | Locked bytes | Meaning |
 //! |---|---|
 //! | 0 | The descriptor changes the file. |
 //! | `n + 1` | Byte `n` of the file may be accessed through a map of the descriptor. |
 //!
-//! A descriptor first makes its own claim, and then looks for the other kind among the other descriptors. Of two that
+//! A descriptor first takes its own lock, and then looks for the other kind among the other descriptors. Of two that
 //! race, at least one therefore sees the other. Nobody waits: a reader that finds a writer copies the bytes, and a
-//! writer that finds its bytes mapped switches to a copy of the file. The claims last until the descriptor is closed,
+//! writer that finds its bytes mapped switches to a copy of the file. The locks last until the descriptor is closed,
 //! so later reads and appends need no system call.
 //!
 //! Linux keeps a descriptor's locks for as long as a map of it exists. Suppose that an application keeps a record that
-//! ends at byte 500, and closes its partition. The descriptor then gives up all claims but the one on the first 500
+//! ends at byte 500, and closes its partition. The descriptor then releases all locks but the one for the first 500
 //! bytes, which ends with the record. The next writer appends in place, and needs a copy only to truncate below 500.
 //!
-//! Linux searches the locks of a file linearly. A new claim is therefore slow if the application keeps records from
+//! Linux searches the locks of a file linearly. Taking a lock is therefore slow if the application keeps records from
 //! thousands of closed descriptors of the same file.
 
 use std::fs::File;
@@ -26,15 +26,15 @@ use super::system;
 use crate::storage::mmap::{ForkMark, LockRange};
 use crate::storage::platform::file_info;
 
-const WRITER_CLAIM: LockRange = LockRange::FirstByte;
+const WRITER_RANGE: LockRange = LockRange::FirstByte;
 
 /// Returns the range that stands for the mapped bytes from `position` onwards.
-const fn map_claim_from(position: u64) -> LockRange {
+const fn mapped_range_from(position: u64) -> LockRange {
     LockRange::From(position.saturating_add(1))
 }
 
-/// The claims of one descriptor, which must be passed to each method.
-pub(super) struct Claims {
+/// The range locks of one descriptor, which must be passed to each method.
+pub(super) struct RangeLocks {
     is_writer: bool,
     is_mapper: bool,
     /// The position from which no other descriptor has mapped the file or can do so, if one is known.
@@ -42,7 +42,7 @@ pub(super) struct Claims {
     created: ForkMark,
 }
 
-impl Claims {
+impl RangeLocks {
     pub(super) fn new() -> Self {
         Self { is_writer: false, is_mapper: false, unmapped_from: None, created: ForkMark::now() }
     }
@@ -50,7 +50,7 @@ impl Claims {
     /// Returns whether the other descriptors' maps allow changing the bytes from `position` onwards. If so, that stays
     /// true until [`Self::release`].
     #[inline]
-    pub(super) fn try_claim_writes(&mut self, file: &File, position: u64) -> io::Result<bool> {
+    pub(super) fn try_lock_for_writes(&mut self, file: &File, position: u64) -> io::Result<bool> {
         if self.created.is_inherited() {
             // The locks cannot tell a child from its parent, with which it shares the descriptor.
             return Err(io::Error::other("the file was opened before this process was forked; open it again"));
@@ -58,18 +58,18 @@ impl Claims {
         if self.unmapped_from.is_some_and(|unmapped| unmapped <= position) {
             return Ok(true);
         }
-        self.lock_for_writes(file, position)
+        self.acquire_for_writes(file, position)
     }
 
     #[cold]
-    fn lock_for_writes(&mut self, file: &File, position: u64) -> io::Result<bool> {
+    fn acquire_for_writes(&mut self, file: &File, position: u64) -> io::Result<bool> {
         if !self.is_writer {
             // No handle maps a file on the network, where a lock would be slow.
             if system::is_local(file) == Some(false) {
                 self.unmapped_from = Some(0);
                 return Ok(true);
             }
-            match WRITER_CLAIM.lock_shared(file) {
+            match WRITER_RANGE.lock_shared(file) {
                 Ok(()) => self.is_writer = true,
                 // Another program has locked the file exclusively. Handles can map it as soon as that ends.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(false),
@@ -81,7 +81,7 @@ impl Claims {
                 Err(error) => return Err(error),
             }
         }
-        if map_claim_from(position).is_locked_by_others(file)? {
+        if mapped_range_from(position).is_locked_by_others(file)? {
             return Ok(false);
         }
         self.unmapped_from = Some(position);
@@ -90,21 +90,21 @@ impl Claims {
 
     /// Returns whether the file may be mapped. If so, it has at least `len` bytes, and no other descriptor changes it
     /// until [`Self::release`].
-    pub(super) fn try_claim_map(&mut self, file: &File, len: u64) -> bool {
+    pub(super) fn try_lock_for_map(&mut self, file: &File, len: u64) -> bool {
         if self.created.is_inherited() || !ForkMark::is_supported() {
             return false;
         }
         if self.is_mapper {
             return true;
         }
-        // Look before locking too, because even a brief claim could make a writer copy the file.
+        // Look before locking too, because even a brief lock could make a writer copy the file.
         if !can_map(file, len) || system::is_local(file) != Some(true) {
             return false;
         }
-        let locked = map_claim_from(0).lock_shared(file);
+        let locked = mapped_range_from(0).lock_shared(file);
         self.is_mapper = locked.is_ok() && can_map(file, len);
         if !self.is_mapper {
-            map_claim_from(0).unlock(file);
+            mapped_range_from(0).unlock(file);
         }
         self.is_mapper
     }
@@ -114,21 +114,21 @@ impl Claims {
         self.created.has_forked_since()
     }
 
-    /// Gives up all claims but the one on the bytes below `loaned_end`. The descriptor must not write or lend again.
+    /// Releases all locks but the one for the bytes below `loaned_end`. The descriptor must not write or lend again.
     pub(super) fn release(&self, file: &File, loaned_end: u64) {
         if self.created.is_inherited() {
             return;
         }
         if self.is_mapper {
-            map_claim_from(loaned_end).unlock(file);
+            mapped_range_from(loaned_end).unlock(file);
         }
         if self.is_writer {
-            WRITER_CLAIM.unlock(file);
+            WRITER_RANGE.unlock(file);
         }
     }
 }
 
 /// Returns whether the file is known to have no other writer, and no earlier writer has truncated it below `len`.
 fn can_map(file: &File, len: u64) -> bool {
-    matches!(WRITER_CLAIM.is_locked_by_others(file), Ok(false)) && file_info(file).is_ok_and(|info| info.len >= len)
+    matches!(WRITER_RANGE.is_locked_by_others(file), Ok(false)) && file_info(file).is_ok_and(|info| info.len >= len)
 }
