@@ -272,7 +272,7 @@ impl Ledger {
 /// opens both, and opens them again when they break. Each side first sends a hello. After that, each frame is a
 /// big-endian `u32` length and that many bytes. Nodes never send an empty frame, so one serves as the keep-alive.
 ///
-/// While a peer is disconnected, both sides also probe its address, to find out whether it refuses connections.
+/// While a peer is disconnected, both sides also make test connections, to find out whether it refuses them.
 ///
 /// Frames are dropped whenever a connection is down or a queue is full. That is safe, because nodes retransmit.
 pub(crate) mod transport {
@@ -306,7 +306,7 @@ pub(crate) mod transport {
     const IO_TIMEOUT: Duration = Duration::from_secs(5);
     const MIN_BACKOFF: Duration = Duration::from_millis(20);
     const MAX_BACKOFF: Duration = Duration::from_millis(500);
-    const PROBE_INTERVAL: Duration = Duration::from_millis(100);
+    const REFUSAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
     /// One node's connections. Dropping it closes them.
     pub(crate) struct TokioTransport {
@@ -391,7 +391,7 @@ pub(crate) mod transport {
     struct Shared {
         id: NodeId,
         outboxes: BTreeMap<Link, Outbox>,
-        /// Whether each peer has refused the latest probe.
+        /// Whether each peer has refused the latest test connection.
         refusals: BTreeMap<NodeId, AtomicBool>,
         inbox: Inbox,
     }
@@ -436,12 +436,12 @@ pub(crate) mod transport {
         exchange_frames(shared, link, stream).await
     }
 
-    /// Probes a peer while it is disconnected. The attempts of `stay_connected` are not enough: a majority of the
-    /// voters must report a crashed node, and no node connects to the one with the lowest id.
+    /// Makes test connections to a peer while it is disconnected. The attempts of `stay_connected` are not enough: a
+    /// majority of the voters must report a crashed node, and no node connects to the one with the lowest id.
     async fn watch_for_refusals(shared: Arc<Shared>, peer: NodeId, address: SocketAddr) {
         let outbox = &shared.outboxes[&Link { peer, priority: Priority::Control }];
         loop {
-            sleep(PROBE_INTERVAL).await;
+            sleep(REFUSAL_CHECK_INTERVAL).await;
             let is_refusing = if outbox.is_open() { false } else { refuses_connection(address).await };
             shared.refusals[&peer].store(is_refusing, Ordering::Relaxed);
         }

@@ -27,7 +27,7 @@ pub(crate) const fn is_bulk(api_key: i16) -> bool {
             // This request has no records. It is included so that it does not overtake the fetch that it interrupts.
             | messages::InterruptFetchRequest::API_KEY
             // This request measures the queues in which records wait.
-            | messages::PathProbeRequest::API_KEY
+            | messages::PathEchoRequest::API_KEY
     )
 }
 
@@ -77,7 +77,7 @@ apis! {
     10401: InterruptFetchRequest => InterruptFetchResponse, 0..=0, flexible 0;
     10402: RepairFetchRequest => RepairFetchResponse, 0..=0, flexible 0;
     10403: DeletedBatchesRequest => DeletedBatchesResponse, 0..=0, flexible 0;
-    10404: PathProbeRequest => PathProbeResponse, 0..=0, flexible 0;
+    10404: PathEchoRequest => PathEchoResponse, 0..=0, flexible 0;
 
     // Groups
     8: OffsetCommitRequest => OffsetCommitResponse, 2..=9, flexible 8;

@@ -143,7 +143,7 @@ async fn check_remaining_voters(
     if remaining.is_empty() || remaining.len() == quorum.voters.len() {
         return Ok(());
     }
-    // This request serves as a probe here, because the response contains the voter's directory id.
+    // This request is sent only for its response, which contains the voter's directory id.
     let request = JoinQuorumRequest::default();
     let timeout = connection.config().election_timeout;
     let mut calls: Vec<BoxFuture<'_, _>> = Vec::new();

@@ -55,12 +55,12 @@ structs! {
 
     struct InterruptFetchResponse {}
 
-    /// Asks a leader to send a probe to each of `followers`, and to respond once they have.
-    struct PathProbeRequest {
+    /// Asks a leader to send an echo request to each of `followers`, and to respond once they have.
+    struct PathEchoRequest {
         followers: Vec<NodeId>,
     }
 
-    struct PathProbeResponse {}
+    struct PathEchoResponse {}
 
     /// Asks another replica, which need not be the leader, for batches that are corrupt in the sender's replica.
     struct RepairFetchRequest {

@@ -81,7 +81,7 @@ impl InFlightLimit {
         if self.is_congested() { self.bytes / 4 } else { (self.bytes / 2).max(backlog_bytes / 5) }
     }
 
-    pub(super) fn record_probe(&mut self, duration: Duration, now: MonotonicTime) {
+    pub(super) fn record_round_trip(&mut self, duration: Duration, now: MonotonicTime) {
         let estimate = match self.round_trip {
             Some((previous, time)) => duration.min(previous + now.since(time) / ROUND_TRIP_RISE_DIVISOR),
             None => duration,

@@ -5,9 +5,10 @@
 //! in flight, which follows the speed of the path.
 //!
 //! An acknowledgement shows that a batch has crossed its path. A late one does not show that the links are full,
-//! because the batch may be waiting for a disk. While batches are outstanding, the node therefore sends *probes* along
-//! the path. They queue behind records, but use no disk. A batch also counts as having crossed once two consecutive
-//! probes have followed it. One is not enough, because a follower fetches the batch only after the previous response.
+//! because the batch may be waiting for a disk. While batches are outstanding, the node therefore sends *echo requests*
+//! along the path. They queue behind records, but use no disk. A batch also counts as having crossed once two
+//! consecutive echo requests have followed it. One is not enough, because a follower fetches the batch only after the
+//! previous response.
 //!
 //! No guarantee depends on this module, which only delays batches.
 
@@ -26,13 +27,13 @@ use crate::cluster::rpc::router::Router;
 use crate::error::Result;
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::produce::Acknowledgement;
-use crate::protocol::PathProbeRequest;
+use crate::protocol::PathEchoRequest;
 use crate::types::{Acks, NodeId, PartitionState, TopicId};
 use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 use crate::util::trace;
 
-const PROBE_INTERVAL: Duration = Duration::from_millis(50);
+const ECHO_INTERVAL: Duration = Duration::from_millis(50);
 /// A partition or path that makes no progress for this long is taken to be unavailable rather than slow.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A backlog above the limit is logged once it has lasted for this time, and again after each such period.
@@ -74,9 +75,9 @@ impl FlowControl {
         let window = Mutex::new(PathWindow::new(self.router.executor().now()));
         let path = Arc::new(Path { router: Arc::clone(&self.router), nodes: nodes.clone(), window });
         paths.insert(nodes, Arc::clone(&path));
-        // This probe goes ahead of the first batch, and so measures the empty path.
-        let probed = Arc::clone(&path);
-        self.router.executor().spawn(async move { probed.probe().await }).detach();
+        // This echo request goes ahead of the first batch, and so measures the empty path.
+        let new_path = Arc::clone(&path);
+        self.router.executor().spawn(async move { new_path.send_echo().await }).detach();
         Some(path)
     }
 }
@@ -226,31 +227,31 @@ impl Path {
     fn add(self: &Arc<Self>, topic: TopicId, bytes: usize) -> Ticket {
         let mut window = self.window.lock();
         let turn = window.add(topic, bytes, self.now());
-        let had_prober = std::mem::replace(&mut window.has_prober, true);
+        let had_echo_task = std::mem::replace(&mut window.has_echo_task, true);
         drop(window);
-        if !had_prober {
-            self.router.executor().spawn(Arc::clone(self).probe_until_idle()).detach();
+        if !had_echo_task {
+            self.router.executor().spawn(Arc::clone(self).send_echoes_until_idle()).detach();
         }
         Ticket { path: Arc::clone(self), turn }
     }
 
-    /// Sends a probe whenever a batch has been in flight for a whole interval.
-    async fn probe_until_idle(self: Arc<Self>) {
+    /// Sends an echo request whenever a batch has been in flight for a whole interval.
+    async fn send_echoes_until_idle(self: Arc<Self>) {
         let mut previous_start = None;
         let mut backlog_since = self.now();
         loop {
             let start = self.now();
-            self.router.executor().sleep(PROBE_INTERVAL).await;
+            self.router.executor().sleep(ECHO_INTERVAL).await;
             let oldest_send = {
                 let mut window = self.window.lock();
                 let Some(time) = window.oldest_send() else {
-                    window.has_prober = false;
+                    window.has_echo_task = false;
                     return;
                 };
                 time
             };
             if oldest_send <= start {
-                self.probe().await;
+                self.send_echo().await;
                 if let Some(time) = previous_start {
                     self.window.lock().confirm_sent_by(time, self.now());
                 }
@@ -283,13 +284,13 @@ impl Path {
         now
     }
 
-    async fn probe(&self) {
-        let request = PathProbeRequest { followers: self.nodes.followers.clone() };
+    async fn send_echo(&self) {
+        let request = PathEchoRequest { followers: self.nodes.followers.clone() };
         let start = self.now();
-        // An error has crossed the link too. After a timeout, the batches before the probe have timed out as well.
+        // An error has crossed the link too. After a timeout, the batches before the echo have timed out as well.
         let _ = self.router.call(self.nodes.leader, &request, self.router.env().request_deadline()).await;
         let now = self.now();
-        self.window.lock().limit.record_probe(now.since(start), now);
+        self.window.lock().limit.record_round_trip(now.since(start), now);
     }
 }
 

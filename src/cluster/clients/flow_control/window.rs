@@ -21,7 +21,7 @@ pub(super) struct PathWindow {
     pub(super) limit: InFlightLimit,
     /// The size of all incomplete batches for this path, whether or not they have been sent.
     pub(super) backlog_bytes: usize,
-    pub(super) has_prober: bool,
+    pub(super) has_echo_task: bool,
     next_id: u64,
     waiting: SortedMap<Turn, WaitingBatch>,
     /// The batches by the id of their turn.
@@ -49,7 +49,7 @@ impl PathWindow {
         Self {
             limit: InFlightLimit::new(now),
             backlog_bytes: 0,
-            has_prober: false,
+            has_echo_task: false,
             next_id: 0,
             waiting: SortedMap::new(),
             in_flight: SortedMap::new(),

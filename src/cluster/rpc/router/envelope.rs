@@ -51,7 +51,7 @@ const MAX_FORMER_LOG_IDS: usize = 1024;
 // The values of a frame's `kind` field.
 const REJECTION: u8 = 0;
 const REQUEST: u8 = 1;
-const PROBE: u8 = 2;
+const STATUS_QUERY: u8 = 2;
 const RESEND_RESPONSE: u8 = 3;
 const RESPONSE: u8 = 4;
 const ERROR_RESPONSE: u8 = 5;
@@ -82,7 +82,7 @@ pub(super) struct CallId {
     pub(super) session: u64,
     pub(super) correlation_id: u64,
     /// Whether the call transfers records, so that the transport may send other frames first. All frames of a call
-    /// share this flag, because a probe that overtook its request would cause a needless retransmission.
+    /// share this flag, because a status query that overtook its request would cause a needless retransmission.
     pub(super) is_bulk: bool,
 }
 
@@ -101,8 +101,8 @@ pub(super) enum Query {
         request: RawRequest,
     },
     /// Requests the state of the call. There is no reply while its handler runs. `attempt` counts the call's
-    /// retransmissions, and lets the caller recognize replies to outdated probes.
-    Probe {
+    /// retransmissions, and lets the caller recognize replies to outdated status queries.
+    Status {
         attempt: u32,
     },
     /// Requests the cached response again, after [`Reply::Completed`] has shown that it was lost.
@@ -113,12 +113,12 @@ pub(super) enum Query {
 #[derive(Clone, Debug)]
 pub(super) enum Reply {
     Response(RawResponse),
-    /// The request had not arrived before the probe.
+    /// The request had not arrived before the status query.
     Missing {
         attempt: u32,
     },
-    /// The response was sent before the probe arrived. It is too large to repeat for every probe, so the caller must
-    /// send [`Query::ResendResponse`] if it has not received it.
+    /// The response was sent before the status query arrived. It is too large to repeat for every query, so the
+    /// caller must send [`Query::ResendResponse`] if it has not received it.
     Completed {
         attempt: u32,
     },
@@ -228,7 +228,7 @@ impl Envelope {
                 chunks = payload.body;
             }
             Body::Reply(Reply::Response(Err(error))) => put_bytes(&mut header, &error),
-            Body::Query(Query::Probe { attempt })
+            Body::Query(Query::Status { attempt })
             | Body::Reply(Reply::Missing { attempt } | Reply::Completed { attempt }) => header.put_u32(attempt),
             Body::Reply(Reply::NewSession(session)) => header.put_u64(session),
             Body::Query(Query::ResendResponse) | Body::Reply(Reply::Expired) => {}
@@ -240,7 +240,7 @@ impl Envelope {
     const fn kind(&self) -> u8 {
         match &self.body {
             Body::Query(Query::Request { .. }) => REQUEST,
-            Body::Query(Query::Probe { .. }) => PROBE,
+            Body::Query(Query::Status { .. }) => STATUS_QUERY,
             Body::Query(Query::ResendResponse) => RESEND_RESPONSE,
             Body::Reply(Reply::Response(Ok(_))) => RESPONSE,
             Body::Reply(Reply::Response(Err(_))) => ERROR_RESPONSE,
@@ -344,7 +344,7 @@ pub(super) fn decode(frame: Frame, own_cluster: &ClusterIdentity) -> Option<Deco
     call.session = reader.u64()?;
     let body = match kind & !BULK_FLAG {
         REQUEST => Body::Query(reader.request()?),
-        PROBE => Body::Query(Query::Probe { attempt: reader.u32()? }),
+        STATUS_QUERY => Body::Query(Query::Status { attempt: reader.u32()? }),
         RESEND_RESPONSE => Body::Query(Query::ResendResponse),
         RESPONSE => Body::Reply(Reply::Response(Ok(reader.payload()?))),
         ERROR_RESPONSE => Body::Reply(Reply::Response(Err(reader.bytes(MAX_PAYLOAD_BYTES)?.into()))),

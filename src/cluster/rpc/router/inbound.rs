@@ -2,7 +2,7 @@
 //! duplicate frames, and caches the response for retransmission. Performs no I/O.
 //!
 //! A *session* holds the state of one caller's outstanding calls. Each request carries a [`Window`], which lists the
-//! calls that the caller still waits for. A *probe* asks for the state of one call.
+//! calls that the caller still waits for. A *status query* asks for the state of one call.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ const MAX_REQUEST_BYTES_PER_API: usize = 2 * MAX_FRAME_BYTES;
 pub(super) const RESPONSE_RETENTION: Duration = Duration::from_secs(5);
 /// The limit on the total size of a session's large responses.
 const MAX_CACHED_BYTES: usize = MAX_FRAME_BYTES;
-/// A response up to this size is always cached, and is repeated for every probe.
+/// A response up to this size is always cached, and is repeated for every status query.
 pub(super) const SMALL_RESPONSE_BYTES: usize = 1024;
 
 /// The calls from all peers.
@@ -101,7 +101,7 @@ impl Inbound {
                 *state = CallState::Running;
                 Some(Action::Run { request, timeout, permit })
             }
-            Query::Probe { attempt } => session.status(id, attempt).map(Action::Reply),
+            Query::Status { attempt } => session.status(id, attempt).map(Action::Reply),
             Query::ResendResponse => match session.calls.get_mut(&id)? {
                 CallState::Completed { response, expires_at, .. } => {
                     // A response with many fragments can need many transmissions.
@@ -194,7 +194,8 @@ impl Session {
         self.next_id = self.next_id.max(window.next_id);
     }
 
-    /// Returns the reply to a probe, or `None` if the call is still running or the caller no longer waits for it.
+    /// Returns the reply to a status query, or `None` if the call is still running or the caller no longer waits
+    /// for it.
     fn status(&self, id: u64, attempt: u32) -> Option<Reply> {
         match self.calls.get(&id) {
             None if id < self.next_id => None,

@@ -18,10 +18,10 @@
 //! Calls have increasing ids, and each request lists the ids that the caller still waits for. The callee forgets all
 //! other calls, frees their cached responses, and ignores their frames from then on.
 //!
-//! While it waits, the caller sends small probes with exponential backoff. A probe asks for the state of the call. A
-//! large request is sent again only if a probe finds that it has not arrived. A large response is sent again only if
-//! the caller learns from a probe that it was sent, but has not received it. This keeps a slow link from being flooded
-//! with copies.
+//! While it waits, the caller sends small status queries with exponential backoff, which ask for the state of the call.
+//! A large request is sent again only if a status query finds that it has not arrived. A large response is sent again
+//! only if the caller learns from a status query that it was sent, but has not received it. This keeps a slow link from
+//! being flooded with copies.
 //!
 //! A large request or response travels in [fragments], so that no frame exceeds 4,000,000 bytes.
 
@@ -366,7 +366,7 @@ impl Router {
         }
     }
 
-    /// Sends a request once the limit on outstanding calls allows it, then probes until there is an outcome.
+    /// Sends a request once the limit on outstanding calls allows it, then queries its status until it has an outcome.
     async fn exchange(&self, to: NodeId, request: &RawRequest, deadline: MonotonicTime) -> Outcome {
         let start = || self.with_peer(to, |peer| peer.start(request, self.executor.now(), deadline));
         let Some(first) = self.executor.timeout_at(deadline, self.call_ended.until(start)).await else {
@@ -375,7 +375,7 @@ impl Router {
         let id = first.call.correlation_id;
         let _guard = CallGuard { router: self, to, id };
         self.send(to, first);
-        let mut backoff = Backoff::starting_at(self.with_peer(to, |peer| peer.first_probe_delay(request)));
+        let mut backoff = Backoff::starting_at(self.with_peer(to, |peer| peer.first_status_query_delay(request)));
         loop {
             let wake_at = self.executor.now().after(backoff.next_delay()).min(deadline);
             let outcome = poll_fn(|context| self.with_peer(to, |peer| peer.poll(id, context.waker())));
@@ -386,8 +386,8 @@ impl Router {
             if wake_at == deadline {
                 return Outcome::Unknown;
             }
-            if let Some(probe) = self.with_peer(to, |peer| peer.probe(id)) {
-                self.send(to, probe);
+            if let Some(query) = self.with_peer(to, |peer| peer.status_query(id)) {
+                self.send(to, query);
             }
         }
     }
@@ -522,7 +522,7 @@ impl Router {
                 Err(encode_error(&unavailable).into())
             }
         };
-        // Send first, so that the reply to a concurrent probe cannot overtake the response.
+        // Send first, so that the reply to a concurrent status query cannot overtake the response.
         self.send(context.from, Envelope { call, body: Body::Reply(Reply::Response(response.clone())) });
         self.inbound.lock().complete(context.from, call, permit, response, self.executor.now());
     }

@@ -1,7 +1,7 @@
 //! The caller's side of the calls to one peer. Performs no I/O.
 //!
 //! A request is sent only within a *session*, whose id the peer assigns in its first reply. While a call is
-//! outstanding, the caller sends *probes*, small frames that ask whether the request or its response was lost.
+//! outstanding, the caller sends small *status queries*, which ask whether the request or its response was lost.
 
 use std::task::{Poll, Waker};
 use std::time::Duration;
@@ -18,8 +18,8 @@ use crate::util::collections::SortedMap;
 /// heartbeats or replication. They also prevent a deadlock: some request handlers make calls themselves. With one
 /// shared limit, the calls waiting for those handlers could take every slot, leaving none for the handlers' own calls.
 pub(super) const MAX_CALLS_PER_API: usize = 256;
-const MIN_PROBE_DELAY: Duration = Duration::from_millis(20);
-const MAX_PROBE_DELAY: Duration = Duration::from_millis(300);
+const MIN_STATUS_QUERY_DELAY: Duration = Duration::from_millis(20);
+const MAX_STATUS_QUERY_DELAY: Duration = Duration::from_millis(300);
 
 /// The outstanding calls to one peer.
 #[derive(Default)]
@@ -46,7 +46,7 @@ struct Call {
     request: RawRequest,
     started_at: MonotonicTime,
     deadline: MonotonicTime,
-    /// The number of retransmissions. Each probe carries this number, and replies with an older number are ignored, so
+    /// The number of retransmissions. Each status query carries it, and replies with an older number are ignored, so
     /// one loss causes one retransmission.
     attempt: u32,
     is_overdue: bool,
@@ -114,21 +114,22 @@ impl Outbound {
             waker: None,
         };
         self.calls.insert(id, call);
-        // A request needs a session. The peer opens one in reply to a probe, and `on_reply` then sends the request.
-        if self.session == NO_SESSION { self.probe(id) } else { self.request(id, now) }
+        // A request needs a session. The peer opens one in reply to a status query, and `on_reply` then sends the
+        // request.
+        if self.session == NO_SESSION { self.status_query(id) } else { self.request(id, now) }
     }
 
-    /// Returns the time until the first probe of a call. It is over half of the expected duration, so that a long poll
-    /// of an idle cluster ends before its second probe.
-    pub(super) fn first_probe_delay(&self, request: &RawRequest) -> Duration {
+    /// Returns the time until the first status query of a call. It is over half of the expected duration, so that a
+    /// long poll of an idle cluster ends before the second query.
+    pub(super) fn first_status_query_delay(&self, request: &RawRequest) -> Duration {
         let expected = self.durations.get(&request.api_key).copied().unwrap_or_default();
-        (expected * 3 / 5).clamp(MIN_PROBE_DELAY, MAX_PROBE_DELAY)
+        (expected * 3 / 5).clamp(MIN_STATUS_QUERY_DELAY, MAX_STATUS_QUERY_DELAY)
     }
 
-    /// Returns a probe for a call, or `None` if it has finished.
-    pub(super) fn probe(&self, id: u64) -> Option<Envelope> {
+    /// Returns a status query for a call, or `None` if it has finished.
+    pub(super) fn status_query(&self, id: u64) -> Option<Envelope> {
         let call = self.unfinished(id)?;
-        Some(self.envelope(id, Query::Probe { attempt: call.attempt }))
+        Some(self.envelope(id, Query::Status { attempt: call.attempt }))
     }
 
     /// Marks a call as overdue once it has taken `limit`. If that should be reported, returns the part of that time for
@@ -146,9 +147,10 @@ impl Outbound {
         Some(now.since(self.last_reply_at.max(call.started_at)))
     }
 
-    /// Returns a probe that belongs to no call and no session. The peer replies to it at once, by naming the session.
+    /// Returns a status query that belongs to no call and no session. The peer replies to it at once, by naming the
+    /// session.
     pub(super) fn ping(&self) -> Envelope {
-        let mut envelope = self.envelope(u64::MAX, Query::Probe { attempt: 0 });
+        let mut envelope = self.envelope(u64::MAX, Query::Status { attempt: 0 });
         envelope.call.session = NO_SESSION;
         envelope
     }

@@ -158,8 +158,8 @@ fn all_frames_of_a_call_have_the_same_bulk_flag() {
     fn check<R: Request + Default>(is_bulk: bool) {
         let pair = Pair::new();
         let _call = pair.call(CALLEE, R::default());
-        // The first call takes four frames: the caller's probe, the reply with a new session id, the request and the
-        // response.
+        // The first call takes four frames: the caller's status query, the reply with a new session id, the request
+        // and the response.
         for _ in 0..4 {
             let frames = pair.take_frames();
             assert_eq!(frames.iter().map(|(_, frame)| frame.is_bulk()).collect::<Vec<_>>(), [is_bulk]);

@@ -82,7 +82,7 @@ fn cached_bytes_are_bounded() {
         assert!(try_start_call(&mut inbound, call, &[0, 1]));
         inbound.complete(CALLER, call, Permit::default(), Ok(response.clone()), NOW);
     }
-    assert!(matches!(calls.map(|call| probe(&mut inbound, call)), [Reply::Completed { .. }, Reply::Expired]));
+    assert!(matches!(calls.map(|call| query_status(&mut inbound, call)), [Reply::Completed { .. }, Reply::Expired]));
 }
 
 #[test]
@@ -123,12 +123,12 @@ fn evicted_session_does_not_run_its_calls_again() {
     for incarnation in 1..=MAX_SESSIONS as u64 {
         open_session(&mut inbound, incarnation);
     }
-    assert!(matches!(probe(&mut inbound, call), Reply::NewSession(_)));
+    assert!(matches!(query_status(&mut inbound, call), Reply::NewSession(_)));
     assert!(!try_start_call(&mut inbound, call, &[0]));
 }
 
-fn probe(inbound: &mut Inbound, call: CallId) -> Reply {
-    match inbound.on_query(CALLER, call, Query::Probe { attempt: 0 }, NOW) {
+fn query_status(inbound: &mut Inbound, call: CallId) -> Reply {
+    match inbound.on_query(CALLER, call, Query::Status { attempt: 0 }, NOW) {
         Some(Action::Reply(reply)) => reply,
         other => panic!("expected a reply, got {other:?}"),
     }
@@ -137,7 +137,7 @@ fn probe(inbound: &mut Inbound, call: CallId) -> Reply {
 /// Returns the id of the session's first call.
 fn open_session(inbound: &mut Inbound, incarnation: u64) -> CallId {
     let call = CallId { version: 1, incarnation, session: NO_SESSION, correlation_id: 0, is_bulk: false };
-    let Reply::NewSession(session) = probe(inbound, call) else { panic!("expected a new session") };
+    let Reply::NewSession(session) = query_status(inbound, call) else { panic!("expected a new session") };
     CallId { session, ..call }
 }
 
