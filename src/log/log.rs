@@ -494,15 +494,19 @@ impl Log {
     /// replicas or a longer retention, so an older version of an application still starts after a newer one has changed
     /// the topic. [`EnsureTopicResult::differences`] reports such settings. Producers use all the topic's partitions.
     ///
-    /// The topic must keep and protect its records at least as well as each setting that `config` names, even at
+    /// The topic must keep and protect its records at least as well as each setting that `config` sets, even to
     /// its default value. This covers retention and holds, the cleanup policy and the delays of compaction, durability
-    /// and flushing, the replica counts, unclean elections, the expiration of producer ids, and uploads. Naming a
-    /// retention also names the cleanup policy. All other differences are only reported.
+    /// and flushing, the replica counts, unclean elections, the expiration of producer ids, and uploads. All other
+    /// differences are only reported.
+    ///
+    /// If `config` sets a retention time or size, the cleanup policy is checked too, even if `config` does not set it.
+    /// For example, a `config` that only asks for seven days of retention fails on a compacted topic, because
+    /// compaction can remove records sooner.
     ///
     /// # Errors
     ///
     /// - [`Error::InvalidPartitions`] if the topic exists with fewer partitions. Use [`Log::add_partitions`].
-    /// - [`Error::InvalidConfig`] if it exists and keeps or protects less than `config` names. Change it with
+    /// - [`Error::InvalidConfig`] if it exists and keeps or protects less than `config` asks for. Change it with
     ///   [`Log::set_topic_config`], or accept it by passing its value.
     /// - The other errors of [`Log::create_topic`].
     pub fn ensure_topic(&self, name: &str, config: TopicConfig) -> Result<EnsureTopicResult> {
@@ -1154,11 +1158,13 @@ impl Log {
     /// In a cluster, it also lists each topic whose [default replication factor](TopicConfig::replication_factor()) is
     /// below three, and a transport that blocks.
     ///
-    /// An error that [scrubbing](LogBuilder::scrub_interval) finds stays listed until its segment is removed, rewritten
-    /// or scrubbed again.
+    /// Three kinds of error can stay listed after their cause has ended:
     ///
-    /// Two more can outlast their cause. A standalone log retries a snapshot of its metadata only with the next
-    /// change to the metadata, and a failed replay of the journal disables the journal until the log is opened again.
+    /// - An error that [scrubbing](LogBuilder::scrub_interval) finds stays until its segment is removed, rewritten or
+    ///   scrubbed again.
+    /// - If a standalone log fails to write a snapshot of its metadata, it tries again only when the metadata next
+    ///   changes. The error stays until then.
+    /// - If replaying the journal fails, the journal is disabled. The error stays until the log is opened again.
     ///
     /// If a background thread panics, the log fails. The list then starts with [`Error::Internal`], which other calls
     /// return too. Close the log and open it again.
