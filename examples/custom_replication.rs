@@ -1,4 +1,4 @@
-//! A custom replication protocol: a record is committed only when every assigned replica has it.
+//! A custom commit rule: a record is committed only when every assigned replica has it.
 //!
 //! ```text
 //! cargo run --release --example custom_replication
@@ -6,6 +6,9 @@
 //!
 //! Kafka's protocol stops waiting for a replica that is down. This one keeps waiting, so it trades availability for a
 //! fixed number of copies. The example runs it on three nodes in one process, and stops one of them to show the effect.
+//!
+//! `Replication` decides the ISR and the commit rule, but not elections or messages. For a Raft of your own, use a
+//! `Partition` as its log instead.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;

@@ -92,14 +92,17 @@ impl LogBuilder {
         self
     }
 
-    /// Sets the replication protocol of a node in a cluster. Defaults to
-    /// [`IsrReplication`](crate::cluster::replication::IsrReplication). All nodes must use the same protocol.
+    /// Sets the [`Replication`] that decides which replicas are in the ISR, and when records are committed. Defaults to
+    /// [`IsrReplication`](crate::cluster::replication::IsrReplication). All nodes must use the same implementation.
+    ///
+    /// It cannot change the elections or the messages between nodes. For a Raft of your own, use a
+    /// [`Partition`](crate::Partition) as its [write-ahead log](crate::guide::write_ahead_logs) instead.
     ///
     /// `factory` is called once for each replica that the node opens, including those of internal topics. It must not
     /// call into the log.
     ///
-    /// The node logs and ignores impossible decisions by the protocol, such as a high watermark beyond the log end
-    /// offset. On a leader, such a decision also fails the writes that are waiting to be committed.
+    /// The node logs and ignores impossible decisions, such as a high watermark beyond the log end offset. On a leader,
+    /// such a decision also fails the writes that are waiting to be committed.
     pub fn replication(
         mut self,
         factory: impl Fn(&ReplicationContext) -> Box<dyn Replication> + Send + Sync + 'static,

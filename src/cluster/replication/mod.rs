@@ -1,6 +1,9 @@
-//! The protocol that copies a partition's log from its leader to its followers and decides when records are committed.
+//! The rules that decide which replicas are in sync (the ISR), and when records are committed.
 //!
-//! A cluster uses [`IsrReplication`], Kafka's protocol, by default. To use another, implement [`Replication`], check it
+//! [`Replication`] does not decide elections or messages: the controller elects the leaders, and followers always fetch
+//! from them. For a Raft of your own, use a [`Partition`](crate::Partition) as its log instead.
+//!
+//! A cluster uses [`IsrReplication`], Kafka's rules, by default. To use others, implement [`Replication`], check it
 //! with `testkit::replication_suite`, and pass a factory to `LogBuilder::replication` on every node. The
 //! `custom_replication` example does this.
 //!
@@ -31,7 +34,7 @@ pub use fetch::{Fetch, FetchDecision, FetchPosition, FetchResponse, FollowerActi
 pub use isr::IsrReplication;
 pub use log_view::LogView;
 
-/// Decides which replicas are in the ISR and when records are committed, but not which replica is elected.
+/// Decides which replicas are in the ISR and when records are committed, but not elections or messages.
 ///
 /// The controller elects any in-sync or eligible replica without comparing logs. **Committing on a majority therefore
 /// loses acknowledged records**, because the next leader may be outside that majority. Use one of these instead:
@@ -40,7 +43,8 @@ pub use log_view::LogView;
 ///   [`max_replica_lag`](crate::ClusterConfig::max_replica_lag()), or propose an [`IsrChange`] without the follower,
 ///   and keep waiting for it until it can no longer be elected. Set the topic's `min_insync_replicas` to a majority, so
 ///   that every commit still reaches one.
-/// - For Raft's commit rule and its elections, run Raft over [unmanaged partitions](crate::guide::write_ahead_logs).
+/// - For Raft's commit rule and its elections, run Raft yourself, and use a [`Partition`](crate::Partition) as its
+///   [write-ahead log](crate::guide::write_ahead_logs).
 ///
 /// An implementation is a state machine without I/O, with one instance for each replica of each partition. The node
 /// owns the log, the network and the fetch sessions, and carries out the decisions. The provided methods implement
