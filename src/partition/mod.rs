@@ -23,6 +23,7 @@ mod handles;
 mod health;
 mod internal_api;
 pub(crate) mod journal;
+mod kind;
 mod maintenance;
 pub(crate) mod metadata;
 mod open;
@@ -95,6 +96,7 @@ pub use write::append::AppendInfo;
 pub use write::truncate::TruncateMode;
 
 pub(crate) use compaction::CloseBudget;
+pub(crate) use kind::PartitionKind;
 pub(crate) use producers::snapshot_codec::{fuzz as fuzz_snapshot, parse as parse_producer_snapshot};
 pub(crate) use producers::state::ProducerState;
 pub(crate) use recovery::journal_replay::{JournalContents, PendingReplays};
@@ -130,7 +132,7 @@ pub(crate) use self::{
     internal_api::{ListenerGuard, WeakPartition},
     metadata::offset_checkpoints::{CheckpointKind, OffsetCheckpoints},
     metadata::partition_dir::{FLAGS_FILE, SYNC_FAILED_FILE, is_own_file, is_tier_file},
-    open::{LogContext, PartitionKind},
+    open::LogContext,
     producers::state::{AppendOrigin, OpenTransaction},
     read::fetch::FetchSplitter,
     read::offset_location::AppendTotals,
@@ -504,7 +506,7 @@ impl Components {
     #[cold]
     fn reopen_after_shortage(&self, error: Error) -> Result<()> {
         // A replica and the metadata log are reopened by their owners, whose state depends on their records.
-        if !error.is_shortage() || self.role.is_some() || self.dir.fails_on_corruption() {
+        if !error.is_shortage() || self.role.is_some() || self.dir.kind == PartitionKind::Metadata {
             return Err(error);
         }
         // Another thread may have reopened or poisoned the partition in the meantime.
@@ -567,7 +569,7 @@ impl Components {
         let _ = self.ensure_writable();
         let mut cleaner = self.cleaner.pause();
         // A log has one budget for all of its partitions, and has spent it by now.
-        if self.dir.is_unmanaged() {
+        if self.dir.kind == PartitionKind::Unmanaged {
             self.cleaner.finish_round(&mut cleaner, &CloseBudget::start(&*self.clock));
         }
         let _removal = self.removal_lock.lock();

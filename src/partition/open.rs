@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::corruption::tracker::CorruptionHandling;
 use super::handles::Handles;
+use super::kind::PartitionKind;
 use super::metadata::offset_checkpoints::OffsetCheckpoints;
 use super::metadata::partition_dir::PartitionDir;
 use super::published::PublishedState;
@@ -64,18 +64,6 @@ pub(crate) struct LogContext {
     pub(crate) kind: PartitionKind,
     /// The cluster node that the partition's events name.
     pub(crate) node_id: Option<NodeId>,
-}
-
-/// What a log uses a partition for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PartitionKind {
-    /// The only copy of a topic's partition.
-    Standalone,
-    /// A replica in a cluster. It starts as a follower, and always uses `HighWatermarkMode::Manual`, because
-    /// replication advances its high watermark.
-    Replica,
-    /// The metadata log. Opening fails, rather than truncates, if there is damage that no crash explains.
-    Metadata,
 }
 
 impl PartitionBuilder {
@@ -174,12 +162,14 @@ impl PartitionBuilder {
         let (dir, listener) = match self.log {
             None => (PartitionDir::open_unmanaged(storage, &self.directory, self.corruption_policy)?, None),
             Some(log) => {
-                let handling = match log.kind {
-                    PartitionKind::Standalone => CorruptionHandling::Report(self.corruption_policy),
-                    PartitionKind::Replica => CorruptionHandling::Repair,
-                    PartitionKind::Metadata => CorruptionHandling::Fail,
-                };
-                let dir = PartitionDir::open_in_log(storage, &self.directory, log.checkpoints, handling, log.node_id)?;
+                let dir = PartitionDir::open_in_log(
+                    storage,
+                    &self.directory,
+                    log.checkpoints,
+                    log.kind,
+                    self.corruption_policy,
+                    log.node_id,
+                )?;
                 dir.ensure_topic_id(log.topic_id)?;
                 (dir, log.flush_listener)
             }

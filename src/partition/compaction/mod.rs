@@ -53,6 +53,7 @@ use super::write::writer::Writer;
 use crate::clock::{ClockReading, MonotonicTime, WallBounds};
 use crate::config::CleanerConfig;
 use crate::error::{Error, OtherError, Result};
+use crate::partition::kind::PartitionKind;
 use crate::record::batches::Batches;
 use crate::types::Offset;
 use crate::util::random::Random;
@@ -459,7 +460,7 @@ impl Cleaner {
     /// Runs one compaction step for an unmanaged partition (one that is not part of a `Log`), and returns the report if
     /// a round finished. Errors are recorded rather than returned.
     pub(super) fn compact_unmanaged(&self, now: ClockReading) -> Option<CompactionReport> {
-        if !self.dir.is_unmanaged() || self.is_uncleanable() {
+        if self.dir.kind != PartitionKind::Unmanaged || self.is_uncleanable() {
             return None;
         }
         // If compaction was disabled mid-round, run once more to abandon that round.

@@ -8,28 +8,19 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use super::findings::Findings;
 use crate::config::CorruptionPolicy;
 use crate::error::{Corruption, Error};
+use crate::partition::kind::PartitionKind;
 use crate::partition::recovery::report::CorruptRange;
 use crate::types::Offset;
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::Mutex;
 use crate::util::{metrics, trace};
 
-/// The response to corruption in durable data.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CorruptionHandling {
-    /// Opening fails. In this mode, the partition writes neither the inventory (its list of expected segments) nor the
-    /// findings file (its record of unresolved corruption).
-    Fail,
-    /// The node restores the data from another replica.
-    Repair,
-    /// The corruption is reported, and the policy decides whether the partition stays online.
-    Report(CorruptionPolicy),
-}
-
 /// Holds the findings. The tracker's lock is never held during I/O.
 #[derive(Debug)]
 pub(crate) struct CorruptionTracker {
-    handling: CorruptionHandling,
+    kind: PartitionKind,
+    /// Whether a partition that reports its losses stays online. The other kinds ignore this.
+    policy: CorruptionPolicy,
     /// The label for the corruption metric.
     topic: String,
     /// `None` if there is nothing to track, which keeps healthy partitions small.
@@ -90,17 +81,19 @@ impl CorruptionState {
         self.has_corrupt_durable_data() || self.findings.replay_from.is_some() || self.is_incomplete
     }
 
-    fn rejects_clients(&self, handling: CorruptionHandling) -> bool {
+    fn rejects_clients(&self, kind: PartitionKind, policy: CorruptionPolicy) -> bool {
         if self.is_incomplete {
             return true;
         }
         let has_suspect_producer_state = self.findings.replay_from.is_some();
-        match handling {
-            CorruptionHandling::Fail => false,
-            CorruptionHandling::Report(CorruptionPolicy::Offline) => self.needs_repair(),
-            CorruptionHandling::Report(CorruptionPolicy::Tolerate) => has_suspect_producer_state,
+        match kind {
+            PartitionKind::Metadata => false,
+            PartitionKind::Unmanaged | PartitionKind::Standalone => match policy {
+                CorruptionPolicy::Offline => self.needs_repair(),
+                CorruptionPolicy::Tolerate => has_suspect_producer_state,
+            },
             // A replica rebuilds its producer state after the repair. It must not wait for one that cannot happen.
-            CorruptionHandling::Repair => has_suspect_producer_state && !self.is_beyond_repair(),
+            PartitionKind::Replica => has_suspect_producer_state && !self.is_beyond_repair(),
         }
     }
 
@@ -121,9 +114,10 @@ impl CorruptionState {
 }
 
 impl CorruptionTracker {
-    pub(crate) fn new(handling: CorruptionHandling, topic: &str) -> Self {
+    pub(crate) fn new(kind: PartitionKind, policy: CorruptionPolicy, topic: &str) -> Self {
         Self {
-            handling,
+            kind,
+            policy,
             topic: topic.to_owned(),
             state: Mutex::new(None),
             needs_repair: AtomicBool::new(false),
@@ -132,8 +126,9 @@ impl CorruptionTracker {
         }
     }
 
-    pub(crate) const fn handling(&self) -> CorruptionHandling {
-        self.handling
+    /// Returns whether corrupt durable data takes the partition offline.
+    pub(crate) fn goes_offline(&self) -> bool {
+        self.kind.reports_losses() && self.policy == CorruptionPolicy::Offline
     }
 
     /// Returns whether durable data is known to be corrupt or missing, or the producer state must be rebuilt.
@@ -166,7 +161,7 @@ impl CorruptionTracker {
         state.prune_unrepairable();
 
         self.needs_repair.store(state.needs_repair(), Ordering::Release);
-        self.rejects_clients.store(state.rejects_clients(self.handling), Ordering::Release);
+        self.rejects_clients.store(state.rejects_clients(self.kind, self.policy), Ordering::Release);
 
         if *state == CorruptionState::default() {
             *slot = None;
@@ -192,7 +187,7 @@ impl CorruptionTracker {
 
     /// Returns the range to restore, if this is a replica and a copy from another replica can resolve `error`.
     pub(crate) fn repairable_range(&self, error: &Error) -> Option<CorruptRange> {
-        if self.handling != CorruptionHandling::Repair {
+        if self.kind != PartitionKind::Replica {
             return None;
         }
         damaged_range(error)
@@ -206,7 +201,7 @@ impl CorruptionTracker {
     /// Makes a replica rebuild its producer state once the known ranges are restored.
     pub(crate) fn require_replay_after_repair(&self) {
         self.with_state(|state| {
-            if self.handling != CorruptionHandling::Repair {
+            if self.kind != PartitionKind::Replica {
                 return;
             }
             let durable_ranges = state.findings.ranges.iter().filter(|range| range.was_durable);

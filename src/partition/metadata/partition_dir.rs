@@ -76,7 +76,8 @@ use super::offset_checkpoints::{CheckpointKind, OffsetCheckpoints};
 use crate::config::CorruptionPolicy;
 use crate::error::{Error, LogDirProblem, OtherError, Result, TierProblem};
 use crate::partition::corruption::findings::{FINDINGS_FILE, Findings};
-use crate::partition::corruption::tracker::{CorruptionHandling, CorruptionTracker, FindingsFile};
+use crate::partition::corruption::tracker::{CorruptionTracker, FindingsFile};
+use crate::partition::kind::PartitionKind;
 use crate::partition::replica::history::ReplicaHistory;
 use crate::partition::tier::state::TierTracker;
 use crate::segment::{PENDING_LOG_SUFFIX, SegmentFileName};
@@ -271,6 +272,7 @@ pub(crate) struct PartitionDir {
     pub(crate) storage: Arc<dyn Storage>,
     pub(crate) path: PathBuf,
     pub(crate) name: TopicPartition,
+    pub(crate) kind: PartitionKind,
     /// The cluster node that has this replica, for events.
     node_id: Option<NodeId>,
     store: CheckpointStore,
@@ -293,7 +295,7 @@ pub(crate) struct PartitionDir {
     pub(crate) snapshot_error: Mutex<Option<Box<Error>>>,
     pub(crate) corruption: CorruptionTracker,
     pub(crate) tier: TierTracker,
-    /// Maintains `inventory.taffrail`. `None` under `CorruptionHandling::Fail`, which does not use that file.
+    /// Maintains `inventory.taffrail`. `None` in the metadata log, which does not use that file.
     pub(crate) inventory: Option<InventoryWriter>,
 }
 
@@ -344,11 +346,12 @@ impl PartitionDir {
         }
         Ok(Self {
             tier: TierTracker::new(&storage, directory, &entries),
-            corruption: CorruptionTracker::new(CorruptionHandling::Report(policy), &name.topic),
+            corruption: CorruptionTracker::new(PartitionKind::Unmanaged, policy, &name.topic),
             inventory: Some(InventoryWriter::new(&storage, directory)),
             storage,
             path: directory.to_owned(),
             name,
+            kind: PartitionKind::Unmanaged,
             node_id: None,
             store: CheckpointStore::Unmanaged,
             locks: Mutex::new(locks),
@@ -367,9 +370,11 @@ impl PartitionDir {
         storage: Arc<dyn Storage>,
         directory: &Path,
         checkpoints: Arc<OffsetCheckpoints>,
-        handling: CorruptionHandling,
+        kind: PartitionKind,
+        policy: CorruptionPolicy,
         node_id: Option<NodeId>,
     ) -> Result<Self> {
+        debug_assert_ne!(kind, PartitionKind::Unmanaged, "a log manages its partitions");
         let file_name = directory.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let name = TopicPartition::from_directory_name(file_name)?;
         let entries = list_or_create_unsynced(&*storage, directory)?;
@@ -390,14 +395,15 @@ impl PartitionDir {
             checkpoints.begin_creation(&name);
         }
         let store = CheckpointStore::Log { checkpoints };
-        let uses_inventory = handling != CorruptionHandling::Fail;
+        let uses_inventory = kind != PartitionKind::Metadata;
         Ok(Self {
             tier: TierTracker::new(&storage, directory, &entries),
-            corruption: CorruptionTracker::new(handling, &name.topic),
+            corruption: CorruptionTracker::new(kind, policy, &name.topic),
             inventory: if uses_inventory { Some(InventoryWriter::new(&storage, directory)) } else { None },
             storage,
             path: directory.to_owned(),
             name,
+            kind,
             node_id,
             store,
             locks: Mutex::new(locks),
@@ -410,23 +416,13 @@ impl PartitionDir {
         })
     }
 
-    pub(crate) fn is_unmanaged(&self) -> bool {
-        matches!(self.store, CheckpointStore::Unmanaged)
-    }
-
     /// Fails with `reason` if the partition belongs to a log.
     pub(crate) fn check_unmanaged(&self, reason: &'static str) -> Result<()> {
-        if self.is_unmanaged() { Ok(()) } else { Err(Error::Other(OtherError::ManagedPartition { reason })) }
-    }
-
-    /// Returns whether recovery must fail, rather than truncate, on corruption that a torn write cannot explain.
-    pub(crate) fn fails_on_corruption(&self) -> bool {
-        self.corruption.handling() == CorruptionHandling::Fail
-    }
-
-    /// Returns whether the partition is part of a cluster, and so can get lost records back from other replicas.
-    pub(crate) fn is_replica(&self) -> bool {
-        self.corruption.handling() == CorruptionHandling::Repair
+        if self.kind == PartitionKind::Unmanaged {
+            Ok(())
+        } else {
+            Err(Error::Other(OtherError::ManagedPartition { reason }))
+        }
     }
 
     /// Fails if the partition rejects clients because of corruption.
@@ -441,7 +437,7 @@ impl PartitionDir {
     #[cold]
     fn offline_error(&self) -> Error {
         let partition = self.name.clone();
-        if self.corruption.handling() == CorruptionHandling::Report(CorruptionPolicy::Offline)
+        if self.corruption.goes_offline()
             && let Some(range) = self.corruption.findings().ranges.iter().find(|range| range.was_durable)
         {
             return Error::PartitionOffline { partition, cause: Arc::new(range.to_error()) };
@@ -451,7 +447,7 @@ impl PartitionDir {
 
     /// Returns whether the partition rejects clients until an operator has resolved its findings.
     pub(crate) fn is_offline(&self) -> bool {
-        !self.is_replica() && self.corruption.rejects_clients()
+        self.kind != PartitionKind::Replica && self.corruption.rejects_clients()
     }
 
     /// Loads the findings from `findings.taffrail`. If that file is itself corrupt or missing, reports that and makes
@@ -467,7 +463,7 @@ impl PartitionDir {
             }
             Err(error) => return Err(error),
         };
-        if self.is_replica() {
+        if self.kind == PartitionKind::Replica {
             // A stand-in range reports that the findings file was unreadable. It belongs to no segment, so a replica
             // would wait forever for its repair.
             findings.ranges.retain(|range| !range.is_stand_in());
@@ -480,7 +476,7 @@ impl PartitionDir {
     }
 
     fn read_stored_findings(&self, is_required: bool) -> Result<Findings> {
-        if self.fails_on_corruption() {
+        if self.kind == PartitionKind::Metadata {
             return Ok(Findings::default());
         }
         match Findings::read_file(&*self.storage, &self.path)? {
@@ -491,7 +487,7 @@ impl PartitionDir {
 
     /// Durably stores the findings if they have changed. Only recovery and the holder of the writer lock may call this.
     pub(crate) fn save_findings(&self) -> Result<()> {
-        if self.fails_on_corruption() {
+        if self.kind == PartitionKind::Metadata {
             return Ok(());
         }
         let wanted = FindingsFile::of(&self.corruption.findings());
@@ -773,7 +769,7 @@ impl PartitionDir {
     /// Reads an offset from the local checkpoint file, falling back to the parent's. A corrupt file counts as missing.
     fn read_checkpoint(&self, kind: CheckpointKind) -> Result<Option<Offset>> {
         let name = kind.file_name();
-        let may_have_local_file = self.is_unmanaged() || self.had_lock_file;
+        let may_have_local_file = self.kind == PartitionKind::Unmanaged || self.had_lock_file;
         if may_have_local_file && let Some(offsets) = kind.read(&*self.storage, &self.join(name))? {
             return Ok(local_entry(&offsets, &self.name));
         }
@@ -790,7 +786,7 @@ impl PartitionDir {
     /// Returns the paths of the partition's own checkpoints that are corrupt, and resets them to `log_start`.
     pub(crate) fn reset_corrupt_checkpoints(&self, log_start: Offset) -> Result<Vec<PathBuf>> {
         let mut paths = Vec::new();
-        if !self.is_unmanaged() && !self.had_lock_file {
+        if self.kind != PartitionKind::Unmanaged && !self.had_lock_file {
             return Ok(paths);
         }
         for kind in CheckpointKind::ALL {
@@ -807,8 +803,8 @@ impl PartitionDir {
     /// Returns the path of a standalone log's shared log start checkpoint if it was corrupt, so that deleted records
     /// may have returned. A replica does not report this, because its node would take the report for a loss of records.
     pub(crate) fn corrupt_shared_checkpoint(&self) -> Option<PathBuf> {
-        match (&self.store, self.corruption.handling()) {
-            (CheckpointStore::Log { checkpoints }, CorruptionHandling::Report(_)) => {
+        match (&self.store, self.kind) {
+            (CheckpointStore::Log { checkpoints }, PartitionKind::Standalone) => {
                 checkpoints.corrupt_file(CheckpointKind::LogStart)
             }
             _ => None,
@@ -959,7 +955,7 @@ impl PartitionDir {
         let found = match self.read_topic_id() {
             // A replica does not restore a corrupt id, because its directory may be left over from a deleted topic with
             // the same name. The node checks for such a directory before it opens the replica.
-            Err(error @ Error::CorruptFile { .. }) if !self.is_replica() => {
+            Err(error @ Error::CorruptFile { .. }) if self.kind != PartitionKind::Replica => {
                 trace::warn!(self, error = &error, "restoring the topic id from the metadata");
                 None
             }

@@ -17,6 +17,7 @@ use super::partition_dir::{PartitionDir, PartitionFlags};
 use crate::error::{Corruption, Error, OtherError, Result};
 use crate::partition::handles::Handles;
 use crate::partition::health::Health;
+use crate::partition::kind::PartitionKind;
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
 use crate::partition::published::{LogSegments, PublishedState};
 use crate::partition::replica::high_watermark::HighWatermark;
@@ -268,7 +269,7 @@ impl MetadataStore {
     /// It therefore defers the checkpoint until the next append. Losing the change in a crash before that is harmless.
     fn replace_empty_epochs(&mut self, epochs: LeaderEpochCache) -> Result<()> {
         match self.replace_epochs(epochs.clone()) {
-            Err(error) if self.dir.is_replica() && left_unchanged(&error) => {
+            Err(error) if self.dir.kind == PartitionKind::Replica && left_unchanged(&error) => {
                 self.dir.defer_epochs();
                 self.apply_epochs(epochs);
                 Ok(())

@@ -17,7 +17,8 @@ use super::replay::RecoveryState;
 use super::report::CorruptRange;
 use super::stale_segments::segment_after_clean_end;
 use crate::error::{Corruption, Error, Result};
-use crate::partition::corruption::tracker::{CorruptionHandling, CorruptionState};
+use crate::partition::corruption::tracker::CorruptionState;
+use crate::partition::kind::PartitionKind;
 use crate::partition::metadata::inventory::{Inventory, NewerSegments, UpdateMethod};
 use crate::partition::metadata::partition_dir::{CheckpointedOffsets, PartitionDir, PartitionFlags};
 use crate::segment::{Decoding, ReadBounds, Segment, SegmentFileName};
@@ -75,7 +76,7 @@ impl<'a> IntegrityCheck<'a> {
             flags,
             findings: &self.dir.corruption.findings(),
             writes: self.writes,
-            is_replica: self.dir.is_replica(),
+            is_replica: self.dir.kind == PartitionKind::Replica,
         });
         create_missing_segments(self.dir, &mut contents.segment_files, &expected.incomplete)?;
         Ok(expected)
@@ -170,7 +171,7 @@ impl<'a> IntegrityCheck<'a> {
         let (position, reason) = state.corrupt_tail.take().unwrap_or((segment.size(), Corruption::Missing));
         // A replica does not mark the range as durable, because the lost records may never have been committed. The
         // node decides later whether to restore them.
-        let was_durable = !self.dir.is_replica();
+        let was_durable = self.dir.kind != PartitionKind::Replica;
         self.dir.corruption.with_state(|known| known.findings.ranges.retain(|range| range.offsets.start < lost.start));
         let range = CorruptRange { path: segment.reader().path(), position, offsets: lost, reason, was_durable };
         self.dir.corruption.add(&range);
@@ -186,7 +187,7 @@ impl<'a> IntegrityCheck<'a> {
             findings.replay_from = None;
             // Forget the ranges that were truncated from the end of the active segment.
             findings.ranges.retain(|range| range.offsets.start < state.end || range.segment() < active_base);
-            if matches!(tracker.handling(), CorruptionHandling::Report(_)) {
+            if self.dir.kind.reports_losses() {
                 findings.add_losses(&state.report);
             }
         });
@@ -200,7 +201,8 @@ impl<'a> IntegrityCheck<'a> {
     /// A standalone log must open after a power loss even if the disk is full. A replica with a gap must fail instead:
     /// once its recovery point has passed the unsaved gap, it would forget it and rejoin the ISR without those records.
     fn can_open_with_unsaved_findings(&self) -> bool {
-        let is_replica_with_gap = self.dir.is_replica() && !self.dir.corruption.findings().ranges.is_empty();
+        let is_replica_with_gap =
+            self.dir.kind == PartitionKind::Replica && !self.dir.corruption.findings().ranges.is_empty();
         !is_replica_with_gap && !self.dir.corruption.needs_repair()
     }
 

@@ -35,8 +35,8 @@ use super::unsynced_tail::find_torn_segment;
 use crate::clock::Clock;
 use crate::config::{Durability, HighWatermarkMode, PartitionConfig};
 use crate::error::{Corruption, Error, OtherError, Result};
-use crate::partition::corruption::tracker::CorruptionHandling;
 use crate::partition::journal::JournalStamp;
+use crate::partition::kind::PartitionKind;
 use crate::partition::metadata::inventory::Inventory;
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
@@ -129,7 +129,7 @@ impl LogLoader<'_> {
             // After a failed write, the file may have another log start offset than the one that was read from memory.
             skip_if_disk_full(self.dir.save_staged_checkpoint(CheckpointKind::LogStart))?;
         }
-        if cause != RecoveryCause::Reopen || self.dir.fails_on_corruption() {
+        if cause != RecoveryCause::Reopen || self.dir.kind == PartitionKind::Metadata {
             self.dir.load_findings(flags_file.is_some_and(|file| file.requires_findings))?;
         }
         let integrity = IntegrityCheck::start(self.dir, &contents, cause)?;
@@ -156,7 +156,7 @@ impl LogLoader<'_> {
             self.dir.write_flags(state.flags)?;
         }
         integrity.check_segment_ends(&state)?;
-        if self.dir.fails_on_corruption() {
+        if self.dir.kind == PartitionKind::Metadata {
             self.check_no_loss(&state)?;
         }
         mutants::inject!(REUSED_OFFSET, state.discard_verified(verified_from)?);
@@ -224,7 +224,7 @@ impl LogLoader<'_> {
     ) -> Result<RecoveryState> {
         // The node detects a lost directory by itself.
         let may_have_lost_tail = expected.end > expected.known_end && contents.has_flags;
-        if self.dir.is_replica() {
+        if self.dir.kind == PartitionKind::Replica {
             // See `record_unknown_loss`.
             expected.end = expected.known_end;
         }
@@ -256,7 +256,7 @@ impl LogLoader<'_> {
 
     /// Saves the loss before recovery creates the files that would hide it from the next recovery.
     fn record_loss_of_all_segments(&self, offsets: Range<Offset>) -> Result<()> {
-        if matches!(self.dir.corruption.handling(), CorruptionHandling::Report(_)) {
+        if self.dir.kind.reports_losses() {
             self.dir.corruption.with_state(|state| {
                 state.findings.lost_offsets.get_or_insert(offsets);
             });
@@ -273,7 +273,7 @@ impl LogLoader<'_> {
             return Ok(());
         }
         state.record_lost(missing.clone());
-        if !self.dir.fails_on_corruption() {
+        if self.dir.kind != PartitionKind::Metadata {
             integrity.record_lost_tail(state, missing)?;
             state.end = state.expected.end;
             state.segments.push(self.create_segment(state.end)?);
@@ -286,7 +286,7 @@ impl LogLoader<'_> {
     /// lost. A replica leaves the loss to the controller instead, because no other replica may ever have that offset.
     fn record_unknown_loss(&self, state: &mut RecoveryState) {
         state.report.suspect(PossibleLoss::Unsynced);
-        if !self.dir.is_replica() {
+        if self.dir.kind != PartitionKind::Replica {
             state.expect_more(1);
         }
     }
@@ -498,10 +498,10 @@ impl LogLoader<'_> {
             Origin::Imported => PartitionFlags::UNKNOWN,
             Origin::Created => {
                 // Most partitions in a log get an idempotent producer. Setting a flag later costs three more fsyncs.
-                let expects_producers = !self.dir.is_unmanaged() && !self.dir.fails_on_corruption();
+                let expects_producers = matches!(self.dir.kind, PartitionKind::Standalone | PartitionKind::Replica);
                 let has_unsynced_rolls = match self.config.durability {
                     Durability::Os => true,
-                    Durability::Auto => self.dir.is_replica(),
+                    Durability::Auto => self.dir.kind == PartitionKind::Replica,
                     Durability::Sync => false,
                 };
                 PartitionFlags { has_producers: expects_producers, has_unsynced_rolls, ..PartitionFlags::NONE }
@@ -666,7 +666,7 @@ impl LogLoader<'_> {
         self.estimate_loss(state, index, tail);
         let is_active = index + 1 == state.segments.len();
         let is_corruption = is_active && state.expected.crash_damage_at(state.end) == CrashDamage::None;
-        if is_corruption && self.dir.fails_on_corruption() {
+        if is_corruption && self.dir.kind == PartitionKind::Metadata {
             return Err(Error::Corrupt { path, position, offsets: state.end..state.expected.end, reason });
         }
         let segment = &mut state.segments[index];
@@ -678,7 +678,7 @@ impl LogLoader<'_> {
             // so that they can be restored. A replica gets them from the others instead.
             if let Some(end) = tail.apparent_end
                 && !self.clean_shutdown
-                && !self.dir.is_replica()
+                && self.dir.kind != PartitionKind::Replica
             {
                 state.expected.end = state.expected.end.max(end);
             }
@@ -705,7 +705,7 @@ impl LogLoader<'_> {
             // After a crash, the number of records is unknown. Leave room for one per byte, so that they keep their
             // offsets if they become readable again. A replica gets them from the others instead.
             let bytes = state.segments[index].size() - tail.position;
-            state.expect_more(if self.clean_shutdown || self.dir.is_replica() { 1 } else { bytes });
+            state.expect_more(if self.clean_shutdown || self.dir.kind == PartitionKind::Replica { 1 } else { bytes });
             state.report.suspect(PossibleLoss::Unsynced);
             return;
         }
@@ -725,7 +725,7 @@ impl LogLoader<'_> {
     }
 
     fn acknowledges_after_sync(&self) -> bool {
-        self.config.durability != Durability::Os && !self.dir.is_replica()
+        self.config.durability != Durability::Os && self.dir.kind != PartitionKind::Replica
     }
 
     /// Fails if synced records are corrupt or missing.
@@ -863,7 +863,7 @@ impl LogLoader<'_> {
         let manages_epochs = self.config.high_watermark_mode == HighWatermarkMode::Automatic;
         let next = match highest_epoch {
             // A cluster assigns all leader epochs, including the first.
-            None if self.dir.is_replica() => None,
+            None if self.dir.kind == PartitionKind::Replica => None,
             None => Some(LeaderEpoch(0)),
             Some(LeaderEpoch(latest)) if manages_epochs && !state.report.clean_shutdown => {
                 latest.checked_add(1).map(LeaderEpoch)

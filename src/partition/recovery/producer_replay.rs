@@ -7,6 +7,7 @@ use std::ops::Range;
 
 use super::report::CorruptRange;
 use crate::error::Result;
+use crate::partition::kind::PartitionKind;
 use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::partition::producers::snapshot_files::{RemovedMarker, SnapshotFiles};
 use crate::partition::producers::state::{ProducerState, parse_control_record};
@@ -203,7 +204,7 @@ pub(super) fn report_corruption(
     log_start: Offset,
 ) {
     // A replica also repairs a segment whose corrupt records are deleted. It would take such a range for its lost end.
-    let needed_from = if dir.is_replica() { Offset::ZERO } else { log_start };
+    let needed_from = if dir.kind == PartitionKind::Replica { Offset::ZERO } else { log_start };
     for corruption in skipped {
         dir.corruption.add(&corrupt_range(reader, corruption.clone(), needed_from));
     }

@@ -5,6 +5,7 @@
 use super::state::IfFileMissing;
 use crate::config::{BucketAccess, PartitionTiering};
 use crate::error::{Error, Result};
+use crate::partition::kind::PartitionKind;
 use crate::partition::metadata::partition_dir::{FlagsFile, PartitionDir};
 use crate::partition::recovery::integrity_check::RecoveryCause;
 use crate::partition::recovery::replay::RecoveryState;
@@ -31,7 +32,7 @@ pub(crate) fn expect_unknown_loss(dir: &PartitionDir, state: &mut RecoveryState,
     let Some(tier) = dir.tier.state() else { return };
     let end = state.end.max(state.log_start);
     let has_lost_end_in_crash = end < state.expected.end && cause != RecoveryCause::CleanShutdown;
-    if dir.is_replica() {
+    if dir.kind == PartitionKind::Replica {
         // The controller learns of this, so that the replica leads only after adopting the uploads.
         if end < tier.tiered_offset {
             state.report.possible_loss = PossibleLoss::Synced;

@@ -12,7 +12,6 @@ use super::verifier::VerifiedPartition;
 use crate::config::{CorruptionPolicy, HighWatermarkMode, PartitionConfig};
 use crate::error::{CloseReason, Corruption, Error, Result};
 use crate::partition::corruption::findings::FINDINGS_FILE;
-use crate::partition::corruption::tracker::CorruptionHandling;
 use crate::partition::metadata::inventory::{Inventory, InventoryWriter};
 use crate::partition::metadata::partition_dir::{PartitionDir, file_base_offset, read_findings};
 use crate::partition::open::{LogContext, PartitionBuilder};
@@ -46,7 +45,8 @@ pub(crate) fn repair_partition(
             Arc::clone(storage),
             path,
             Arc::clone(&log.checkpoints),
-            CorruptionHandling::Report(policy),
+            log.kind,
+            policy,
             log.node_id,
         )?,
         None => PartitionDir::open_unmanaged(Arc::clone(storage), path, policy)?,

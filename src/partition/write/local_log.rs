@@ -11,6 +11,7 @@ use crate::config::PartitionConfig;
 use crate::error::{Corruption, Error, Result};
 use crate::partition::handles::Handles;
 use crate::partition::health::Health;
+use crate::partition::kind::PartitionKind;
 use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::partition::published::{LogSegments, PublishedState};
 use crate::partition::recovery::saved_tails::SavedTails;
@@ -461,7 +462,11 @@ impl LocalLog {
             }
             Ok(None) => segment.truncation_point_at(segment.size(), offset),
             // Only a replica can get back the unreadable records below `offset`.
-            Err(error @ Error::Corrupt { reason: Corruption::Unreadable, .. }) if !self.dir.is_replica() => Err(error),
+            Err(error @ Error::Corrupt { reason: Corruption::Unreadable, .. })
+                if self.dir.kind != PartitionKind::Replica =>
+            {
+                Err(error)
+            }
             Err(Error::Corrupt { position, .. }) => {
                 let valid_end = segment.truncation_point_at(position, offset)?;
                 let lower_bound = view.local_log_start.min(offset);

@@ -7,6 +7,7 @@ use super::writer::{OFFSET_OVERFLOW, Writer};
 #[cfg(doc)]
 use crate::config::HighWatermarkMode;
 use crate::error::{Error, OtherError, Result};
+use crate::partition::kind::PartitionKind;
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::metadata::partition_dir::PartitionDir;
@@ -426,7 +427,7 @@ impl<'w> Truncation<'w> {
 
 /// Fails in a tiered partition of a standalone log, which would then contradict its manifest.
 fn check_may_remove_uploaded(dir: &PartitionDir) -> Result<()> {
-    if !dir.is_replica() && dir.tier.id().is_some() {
+    if dir.kind != PartitionKind::Replica && dir.tier.id().is_some() {
         return Err(Error::Other(OtherError::ManagedPartition {
             reason: "cannot truncate the committed records of a tiered partition, because they may be uploaded",
         }));

@@ -20,6 +20,7 @@ use crate::error::{Error, OtherError, Result};
 use crate::partition::handles::Handles;
 use crate::partition::health::Health;
 use crate::partition::journal::UnsyncedTail;
+use crate::partition::kind::PartitionKind;
 use crate::partition::metadata::inventory::UpdateMethod;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::metadata::partition_dir::{PartitionDir, PartitionFlags};
@@ -409,7 +410,7 @@ impl Writer {
         // A replica reports missing first segments as lost, unless the log start checkpoint or the inventory shows that
         // they were deleted. After a deletion on a full disk, only the inventory shows it. A power loss could tear the
         // inventory during the update below, so save the checkpoint first.
-        if self.dir.is_replica()
+        if self.dir.kind == PartitionKind::Replica
             && let Err(error) = self.dir.save_staged_checkpoint(CheckpointKind::LogStart)
         {
             trace::warn!(self.dir, error = &error, "failed to record the list of segments");
@@ -545,9 +546,8 @@ impl Writer {
         let view = self.published.view();
         let Some(first) = view.segments.first() else { return Ok(false) };
         let Some(next) = view.segments.get(1) else { return Ok(false) };
-        // This condition identifies the cluster's metadata log. That log cannot be replayed from an arbitrary segment,
-        // so its segments must not be deleted one at a time.
-        if self.dir.fails_on_corruption() {
+        // The metadata log cannot be replayed from an arbitrary segment, so it must not lose them one at a time.
+        if self.dir.kind == PartitionKind::Metadata {
             return Ok(false);
         }
         if let Some(inventory) = &self.dir.inventory {
@@ -770,7 +770,7 @@ impl Writer {
         let has_outdated_epochs = self.dir.has_deferred_epochs() || self.metadata.has_forgotten_epochs();
         // A log can have thousands of idle partitions, so skip the fsyncs if nothing changed.
         let has_changed = was_trimmed || !is_synced || has_outdated_epochs;
-        if has_changed || self.dir.is_unmanaged() {
+        if has_changed || self.dir.kind == PartitionKind::Unmanaged {
             self.log.sync_segments()?;
             // The journal's entries are still needed if a concurrent sync has failed.
             self.health.check_open()?;
@@ -790,7 +790,7 @@ impl Writer {
         // A segment's name must be durable before the recovery point passes its records, and already is if they count
         // as synced. All other names need only precede the clean-shutdown file, so an unmanaged partition leaves them
         // to the directory sync of its checkpoints.
-        let needs_directory_sync = if self.dir.is_unmanaged() {
+        let needs_directory_sync = if self.dir.kind == PartitionKind::Unmanaged {
             !are_records_synced && !is_directory_synced
         } else {
             has_changed || has_new_snapshots

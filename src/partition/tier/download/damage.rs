@@ -9,6 +9,7 @@ use crate::clock::MonotonicTime;
 use crate::config::BucketAccess;
 use crate::error::{Error, Result, TierProblem};
 use crate::partition::corruption::tracker::damaged_range;
+use crate::partition::kind::PartitionKind;
 use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::types::Offset;
 use crate::util::sync::Mutex;
@@ -56,7 +57,7 @@ impl PartitionDir {
         let Some((BucketAccess::Owner, mut damaged)) = state else { return Vec::new() };
         if !self.corruption.needs_repair() {
             // A replica suspects ranges only during a repair. If that has ended in another way, they are out of date.
-            return if self.is_replica() { Vec::new() } else { damaged };
+            return if self.kind == PartitionKind::Replica { Vec::new() } else { damaged };
         }
         for range in self.corruption.findings().ranges {
             if range.was_durable && !range.is_stand_in() {
