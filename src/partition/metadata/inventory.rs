@@ -256,7 +256,12 @@ impl Inventory {
         incomplete
     }
 
-    fn new(segments: Vec<(Offset, u64)>, log_start: Offset, synced: Offset, newer_segments: NewerSegments) -> Self {
+    pub(crate) fn new(
+        segments: Vec<(Offset, u64)>,
+        log_start: Offset,
+        synced: Offset,
+        newer_segments: NewerSegments,
+    ) -> Self {
         let mut segments: Vec<_> = segments.into_iter().map(|(base, size)| ListedSegment { base, size }).collect();
         if let Some(active) = segments.last_mut() {
             active.size = ListedSegment::ANY_SIZE;

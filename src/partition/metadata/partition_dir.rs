@@ -783,21 +783,19 @@ impl PartitionDir {
         }
     }
 
-    /// Returns the paths of the partition's own checkpoints that are corrupt, and resets them to `log_start`.
-    pub(crate) fn reset_corrupt_checkpoints(&self, log_start: Offset) -> Result<Vec<PathBuf>> {
-        let mut paths = Vec::new();
+    /// Returns those of the partition's own checkpoints that are corrupt.
+    pub(crate) fn corrupt_checkpoints(&self) -> Vec<CheckpointKind> {
+        let mut corrupt = Vec::new();
         if self.kind != PartitionKind::Unmanaged && !self.had_lock_file {
-            return Ok(paths);
+            return corrupt;
         }
         for kind in CheckpointKind::ALL {
-            let path = self.join(kind.file_name());
             // `read_checkpoints` handles the other errors.
-            if let Err(Error::CorruptFile { .. }) = kind.read_verified(&*self.storage, &path) {
-                checkpoint::skip_if_disk_full(self.write_checkpoint(kind, log_start))?;
-                paths.push(path);
+            if let Err(Error::CorruptFile { .. }) = kind.read_verified(&*self.storage, &self.join(kind.file_name())) {
+                corrupt.push(kind);
             }
         }
-        Ok(paths)
+        corrupt
     }
 
     /// Returns the path of a standalone log's shared log start checkpoint if it was corrupt, so that deleted records

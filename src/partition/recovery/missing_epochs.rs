@@ -14,14 +14,13 @@ use crate::util::trace;
 /// One batch with a newer epoch may just as well be corrupt.
 const MIN_NEWER_BATCHES: u64 = 2;
 
-/// If the log ends in batches whose epochs are newer than all of `epochs`, adds and stores those epochs. Returns
-/// whether it has done so.
-pub(super) fn add_missing_epochs(
+/// If the log ends in batches whose epochs are newer than all of `epochs`, returns `epochs` with those added.
+pub(super) fn complete_epochs(
     dir: &PartitionDir,
     segments: &[Segment],
-    epochs: &mut LeaderEpochCache,
-) -> Result<bool> {
-    let Some(latest) = epochs.latest() else { return Ok(false) };
+    epochs: &LeaderEpochCache,
+) -> Result<Option<LeaderEpochCache>> {
+    let Some(latest) = epochs.latest() else { return Ok(None) };
     let mut missing = Vec::new();
     let mut newer_batches = 0;
     for segment in &segments[last_segment_starting_by(latest, segments)?..] {
@@ -39,14 +38,18 @@ pub(super) fn add_missing_epochs(
         }
     }
     if newer_batches < MIN_NEWER_BATCHES {
-        return Ok(false);
+        return Ok(None);
     }
-    trace::warn!(dir, "taking the leader epochs after {latest} from the log");
+    let mut completed = epochs.clone();
     for (epoch, start) in missing {
-        epochs.assign(epoch, start);
+        completed.assign(epoch, start);
     }
-    dir.write_or_defer_epochs(epochs.entries())?;
-    Ok(true)
+    Ok(Some(completed))
+}
+
+pub(super) fn store_completed_epochs(dir: &PartitionDir, epochs: &LeaderEpochCache) -> Result<()> {
+    trace::warn!(dir, "taking the leader epochs that their checkpoint lacks from the log");
+    dir.write_or_defer_epochs(epochs.entries())
 }
 
 /// Returns the index of the last segment whose first batch is not newer than `epoch`, or 0 if there is none.

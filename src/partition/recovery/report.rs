@@ -74,10 +74,6 @@ impl RecoveryReport {
             && self.unexpected_segment.is_none()
     }
 
-    pub(super) fn suspect(&mut self, loss: PossibleLoss) {
-        self.possible_loss = self.possible_loss.max(loss);
-    }
-
     /// Returns whether records are known to be missing from the end of the log.
     pub(crate) fn has_lost_end(&self) -> bool {
         self.lost_offsets.is_some() || self.first_corrupt_offset().is_some()

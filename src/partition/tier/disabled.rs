@@ -149,18 +149,18 @@ pub(super) mod state {
 }
 
 pub(super) mod recovery {
-    use crate::config::PartitionTiering;
+    use crate::config::{BucketAccess, PartitionTiering};
     use crate::error::Result;
     use crate::partition::metadata::partition_dir::PartitionDir;
-    use crate::partition::recovery::integrity_check::RecoveryCause;
-    use crate::partition::recovery::replay::RecoveryState;
     use crate::types::Offset;
 
     pub(crate) fn load_tier(_: &PartitionDir, _: Option<PartitionTiering>) -> Result<()> {
         Ok(())
     }
 
-    pub(crate) fn expect_unknown_loss(_: &PartitionDir, _: &mut RecoveryState, _: RecoveryCause) {}
+    pub(crate) fn tier_progress(_: &PartitionDir) -> Option<(Offset, BucketAccess)> {
+        None
+    }
 
     pub(crate) fn fit_tier_to_log(_: &PartitionDir, _: Offset, _: Offset) -> Result<()> {
         Ok(())

@@ -5,11 +5,7 @@
 use super::state::IfFileMissing;
 use crate::config::{BucketAccess, PartitionTiering};
 use crate::error::{Error, Result};
-use crate::partition::kind::PartitionKind;
 use crate::partition::metadata::partition_dir::{FlagsFile, PartitionDir};
-use crate::partition::recovery::integrity_check::RecoveryCause;
-use crate::partition::recovery::replay::RecoveryState;
-use crate::partition::recovery::report::PossibleLoss;
 use crate::storage::checkpoint::skip_if_disk_full;
 use crate::types::Offset;
 
@@ -27,22 +23,9 @@ pub(crate) fn load_tier(dir: &PartitionDir, config: Option<PartitionTiering>) ->
     Ok(())
 }
 
-/// Reports a possible loss of synced records if the recovered log of a tiered partition ends too early.
-pub(crate) fn expect_unknown_loss(dir: &PartitionDir, state: &mut RecoveryState, cause: RecoveryCause) {
-    let Some(tier) = dir.tier.state() else { return };
-    let end = state.end.max(state.log_start);
-    let has_lost_end_in_crash = end < state.expected.end && cause != RecoveryCause::CleanShutdown;
-    if dir.kind == PartitionKind::Replica {
-        // The controller learns of this, so that the replica leads only after adopting the uploads.
-        if end < tier.tiered_offset {
-            state.report.possible_loss = PossibleLoss::Synced;
-        }
-    } else if has_lost_end_in_crash && tier.config.access == BucketAccess::Owner {
-        // The number of lost records is unknown. Count one more offset as lost, so that the loss is still reported
-        // after the others have been downloaded.
-        state.expected.end = state.expected.end.max(state.expected.known_end.plus(1));
-        state.report.possible_loss = PossibleLoss::Synced;
-    }
+/// Returns the offset up to which the partition is uploaded and its access to the bucket, or `None` if it has no tier.
+pub(crate) fn tier_progress(dir: &PartitionDir) -> Option<(Offset, BucketAccess)> {
+    dir.tier.with_state(|state| (state.tiered_offset, state.config.access))
 }
 
 /// Durably adjusts the state to a local log that was recovered, truncated or reconfigured. This must precede the next

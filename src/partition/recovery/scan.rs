@@ -1,0 +1,576 @@
+//! Scans batches during recovery to verify them and to rebuild the state that is derived from them.
+//!
+//! There are two kinds of scan:
+//!
+//! - *Verifying* a segment also rebuilds its indexes, and finds where the log ends. This covers the segments that may
+//!   have unsynced data.
+//! - *Replaying* only applies batches to the producer state. This covers the data between the newest producer snapshot
+//!   and the first of those segments. See [`ProducerReplay`].
+//!
+//! Both apply only valid batches, and add the others to the findings. A scan stores indexes, snapshots and leader epochs
+//! as it goes, because deferring them would need either a second read of the log or unbounded memory. They can all be
+//! derived again. A scan never removes a record: it describes the end of the log, and the planner judges it.
+
+use std::mem;
+use std::sync::Arc;
+
+use super::expected_log::ExpectedLog;
+use super::leftover_files::DirectoryContents;
+use super::missing_epochs::{complete_epochs, store_completed_epochs};
+use super::producer_replay::{ProducerReplay, report_corruption};
+use super::report::CorruptRange;
+use super::saved_tails::SavedTails;
+use super::segment_opener::SegmentOpener;
+use super::survey::Survey;
+use crate::config::{BucketAccess, PartitionConfig};
+use crate::error::{Corruption, Error, Result};
+use crate::partition::kind::PartitionKind;
+use crate::partition::metadata::leader_epochs::LeaderEpochCache;
+use crate::partition::metadata::partition_dir::{PartitionDir, PartitionFlags};
+use crate::partition::producers::snapshot_files::SnapshotFiles;
+use crate::partition::producers::state::{ProducerState, parse_control_record};
+use crate::partition::producers::txn_index_checksums::TxnIndexChecksums;
+use crate::partition::segment_list::SegmentList;
+use crate::partition::tier::recovery::tier_progress;
+use crate::record::header::BatchHeader;
+use crate::segment::{
+    AbortedTransaction, InvalidTail, RecoveryChecks, RecoveryMode, RecoveryOptions, Segment, SegmentReader,
+    SegmentRecovery,
+};
+use crate::types::{Offset, Timestamp};
+use crate::util::trace;
+
+/// The log while recovery is in progress. It has at least one segment once the first round is complete.
+pub(super) struct RecoveringLog<'a> {
+    pub(super) dir: &'a PartitionDir,
+    pub(super) segments: Vec<Segment>,
+    pub(super) log_start: Offset,
+    /// The offset after the last batch seen so far.
+    pub(super) end: Offset,
+    pub(super) recovery_point: Offset,
+    /// The position from which the log may be unsynced.
+    pub(super) unsynced_from: LogPosition,
+    /// Records below this offset are committed. It can be beyond the end of the log.
+    pub(super) high_watermark: Offset,
+    pub(super) cleaned_offset: Option<Offset>,
+    /// The survey's expectation. Only the planner knows which further offsets count as lost.
+    pub(super) expected: ExpectedLog,
+    /// If set, the producer state and the transaction indexes from this offset on may have been derived from corrupt
+    /// data.
+    pub(super) replay_from: Option<Offset>,
+    /// Whether the log is expected to have no offset gaps between batches. `false` if compaction is merely enabled.
+    pub(super) contiguous: bool,
+    pub(super) epochs: LeaderEpochCache,
+    /// See [`ScanSettings::rebuilds_epochs`].
+    pub(super) rebuilds_epochs: bool,
+    pub(super) flags: PartitionFlags,
+    /// The flags as they were before any batch was scanned.
+    initial_flags: PartitionFlags,
+    pub(super) producers: ProducerState,
+    pub(super) snapshots: SnapshotFiles,
+    pub(super) txn_checksums: TxnIndexChecksums,
+    pub(super) saved_tails: SavedTails,
+    /// Wall-clock time used as `last_seen` for all loaded producers.
+    now: Timestamp,
+    pub(super) segments_verified: usize,
+    pub(super) bytes_verified: u64,
+}
+
+/// What a scan may assume about the batches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ScanSettings {
+    pub(super) flags: PartitionFlags,
+    pub(super) has_had_gaps: bool,
+    /// Whether epochs missing from the checkpoint are taken from the batches rather than treated as corruption.
+    pub(super) rebuilds_epochs: bool,
+}
+
+/// The batches that recovery verifies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verification {
+    /// The log is unchanged since its clean shutdown, and ends at `end`.
+    None {
+        end: Offset,
+    },
+    /// The segment that contains this offset, and all later ones.
+    From(Offset),
+    WholeLog,
+}
+
+/// The last segment after a clean shutdown, according to its indexes and the headers of its last batches.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ClosedSegment {
+    pub(super) size: u64,
+    /// The end offset, or `None` if the headers do not lead exactly to the end of the file.
+    pub(super) end: Option<Offset>,
+    /// The offset of the last abort marker that the transaction index lists.
+    pub(super) last_indexed_abort: Option<Offset>,
+}
+
+/// The last segment after it has been verified.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LastSegment {
+    pub(super) base: Offset,
+    /// The size in bytes, including an invalid tail.
+    pub(super) size: u64,
+    /// The offset after the last valid batch.
+    pub(super) end: Offset,
+}
+
+/// The log after all scans.
+#[derive(Debug)]
+pub(super) struct ScannedLog {
+    pub(super) last: LastSegment,
+    /// The first corrupt range with records that the log must have.
+    pub(super) first_corrupt_range: Option<CorruptRange>,
+    pub(super) epochs: LeaderEpochCache,
+    pub(super) flags: PartitionFlags,
+    /// If the partition is tiered, the offset up to which it is uploaded, and its access to the bucket.
+    pub(super) tier: Option<(Offset, BucketAccess)>,
+}
+
+/// A byte position in one of the segments. Positions are ordered as in the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct LogPosition {
+    /// An index into [`RecoveringLog::segments`].
+    pub(super) segment: usize,
+    pub(super) byte: u64,
+}
+
+impl LogPosition {
+    /// Returns the byte at which a scan from this position starts in `segment`, which is this segment or a later one.
+    pub(super) const fn first_byte_in(self, segment: usize) -> u64 {
+        if segment == self.segment { self.byte } else { 0 }
+    }
+}
+
+impl<'a> RecoveringLog<'a> {
+    /// Takes over the `segments` that the survey has opened, and the snapshots and saved tails in `contents`. All records
+    /// count as committed, and none as synced.
+    pub(super) fn new(
+        opener: &SegmentOpener<'a>,
+        config: &PartitionConfig,
+        survey: &Survey,
+        settings: ScanSettings,
+        segments: Vec<Segment>,
+        contents: &mut DirectoryContents,
+    ) -> Result<Self> {
+        let dir = opener.dir;
+        let ScanSettings { flags, has_had_gaps, rebuilds_epochs } = settings;
+        let log_start = survey.expected.log_start;
+        let txn_checksums =
+            if flags.has_transactions { TxnIndexChecksums::read(dir)? } else { TxnIndexChecksums::default() };
+        Ok(Self {
+            dir,
+            segments,
+            log_start,
+            end: log_start,
+            recovery_point: survey.recovery_point(),
+            unsynced_from: LogPosition { segment: 0, byte: 0 },
+            high_watermark: Offset::MAX,
+            cleaned_offset: survey.checkpoints.cleaned_offset,
+            expected: ExpectedLog { has_had_gaps, ..survey.expected.clone() },
+            replay_from: None,
+            contiguous: !has_had_gaps && !config.cleanup_policy.compacts(),
+            epochs: survey.current_epochs().clone(),
+            rebuilds_epochs,
+            flags,
+            initial_flags: flags,
+            producers: ProducerState::default(),
+            snapshots: mem::take(&mut contents.snapshots),
+            txn_checksums,
+            saved_tails: mem::take(&mut contents.saved_tails),
+            now: opener.clock.wall(),
+            segments_verified: 0,
+            bytes_verified: 0,
+        })
+    }
+
+    /// Checks what holds once recovery is complete, whatever the directory contained.
+    pub(super) fn check_invariants(&self) {
+        let segments = &self.segments;
+        debug_assert!(
+            segments.is_sorted_by(|earlier, later| earlier.base_offset() < later.base_offset()),
+            "base offsets increase"
+        );
+        debug_assert!(segments[0].base_offset() <= self.log_start, "a segment contains the log start offset");
+        debug_assert!(self.log_start <= self.end, "the log reaches its start offset");
+        debug_assert!(self.active().base_offset() <= self.end, "the log ends in the active segment");
+        debug_assert!(self.log_start <= self.high_watermark, "deleted records are committed");
+        debug_assert!(self.cleaned_offset <= Some(self.end), "only existing records count as compacted");
+        debug_assert!(self.snapshots.newest() <= Some(self.end), "no snapshot is beyond the log end");
+        debug_assert!(
+            self.epochs.entries().iter().all(|(_, start)| *start <= self.end),
+            "no leader epoch starts beyond the log end"
+        );
+    }
+
+    pub(super) fn active(&self) -> &Segment {
+        &self.segments[self.segments.len() - 1]
+    }
+
+    pub(super) fn active_mut(&mut self) -> &mut Segment {
+        let index = self.segments.len() - 1;
+        &mut self.segments[index]
+    }
+
+    pub(super) fn readers(&self) -> SegmentList {
+        SegmentList::from(readers_of(&self.segments))
+    }
+
+    /// Returns the base offset and size of each segment.
+    pub(super) fn segment_sizes(&self) -> Vec<(Offset, u64)> {
+        self.segments.iter().map(|segment| (segment.base_offset(), segment.size())).collect()
+    }
+
+    /// Returns the index of the segment that contains `offset`, or 0 if it precedes all segments.
+    pub(super) fn segment_index(&self, offset: Offset) -> usize {
+        self.segments.partition_point(|segment| segment.base_offset() <= offset).saturating_sub(1)
+    }
+
+    pub(super) fn describe_closed_segment(&self, has_txn_index: bool) -> Result<ClosedSegment> {
+        let active = self.active();
+        let end = active.reader().clean_end_offset()?;
+        let last_indexed_abort = if has_txn_index && end.is_some() { last_indexed_abort(active)? } else { None };
+        Ok(ClosedSegment { size: active.size(), end, last_indexed_abort })
+    }
+
+    pub(super) fn last_segment(&self) -> LastSegment {
+        LastSegment { base: self.active().base_offset(), size: self.active().size(), end: self.end }
+    }
+
+    pub(super) fn describe(&self) -> ScannedLog {
+        let ranges = self.dir.corruption.findings().ranges;
+        ScannedLog {
+            last: self.last_segment(),
+            first_corrupt_range: ranges.into_iter().find(|range| range.was_durable),
+            epochs: self.epochs.clone(),
+            flags: self.flags,
+            tier: tier_progress(self.dir),
+        }
+    }
+
+    /// Takes the log to be synced and to end at `end`, without verifying it.
+    pub(super) fn accept_clean_end(&mut self, end: Offset) -> Result<()> {
+        self.end = end;
+        self.unsynced_from = LogPosition { segment: self.segments.len() - 1, byte: self.active().size() };
+        self.rebuild_producers(end)
+    }
+
+    /// Takes the log to be synced up to the indexed position at or before the recovery point. That segment must have
+    /// been verified, and its tail must have been cut.
+    pub(super) fn trust_up_to_recovery_point(&mut self) -> Result<()> {
+        let segment = self.segment_index(self.recovery_point);
+        let byte = self.segments[segment].reader().approximate_position(self.recovery_point)?;
+        self.unsynced_from = LogPosition { segment, byte };
+        Ok(())
+    }
+
+    /// Verifies the segment that contains `offset`, and all later ones. Returns the invalid tail of the last segment.
+    pub(super) fn scan_from(&mut self, offset: Offset) -> Result<Option<InvalidTail>> {
+        let first = self.segment_index(offset);
+        let last = self.segments.len() - 1;
+        let apply_from = self.first_offset_to_apply(first)?;
+        self.rewind_producers(apply_from)?;
+        for index in first..last {
+            let scan = self.verify_segment(index, apply_from)?;
+            // A sealed segment has a tail only if a power loss has undone the removal of its preallocated zeros.
+            if let Some(zeros) = scan.invalid_tail {
+                self.segments[index].truncate_zeros(zeros.position)?;
+            }
+            self.write_snapshot(index + 1);
+        }
+        Ok(self.verify_segment(last, apply_from)?.invalid_tail)
+    }
+
+    /// Verifies the last segment, which was added after the others had been verified. Returns its invalid tail.
+    pub(super) fn scan_added_segment(&mut self) -> Result<Option<InvalidTail>> {
+        let index = self.segments.len() - 1;
+        self.write_snapshot(index);
+        Ok(self.verify_segment(index, self.active().base_offset())?.invalid_tail)
+    }
+
+    /// Stores the checksums of the transaction indexes that a scan has rebuilt. In a compacted log, their entries can
+    /// differ from the old ones.
+    pub(super) fn store_txn_checksums(&mut self) -> Result<()> {
+        self.txn_checksums.record_rebuilt(self.dir, &readers_of(&self.segments));
+        if self.replay_from.is_some() {
+            self.dir.sync_directory()?;
+        }
+        Ok(())
+    }
+
+    /// Stores what the scans have learned about the producers.
+    pub(super) fn store_producer_state(&mut self) -> Result<()> {
+        self.forget_deleted_transactions()?;
+        if self.flags != self.initial_flags {
+            self.dir.write_flags(self.flags)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the offset from which the batches of the segment at `index` must be applied to the producer state. That
+    /// is its base offset, unless a later snapshot can be trusted.
+    fn first_offset_to_apply(&mut self, index: usize) -> Result<Offset> {
+        let reader = self.segments[index].reader();
+        let base = reader.base_offset();
+        let snapshot = self.snapshots.read_newest(self.dir, self.recovery_point)?.map_or(base, |(offset, _)| offset);
+        if snapshot <= base || self.replay_from.is_some() || self.epochs.entries().is_empty() {
+            return Ok(base);
+        }
+        // A torn entry of the transaction index can look like an earlier abort, so no entry proves that it was synced.
+        let may_have_aborts = self.txn_checksums.needs_rebuild(reader)? || !reader.txn_index()?.is_empty();
+        Ok(if may_have_aborts { base } else { snapshot })
+    }
+
+    /// Resets the producer state to `offset`. Later snapshots may describe records that were lost or corrupt.
+    fn rewind_producers(&mut self, offset: Offset) -> Result<()> {
+        self.snapshots.remove_above(self.dir, offset)?;
+        self.rebuild_producers(offset)
+    }
+
+    /// Returns the base offset of the batch at `position`.
+    fn offset_at(&self, position: LogPosition) -> Result<Offset> {
+        let Some(segment) = self.segments.get(position.segment) else { return Ok(self.end) };
+        if position.byte > 0
+            && let Some(header) = segment.reader().header_at(position.byte)?
+        {
+            return Ok(header.base_offset());
+        }
+        Ok(segment.base_offset())
+    }
+
+    /// Discards the batches above the recovery point, if they are all in the active segment of a topic. This is a
+    /// deliberate bug, used only by the `REUSED_OFFSET` mutant to check that the tests detect it.
+    pub(super) fn discard_verified(&mut self) -> Result<()> {
+        let start = self.unsynced_from;
+        if start.segment + 1 == self.segments.len() && self.dir.kind != PartitionKind::Metadata {
+            self.end = self.offset_at(start)?;
+            self.segments[start.segment].truncate_bytes(start.byte)?;
+        }
+        Ok(())
+    }
+
+    /// Verifies one segment. The producer state must already cover its batches below `apply_from`.
+    fn verify_segment(&mut self, index: usize, apply_from: Offset) -> Result<SegmentRecovery> {
+        let is_last = index + 1 == self.segments.len();
+        let next_base_offset = self.segments.get(index + 1).map(Segment::base_offset);
+        let mode = if is_last { RecoveryMode::Active } else { RecoveryMode::Sealed };
+        let ExpectedLog { synced_end, holes_possible_from, has_had_gaps, .. } = self.expected;
+        let options = RecoveryOptions {
+            mode,
+            holes_possible_from,
+            synced_offset: if is_last && synced_end > self.log_start { synced_end } else { Offset::ZERO },
+            // A batch's checksum does not cover its base offset, so a corrupt base offset in the last batch looks like
+            // an offset gap. To detect that, accept gaps in the active segment only if the log has had a gap before.
+            contiguous: self.contiguous || (is_last && !has_had_gaps),
+            next_base_offset,
+        };
+        let mut replayer = BatchReplayer {
+            apply_from,
+            epochs: &mut self.epochs,
+            rebuilds_epochs: self.rebuilds_epochs,
+            producers: &mut self.producers,
+            flags: &mut self.flags,
+            now: self.now,
+        };
+        let segment = &mut self.segments[index];
+        let base = segment.base_offset();
+        let scan = segment.recover(&options, &mut replayer)?;
+        self.end = scan.next_offset.unwrap_or(base);
+        let mut lacked_epochs = false;
+        if !self.rebuilds_epochs && has_epoch_mismatch(&scan) {
+            lacked_epochs = self.add_missing_epochs()?;
+        }
+        if lacked_epochs || self.end < apply_from {
+            // The scan has skipped valid batches, or the snapshot describes batches that the segment has lost.
+            self.rewind_producers(base)?;
+            return self.verify_segment(index, base);
+        }
+        self.segments_verified += 1;
+        self.bytes_verified += scan.valid_bytes;
+        report_corruption(self.dir, self.segments[index].reader(), &scan.corrupt_ranges, self.log_start);
+        Ok(scan)
+    }
+
+    /// Adds the epochs that an outdated checkpoint lacks. Returns whether there were any.
+    fn add_missing_epochs(&mut self) -> Result<bool> {
+        let Some(epochs) = complete_epochs(self.dir, &self.segments, &self.epochs)? else { return Ok(false) };
+        store_completed_epochs(self.dir, &epochs)?;
+        self.epochs = epochs;
+        Ok(true)
+    }
+}
+
+fn has_epoch_mismatch(scan: &SegmentRecovery) -> bool {
+    let skipped = scan.corrupt_ranges.iter().map(|range| &range.reason);
+    let tail = scan.invalid_tail.iter().map(|tail| &tail.reason);
+    skipped.chain(tail).any(|reason| matches!(reason, Corruption::Epoch { .. }))
+}
+
+/// Checks the leader epoch of each well-formed batch and applies the batch to the producer state.
+struct BatchReplayer<'a> {
+    apply_from: Offset,
+    epochs: &'a mut LeaderEpochCache,
+    rebuilds_epochs: bool,
+    producers: &'a mut ProducerState,
+    flags: &'a mut PartitionFlags,
+    now: Timestamp,
+}
+
+impl RecoveryChecks for BatchReplayer<'_> {
+    fn check_batch(
+        &mut self,
+        _position: u64,
+        header: &BatchHeader,
+        bytes: &[u8],
+    ) -> std::result::Result<Option<AbortedTransaction>, Corruption> {
+        self.check_epoch(header)?;
+        if header.producer_id().is_none() || header.last_offset() < self.apply_from {
+            return Ok(None);
+        }
+        self.flags.has_producers = true;
+        self.flags.has_transactions |= header.is_transactional();
+        Ok(self.producers.apply(header, parse_control_record(header, bytes), self.now))
+    }
+}
+
+impl BatchReplayer<'_> {
+    /// Checks a batch's leader epoch. Epochs are checkpointed before their batches are written, so a mismatch is
+    /// corruption.
+    fn check_epoch(&mut self, header: &BatchHeader) -> std::result::Result<(), Corruption> {
+        let Some(found) = header.leader_epoch() else { return Ok(()) };
+        let base = header.base_offset();
+        if self.rebuilds_epochs && Some(found) > self.epochs.latest() {
+            self.epochs.assign(found, base);
+        }
+        match self.epochs.epoch_for_offset(base).or_else(|| self.epochs.epoch_for_offset(header.last_offset())) {
+            Some(expected) if expected != found => Err(Corruption::Epoch { found: found.0, expected: Some(expected) }),
+            // A missing entry is accepted, because epochs below the log start offset are not retained.
+            _ => Ok(()),
+        }
+    }
+}
+
+impl<'a> RecoveringLog<'a> {
+    /// Rebuilds the producer state up to `end` from the newest snapshot. If a transaction index is invalid, first
+    /// rebuilds that index by replaying the log from its segment onwards.
+    fn rebuild_producers(&mut self, end: Offset) -> Result<()> {
+        if !self.flags.has_producers {
+            return Ok(());
+        }
+        let readers = self.readers();
+        if let Some(first_invalid) = self.first_invalid_txn_index(&readers)? {
+            self.replay_producers(&readers, first_invalid, end)?;
+            self.txn_checksums.record_rebuilt(self.dir, &readers.to_vec());
+        }
+        self.replay_producers(&readers, end, end)
+    }
+
+    /// Calls [`ProducerReplay::forget_deleted_transactions`] for the verified log.
+    fn forget_deleted_transactions(&mut self) -> Result<()> {
+        if self.producers.open_transactions().is_empty() {
+            return Ok(());
+        }
+        let readers = self.readers();
+        let markers = self.replay(&readers).forget_deleted_transactions(&mut self.producers, self.end)?;
+        self.snapshots.close_transactions(self.dir, &markers)
+    }
+
+    const fn replay<'b>(&self, segments: &'b SegmentList) -> ProducerReplay<'b>
+    where
+        'a: 'b,
+    {
+        ProducerReplay {
+            dir: self.dir,
+            segments,
+            log_start: self.log_start,
+            contiguous: self.contiguous,
+            now: self.now,
+        }
+    }
+
+    /// Loads the newest snapshot at or below `max_snapshot_offset` and replays the log up to `end`. Rebuilds any
+    /// transaction index that lacks an abort, since such an index would expose aborted records.
+    fn replay_producers(&mut self, readers: &SegmentList, max_snapshot_offset: Offset, end: Offset) -> Result<()> {
+        let replay = self.replay(readers);
+        let (snapshot_offset, mut producers) =
+            replay.load_snapshot(&mut self.snapshots, max_snapshot_offset, self.high_watermark)?;
+        for index in self.segment_index(snapshot_offset)..readers.len() {
+            let Some(segment) = self.segments.get_mut(index) else { break };
+            let Some(reader) = readers.get(index) else { break };
+            let is_active = index + 1 == readers.len();
+            if is_active && snapshot_offset < reader.base_offset() && reader.base_offset() <= end {
+                // With this snapshot, the next recovery need not replay the sealed segments.
+                self.snapshots.write(self.dir, reader.base_offset(), &producers);
+            }
+            let aborted = replay.apply_segment(&mut producers, index, snapshot_offset..end)?;
+            if self.flags.has_transactions && !is_indexed(reader, &aborted)? {
+                trace::warn!(self.dir, path = &reader.path(), "rebuilding transaction index from the log");
+                // The replay has not seen the aborts before the snapshot, so keep their entries.
+                let mut entries = indexed_aborts_below(reader, snapshot_offset)?;
+                entries.extend(aborted);
+                segment.rebuild_txn_index(&entries)?;
+            }
+        }
+        self.flags.has_transactions |= !producers.open_transactions().is_empty();
+        self.producers = producers;
+        Ok(())
+    }
+
+    /// Returns the base offset of the first segment whose transaction index needs rebuilding.
+    fn first_invalid_txn_index(&self, readers: &SegmentList) -> Result<Option<Offset>> {
+        if !self.flags.has_transactions {
+            return Ok(None);
+        }
+        for reader in readers.iter() {
+            if self.txn_checksums.needs_rebuild(reader)? {
+                return Ok(Some(reader.base_offset()));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Writes a producer snapshot at the base offset of segment `index`, to shorten the next recovery.
+    fn write_snapshot(&mut self, index: usize) {
+        if !self.flags.has_producers {
+            return;
+        }
+        self.snapshots.write(self.dir, self.segments[index].base_offset(), &self.producers);
+    }
+}
+
+/// Returns the entries of the segment's transaction index whose abort marker is below `end`.
+fn indexed_aborts_below(reader: &SegmentReader, end: Offset) -> Result<Vec<AbortedTransaction>> {
+    if end <= reader.base_offset() {
+        return Ok(Vec::new());
+    }
+    Ok(reader.aborted_transactions()?.iter().copied().filter(|entry| entry.last_offset < end).collect())
+}
+
+/// Returns whether the segment's transaction index contains every entry in `aborted`.
+fn is_indexed(reader: &SegmentReader, aborted: &[AbortedTransaction]) -> Result<bool> {
+    let indexed = match reader.aborted_transactions() {
+        Ok(indexed) => indexed,
+        Err(Error::CorruptFile { .. }) => return Ok(false),
+        Err(error) => return Err(error),
+    };
+    Ok(aborted.iter().all(|entry| {
+        let found = indexed.binary_search_by_key(&entry.last_offset, |other| other.last_offset);
+        found.is_ok_and(|index| indexed[index] == *entry)
+    }))
+}
+
+/// Returns the offset of the last abort marker that the segment's transaction index lists.
+fn last_indexed_abort(segment: &Segment) -> Result<Option<Offset>> {
+    match segment.reader().txn_index() {
+        Ok(index) => Ok(index.last().map(|entry| entry.last_offset)),
+        // Recovery rebuilds a corrupt index when it loads the producer state.
+        Err(Error::CorruptFile { .. }) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+fn readers_of(segments: &[Segment]) -> Vec<Arc<SegmentReader>> {
+    segments.iter().map(|segment| Arc::clone(segment.reader())).collect()
+}

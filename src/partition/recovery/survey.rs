@@ -1,0 +1,291 @@
+//! Describes a partition's directory as a plain value, from which the planner decides.
+//!
+//! The survey reads the metadata files and the last batch of the log. It scans a sealed segment only if a crash may have
+//! torn it. It writes nothing, although any read of a segment rebuilds an invalid index.
+
+use std::path::PathBuf;
+
+use super::expected_log::{Evidence, ExpectedLog, UnsyncedWrites};
+use super::finish::StaleFiles;
+use super::leftover_files::DirectoryContents;
+use super::missing_epochs::complete_epochs;
+use super::segment_opener::SegmentOpener;
+use super::unsynced_tail::find_torn_segment;
+use crate::error::{Error, Result};
+use crate::partition::kind::PartitionKind;
+use crate::partition::metadata::inventory::Inventory;
+use crate::partition::metadata::leader_epochs::LeaderEpochCache;
+use crate::partition::metadata::offset_checkpoints::CheckpointKind;
+use crate::partition::metadata::partition_dir::{CheckpointedOffsets, FlagsFile, PartitionDir, PartitionFlags};
+use crate::segment::Segment;
+use crate::types::Offset;
+use crate::util::trace;
+
+/// What the files of a partition show, before its batches are verified.
+pub(super) struct Survey {
+    pub(super) path: PathBuf,
+    pub(super) cause: RecoveryCause,
+    /// Whether the clean-shutdown file covered this directory. It does not cover one that had to be created again.
+    pub(super) was_closed: bool,
+    pub(super) writes: UnsyncedWrites,
+    /// Whether `sync-failed.taffrail` exists.
+    pub(super) has_failed_sync: bool,
+    pub(super) journal: JournalStatus,
+    pub(super) flags: StoredFlags,
+    pub(super) checkpoints: CheckpointedOffsets,
+    /// Those of the partition's own checkpoint files that are corrupt.
+    pub(super) corrupt_checkpoints: Vec<CheckpointKind>,
+    /// The log start checkpoint that a standalone log shares among its partitions, if it was corrupt.
+    pub(super) corrupt_shared_checkpoint: Option<PathBuf>,
+    pub(super) inventory: Inventory,
+    pub(super) expected: ExpectedLog,
+    pub(super) segments: SegmentLayout,
+    /// The base offset of the first sealed segment that has lost unsynced writes.
+    pub(super) torn_segment: Option<Offset>,
+    /// The stored leader epochs. Empty if their file is missing or invalid.
+    pub(super) epochs: LeaderEpochCache,
+    /// If the last batches show that the stored epochs are outdated, the complete ones.
+    pub(super) completed_epochs: Option<LeaderEpochCache>,
+    pub(super) stale_files: StaleFiles,
+}
+
+/// The event that a recovery follows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RecoveryCause {
+    CleanShutdown,
+    Crash,
+    /// The partition is open already, and a write or sync may have failed.
+    Reopen,
+}
+
+/// The result of replaying the partition's entries in the log's journal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum JournalStatus {
+    /// The segments have all entries, if there were any.
+    Replayed,
+    /// Stamps remain, but there was no reboot. Records are written to the segments before the journal, so the segments
+    /// have them, although they may not be synced.
+    NotReplayed,
+    /// Stamps remain after a reboot, so records may have been lost with the journal.
+    Lost,
+}
+
+/// The state of `flags.taffrail`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum StoredFlags {
+    Missing,
+    Corrupt,
+    Valid(PartitionFlags),
+}
+
+/// The segments of the expected log, divided at its start offset. All lists are in ascending order.
+#[derive(Debug)]
+pub(super) struct SegmentLayout {
+    /// The base offsets of the files that lie entirely below the log start offset. The last file is never among them.
+    pub(super) obsolete: Vec<Offset>,
+    /// The base offset and size of each later segment, including the missing ones.
+    pub(super) current: Vec<(Offset, u64)>,
+    /// The base offsets of those among `current` that have no file. Their size counts as zero.
+    pub(super) missing: Vec<Offset>,
+}
+
+impl Survey {
+    /// Surveys the directory, and loads its findings. Also returns the current segments that have a file, which it has
+    /// had to open.
+    pub(super) fn read(
+        opener: &SegmentOpener<'_>,
+        contents: &DirectoryContents,
+        stale_files: StaleFiles,
+        was_closed: bool,
+    ) -> Result<(Self, Vec<Segment>)> {
+        let dir = opener.dir;
+        let storage = &*dir.storage;
+        let cause = RecoveryCause::of(opener, contents, was_closed);
+        let checkpoints = dir.read_checkpoints()?;
+        let (flags, requires_findings) = read_flags(dir)?;
+        // On a reopen, the findings in memory are the latest. The metadata log keeps none from one recovery to the next.
+        if cause != RecoveryCause::Reopen || dir.kind == PartitionKind::Metadata {
+            dir.load_findings(requires_findings)?;
+        }
+        let inventory = read_inventory(dir, contents, cause)?;
+        let writes = match cause {
+            RecoveryCause::Reopen => UnsyncedWrites::MayBeLost,
+            RecoveryCause::CleanShutdown | RecoveryCause::Crash => {
+                let was_clean = cause == RecoveryCause::CleanShutdown;
+                UnsyncedWrites::new(storage, &inventory, was_clean, contents.has_failed_sync)
+            }
+        };
+        let expected = ExpectedLog::new(&Evidence {
+            files: &contents.segment_files,
+            inventory: &inventory,
+            checkpoints,
+            synced_marker: contents.synced_marker,
+            flags: flags.value(),
+            findings: &dir.corruption.findings(),
+            writes,
+            is_replica: dir.kind == PartitionKind::Replica,
+        });
+        let is_first_open_of_existing = contents.has_flags && cause != RecoveryCause::Reopen;
+        let mut survey = Self {
+            path: dir.path.clone(),
+            cause,
+            was_closed,
+            writes,
+            has_failed_sync: contents.has_failed_sync,
+            journal: JournalStatus::of(dir, contents, &inventory),
+            flags,
+            checkpoints,
+            corrupt_checkpoints: dir.corrupt_checkpoints(),
+            corrupt_shared_checkpoint: if is_first_open_of_existing { dir.corrupt_shared_checkpoint() } else { None },
+            inventory,
+            segments: SegmentLayout::new(&contents.segment_files, &expected),
+            expected,
+            torn_segment: None,
+            epochs: read_valid_epochs(dir)?,
+            completed_epochs: None,
+            stale_files,
+        };
+
+        let segments = survey.segments.open_existing(opener)?;
+        if survey.has_newer_last_epoch(&segments)? {
+            survey.completed_epochs = complete_epochs(dir, &segments, &survey.epochs)?;
+        }
+        let epochs = survey.current_epochs().entries();
+        survey.torn_segment =
+            find_torn_segment(storage, &dir.path, &survey.segments.current, &survey.expected, epochs)?;
+        Ok((survey, segments))
+    }
+
+    /// Returns the offset from which a crash makes verification necessary.
+    pub(super) fn recovery_point(&self) -> Offset {
+        let log_start = self.expected.log_start;
+        self.checkpoints.recovery_point.unwrap_or(log_start).max(log_start)
+    }
+
+    pub(super) fn current_epochs(&self) -> &LeaderEpochCache {
+        self.completed_epochs.as_ref().unwrap_or(&self.epochs)
+    }
+
+    /// Returns whether the last batch has a later epoch than the stored ones. Returns `false` without reading it if the
+    /// scan is going to check its epoch, or to rebuild all epochs.
+    fn has_newer_last_epoch(&self, segments: &[Segment]) -> Result<bool> {
+        if self.flags == StoredFlags::Missing || self.epochs.latest().is_none() {
+            return Ok(false);
+        }
+        let Some(last) = segments.iter().rfind(|segment| segment.size() > 0) else { return Ok(false) };
+        let mut later_bases = self.segments.current.iter().map(|(base, _)| *base);
+        let next_base = later_bases.find(|base| *base > last.base_offset());
+        let ends_by_recovery_point = next_base.is_some_and(|base| base <= self.recovery_point());
+        if !self.was_closed && !ends_by_recovery_point {
+            return Ok(false);
+        }
+        Ok(last.reader().last_epoch()? > self.epochs.latest())
+    }
+}
+
+impl RecoveryCause {
+    fn of(opener: &SegmentOpener<'_>, contents: &DirectoryContents, was_closed: bool) -> Self {
+        let is_empty = contents.segment_files.is_empty() && !contents.has_flags;
+        if opener.is_reopen() {
+            Self::Reopen
+        } else if was_closed || (is_empty && opener.dir.log_had_clean_shutdown()) {
+            Self::CleanShutdown
+        } else {
+            Self::Crash
+        }
+    }
+}
+
+impl JournalStatus {
+    fn of(dir: &PartitionDir, contents: &DirectoryContents, inventory: &Inventory) -> Self {
+        if contents.journal_stamps.is_empty() {
+            Self::Replayed
+        } else if inventory.is_from_current_boot(&*dir.storage) {
+            Self::NotReplayed
+        } else {
+            Self::Lost
+        }
+    }
+}
+
+impl StoredFlags {
+    /// Returns the flags to assume, or `None` if there is no file.
+    pub(super) const fn value(self) -> Option<PartitionFlags> {
+        match self {
+            Self::Missing => None,
+            Self::Corrupt => Some(PartitionFlags::UNKNOWN),
+            Self::Valid(flags) => Some(flags),
+        }
+    }
+}
+
+impl SegmentLayout {
+    /// `files` holds the base offset and size of each segment file, in ascending order.
+    pub(super) fn new(files: &[(Offset, u64)], expected: &ExpectedLog) -> Self {
+        let mut current = files.to_vec();
+        let mut missing = Vec::new();
+        for offsets in &expected.incomplete {
+            if let Err(index) = current.binary_search_by_key(&offsets.start, |(base, _)| *base) {
+                current.insert(index, (offsets.start, 0));
+                missing.push(offsets.start);
+            }
+        }
+        let obsolete_count = current.partition_point(|(base, _)| *base <= expected.log_start).saturating_sub(1);
+        let mut obsolete: Vec<_> = current.drain(..obsolete_count).map(|(base, _)| base).collect();
+        obsolete.retain(|base| !missing.contains(base));
+        missing.retain(|base| current.iter().any(|(other, _)| other == base));
+        Self { obsolete, current, missing }
+    }
+
+    fn open_existing(&self, opener: &SegmentOpener<'_>) -> Result<Vec<Segment>> {
+        let mut segments = Vec::with_capacity(self.current.len());
+        for &(base, len) in &self.current {
+            if !self.missing.contains(&base) {
+                segments.push(opener.open(base, len)?);
+            }
+        }
+        Ok(segments)
+    }
+}
+
+/// Returns the flags, and whether they require `findings.taffrail` to exist.
+fn read_flags(dir: &PartitionDir) -> Result<(StoredFlags, bool)> {
+    match FlagsFile::read(&*dir.storage, &dir.path) {
+        Ok(Some(file)) => Ok((StoredFlags::Valid(file.flags), file.requires_findings)),
+        Ok(None) => Ok((StoredFlags::Missing, false)),
+        Err(Error::CorruptFile { path, reason }) => {
+            trace::warn!(dir, path = &path, error = &reason, "resetting corrupt partition flags");
+            Ok((StoredFlags::Corrupt, false))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Reads the inventory. At a first open, also tells its writer which segments predate the last reboot.
+fn read_inventory(dir: &PartitionDir, contents: &DirectoryContents, cause: RecoveryCause) -> Result<Inventory> {
+    let Some(writer) = &dir.inventory else { return Ok(Inventory::default()) };
+    let storage = &*dir.storage;
+    let inventory = Inventory::read(storage, &dir.path)?;
+    if cause != RecoveryCause::Reopen {
+        // After a reboot, every segment that has data may have been through a power loss.
+        let boot_start = inventory.boot_start(storage).unwrap_or(first_unwritten_base(&contents.segment_files));
+        writer.set_boot_start(boot_start);
+    }
+    Ok(inventory)
+}
+
+/// Returns an offset that separates the segments with data, whose base offsets are below it, from the segments that
+/// have yet to be written.
+fn first_unwritten_base(files: &[(Offset, u64)]) -> Offset {
+    let Some(&(active_base, active_size)) = files.last() else { return Offset::ZERO };
+    if active_size == 0 { active_base } else { active_base.plus(1) }
+}
+
+/// Reads the epoch checkpoint. A missing or invalid one counts as empty, and is rebuilt from the log.
+fn read_valid_epochs(dir: &PartitionDir) -> Result<LeaderEpochCache> {
+    let epochs = LeaderEpochCache::from_entries(dir.read_epochs()?.unwrap_or_default());
+    if let Err(reason) = &epochs {
+        trace::warn!(dir, error = &reason, "rebuilding invalid leader epoch checkpoint from the log");
+    }
+    Ok(epochs.unwrap_or_default())
+}
