@@ -514,7 +514,8 @@ impl Log {
         let command = Command::EnsureTopic { name: name.to_owned(), id, config };
         match self.node().admin().execute(name, command)? {
             Reply::AlreadyExists { differences, .. } => Ok(EnsureTopicResult { created: false, differences }),
-            _ => Ok(EnsureTopicResult { created: true, differences: Vec::new() }),
+            Reply::Created { .. } => Ok(EnsureTopicResult { created: true, differences: Vec::new() }),
+            _ => Err(Reply::UNEXPECTED),
         }
     }
 
@@ -585,7 +586,7 @@ impl Log {
         let command = Command::AddPartitions { name: name.to_owned(), total, assignments: Vec::new() };
         match self.node().admin().execute(name, command)? {
             Reply::PartitionsAdded { previous_count } => Ok(PartitionsAdded { previous_count, new_count: total }),
-            _ => Ok(PartitionsAdded { previous_count: total, new_count: total }),
+            _ => Err(Reply::UNEXPECTED),
         }
     }
 

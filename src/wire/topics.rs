@@ -257,7 +257,8 @@ async fn delete_topic(context: &RequestContext, topic: &mut DeleteTopicState) ->
             topic.name = Some(name);
             match deleted? {
                 Reply::Conflict => Err(Error::Other(OtherError::UnknownTopicId { id })),
-                _ => Ok(()),
+                Reply::Done => Ok(()),
+                _ => Err(Reply::UNEXPECTED),
             }
         }
         _ => Err(Error::invalid_request("specify either the name or the id of a topic")),

@@ -41,7 +41,7 @@ impl ClusterOperations {
     pub(crate) async fn elect_preferred_leaders(&self) -> Result<usize> {
         match self.member.execute(Command::ElectPreferredLeaders { partitions: None }, self.deadline).await? {
             Reply::LeadersElected { count } => Ok(count),
-            _ => Ok(0),
+            _ => Err(Reply::UNEXPECTED),
         }
     }
 

@@ -59,10 +59,7 @@ impl Admin<'_> {
         }
         // Query the controller rather than the cached image: a deletion that returned an error may still be committed.
         let (reply, mut failures) = guard.execute(Command::CountPartitions { name: topic.to_owned() });
-        let current_count = match reply? {
-            Reply::PartitionCount { count } => count,
-            _ => 0,
-        };
+        let Reply::PartitionCount { count: current_count } = reply? else { return Err(Reply::UNEXPECTED) };
         if current_count == 0 {
             if matches!(command, Command::AddPartitions { .. }) {
                 return Ok(()); // The controller rejects the unknown topic.

@@ -336,9 +336,8 @@ async fn read_offsets(
     let mut pending = Vec::new();
     if require_stable {
         let reply = execute(context, Command::PendingOffsets { group: group.to_owned() }).await?;
-        if let Reply::Partitions(found) = reply {
-            pending = found;
-        }
+        let Reply::Partitions(found) = reply else { return Err(codes::UNKNOWN_SERVER_ERROR) };
+        pending = found;
     }
     let selects_all = partitions.is_none();
     let command = Command::FetchOffsets { group: group.to_owned(), partitions, require_stable: false };

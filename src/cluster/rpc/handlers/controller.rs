@@ -27,8 +27,6 @@ use crate::protocol::{
 use crate::types::{NodeId, ProducerId, TopicId};
 use crate::util::collections::SortedMap;
 
-const UNEXPECTED_REPLY: Error = Error::Internal { reason: "the controller's reply does not match the command" };
-
 pub(crate) fn register(router: &Router, service: &Arc<ControllerService>) {
     add(router, service, Handler::register_node);
     add(router, service, Handler::heartbeat);
@@ -95,7 +93,7 @@ impl Handler {
             peer_address,
         };
         let reply = self.service.execute(Command::RegisterNode { registration, previous_run }).await?;
-        let Reply::Registered { node_epoch } = reply else { return Err(UNEXPECTED_REPLY) };
+        let Reply::Registered { node_epoch } = reply else { return Err(Reply::UNEXPECTED) };
         Ok(BrokerRegistrationResponse { broker_epoch: Some(node_epoch), ..Default::default() })
     }
 
@@ -116,7 +114,7 @@ impl Handler {
         let is_caught_up = heartbeat.metadata_version >= heartbeat.node_epoch.metadata_version();
         let should_shut_down = heartbeat.shutting_down;
         let reply = self.service.execute(Command::Heartbeat(heartbeat)).await?;
-        let Reply::Heartbeat { is_fenced, disk, slow_node, .. } = reply else { return Err(UNEXPECTED_REPLY) };
+        let Reply::Heartbeat { is_fenced, disk, slow_node, .. } = reply else { return Err(Reply::UNEXPECTED) };
         let disk_verdict = disk as i8;
         Ok(BrokerHeartbeatResponse {
             is_caught_up,
@@ -139,7 +137,7 @@ impl Handler {
         }
         let reply =
             self.service.execute(Command::AlterPartition { node, node_epoch, changes: changes.clone() }).await?;
-        let Reply::PartitionsAltered { results } = reply else { return Err(UNEXPECTED_REPLY) };
+        let Reply::PartitionsAltered { results } = reply else { return Err(Reply::UNEXPECTED) };
         let image = self.service.image();
         let mut results = changes.iter().zip(results).map(|(change, result)| {
             let error = match &result {
@@ -186,7 +184,7 @@ impl Handler {
         }
         let command = Command::ReportReplicas { node: self.from, node_epoch: request.broker_epoch, reports };
         let reply = self.service.execute(command).await?;
-        let Reply::ReplicasReported { metadata_version } = reply else { return Err(UNEXPECTED_REPLY) };
+        let Reply::ReplicasReported { metadata_version } = reply else { return Err(Reply::UNEXPECTED) };
         Ok(ReportReplicasResponse { metadata_version })
     }
 
@@ -241,7 +239,7 @@ impl Handler {
     async fn allocate_producer_ids(self, request: AllocateProducerIdsRequest) -> Result<AllocateProducerIdsResponse> {
         self.check_sender(request.broker_id)?;
         let reply = self.service.execute(Command::AllocateProducerIds { min_id: ProducerId(0) }).await?;
-        let Reply::ProducerIds { first } = reply else { return Err(UNEXPECTED_REPLY) };
+        let Reply::ProducerIds { first } = reply else { return Err(Reply::UNEXPECTED) };
         let producer_id_len = PRODUCER_ID_BLOCK_SIZE.try_into().unwrap_or(u32::MAX);
         Ok(AllocateProducerIdsResponse { producer_id_start: first, producer_id_len, ..Default::default() })
     }

@@ -143,6 +143,12 @@ pub(crate) enum Reply {
     Conflict,
 }
 
+impl Reply {
+    /// The error for a reply that the command cannot have.
+    pub(crate) const UNEXPECTED: Error =
+        Error::Internal { reason: "the controller's reply does not match the command" };
+}
+
 stored_struct! {
     /// Sets one setting of one entity, or removes it if `value` is `None`. `Debug` omits the value.
     #[derive(Clone, PartialEq, Eq)]
