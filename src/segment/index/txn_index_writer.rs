@@ -60,9 +60,11 @@ impl TxnIndexWriter {
         let mut bytes = Vec::new();
         for entry in aborted {
             let is_accepted = index.push(*entry);
-            if is_accepted {
-                bytes.extend_from_slice(&entry.to_bytes());
+            if !is_accepted {
+                // Without the entry, readers would see the records of an aborted transaction.
+                return Err(Error::Internal { reason: "a replay has produced an invalid transaction index entry" });
             }
+            bytes.extend_from_slice(&entry.to_bytes());
         }
         replace_entries(&log.files, &bytes)?;
         cache.replace(Arc::new(index));
