@@ -6,6 +6,7 @@
 //! # Invariants
 //!
 //! - Last stable offset ≤ high watermark ≤ log end offset.
+//! - Local log start offset ≤ last stable offset, except during a truncation or after one has failed.
 //! - The view contains everything below the offsets. Appends, rolls and recovery publish data before advancing the
 //!   offsets. Truncation lowers the offsets before publishing its view.
 //! - A reader loads the view and the offsets together, and the view cannot be replaced during that load. The loaded
@@ -20,6 +21,7 @@ use super::segment_list::SegmentList;
 use crate::error::{Error, Result};
 use crate::segment::ReadBounds;
 use crate::types::{LeaderEpoch, Offset, Timestamp, TopicPartition};
+use crate::util::invariant::debug_invariant;
 use crate::util::sync::atomic::{AtomicU64, Ordering};
 use crate::util::sync::{self, ArcCell, Event, Mutex};
 
@@ -179,6 +181,14 @@ impl LogOffsets {
         self.log_end >= other.log_end
             && self.high_watermark >= other.high_watermark
             && self.last_stable >= other.last_stable
+    }
+
+    /// Checks the order of offsets that were loaded under the writer lock, so that none was lowered meanwhile.
+    pub(super) fn check_invariants(self, local_log_start: Offset) {
+        debug_invariant!(
+            [local_log_start, self.last_stable, self.high_watermark, self.log_end].is_sorted(),
+            "local log start <= last stable <= high watermark <= log end, but it starts at {local_log_start}: {self:?}"
+        );
     }
 }
 

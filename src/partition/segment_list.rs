@@ -14,6 +14,7 @@ use std::sync::{Arc, OnceLock};
 use crate::error::Result;
 use crate::segment::SegmentReader;
 use crate::types::{Offset, Timestamp};
+use crate::util::invariant::debug_invariant;
 
 /// The number of segments in every block but the first and the last. It is small in debug builds, so that tests
 /// use many blocks.
@@ -138,6 +139,21 @@ impl SegmentList {
             sizes.push((last.base_offset(), last.size()));
         }
         sizes
+    }
+
+    /// Takes time proportional to the number of segments.
+    pub(super) fn check_invariants(&self) {
+        let sealed = || self.blocks.iter().flat_map(|block| &block.entries);
+        debug_invariant!(
+            self.iter().is_sorted_by(|previous, next| previous.base_offset() < next.base_offset()),
+            "the base offsets of the segments ascend: {:?}",
+            self.sizes()
+        );
+        debug_invariant!(sealed().count() == self.sealed_count, "the sealed segments are counted once each");
+        debug_invariant!(
+            sealed().map(|entry| entry.bytes).sum::<u64>() == self.sealed_bytes,
+            "the sizes of the sealed segments add up to their total"
+        );
     }
 
     /// Returns the total size of the first `count` segments, excluding indexes.

@@ -3,6 +3,7 @@
 pub(crate) mod backoff;
 pub(crate) mod collections;
 pub(crate) mod field_reader;
+pub(crate) mod invariant;
 pub(crate) mod metrics;
 pub(crate) mod mutants;
 pub(crate) mod random;

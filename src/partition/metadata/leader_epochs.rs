@@ -11,6 +11,7 @@
 
 use crate::error::Corruption;
 use crate::types::{LeaderEpoch, Offset};
+use crate::util::invariant::debug_invariant;
 
 /// The leader epochs of a partition and their start offsets (Kafka: `LeaderEpochFileCache`, stored in
 /// `leader-epoch-checkpoint`).
@@ -100,6 +101,15 @@ impl LeaderEpochCache {
         self.entries[index] = (epoch, start);
         self.entries.drain(..index);
         changed
+    }
+
+    /// Takes time proportional to the number of epochs.
+    pub(crate) fn check_invariants(&self) {
+        debug_invariant!(
+            self.entries.is_sorted_by(|(epoch, start), (next, next_start)| epoch < next && start < next_start),
+            "leader epochs and their start offsets ascend: {:?}",
+            self.entries
+        );
     }
 }
 

@@ -279,6 +279,7 @@ impl MetadataStore {
     }
 
     fn apply_epochs(&mut self, epochs: LeaderEpochCache) {
+        epochs.check_invariants();
         self.current.epochs = epochs;
         let entries = self.current.epochs.entries().to_vec();
         self.published.update_view(|view| view.epochs = entries);

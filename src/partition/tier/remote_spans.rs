@@ -6,6 +6,7 @@ use crate::partition::SegmentSummary;
 use crate::partition::published::LogSegments;
 use crate::tiering::format::{ObjectEntry, PageEntry};
 use crate::types::{Offset, Timestamp};
+use crate::util::invariant::debug_invariant;
 
 /// The part of a data object, or of a page of them, that is below the local log start offset.
 #[derive(Clone, Copy, Debug)]
@@ -50,6 +51,10 @@ pub(crate) fn remote_spans(tier: &TierState, view: &LogSegments, log_end: Offset
             spans.push(RemoteSpan { summary, max_timestamp: entry.max_timestamp });
         }
     }
+    debug_invariant!(
+        spans.is_sorted_by(|previous, next| previous.summary.end_offset == next.summary.base_offset),
+        "remote spans have neither gaps nor overlaps: {spans:?}"
+    );
     Ok(Some(spans))
 }
 

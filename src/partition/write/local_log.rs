@@ -24,6 +24,7 @@ use crate::segment::{
 };
 use crate::types::{Offset, Timestamp};
 use crate::util::collections::SortedSet;
+use crate::util::invariant::debug_invariant;
 use crate::util::{mutants, trace};
 
 /// Maximum size of the zero-filled preallocation at the end of the active segment, if the partition requires syncs.
@@ -226,6 +227,7 @@ impl LocalLog {
 
     /// Makes a newly created segment the active one.
     fn activate(&mut self, next: Segment) {
+        debug_invariant!(!self.active().is_pending(), "only the active segment can be pending");
         let base = next.base_offset();
         self.files.directory_dirty = true;
         mutants::inject!(SKIPPED_DIRECTORY_SYNC, self.files.directory_dirty = false);
@@ -586,6 +588,9 @@ impl LocalLog {
 
     /// Replaces `old`, which must be consecutive in the view, with `new`. See [`segment_swap`] for the steps.
     pub(crate) fn swap_segments(&mut self, old: &[Arc<SegmentReader>], new: &[Segment]) -> Result<()> {
+        // Segments that replace none come first.
+        let index = old.first().map_or(Some(0), |first| self.published.view().segments.index_of(first));
+        let index = index.ok_or(Error::Internal { reason: "the segments to replace are not in the log" })?;
         segment_swap::remove_stale_files(&self.dir, new)?;
         if let Err(error) = segment_swap::commit(&self.dir, new) {
             let rollback = segment_swap::roll_back(&self.dir, new);
@@ -596,19 +601,10 @@ impl LocalLog {
         }
         self.mark_segments_deleted(old, Deletion::Recorded).map_err(|error| self.health.poison(error))?;
         segment_swap::install(&self.dir, new).map_err(|error| self.health.poison(error))?;
-        self.publish_swapped(old, new);
+        let new_readers = new.iter().map(|segment| Arc::clone(segment.reader()));
+        self.published.update_view(|view| view.segments.replace(index..index + old.len(), new_readers));
         self.remove_from_unsynced(old);
         self.mark_directory_synced();
         Ok(())
-    }
-
-    fn publish_swapped(&self, old: &[Arc<SegmentReader>], new: &[Segment]) {
-        self.published.update_view(|view| {
-            // Segments that replace none come first.
-            if let Some(index) = old.first().map_or(Some(0), |first| view.segments.index_of(first)) {
-                let new_readers = new.iter().map(|segment| Arc::clone(segment.reader()));
-                view.segments.replace(index..index + old.len(), new_readers);
-            }
-        });
     }
 }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::config::{DiskQuota, QuotaPolicy};
 use crate::error::Error;
+use crate::util::invariant::debug_invariant;
 
 /// Lets a log free space when an append to one of its partitions does not fit on the disk or in the quota.
 pub(crate) trait DiskFullHandler: Send + Sync {
@@ -96,6 +97,12 @@ impl QuotaShare {
         // The addition wraps around, so it also applies a decrease.
         self.usage.bytes.fetch_add(bytes.wrapping_sub(self.bytes), Ordering::Relaxed);
         self.bytes = bytes;
+    }
+
+    /// Checks the share against `log_bytes`, the total size of the partition's segments.
+    pub(crate) fn check_invariants(&self, log_bytes: u64) {
+        debug_invariant!(self.bytes == log_bytes, "the quota counts the segments' {log_bytes} bytes: {self:?}");
+        debug_invariant!(self.bytes <= self.usage.bytes.load(Ordering::Relaxed), "a share is part of the total");
     }
 }
 

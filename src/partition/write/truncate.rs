@@ -16,6 +16,7 @@ use crate::partition::replica::high_watermark::SuspendedRequests;
 use crate::partition::{Partition, ProducerState};
 use crate::segment::SegmentConfig;
 use crate::types::Offset;
+use crate::util::invariant::debug_invariant;
 use crate::util::{sync, trace};
 
 /// Controls whether [`Partition::truncate_to`](crate::Partition::truncate_to) may remove committed records.
@@ -279,6 +280,8 @@ impl<'w> Truncation<'w> {
     fn truncate(&mut self, new_end: Offset, split: Option<BatchSplit>) -> Result<()> {
         let Self { writer, view, .. } = self;
         writer.begin_truncation()?;
+        debug_invariant!(writer.check_follower().is_ok(), "a leader's log is never truncated");
+        debug_invariant!(!writer.journal.has_stamp(), "bytes that the journal describes never change");
         let bounds = view.truncation_bounds(new_end, writer.published.log_end());
         let (unchanged_end, boundary) = match &split {
             Some(split) => (split.original.start, split.original.end),

@@ -41,6 +41,7 @@ use crate::storage::checkpoint::skip_if_disk_full;
 use crate::storage::directory::probe_directory;
 use crate::types::{LeaderEpoch, Offset};
 use crate::util::collections::SortedSet;
+use crate::util::invariant::debug_invariant;
 use crate::util::{mutants, trace};
 
 /// The log end offset must be representable too, so no record can have `Offset::MAX`.
@@ -103,7 +104,7 @@ impl Writer {
         producer_files: ProducerFiles,
     ) -> Self {
         let now = handles.clock.monotonic();
-        Self {
+        let writer = Self {
             log: LocalLog::new(handles, segment_files, &config, now),
             metadata: MetadataStore::new(handles, metadata),
             producers: ProducerStateManager::new(handles, producer_files, now),
@@ -122,7 +123,9 @@ impl Writer {
             flush: Arc::clone(&handles.flush),
             high_watermark: Arc::clone(&handles.high_watermark),
             role: handles.role.clone(),
-        }
+        };
+        writer.check_invariants();
+        writer
     }
 
     pub(crate) fn config(&self) -> &PartitionConfig {
@@ -185,6 +188,36 @@ impl Writer {
     fn update_quota(&mut self) {
         if let Some(quota) = &mut self.quota {
             quota.set(self.published.view().size_bytes());
+        }
+    }
+
+    // Invariants. A poisoned partition is exempt, because a failure may have interrupted a change.
+
+    /// Checks everything that holds between two operations. Takes time proportional to the segments and epochs.
+    fn check_invariants(&self) {
+        if cfg!(debug_assertions) && self.health.is_writable() {
+            self.published.view().segments.check_invariants();
+            self.metadata().epochs.check_invariants();
+            self.check_append_invariants();
+        }
+    }
+
+    /// Checks the invariants that an append can break. Takes constant time.
+    #[inline]
+    fn check_append_invariants(&self) {
+        if !cfg!(debug_assertions) || !self.health.is_writable() {
+            return;
+        }
+        let (view, offsets) = self.published.load();
+        offsets.check_invariants(view.local_log_start);
+        let synced = self.flush.synced_offset();
+        debug_invariant!(synced <= offsets.log_end, "the synced offset {synced} is within the log: {offsets:?}");
+        debug_invariant!(
+            view.segments.last().is_some_and(|last| Arc::ptr_eq(last, self.log.active())),
+            "the active segment is the last one that readers see"
+        );
+        if let Some(quota) = &self.quota {
+            quota.check_invariants(view.size_bytes());
         }
     }
 
@@ -268,6 +301,7 @@ impl Writer {
     #[inline(always)]
     pub(crate) fn write_batches(&mut self, bytes: &[u8], headers: &[BatchHeader]) -> Result<()> {
         let Some(last) = headers.last() else { return Ok(()) };
+        debug_invariant!(self.roll_state.is_idle(), "a segment accepts no batches once its roll has begun");
         if self.dir.has_deferred_epochs() {
             self.dir.write_epochs(self.metadata().epochs.entries())?;
         }
@@ -306,9 +340,11 @@ impl Writer {
     /// Publishes the end of the written batches and, if they need no sync, advances the high watermark.
     #[inline]
     pub(crate) fn publish_log_end(&self, end: Offset) {
+        debug_invariant!(end > self.published.log_end(), "an append advances the log end offset");
         let transactional = self.high_watermark.has_transactions();
         if !transactional && !self.settings.requires_sync() && !self.high_watermark.is_manual() {
             self.published.advance_all(end);
+            self.check_append_invariants();
             return;
         }
         self.published.advance_log_end(end);
@@ -322,6 +358,7 @@ impl Writer {
         if self.settings.requires_sync() {
             self.flush.scheduler.schedule();
         }
+        self.check_append_invariants();
     }
 
     /// Lets batches use the disk reserve only as far as that ends an open transaction. Other markers free nothing, and
@@ -402,6 +439,7 @@ impl Writer {
     /// Updates the quota and the inventory after a change to the list of segments or to the log start offset.
     pub(super) fn record_segments(&mut self) {
         self.update_quota();
+        self.check_invariants();
         let Some(inventory) = &self.dir.inventory else { return };
         if self.has_pending_segment() {
             // The inventory must not expect a `.log` file that does not exist yet. The installation updates it.
@@ -874,6 +912,7 @@ impl Writer {
         self.high_watermark.refresh_last_stable();
         self.flush.reopens.mark_published();
         self.update_quota();
+        self.check_invariants();
         Ok(loaded.report)
     }
 

@@ -34,6 +34,7 @@ use super::atomic::{AtomicU64, Ordering};
 use super::{Condvar, Mutex};
 use crate::error::{Error, Result};
 use crate::types::Offset;
+use crate::util::invariant::debug_invariant;
 
 /// The number of resets that are tracked. Targets with older reset counts are treated as truncated.
 const MAX_RESET_HISTORY: usize = 64;
@@ -149,7 +150,7 @@ impl GroupCommit {
         let resets = self.reset_count().saturating_sub(sync_reset_count);
         let retained_end = end.min(state.min_retained_end(resets));
         if retained_end > self.synced_offset() {
-            self.synced_offset.store(retained_end, Ordering::Release);
+            self.advance_synced_offset(state, retained_end);
             self.changed.notify_all();
             publish(retained_end);
         }
@@ -215,8 +216,13 @@ impl GroupCommit {
         if let Some(error) = &state.error {
             return Err(error.clone());
         }
-        self.synced_offset.fetch_max(end, Ordering::AcqRel);
+        self.advance_synced_offset(state, end);
         Ok(end)
+    }
+
+    fn advance_synced_offset(&self, state: &State, end: u64) {
+        debug_invariant!(state.error.is_none(), "the synced offset does not advance after a failure");
+        self.synced_offset.fetch_max(end, Ordering::AcqRel);
     }
 
     /// Records that another operation, such as a segment roll, synced all offsets below `end` in the current reset
@@ -232,7 +238,7 @@ impl GroupCommit {
         let state = self.state.lock();
         let is_valid = state.error.is_none() && self.reset_count() == reset_count;
         if is_valid {
-            self.synced_offset.fetch_max(end, Ordering::AcqRel);
+            self.advance_synced_offset(&state, end);
             self.changed.notify_all();
             publish();
         }
