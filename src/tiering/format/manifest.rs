@@ -144,25 +144,30 @@ impl Manifest {
         pages.chain(self.objects.iter().map(|object| object.max_timestamp)).max()
     }
 
-    fn validate(&self) -> Result<(), String> {
-        check_bounded(self.writer.owner_epoch, "the owner epoch")?;
-        check_bounded(self.claim, "the claim")?;
-        check_bounded(self.sequence, "the sequence")?;
-        let mut ranges = Vec::new();
-        for page in &self.pages {
-            check_entry(page.id, page.end, page.bytes)?;
-            ranges.push(page.id.start..page.end);
-        }
-        for object in &self.objects {
-            check_entry(object.id, object.end, object.bytes)?;
-            ranges.push(object.id.start..object.end);
-        }
-        let is_covered = match (ranges.first(), self.objects.last()) {
+    /// Returns whether the entries cover `log_start..end` without gaps or overlaps.
+    pub(crate) fn covers_its_offsets(&self) -> bool {
+        let pages = self.pages.iter().map(|page| page.id.start..page.end);
+        let objects = self.objects.iter().map(|object| object.id.start..object.end);
+        let ranges: Vec<_> = pages.chain(objects).collect();
+        let reaches_both_ends = match (ranges.first(), self.objects.last()) {
             (None, _) => self.log_start == self.end,
             (Some(first), Some(last)) => first.contains(&self.log_start) && last.end == self.end,
             (Some(_), None) => false,
         };
-        if !is_covered || !ranges.is_sorted_by(|previous, next| previous.end == next.start) {
+        reaches_both_ends && ranges.is_sorted_by(|previous, next| previous.end == next.start)
+    }
+
+    fn validate(&self) -> Result<(), String> {
+        check_bounded(self.writer.owner_epoch, "the owner epoch")?;
+        check_bounded(self.claim, "the claim")?;
+        check_bounded(self.sequence, "the sequence")?;
+        for page in &self.pages {
+            check_entry(page.id, page.end, page.bytes)?;
+        }
+        for object in &self.objects {
+            check_entry(object.id, object.end, object.bytes)?;
+        }
+        if !self.covers_its_offsets() {
             return Err(format!("its entries do not cover the offsets {}..{}", self.log_start, self.end));
         }
         let is_ascending = self.epochs.is_sorted_by(|previous, next| previous.0 < next.0 && previous.1 <= next.1);

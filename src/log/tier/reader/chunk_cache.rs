@@ -12,6 +12,7 @@ use crate::clock::MonotonicTime;
 use crate::partition::{RemoteChunk, RemoteLog};
 use crate::types::Offset;
 use crate::util::collections::SortedMap;
+use crate::util::invariant::debug_invariant;
 
 /// A chunk counts as at least this fraction of the capacity, which bounds the time to scan all entries.
 const MAX_CHUNKS: u64 = 512;
@@ -160,7 +161,21 @@ impl ChunkCache {
         };
         self.used_bytes += bytes;
         self.entries.insert(start, entry);
+        self.check_invariants();
         true
+    }
+
+    fn check_invariants(&self) {
+        debug_invariant!(
+            self.entries.values().map(|entry| entry.bytes).sum::<u64>() == self.used_bytes,
+            "each chunk counts once against the capacity"
+        );
+        debug_invariant!(
+            self.entries.values().is_sorted_by(|previous, next| {
+                Position::end_of(&previous.location) <= Position::start_of(&next.location)
+            }),
+            "cached chunks do not overlap"
+        );
     }
 
     fn size_of(&self, location: &ChunkLocation) -> u64 {

@@ -20,6 +20,7 @@ use crate::tiering::format::{Encoded, Manifest};
 use crate::tiering::manifest_reader::manifest_gone;
 use crate::tiering::retries::StoreBackoff;
 use crate::types::Offset;
+use crate::util::invariant::debug_invariant;
 use crate::util::mutants;
 use crate::util::sync::Mutex;
 
@@ -180,6 +181,7 @@ impl Committer {
         );
         self.draft.manifest.sequence += 1;
         let manifest = Arc::new(self.draft.manifest.clone());
+        debug_invariant!(manifest.covers_its_offsets(), "a manifest lists all of its offsets once: {manifest:?}");
         let led = &self.led;
         mutants::inject!(CLUSTER_TIER_UNCONDITIONAL_COMMIT, {
             let key = led.prefix.manifest_key();
