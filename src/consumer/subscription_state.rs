@@ -33,6 +33,7 @@ use crate::log::manager::local_topics::{Route, Target, Topic, Topics};
 use crate::partition::{FetchSplitter, ListenerGuard, RawFetch};
 use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 use crate::util::collections::SortedSet;
+use crate::util::invariant::debug_invariant;
 use crate::util::mutants;
 use crate::util::sync::{self, NotifyGuard, Signal, listener_waker};
 
@@ -834,6 +835,7 @@ impl SubscriptionState {
             prefetch: Prefetch::default(),
             listener: None,
         };
+        debug_invariant!(self.search(&state.topic, partition_index) == Err(index), "entries are unique and sorted");
         self.states.insert(index, state);
         self.bump_revision();
         // Keep pointing at the same partition.

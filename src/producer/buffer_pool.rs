@@ -17,6 +17,7 @@ use std::task::{Context, Poll, Waker};
 
 use crate::record::builder::{BatchBuilder, CompressionBuffer};
 use crate::util::collections::SortedMap;
+use crate::util::invariant::debug_invariant;
 use crate::util::sync::{self, Event, Mutex, Signal};
 
 /// The maximum number of compression buffers kept for reuse. More than two threads rarely compress at the same time.
@@ -112,6 +113,8 @@ impl BufferPool {
         state.used = used;
         let pooled = state.take_pooled(capacity);
         let evicted = state.evict(self.limit);
+        debug_invariant!(state.used + state.pooled <= self.limit, "an allocation evicts enough pooled buffers");
+        state.check_invariants(self.limit);
         drop(state);
         drop(evicted);
 
@@ -137,6 +140,7 @@ impl BufferPool {
                 return Poll::Pending;
             }
             state.used += bytes;
+            state.check_invariants(self.limit);
             Poll::Ready(Reservation { bytes, pool: Arc::clone(self) })
         };
         std::future::poll_fn(poll).await
@@ -221,6 +225,14 @@ impl State {
         }
         evicted
     }
+
+    fn check_invariants(&self, limit: usize) {
+        debug_invariant!(self.used <= limit, "the {} bytes in use are within the limit of {limit}", self.used);
+        debug_invariant!(
+            self.free_lists.iter().map(|(capacity, list)| capacity * list.len()).sum::<usize>() == self.pooled,
+            "each pooled buffer is counted once"
+        );
+    }
 }
 
 impl Buffer {
@@ -271,6 +283,7 @@ impl Drop for Buffer {
         if self.reuse == Reuse::BuilderAndCompressionBuffer && compression_buffer.is_allocated() {
             state.offer_compression_buffer(&mut compression_buffer);
         }
+        state.check_invariants(pool.limit);
         // Whatever was not pooled is freed outside the lock.
         drop(state);
         drop(unpooled_builder);

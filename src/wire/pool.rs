@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use crate::util::collections::SortedMap;
+use crate::util::invariant::debug_invariant;
 use crate::util::sync::{Mutex, Notify, NotifyGuard};
 
 /// The memory that a connection may use without drawing on a pool. Small requests therefore never wait for large ones.
@@ -31,6 +32,11 @@ impl Usage {
         let left_by_others = limit - (self.total - own);
         let kept_free = if left_by_others > 1 { left_by_others.div_ceil(8) } else { 0 };
         (left_by_others - kept_free).saturating_sub(own)
+    }
+
+    fn check_invariants(&self, limit: usize) {
+        debug_invariant!(self.total <= limit, "the reserved amount {} is within the limit of {limit}", self.total);
+        debug_invariant!(self.by_user.values().sum::<usize>() == self.total, "the users' amounts add up to the total");
     }
 }
 
@@ -108,6 +114,7 @@ impl Reservation {
         }
         usage.total += added;
         *usage.by_user.entry(Arc::clone(&user)).or_default() += added;
+        usage.check_invariants(self.pool.limit);
         self.user = Some(user);
         self.amount = amount;
         true
@@ -136,6 +143,7 @@ impl Reservation {
         if *own == 0 {
             usage.by_user.remove(user);
         }
+        usage.check_invariants(self.pool.limit);
         drop(usage);
         self.amount = amount;
         if amount == 0 {

@@ -23,6 +23,7 @@ use super::position::Position;
 use super::waker::PollWaker;
 use crate::types::Offset;
 use crate::util::collections::SortedMap;
+use crate::util::invariant::debug_invariant;
 use crate::util::sync::Mutex;
 
 /// A partition is not fetched once this many of its records were returned since its first unfinished one. This limits
@@ -78,6 +79,14 @@ impl State {
     /// Returns the number of records that were returned since the first unfinished one, including that record.
     fn window(&self) -> u64 {
         self.unfinished.first_key_value().map_or(0, |(number, _)| self.next_number - number)
+    }
+
+    fn check_invariants(&self) {
+        if self.is_window_full {
+            debug_invariant!(self.window() > RESUME_WINDOW, "fetching resumes once the window has shrunk");
+        } else {
+            debug_invariant!(self.window() < MAX_WINDOW, "fetching stops once the window is full");
+        }
     }
 
     fn obstacle(&self) -> Option<Obstacle> {
@@ -137,7 +146,8 @@ impl ProcessingTracker {
 
     fn mark_done(&self, number: u64) {
         self.update(|state| {
-            state.unfinished.remove(&number);
+            let removed = state.unfinished.remove(&number);
+            debug_invariant!(removed.is_some(), "a record is unfinished until it is marked as done");
             if state.window() <= RESUME_WINDOW {
                 state.is_window_full = false;
             }
@@ -159,6 +169,7 @@ impl ProcessingTracker {
         let mut state = self.shared.state.lock();
         let old_obstacle = state.obstacle();
         let result = change(&mut state);
+        state.check_invariants();
         let new_obstacle = state.obstacle();
         drop(state);
         if new_obstacle != old_obstacle {

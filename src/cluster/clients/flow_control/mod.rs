@@ -30,6 +30,7 @@ use crate::log::produce::Acknowledgement;
 use crate::protocol::PathEchoRequest;
 use crate::types::{Acks, NodeId, PartitionState, TopicId};
 use crate::util::collections::SortedMap;
+use crate::util::invariant::debug_invariant;
 use crate::util::sync::Mutex;
 use crate::util::trace;
 
@@ -122,9 +123,11 @@ impl PartitionFlow {
 
     /// Records that the oldest batch is complete.
     pub(super) fn pop_batch(&mut self) {
+        debug_invariant!(!self.batch_sizes.is_empty(), "each batch completes once");
         let bytes = self.batch_sizes.pop_front().unwrap_or_default();
         self.set_backlog(self.backlog_bytes - bytes);
         if self.batch_sizes.is_empty() {
+            debug_invariant!(self.backlog_bytes == 0, "only incomplete batches count towards the backlog");
             self.ticket = None;
         }
     }

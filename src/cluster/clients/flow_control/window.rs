@@ -6,6 +6,7 @@ use super::limit::{Crossing, InFlightLimit};
 use crate::clock::MonotonicTime;
 use crate::types::TopicId;
 use crate::util::collections::SortedMap;
+use crate::util::invariant::debug_invariant;
 
 /// A batch of up to this size does not wait if its topic has no other batch on the path.
 const SMALL_BATCH_BYTES: usize = 4 << 10;
@@ -73,6 +74,7 @@ impl PathWindow {
         } else {
             self.waiting.insert(turn, batch);
         }
+        self.check_invariants();
         turn
     }
 
@@ -90,11 +92,13 @@ impl PathWindow {
             self.in_flight_bytes -= batch.bytes;
             self.start_waiting(now);
         }
+        self.check_invariants();
     }
 
     pub(super) fn acknowledge(&mut self, turn: Turn, now: MonotonicTime) {
         self.record_crossing(turn.id, now);
         self.start_waiting(now);
+        self.check_invariants();
     }
 
     /// Records that the batches that were sent by `time` have crossed the path.
@@ -105,6 +109,7 @@ impl PathWindow {
             self.record_crossing(id, now);
         }
         self.start_waiting(now);
+        self.check_invariants();
     }
 
     /// Returns the time at which the oldest batch in flight was sent.
@@ -142,5 +147,12 @@ impl PathWindow {
         if let Some(waker) = waker {
             waker.wake();
         }
+    }
+
+    fn check_invariants(&self) {
+        debug_invariant!(
+            self.in_flight.values().map(|batch| batch.bytes).sum::<usize>() == self.in_flight_bytes,
+            "each batch in flight is counted once"
+        );
     }
 }
