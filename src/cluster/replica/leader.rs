@@ -33,6 +33,7 @@ use crate::partition::{CatchUpPoint, LogState, Partition};
 use crate::storage::checkpoint::lacked_space;
 use crate::types::{Fault, LeaderEpoch, NodeId, Offset, PartitionState};
 use crate::util::collections::{SortedMap, SortedSet};
+use crate::util::invariant::debug_invariant;
 use crate::util::sync::Mutex;
 use crate::util::trace;
 
@@ -168,6 +169,24 @@ impl LeaderReplica {
         }
         self.remaining_isr.clone_from(&state.isr);
         self.remaining_isr.retain(|node| assignment.target_replicas().contains(node));
+        self.check_invariants();
+    }
+
+    fn check_invariants(&self) {
+        let state = &self.state;
+        debug_invariant!(
+            state.isr.iter().chain(&self.candidates).all(|node| state.replicas.contains(node)),
+            "the ISR and the candidates {:?} are replicas: {state:?}",
+            self.candidates
+        );
+        debug_invariant!(
+            state.leader.is_some_and(|leader| state.isr.contains(&leader)),
+            "the leader is in the ISR: {state:?}"
+        );
+        debug_invariant!(
+            state.replicas.iter().all(|node| self.followers.contains_key(node) != (state.leader == Some(*node))),
+            "every replica is either the leader or a follower: {state:?}"
+        );
     }
 
     /// Queues the confirmation of the pending removal, once that is safe.

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use crate::util::invariant::debug_invariant;
+
 #[derive(Debug)]
 pub(crate) struct MemoryBudget {
     max_bytes: usize,
@@ -31,6 +33,7 @@ pub(super) struct Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.budget.used_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        let used_before = self.budget.used_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        debug_invariant!(self.bytes <= used_before, "a budget gets back no more than was reserved");
     }
 }

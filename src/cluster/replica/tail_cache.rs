@@ -13,6 +13,7 @@ use super::memory_budget::Reservation;
 use crate::clock::MonotonicTime;
 use crate::record::header::BatchHeader;
 use crate::types::{IsolationLevel, Offset};
+use crate::util::invariant::debug_invariant;
 
 /// The size limit of all caches of a node.
 pub(crate) const MAX_CACHED_BYTES: usize = 32 << 20;
@@ -62,11 +63,20 @@ impl TailCache {
             self.batches.pop_front();
         }
         self.batches.push_back(batch);
+        self.check_invariants();
         self.previous_high_watermark = high_watermark;
         // All caches expire at the same times, so that they share a wake-up of the timer thread.
         let period_nanos = MonotonicTime(0).after(EXPIRY_PERIOD).0;
         let period_start = MonotonicTime(now.0 - now.0 % period_nanos);
         self.expires_at = Some(period_start.after(2 * EXPIRY_PERIOD));
+    }
+
+    fn check_invariants(&self) {
+        debug_invariant!(self.batches.len() <= MAX_BATCHES, "a cache has at most {MAX_BATCHES} batches");
+        debug_invariant!(
+            self.batches.iter().is_sorted_by(|previous, next| previous.offsets.end == next.offsets.start),
+            "cached batches are consecutive"
+        );
     }
 
     /// Empties the cache if it has expired. Otherwise returns the time at which it will.

@@ -8,6 +8,7 @@ use super::log_view::LogView;
 use super::{IsrChange, IsrOutcome, LeaderOutput, PartitionMetadata, Replication, ReplicationContext};
 use crate::clock::MonotonicTime;
 use crate::types::{LeaderEpoch, NodeId, Offset, PartitionState};
+use crate::util::invariant::debug_invariant;
 use crate::util::mutants;
 
 /// The time between a failed ISR change and the next attempt.
@@ -109,6 +110,7 @@ impl Replication for IsrReplication {
         leader.update_timers(log, now);
         let high_watermark = leader.advance_high_watermark(log, now);
         let isr_change = leader.propose(now).map(|isr| IsrChange { leader_epoch, partition_epoch, isr });
+        leader.check_invariants();
         LeaderOutput { high_watermark, isr_change, deadline: leader.deadline(now) }
     }
 
@@ -288,6 +290,16 @@ impl IsrLeader {
             follower.membership = membership;
         }
         self.proposal = Proposal::BackingOff { until: now.after(RETRY_BACKOFF) };
+    }
+
+    /// These hold for any input, because an application can call [`IsrReplication`] itself.
+    fn check_invariants(&self) {
+        debug_invariant!(self.followers.iter().all(|follower| follower.id != self.id), "the leader is no follower");
+        debug_invariant!(
+            self.proposal == Proposal::Pending
+                || self.followers.iter().all(|follower| follower.membership != Membership::Proposed),
+            "a follower counts as proposed only while the proposal is pending: {self:?}"
+        );
     }
 
     /// Returns the earliest future time at which the wait for a follower or the backoff ends.

@@ -30,6 +30,7 @@ use std::fmt;
 use super::record::RaftRecord;
 use super::{Entry, EntryId, HardState, Persist, VoterSet};
 use crate::types::Offset;
+use crate::util::invariant::debug_invariant;
 
 /// The state that a quorum is restored from: the hard state, the id of the latest snapshot, and the entries after it.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -150,17 +151,30 @@ impl RaftLog {
     /// Returns the reason if the record cannot follow the earlier ones.
     pub fn apply(&mut self, record: RaftRecord) -> Result<(), String> {
         match record {
-            RaftRecord::Entry(entry) => self.append(entry),
-            RaftRecord::HardState(state) => self.set_hard_state(state),
+            RaftRecord::Entry(entry) => self.append(entry)?,
+            RaftRecord::HardState(state) => self.set_hard_state(state)?,
             RaftRecord::Snapshot(last_included, voter_set) => {
                 if let Some(voter_set) = &voter_set {
                     voter_set.validate()?;
                 }
                 self.apply_snapshot_marker(last_included)?;
                 self.snapshot_voter_set = voter_set;
-                Ok(())
             }
         }
+        self.check_invariants();
+        Ok(())
+    }
+
+    /// Checks what holds even during a replay. [`Self::validate`] checks the rest once the replay is complete.
+    fn check_invariants(&self) {
+        debug_invariant!(
+            self.entries.last().is_none_or(|last| last.index.plus(1) == self.end_index()),
+            "the entries are contiguous: {self:?}"
+        );
+        debug_invariant!(
+            self.snapshot.is_none_or(|snapshot| snapshot.index < self.start_index),
+            "the entries follow the snapshot: {self:?}"
+        );
     }
 
     fn set_hard_state(&mut self, state: HardState) -> Result<(), String> {

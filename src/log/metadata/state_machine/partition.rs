@@ -26,9 +26,11 @@
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
+use super::validation::validate_partition;
 use crate::protocol::stored_struct;
 use crate::types::{LeaderEpoch, NodeId, PartitionState};
 use crate::util::collections::SortedMap;
+use crate::util::invariant::debug_invariant;
 use crate::util::mutants;
 
 stored_struct! {
@@ -477,8 +479,25 @@ impl<'a> PartitionChange<'a> {
         }
         if self.next != *self.current {
             self.bump_partition_epoch();
+            self.check_invariants();
         }
         self.next
+    }
+
+    /// Checks a finished change. The current state is valid, because decoding rejects any other.
+    fn check_invariants(&self) {
+        let (old, new) = (&self.current.state, &self.next.state);
+        debug_invariant!(validate_partition(&self.next).is_ok(), "a change leaves a valid partition: {:?}", self.next);
+        debug_invariant!(new.isr.iter().all(|node| self.is_available(*node)), "the ISR is available: {new:?}");
+        debug_invariant!(
+            new.leader_epoch >= old.leader_epoch && new.partition_epoch >= old.partition_epoch,
+            "epochs never decrease: {old:?} became {new:?}"
+        );
+        debug_invariant!(
+            (new.leader == old.leader && new.replicas == old.replicas)
+                || new.leader_epoch.0 == old.leader_epoch.0.saturating_add(1),
+            "a leader epoch has one leader and one set of replicas: {old:?} became {new:?}"
+        );
     }
 
     /// Removes unavailable replicas from the ISR, and elects a leader if one is needed.

@@ -75,7 +75,7 @@ fn validate_partition_count(count: u32) -> Result<(), String> {
     config.validate_counts().map_err(|(setting, reason)| format!("setting {setting}: {reason}"))
 }
 
-fn validate_partition(partition: &PartitionImage) -> Result<(), &'static str> {
+pub(super) fn validate_partition(partition: &PartitionImage) -> Result<(), &'static str> {
     let PartitionImage { state, last_known_leader, untrusted_replicas, .. } = partition;
     let replicas = &state.replicas;
     if !is_distinct_subset(replicas, replicas) {

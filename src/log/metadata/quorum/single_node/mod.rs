@@ -26,6 +26,7 @@ use crate::clock::MonotonicTime;
 use crate::error::Error;
 use crate::ids::QuorumId;
 use crate::types::{LeaderEpoch, NodeId, Offset};
+use crate::util::invariant::debug_invariant;
 
 /// The [`MetadataQuorum`] for a standalone log, or a cluster with one voter.
 ///
@@ -135,11 +136,17 @@ impl SingleNodeQuorum {
         }
     }
 
+    fn check_invariants(&self) {
+        let indexes = [self.high_watermark, self.synced_end, self.next_index];
+        debug_invariant!(indexes.is_sorted(), "high watermark <= synced end <= next index: {indexes:?}");
+    }
+
     /// Returns the next output in priority order: commits, leadership, then writes.
     fn next_output(&mut self) -> Option<Output> {
         if self.can_commit() && self.high_watermark < self.synced_end {
             let committed = self.high_watermark..self.synced_end;
             self.high_watermark = self.synced_end;
+            self.check_invariants();
             return Some(Output::Committed { range: committed });
         }
         if matches!(self.state, ElectionState::Elected) {
@@ -215,6 +222,7 @@ impl MetadataQuorum for SingleNodeQuorum {
             self.epoch = epoch;
             self.state = ElectionState::Elected;
         }
+        self.check_invariants();
     }
 
     fn on_storage_error(&mut self, cause: Error) {

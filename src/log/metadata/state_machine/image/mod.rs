@@ -21,6 +21,7 @@ use crate::ids::{DirectoryId, MetadataLogId, NodeEpoch};
 use crate::protocol::{Initial, stored, stored_enum, stored_struct};
 use crate::types::{LeaderEpoch, NodeId, ProducerId, TierId, TopicId};
 use crate::util::collections::{SortedMap, SortedSet};
+use crate::util::invariant::debug_invariant;
 
 /// The number of deleted topic ids that a log remembers.
 const MAX_RECENTLY_DELETED: usize = 256;
@@ -506,6 +507,7 @@ impl MetadataImage {
             }
         }
         self.update_tiers_after(event);
+        debug_invariant!(self.topic_ids.len() == self.topics.len(), "each topic has one name");
     }
 
     fn enable_cluster(&mut self, log_id: MetadataLogId) {
