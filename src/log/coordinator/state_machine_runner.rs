@@ -25,6 +25,7 @@ use crate::log::state_machine::{
 };
 use crate::record::control::TransactionResult;
 use crate::types::Offset;
+use crate::util::invariant::debug_invariant;
 use crate::util::mutants;
 
 /// Beyond this size, a batch takes no further commands, however high the limit of the partition is.
@@ -147,6 +148,7 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
         if self.in_flight {
             return None;
         }
+        debug_invariant!(self.committed_end >= self.next_batch_offset, "at most one batch is in flight");
         // A record batch has one producer, so take only the leading events that share it.
         let producer = self.pending_events.front()?.producer;
         let mut records = Vec::new();
@@ -176,6 +178,7 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
         producer: ProducerIdentity,
         result: TransactionResult,
     ) {
+        debug_invariant!(self.pending_events.is_empty(), "no event is applied while a marker is being appended");
         self.next_batch_offset = offsets.end;
         self.in_flight = true;
         mutants::inject!(GROUP_IGNORES_TXN_MARKER, return);

@@ -13,6 +13,7 @@ use super::reconcile::{CurrentAssignment, Presence, TargetAssignment};
 use super::topics::TopicResolver;
 use crate::types::{Offset, Timestamp};
 use crate::util::collections::{SortedMap, SortedSet};
+use crate::util::invariant::debug_invariant;
 
 /// The persisted state of a group, excluding its offsets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -173,7 +174,13 @@ impl ConsumerGroup {
         let current = member.current.as_ref()?;
         let partitions = member.target();
         let target = TargetAssignment { epoch: self.target_epoch.unwrap_or_default(), partitions: &partitions };
-        current.reconcile(target, owned, |candidates| self.free_partitions(member_id, candidates))
+        let next = current.reconcile(target, owned, |candidates| self.free_partitions(member_id, candidates))?;
+        // Corrupt records can leave a partition with two owners, so check only those that this step adds.
+        debug_invariant!(
+            !self.is_held_by_others(member_id, &next.assigned.difference(&current.assigned)),
+            "a member receives only partitions that no other member holds: {next:?}"
+        );
+        Some(next)
     }
 
     /// Returns the tombstones that delete the group, excluding those for its members and offsets.
@@ -216,6 +223,11 @@ impl ConsumerGroup {
             }
         }
         free
+    }
+
+    fn is_held_by_others(&self, member_id: &str, partitions: &PartitionSet) -> bool {
+        let others = self.members.iter().filter(|(other_id, _)| *other_id != member_id);
+        others.filter_map(|(_, other)| other.current.as_ref()).any(|current| current.holds_any(partitions))
     }
 
     /// Applies a membership event. Offset commits are ignored.

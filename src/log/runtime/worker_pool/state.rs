@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use super::Speed;
 use crate::clock::MonotonicTime;
+use crate::util::invariant::debug_invariant;
 use crate::util::sync::Signal;
 
 /// The number of blocked threads that a pool replaces. Beyond that, the whole disk has probably stalled.
@@ -204,7 +205,9 @@ impl<J> PoolState<J> {
     }
 
     pub(super) fn end_work(&mut self, start: MonotonicTime) {
-        if let Some(index) = self.running.iter().position(|time| *time == start) {
+        let index = self.running.iter().position(|time| *time == start);
+        debug_invariant!(index.is_some(), "each job ends once");
+        if let Some(index) = index {
             self.running.swap_remove(index);
         }
     }

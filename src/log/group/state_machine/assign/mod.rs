@@ -11,6 +11,7 @@ use super::protocol::Assignor;
 use super::topics::{AssignableTopic, TopicResolver};
 use crate::types::TopicId;
 use crate::util::collections::{SortedMap, SortedSet};
+use crate::util::invariant::debug_invariant;
 
 /// The assignor's input for one member.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,10 +34,19 @@ pub(super) fn assign(
     resolver: &TopicResolver,
 ) -> Vec<PartitionSet> {
     let topics = subscribed_topics(subscriptions, resolver);
-    match assignor {
+    let targets = match assignor {
         Assignor::Uniform => uniform::assign(subscriptions, &topics),
         Assignor::Range => range::assign(subscriptions, &topics),
-    }
+    };
+    debug_invariant!(targets.len() == subscriptions.len(), "each member has one target assignment");
+    debug_invariant!(are_disjoint(&targets), "a partition is in at most one target assignment: {targets:?}");
+    targets
+}
+
+fn are_disjoint(targets: &[PartitionSet]) -> bool {
+    let mut partitions: Vec<_> = targets.iter().flat_map(PartitionSet::iter).collect();
+    partitions.sort_unstable();
+    partitions.is_sorted_by(|previous, next| previous < next)
 }
 
 fn subscribed_topics<'a>(subscriptions: &[MemberSubscription], resolver: &'a TopicResolver) -> SubscribedTopics<'a> {
