@@ -92,6 +92,7 @@ use crate::storage::directory::{
 use crate::storage::{DirEntry, LockMode, Storage, StorageLock};
 use crate::types::{LeaderEpoch, NodeId, Offset, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
+use crate::util::invariant::debug_invariant;
 use crate::util::sync::Mutex;
 use crate::util::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use crate::util::trace;
@@ -374,7 +375,7 @@ impl PartitionDir {
         policy: CorruptionPolicy,
         node_id: Option<NodeId>,
     ) -> Result<Self> {
-        debug_assert_ne!(kind, PartitionKind::Unmanaged, "a log manages its partitions");
+        debug_invariant!(kind != PartitionKind::Unmanaged, "a log manages its partitions");
         let file_name = directory.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let name = TopicPartition::from_directory_name(file_name)?;
         let entries = list_or_create_unsynced(&*storage, directory)?;

@@ -38,6 +38,7 @@ use crate::segment::{
     SegmentRecovery,
 };
 use crate::types::{Offset, Timestamp};
+use crate::util::invariant::debug_invariant;
 use crate::util::trace;
 
 /// The log while recovery is in progress. It has at least one segment once the first round is complete.
@@ -186,20 +187,16 @@ impl<'a> RecoveringLog<'a> {
         })
     }
 
-    /// Checks what holds once recovery is complete, whatever the directory contained.
+    /// Checks what holds once recovery is complete, whatever the directory contained. The writer checks the order of
+    /// the segments and the epochs.
     pub(super) fn check_invariants(&self) {
-        let segments = &self.segments;
-        debug_assert!(
-            segments.is_sorted_by(|earlier, later| earlier.base_offset() < later.base_offset()),
-            "base offsets increase"
-        );
-        debug_assert!(segments[0].base_offset() <= self.log_start, "a segment contains the log start offset");
-        debug_assert!(self.log_start <= self.end, "the log reaches its start offset");
-        debug_assert!(self.active().base_offset() <= self.end, "the log ends in the active segment");
-        debug_assert!(self.log_start <= self.high_watermark, "deleted records are committed");
-        debug_assert!(self.cleaned_offset <= Some(self.end), "only existing records count as compacted");
-        debug_assert!(self.snapshots.newest() <= Some(self.end), "no snapshot is beyond the log end");
-        debug_assert!(
+        debug_invariant!(self.segments[0].base_offset() <= self.log_start, "a segment contains the log start offset");
+        debug_invariant!(self.log_start <= self.end, "the log reaches its start offset");
+        debug_invariant!(self.active().base_offset() <= self.end, "the log ends in the active segment");
+        debug_invariant!(self.log_start <= self.high_watermark, "deleted records are committed");
+        debug_invariant!(self.cleaned_offset <= Some(self.end), "only existing records count as compacted");
+        debug_invariant!(self.snapshots.newest() <= Some(self.end), "no snapshot is beyond the log end");
+        debug_invariant!(
             self.epochs.entries().iter().all(|(_, start)| *start <= self.end),
             "no leader epoch starts beyond the log end"
         );
