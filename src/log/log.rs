@@ -573,20 +573,24 @@ impl Log {
         self.node().absent_partitions()
     }
 
-    /// Increases a topic's partition count to `total`.
+    /// Increases a topic's partition count to `total`. Does nothing if the topic already has at least that many, so a
+    /// service can call this at every start, and on every node. Kafka's `CreatePartitions` fails in that case.
     ///
     /// This changes the mapping from keys to partitions. Existing records are not moved, so old and new records with
     /// the same key may be in different partitions, with no ordering between them.
     ///
     /// # Errors
     ///
-    /// Returns [`Error::UnknownTopic`] if the topic does not exist, or [`Error::InvalidPartitions`] if it
-    /// already has at least `total` partitions. See [`Log::create_topic`] for the other errors.
+    /// Returns [`Error::UnknownTopic`] if the topic does not exist. See [`Log::create_topic`] for the other errors.
     pub fn add_partitions(&self, name: &str, total: u32) -> Result<PartitionsAdded> {
         let command = Command::AddPartitions { name: name.to_owned(), total, assignments: Vec::new() };
-        match self.node().admin().execute(name, command)? {
-            Reply::PartitionsAdded { previous_count } => Ok(PartitionsAdded { previous_count, new_count: total }),
-            _ => Err(Reply::UNEXPECTED),
+        match self.node().admin().execute(name, command) {
+            Ok(Reply::PartitionsAdded { previous_count }) => Ok(PartitionsAdded { previous_count, new_count: total }),
+            Ok(_) => Err(Reply::UNEXPECTED),
+            Err(Error::InvalidPartitions { partitions, .. }) if partitions >= total => {
+                Ok(PartitionsAdded { previous_count: partitions, new_count: partitions })
+            }
+            Err(error) => Err(error),
         }
     }
 

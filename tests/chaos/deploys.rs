@@ -213,10 +213,8 @@ fn run_if_child() {
     let peers = SERVERS.map(|peer| (NodeId(peer), address(peer)));
     let transport = TcpTransport::builder(NodeId(node)).peers(peers).bind(address(node)).unwrap();
     let log = open_node(NodeId(node), transport).unwrap();
-    if partitions > OLD.partitions {
-        add_partitions_once(&log, partitions).unwrap();
-    }
-    log.ensure_topic("orders", TopicConfig::new().partitions(partitions)).unwrap();
+    log.ensure_topic("orders", TopicConfig::new().partitions(OLD.partitions)).unwrap();
+    log.add_partitions("orders", partitions).unwrap();
 
     spawn_client(&log, &recorder, move |log, recorder| produce(log, recorder, process));
     spawn_client(&log, &recorder, consume);
@@ -227,13 +225,6 @@ fn run_if_child() {
         // The last node of the cluster cannot deliver its records.
         Ok(()) | Err(Error::FlushIncomplete { .. }) => process::exit(0),
         Err(error) => panic!("{error}"),
-    }
-}
-
-fn add_partitions_once(log: &Log, total: u32) -> Result<()> {
-    match log.add_partitions("orders", total) {
-        Ok(_) | Err(Error::InvalidPartitions { .. }) => Ok(()),
-        Err(error) => Err(error),
     }
 }
 

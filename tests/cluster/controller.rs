@@ -258,7 +258,7 @@ fn topics_are_administered_from_any_node() {
         assert_eq!((existing.created, existing.differences.len()), (false, 1));
 
         assert_eq!(two.add_partitions("t", 3).unwrap().previous_count, 1);
-        assert!(matches!(one.add_partitions("t", 3), Err(Error::InvalidPartitions { .. })));
+        assert_eq!(one.add_partitions("t", 3).unwrap().previous_count, 3);
         let changed = one.describe_topic("t").unwrap().config.segment_bytes(1 << 24);
         three.set_topic_config("t", changed.clone()).unwrap();
         assert_eq!(three.describe_topic("t").unwrap().config, changed);

@@ -112,15 +112,17 @@ impl World {
         let result = self.log().add_partitions(name, total);
         self.trace.log(format_args!("grows {name} to {total} partitions: {result:?}"));
         match result {
+            Ok(added) if added.previous_count == added.new_count => {
+                let is_valid = added.new_count == current.get_partitions() || self.errors_allowed;
+                assert!(is_valid && added.new_count >= total, "unexpected result {added:?} for {current:?}");
+                return;
+            }
             Ok(added) => {
                 // After a fault, `previous_count` can differ from the described count, because an earlier failed
                 // attempt may have added partitions.
                 let is_valid = added.previous_count == current.get_partitions() || self.errors_allowed;
                 assert!(is_valid && added.new_count == total, "unexpected result {added:?} for {current:?}");
                 self.trace.count("partitions added");
-            }
-            Err(Error::InvalidPartitions { .. }) if total == current.get_partitions() || self.errors_allowed => {
-                return;
             }
             // This error is also possible for an existing topic, if a fault has kept its partitions from opening.
             Err(Error::UnknownTopic { .. })

@@ -53,7 +53,7 @@ pub struct EnsureTopicResult {
 pub struct PartitionsAdded {
     /// The partition count before the call.
     pub previous_count: u32,
-    /// The partition count after the call.
+    /// The partition count after the call. It equals `previous_count` if the topic had enough partitions.
     pub new_count: u32,
 }
 

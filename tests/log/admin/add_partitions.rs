@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use taffrail::consumer::ConsumerRecords;
-use taffrail::{Error, Log, Reader, Record, TopicConfig};
+use taffrail::{Log, Reader, Record, TopicConfig};
 
 use crate::support::{WATCHDOG, wait_until};
 
@@ -111,11 +111,8 @@ fn partitions_can_be_added_under_load() {
     });
     assert_eq!(received[0], received[1], "both readers must receive the same records");
     check(&sent, &received[0]);
-    let error = log.add_partitions("orders", FINAL_PARTITIONS).unwrap_err();
-    assert!(
-        matches!(error, Error::InvalidPartitions { partitions: FINAL_PARTITIONS, requested: FINAL_PARTITIONS, .. }),
-        "{error}"
-    );
+    let added = log.add_partitions("orders", FINAL_PARTITIONS).unwrap();
+    assert_eq!((added.previous_count, added.new_count), (FINAL_PARTITIONS, FINAL_PARTITIONS));
     log.close().unwrap();
     let log = Log::open(temp_dir.path()).unwrap();
     assert_eq!(log.describe_topic("orders").unwrap().partitions.len(), FINAL_PARTITIONS as usize);

@@ -123,12 +123,14 @@ fn concurrent_add_partitions_calls_are_serialized() {
                 let log = log.clone();
                 let name = name.clone();
                 scope.spawn(move || {
-                    log.add_partitions(&name, total).ok().map(|added| (added.previous_count, added.new_count))
+                    let added = log.add_partitions(&name, total).unwrap();
+                    (added.previous_count, added.new_count)
                 })
             };
             let threads: Vec<_> = (2..6).map(add).collect();
-            threads.into_iter().filter_map(|thread| thread.join().unwrap()).collect()
+            threads.into_iter().map(|thread| thread.join().unwrap()).collect()
         });
+        steps.retain(|(previous_count, new_count)| previous_count < new_count);
         steps.sort_unstable();
         assert_eq!(steps.first().map(|step| step.0), Some(1));
         assert!(steps.windows(2).all(|pair| pair[0].1 == pair[1].0), "{steps:?}");

@@ -136,14 +136,8 @@ fn rejects_invalid_partition_counts(mode: Mode) {
         assert!(matches!(&error, Error::InvalidConfig { setting: "partitions", .. }), "{error}");
     }
     for total in [0, 1, 2, 3] {
-        let error = assert_rejected(&fixture, |log| log.add_partitions("orders", total));
-        assert!(
-            matches!(
-                error,
-                Error::InvalidPartitions { partitions: 3, requested, .. } if requested == total
-            ),
-            "{error}"
-        );
+        let added = fixture.log.add_partitions("orders", total).unwrap();
+        assert_eq!((added.previous_count, added.new_count), (3, 3));
     }
     let error = assert_rejected(&fixture, |log| log.add_partitions("orders", 100_001));
     assert!(matches!(&error, Error::InvalidConfig { setting: "partitions", .. }), "{error}");
