@@ -335,6 +335,7 @@ impl Producer {
     /// ```
     ///
     /// Until its first send, a clone also reports the failures that the original has yet to report for its records.
+    /// Only the original's own flush clears those.
     ///
     /// # Errors
     ///
