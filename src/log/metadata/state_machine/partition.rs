@@ -26,10 +26,9 @@
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
-use super::validation::validate_partition;
 use crate::protocol::stored_struct;
 use crate::types::{LeaderEpoch, NodeId, PartitionState};
-use crate::util::collections::SortedMap;
+use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::invariant::debug_invariant;
 use crate::util::mutants;
 
@@ -543,4 +542,51 @@ impl<'a> PartitionChange<'a> {
     fn is_available(&self, node: NodeId) -> bool {
         self.active_nodes.binary_search(&node).is_ok() && !self.next.offline_replicas.contains(&node)
     }
+}
+
+/// Checks that the lists of replicas agree with each other and with the leader.
+pub(super) fn validate_partition(partition: &PartitionImage) -> Result<(), &'static str> {
+    let PartitionImage { state, last_known_leader, untrusted_replicas, .. } = partition;
+    let replicas = &state.replicas;
+    if !is_distinct_subset(replicas, replicas) {
+        return Err("a replica is listed twice");
+    }
+    let candidates = [state.isr.as_slice(), &state.eligible_leaders, untrusted_replicas].concat();
+    if !is_distinct_subset(&candidates, replicas) {
+        return Err("the in-sync, eligible and untrusted replicas must be disjoint subsets of the replicas");
+    }
+    if !is_distinct_subset(&[state.isr.as_slice(), &partition.offline_replicas].concat(), replicas) {
+        return Err("an offline replica must be a replica outside the ISR");
+    }
+    if !is_distinct_subset(&partition.suspect_replicas, untrusted_replicas) {
+        return Err("a suspect replica must be untrusted");
+    }
+    let has_valid_leader = match state.leader {
+        Some(leader) => leader == *last_known_leader && state.isr.contains(&leader),
+        None => state.isr.is_empty() && replicas.contains(last_known_leader),
+    };
+    if !has_valid_leader {
+        return Err("the leader or the last known leader is invalid");
+    }
+    let Some(reassignment) = &partition.reassignment else { return Ok(()) };
+    validate_reassignment(reassignment, replicas)
+}
+
+fn validate_reassignment(reassignment: &Reassignment, replicas: &[NodeId]) -> Result<(), &'static str> {
+    let Reassignment { target, added, .. } = reassignment;
+    if target.is_empty() || !is_distinct_subset(target, replicas) {
+        return Err("the target of a reassignment must be a non-empty subset of the replicas");
+    }
+    let original_count = replicas.len().saturating_sub(added.len());
+    let after_originals = replicas.iter().skip(original_count);
+    if original_count == 0 || !added.keys().eq(after_originals) {
+        return Err("the added replicas must follow the original ones");
+    }
+    Ok(())
+}
+
+/// Returns `true` if `nodes` lists only members of `superset`, and none of them twice.
+fn is_distinct_subset(nodes: &[NodeId], superset: &[NodeId]) -> bool {
+    let distinct: SortedSet<_> = nodes.iter().copied().collect();
+    distinct.len() == nodes.len() && distinct.is_subset(&superset.iter().copied().collect())
 }
