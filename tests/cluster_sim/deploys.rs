@@ -137,6 +137,8 @@ struct Service {
     deadline: MonotonicTime,
     /// The time until which a process that may still be running could read each partition.
     leases: BTreeMap<u32, MonotonicTime>,
+    /// The number of consumers that have been opened.
+    starts: u32,
 }
 
 impl Service {
@@ -154,6 +156,7 @@ impl Service {
             last_read: [now; PARTITIONS as usize],
             deadline: now.after(AFTER_READY),
             leases: BTreeMap::new(),
+            starts: 0,
         };
         for node in NODES {
             service.open_consumer(node);
@@ -240,7 +243,14 @@ impl Service {
     }
 
     fn open_consumer(&mut self, node: u32) {
-        let builder = self.cluster.log(node).consumer(GROUP).subscribe([TOPIC]).auto_commit(Duration::from_secs(5));
+        let builder = self.cluster.log(node).consumer(GROUP).auto_commit(Duration::from_secs(5));
+        // Each version of the service names its topics differently.
+        let builder = match self.starts % 3 {
+            0 => builder.subscribe([TOPIC]),
+            1 => builder.subscribe([TOPIC, "refunds"]),
+            _ => builder.subscribe_pattern("order.*"),
+        };
+        self.starts += 1;
         self.consumers.insert(node, builder.rebalance_listener(NoLoss).open().unwrap());
     }
 

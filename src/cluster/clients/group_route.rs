@@ -173,7 +173,7 @@ impl ClusterRoute {
             reachability::find_silent_leader(&self.router, topics, subscription, leaders_deadline).await;
         let Some(leader) = silent_leader else { return Ok(()) };
 
-        // If nobody else reads these topics, it is better to read some of their partitions than none.
+        // If nobody else reads any of these topics, it is better to read some of their partitions than none.
         let describe = Command::Describe { group: join.group.clone() };
         let members = match self.send_with_retries(topic, &describe.into(), deadline).await {
             Ok(reply) => reply.into_description()?.members,
@@ -181,7 +181,7 @@ impl ClusterRoute {
             Err(error) => return Err(error),
         };
         let mut others = members.iter().filter_map(|member| member.details.as_ref());
-        if !others.any(|other| other.subscription.includes(subscription)) {
+        if !others.any(|other| other.subscription.may_overlap(subscription)) {
             return Ok(());
         }
         let condition = format!(

@@ -109,9 +109,10 @@ pub(crate) struct Subscription {
 }
 
 impl Subscription {
-    /// Returns whether this subscription has all topic names of `other`, and its pattern.
-    pub(crate) fn includes(&self, other: &Self) -> bool {
-        other.topics.is_subset(&self.topics) && (other.pattern.is_none() || other.pattern == self.pattern)
+    /// Returns whether the two subscriptions can have a topic in common. A pattern counts as matching every topic.
+    pub(crate) fn may_overlap(&self, other: &Self) -> bool {
+        let has_pattern = self.pattern.is_some() || other.pattern.is_some();
+        has_pattern || self.topics.iter().any(|topic| other.topics.contains(topic))
     }
 }
 
