@@ -83,6 +83,20 @@ fn partitions_of_a_lost_node_move_even_if_it_was_the_coordinator() {
     service.lose(service.coordinator());
 }
 
+#[test]
+fn partitions_of_a_lost_consumer_move_while_the_coordinator_keeps_changing() {
+    let mut service = Service::start(9);
+    service.deadline = service.cluster.now().after(AFTER_CRASH);
+    service.stop(1, Stop::Copy);
+    service.start_node(1);
+    for _ in 0..6 {
+        service.run_for(Duration::from_secs(4));
+        let coordinator = service.coordinator();
+        service.stop(coordinator, Stop::Close);
+        service.start_node(coordinator);
+    }
+}
+
 #[cfg(feature = "raft")]
 #[test]
 fn election_of_the_controller_causes_no_rebalance() {

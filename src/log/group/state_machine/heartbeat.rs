@@ -172,11 +172,29 @@ fn handle_duplicate_join(
     if !is_first_epoch || !report.owned.is_empty() {
         return Err(fenced_epoch_error(group, member_id, Epoch(0)));
     }
+    let mut events = Vec::new();
     if !state.transient.is_stale_report(group, member_id, report) {
         state.transient.renew_session(group, member_id, report, session_timeout);
+        events.extend(extend_stored_session(group, member_id, member, session_timeout));
     }
     let reply = build_response(&state.transient, group, member_id, member.current.as_ref(), report);
-    Ok((Vec::new(), reply))
+    Ok((events, reply))
+}
+
+/// Returns the event that raises the stored session timeout to `session_timeout`, if it is shorter. A heartbeat that
+/// renews a session without storing the member's details needs this, so that the next coordinator honours the lease.
+fn extend_stored_session(
+    group: &str,
+    member_id: &str,
+    member: &ConsumerGroupMember,
+    session_timeout: Duration,
+) -> Option<Event> {
+    let stored = member.details.as_deref()?;
+    if stored.session_timeout? >= session_timeout {
+        return None;
+    }
+    let details = Some(Arc::new(MemberDetails { session_timeout: Some(session_timeout), ..stored.clone() }));
+    Some(Event::MemberMetadata { group: group.to_owned(), member_id: member_id.to_owned(), details })
 }
 
 /// Transfers the target assignment of the static member `previous_id` to `member_id`. If the previous member has left
@@ -266,7 +284,9 @@ fn keep_alive(
 
     let update = if sent_epoch == SentEpoch::Previous {
         // Skip the reconciliation, so that the member cannot fall two epochs behind.
-        MemberUpdate::unchanged(member)
+        let mut update = MemberUpdate::unchanged(member);
+        update.events.extend(extend_stored_session(&group, &member_id, member, session_timeout));
+        update
     } else if !details_changed && consumer_group.is_target_current() {
         // Only this member's current assignment can change, so avoid staging, which copies the group.
         match consumer_group.next_assignment(&member_id, owned) {

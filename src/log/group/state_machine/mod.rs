@@ -34,8 +34,10 @@
 //! reading by the time it is removed. A disconnected member resumes reading after a successful heartbeat, which shows
 //! that its partitions were not reassigned.
 //!
-//! A member's record has its session timeout, so a new coordinator waits no longer than the old one would have. In a
-//! cluster, the record also names the member's [`process`]. If that process is proven to have ended, nobody waits.
+//! A member's record has a session timeout, which is never shorter than the rest of its lease. A new coordinator waits
+//! for that long. In a cluster, the coordinator lowers the stored timeout while the member is silent, and raises it
+//! again before it answers a heartbeat. There, the record also names the member's [`process`]. If that process is
+//! proven to have ended, nobody waits.
 //!
 //! # Time
 //!

@@ -433,7 +433,7 @@ impl GroupCoordinatorShard {
         self.groups == other.groups
     }
 
-    /// Starts a new incarnation after replay, giving every member a fresh session.
+    /// Starts a new incarnation after replay, giving every member the session that its record allows.
     pub(super) fn start_sessions(&mut self, now: ClockReading) {
         let transient = &mut self.transient;
         transient.clock = SteppedClock::new(now.monotonic);
@@ -453,7 +453,7 @@ impl GroupCoordinatorShard {
         self.start_unconfirmed_sessions();
     }
 
-    /// Gives a full session to each member that has sent no heartbeat since the coordinator was loaded.
+    /// Starts the stored session of each member that has sent no heartbeat since the coordinator was loaded.
     fn start_unconfirmed_sessions(&mut self) {
         let transient = &mut self.transient;
         let elapsed = transient.clock.elapsed();

@@ -1,6 +1,7 @@
 //! The group coordinator's background work.
 //!
-//! - A *tick* runs periodically, and removes the members that have missed a deadline.
+//! - A *tick* runs periodically. It removes the members that have missed a deadline, and stores how much of their
+//!   sessions the silent members have left.
 //! - A *sweep* follows a change of the topic metadata. It deletes the offsets of deleted topics, and starts a rebalance
 //!   in the groups whose subscribed partitions have changed.
 //!
@@ -13,13 +14,15 @@ use std::time::Duration;
 use super::classic::ClassicRequest;
 use super::commits::offset_tombstone;
 use super::consumer_group::ConsumerGroup;
+use super::member_size::member_bytes;
 use super::partition_set::PartitionSet;
 use super::staged_group::StagedGroup;
 use super::state::{GroupCoordinatorShard, GroupEntry, TopicIds};
 use super::topics::{TopicResolver, TopicsSnapshot};
-use super::{Action, Command, Event, HeartbeatIntent, MAX_RECORDS_PER_COMMAND, classic_commands};
+use super::{Action, Command, Event, HeartbeatIntent, MAX_RECORDS_PER_COMMAND, MemberDetails, classic_commands};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::ids::PartitionId;
+use crate::protocol::round_down_to_millis;
 use crate::types::{Timestamp, TopicPartition};
 use crate::util::collections::SortedSet;
 
@@ -28,6 +31,13 @@ const MIN_TICK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The number of records that removing a member writes.
 const TOMBSTONES_PER_MEMBER: usize = 3;
+
+/// How often the rest of a silent member's session is stored. A running member of a cluster sends two heartbeats in
+/// that time.
+const SILENCE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Once a tick has this many bytes of silent members' records, the other members wait for the next tick.
+const MAX_SILENCE_BYTES: usize = 256 << 10;
 
 /// Installs new topic metadata and starts a sweep.
 pub(super) fn update_topics(
@@ -80,13 +90,16 @@ pub(super) fn delete_topic_offsets(state: &mut GroupCoordinatorShard, now: Clock
     sweep(state, now.wall)
 }
 
-/// Removes expired members. If there are none, continues an unfinished sweep.
+/// Removes expired members. If there are none, continues an unfinished sweep, or else shortens the stored sessions.
 pub(super) fn tick(state: &mut GroupCoordinatorShard, now: ClockReading) -> Vec<Event> {
     let mut events = remove_expired_members(state, now.wall);
     // The sweep must see the groups without the removed members. The removals are not applied yet, so if there are any,
     // the sweep waits for the next tick.
     if state.transient.needs_sweep && events.is_empty() {
         events = sweep(state, now.wall);
+    }
+    if events.is_empty() {
+        events = shorten_stored_sessions(state);
     }
     let remaining = MAX_RECORDS_PER_COMMAND.saturating_sub(events.len());
     events.extend(classic_commands::tick(state, now.wall, remaining));
@@ -137,6 +150,36 @@ fn remove_expired_members(state: &mut GroupCoordinatorShard, timestamp: Timestam
     }
     for (group, member_id) in removed {
         state.transient.record_departure(&group, &member_id);
+    }
+    events
+}
+
+/// Returns the events that replace the stored session timeout of each silent member of a cluster with the time that it
+/// has left. Otherwise, every new coordinator would give a dead member a full session, and a rolling restart changes
+/// the coordinator several times.
+fn shorten_stored_sessions(state: &GroupCoordinatorShard) -> Vec<Event> {
+    let elapsed = state.transient.clock.elapsed();
+    let mut events = Vec::new();
+    let mut bytes = 0;
+    for (group, group_timers) in &state.transient.timers {
+        let Some(entry) = state.group(group) else { continue };
+        for (member_id, timers) in group_timers {
+            let Some(member) = entry.consumer_group.member(member_id) else { continue };
+            let Some(details) = member.details.as_deref().filter(|details| details.process.is_some()) else { continue };
+            let remaining = timers.session_deadline.saturating_sub(elapsed);
+            let is_outdated = details.session_timeout.is_some_and(|stored| remaining + SILENCE_INTERVAL <= stored);
+            // A new record would give a replaced member its instance id back.
+            if !is_outdated || entry.consumer_group.is_replaced(member_id) {
+                continue;
+            }
+            bytes += member_bytes(group, member_id, details);
+            let rounded_up = round_down_to_millis(remaining) + Duration::from_millis(1);
+            let details = Some(Arc::new(MemberDetails { session_timeout: Some(rounded_up), ..details.clone() }));
+            events.push(Event::MemberMetadata { group: group.clone(), member_id: member_id.clone(), details });
+            if events.len() == MAX_RECORDS_PER_COMMAND || bytes >= MAX_SILENCE_BYTES {
+                return events;
+            }
+        }
     }
     events
 }

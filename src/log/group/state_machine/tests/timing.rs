@@ -1,6 +1,8 @@
 //! Tests session timeouts, rebalance timeouts and process suspension.
 
 use super::*;
+use crate::ids::NodeEpoch;
+use crate::types::NodeId;
 use crate::util::random::Random;
 
 const ORDERS: &[(&str, u32)] = &[("orders", 4)];
@@ -41,6 +43,69 @@ fn removes_member_after_session_timeout() {
     assert_eq!(members(&mut harness), ["a"]);
     harness.run_for(2 * SECOND);
     assert_eq!(members(&mut harness), Vec::<String>::new());
+}
+
+/// Returns the details of a member that runs on a node of a cluster, with a session of 10 s.
+fn details_in_cluster() -> MemberDetails {
+    let process = NodeProcess { node: NodeId(1), epoch: NodeEpoch(1), lock_id: None };
+    MemberDetails { session_timeout: Some(10 * SECOND), process: Some(process), ..details(&["orders"]) }
+}
+
+#[test]
+fn new_coordinators_continue_the_session_of_a_silent_member() {
+    let mut harness = Harness::new(ORDERS);
+    TestMember::join(&mut harness, "a", details_in_cluster());
+    for _ in 0..3 {
+        harness.run_for(3 * SECOND);
+        harness.restart();
+        assert!(harness.member("a").is_some());
+    }
+    harness.run_for(5 * SECOND);
+    assert!(harness.member("a").is_none());
+}
+
+/// Covers a current epoch, a lost response and a repeated join, each before or after a change of the coordinator.
+#[test]
+fn new_coordinator_honours_the_lease_of_a_member_that_was_silent() {
+    for seed in 0..30 {
+        let mut random = Random::seeded(seed);
+        let mut harness = Harness::new(ORDERS);
+        let mut a = TestMember::join(&mut harness, "a", details_in_cluster());
+        let mut intent = HeartbeatIntent::Join;
+        if seed % 3 > 0 {
+            intent = HeartbeatIntent::KeepAlive(a.epoch);
+        }
+        if seed % 3 == 2 {
+            harness.set_topics(&[("orders", 5)]);
+            a.heartbeat(&mut harness).unwrap();
+            assert_ne!(intent, HeartbeatIntent::KeepAlive(a.epoch));
+        }
+        harness.run_for(7 * SECOND);
+        if random.below(2) == 0 {
+            harness.restart();
+        }
+        a.send(&mut harness, intent).unwrap();
+        for _ in 0..9 {
+            if random.below(3) == 0 {
+                harness.restart();
+            }
+            harness.run_for(SECOND);
+            assert!(harness.member("a").is_some(), "seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn heartbeats_of_a_running_member_write_nothing() {
+    let mut harness = Harness::new(ORDERS);
+    let mut a = TestMember::join(&mut harness, "a", details_in_cluster());
+    a.reconcile(&mut harness);
+    let records = harness.log.len();
+    for _ in 0..20 {
+        harness.run_for(SECOND);
+        a.heartbeat(&mut harness).unwrap();
+    }
+    assert_eq!(harness.log.len(), records);
 }
 
 #[test]
