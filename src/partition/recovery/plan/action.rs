@@ -2,18 +2,20 @@
 //!
 //! # Crash safety
 //!
-//! A crash can follow any action. The next recovery must then reach the same log, and report the same losses. Four rules
-//! of order ensure that:
+//! A crash can follow any action. The next recovery must then reach the same records, and report at least the same
+//! losses. Four rules of order ensure that:
 //!
 //! 1. **Evidence comes before what would hide it.** A new segment hides a lost end, and so do an updated checkpoint, an
 //!    updated inventory and the removal of a journal stamp. The findings are therefore saved before each of these. A
 //!    placeholder hides nothing, because the inventory still lists the size that its segment should have.
-//! 2. **A cut proceeds from the end.** The later segments leave the log before the torn one is cut, and a tail is copied
-//!    before it is cut. An interrupted cut therefore leaves the damage that caused it, and the next recovery continues.
-//! 3. **Deletions wait for proof.** The segments below the log start offset are deleted only after the log has been seen
-//!    to reach that offset.
-//! 4. **Data is durable before anything vouches for it.** The segments are rewritten and synced before a pending segment
-//!    joins them, before the marker of a failed sync is removed, and before the recovery point or the inventory advances.
+//! 2. **A cut proceeds from the end.** The later segments leave the log before the torn one is cut, and a tail is
+//!    copied before it is cut. An interrupted cut therefore leaves the damage that caused it, and the next recovery
+//!    continues.
+//! 3. **Deletions wait for proof.** The segments below the log start offset are deleted only after the log has been
+//!    seen to reach that offset.
+//! 4. **Data is durable before anything vouches for it.** The segments are rewritten and synced before a pending
+//!    segment joins them, before the marker of a failed sync is removed, and before the recovery point or the inventory
+//!    advances.
 //!
 //! The clean-shutdown file is removed before recovery begins, so an interrupted recovery always counts as a crash.
 
@@ -82,8 +84,8 @@ pub(crate) enum EndAction {
     },
     /// Deletes the segments with these base offsets, which lie below the log start offset.
     DeleteObsolete(Vec<Offset>),
-    /// Sets all segments aside as `.kept` files, including these obsolete ones, and starts an empty log at the log start
-    /// offset.
+    /// Sets all segments aside as `.kept` files, including these obsolete ones, and starts an empty log at the log
+    /// start offset.
     RestartLog {
         obsolete: Vec<Offset>,
     },
@@ -93,8 +95,8 @@ pub(crate) enum EndAction {
     RetractInventory,
     /// Removes the producer snapshots beyond the log end, which would not match future appends.
     RemoveLaterSnapshots,
-    /// Rewrites and syncs the records above the recovery point, except those below `synced_end`. Then removes the marker
-    /// of a failed sync, and moves the recovery point to the log end.
+    /// Rewrites and syncs the records above the recovery point, except those below `synced_end`. Then removes the
+    /// marker of a failed sync, and moves the recovery point to the log end.
     SyncLog {
         synced_end: Offset,
     },

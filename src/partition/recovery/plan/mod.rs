@@ -1,11 +1,21 @@
 //! Decides what recovery does. This module does no I/O.
 //!
-//! Recovery asks three questions, and each needs the answer to the one before. The table lists every case, and `tests`
-//! has one test for each row. `action` explains the actions and their order.
+//! Recovery asks three questions, and each needs the answer to the one before. The tables list every case, and `tests`
+//! has one test for each row. `action` explains the actions and their order. Every row that matches applies, unless a
+//! table says otherwise.
 //!
-//! [`ExpectedLog`] supplies the *expected end*: the offset that the log is known to have reached. Damage below it is
-//! corruption. Above it, a reboot or a failed sync explains any damage, but a killed process explains only a partly
-//! written last batch. A log *needs a sync* unless it is new, or was closed cleanly and has not changed since.
+//! The tables use these terms:
+//!
+//! - The *inventory* is the file that lists the segments, their sizes and the synced offset. The *flags* say whether
+//!   the log has ever had offset gaps, producers or transactions. The *journal* is the node's shared file in which one
+//!   sync makes the writes of many partitions durable.
+//! - The *expected end* is the offset that the log is known to have reached. [`ExpectedLog`] derives it from the
+//!   inventory and the checkpoints. Damage below it is corruption. From there on, a reboot or a failed sync explains
+//!   any damage. Otherwise, only a partly written last batch is harmless.
+//! - Offsets are *lost* if they are missing at the end of the log, and *corrupt* if they are missing or invalid before
+//!   it. Both are saved as *findings*, and their offsets are not reused.
+//! - A *pending* segment was started before its predecessor had been synced, and still has a temporary name.
+//! - A log *needs a sync* unless it is new, or is exactly as a clean shutdown left it.
 //!
 //! ## 1. Which segments make up the log? See [`Planner::plan_files`].
 //!
@@ -18,8 +28,8 @@
 //! | A corrupt checkpoint | Unknown offset | Reset it to the log start offset; report the file |
 //! | A stale segment was set aside | Remains of an older copy | Report the file |
 //! | A stale transaction index was removed | Remains of an older copy, or torn | Report it only after a clean shutdown |
-//! | A listed sealed segment has no file | Corruption | Create a placeholder; report its offsets as corrupt |
-//! | No segment, but records are expected | All records are lost | Save the loss; create an empty segment |
+//! | The inventory lists a sealed segment that has no file | Corruption | Create a placeholder; report its offsets as corrupt |
+//! | No segment or placeholder, but records are expected | All records are lost | Save the loss; create an empty segment |
 //! | The last batches have unknown epochs | Outdated leader epochs | Store the completed epochs |
 //! | A sealed segment is damaged, and the crash explains it | Torn segment | Set all later segments aside; it is now the last |
 //! | A segment starts where a closed log ended | Two copies are mixed | Keep it; report the file |
@@ -31,27 +41,28 @@
 //!
 //! | Evidence | Verdict | Action |
 //! |---|---|---|
-//! | Clean shutdown; the last segment ends as recorded | Unchanged | Scan nothing |
-//! | Clean shutdown; the last segment ends elsewhere | Changed since | Scan from the recovery point |
+//! | Clean shutdown; the last file ends with a batch, at the expected end | Unchanged | Scan nothing |
+//! | Clean shutdown; the last file ends in any other way | Changed since | Scan from the recovery point |
 //! | No clean shutdown | Possibly torn | Scan from the recovery point |
 //! | A corrupt range is readable again | Derived state is provisional | Scan from its segment |
 //! | No valid leader epochs | They must be rebuilt | Scan the whole log |
 //!
-//! See [`Planner::plan_tail`], for invalid bytes at the end of the last segment, and [`Planner::plan_pending`].
+//! See [`Planner::plan_tail`], for invalid bytes at the end of the last segment, and [`Planner::plan_pending`]. Here,
+//! only the most specific row applies. A tail that is set aside is reported as the truncated tail.
 //!
 //! | Evidence | Verdict | Action |
 //! |---|---|---|
 //! | A message in Kafka's old formats | Unsupported | Fail |
 //! | Only zeros | Preallocated space | Trim it |
 //! | Below the expected end | Corruption | Keep the bytes; their offsets are lost |
-//! | The same, after a crash, and batches seem to follow | They may be acknowledged | Their offsets are lost too, except on a replica |
+//! | Below the expected end, after a crash, and batches seem to follow | They may be acknowledged | Their offsets are lost too, except on a replica |
 //! | Below the expected end of the metadata log | Corruption | Fail |
 //! | Unreadable | Corruption | Keep the bytes; after a crash, one offset per byte is lost |
-//! | Above the expected end; a partly written batch | Torn write | Set it aside, and cut |
-//! | Above the expected end, after a reboot or failed sync | Torn tail | Set it aside, and cut |
-//! | Above the expected end; a complete batch, after a kill | Corruption | Keep the bytes; one offset is lost |
-//! | The same on a replica | Possible loss | Set it aside, and cut; the controller is told |
-//! | The same, below the log start offset, if writes wait for syncs | Deleted record | Set it aside, and cut |
+//! | From the expected end on; a partly written batch | Torn write | Set it aside, and cut |
+//! | From the expected end on; after a reboot or failed sync | Torn tail | Set it aside, and cut |
+//! | From the expected end on; other damage, without a reboot | Corruption | Keep the bytes; one offset is lost |
+//! | Such other damage on a replica | Possible loss | Set it aside, and cut; the controller is told |
+//! | Such other damage below the log start offset, if writes wait for syncs | Deleted record | Set it aside, and cut |
 //! | A pending segment starts at the log end | Interrupted roll | Sync the log; add the segment, and scan it |
 //! | Any other pending segment | Never synced | Delete it |
 //!
@@ -69,12 +80,12 @@
 //! | The log ends below its start offset | Lost records, or a wrong checkpoint | Set all segments aside; restart empty |
 //! | The inventory may list data that is gone | Outdated inventory | Retract it |
 //! | The log needs a sync | Unsynced records | Rewrite and sync those above the synced offset |
-//! | The same, after a failed sync or an incomplete replay | The synced offset is doubtful | Rewrite from the recovery point |
+//! | It needs one after a failed sync or an incomplete replay | The synced offset is doubtful | Rewrite from the recovery point |
 //! | A sync has failed, but the log is unchanged | Nothing to rewrite | Remove the marker |
 //! | The cleaner checkpoint is beyond the log end | Outdated | Reset it to the log start offset |
 //! | A manual high watermark is beyond the log end | Outdated | Lower it to the log end |
 //! | There has never been a leader epoch | New partition | Start epoch 0, except on a replica |
-//! | The log needs a sync, and the high watermark is automatic | Offsets may be reused | Start a new leader epoch |
+//! | The log needs a sync, and the high watermark is automatic | The log may differ from what readers saw | Start a new leader epoch |
 //! | No epoch starts within the log | Trimmed epochs | Continue the highest epoch |
 
 pub(super) mod action;
