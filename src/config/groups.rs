@@ -58,8 +58,8 @@ impl GroupConfig {
 
     /// Sets the interval between heartbeats (Kafka: `group.consumer.heartbeat.interval.ms`). Default: 5 s.
     ///
-    /// A member sends at least three heartbeats per session timeout. In a cluster, a [`Consumer`](crate::Consumer) sends
-    /// at least one per second. Members in the coordinator's process are notified of group changes immediately.
+    /// A member sends at least three heartbeats per session timeout. In a cluster, a [`Consumer`](crate::Consumer)
+    /// sends at least one per second. Members in the coordinator's process are notified of group changes immediately.
     #[doc(alias = "group.consumer.heartbeat.interval.ms")]
     pub const fn heartbeat_interval(mut self, interval: Duration) -> Self {
         self.heartbeat_interval = interval;

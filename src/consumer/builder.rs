@@ -162,8 +162,8 @@ impl ConsumerBuilder {
     ///
     /// Default: 10 seconds in a cluster, or three times the
     /// [cluster's session timeout](crate::ClusterConfig::session_timeout()) if that is longer. In a standalone log, the
-    /// default is the maximum, which is [`GroupConfig::session_timeout`](crate::config::GroupConfig::session_timeout()).
-    /// Kafka: `session.timeout.ms`.
+    /// default is the maximum, which is
+    /// [`GroupConfig::session_timeout`](crate::config::GroupConfig::session_timeout()). Kafka: `session.timeout.ms`.
     #[doc(alias = "session.timeout.ms")]
     #[doc(alias = "group.consumer.session.timeout.ms")]
     pub fn session_timeout(mut self, timeout: Duration) -> Self {

@@ -7,9 +7,9 @@
 //! - *Replaying* only applies batches to the producer state. This covers the data between the newest producer snapshot
 //!   and the first of those segments. See [`ProducerReplay`].
 //!
-//! Both apply only valid batches, and add the others to the findings. A scan stores indexes, snapshots and leader epochs
-//! as it goes, because deferring them would need either a second read of the log or unbounded memory. They can all be
-//! derived again. A scan never removes a record: it describes the end of the log, and the planner judges it.
+//! Both apply only valid batches, and add the others to the findings. A scan stores indexes, snapshots and leader
+//! epochs as it goes, because deferring them would need either a second read of the log or unbounded memory. They can
+//! all be derived again. A scan never removes a record: it describes the end of the log, and the planner judges it.
 
 use std::mem;
 use std::sync::Arc;
@@ -146,8 +146,8 @@ impl LogPosition {
 }
 
 impl<'a> RecoveringLog<'a> {
-    /// Takes over the `segments` that the survey has opened, and the snapshots and saved tails in `contents`. All records
-    /// count as committed, and none as synced.
+    /// Takes over the `segments` that the survey has opened, and the snapshots and saved tails in `contents`. All
+    /// records count as committed, and none as synced.
     pub(super) fn new(
         opener: &SegmentOpener<'a>,
         config: &PartitionConfig,

@@ -1,7 +1,7 @@
 //! Describes a partition's directory as a plain value, from which the planner decides.
 //!
-//! The survey reads the metadata files and the last batch of the log. It scans a sealed segment only if a crash may have
-//! torn it. It writes nothing, although any read of a segment rebuilds an invalid index.
+//! The survey reads the metadata files and the last batch of the log. It scans a sealed segment only if a crash may
+//! have torn it. It writes nothing, although any read of a segment rebuilds an invalid index.
 
 use std::path::PathBuf;
 
@@ -103,7 +103,8 @@ impl Survey {
         let cause = RecoveryCause::of(opener, contents, was_closed);
         let checkpoints = dir.read_checkpoints()?;
         let (flags, requires_findings) = read_flags(dir)?;
-        // On a reopen, the findings in memory are the latest. The metadata log keeps none from one recovery to the next.
+        // On a reopen, the findings in memory are the latest. The metadata log keeps none from one recovery to the
+        // next.
         if cause != RecoveryCause::Reopen || dir.kind == PartitionKind::Metadata {
             dir.load_findings(requires_findings)?;
         }

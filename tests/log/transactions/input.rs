@@ -99,7 +99,8 @@ fn input_of_a_commit_with_an_unknown_outcome_takes_effect_once() {
         let builder = fixture.log.transactional_producer("t").transaction_timeout(Duration::from_secs(10));
         let mut producer = builder.open().unwrap();
         let mut transaction = consumer.begin_transaction(&mut producer).unwrap();
-        // Write the output, and store offsets with a second poll, so that only the decision needs the coordinator's disk.
+        // Write the output, and store offsets with a second poll, so that only the decision needs the coordinator's
+        // disk.
         for _ in 0..2 {
             for record in &fixture.poll(&mut transaction).unwrap() {
                 let output = format!("{}-{}", record.partition(), record.offset());

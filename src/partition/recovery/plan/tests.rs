@@ -1,7 +1,7 @@
 //! One test for each row of the planner's table, in the same order.
 //!
-//! Each test starts from a partition with the segments 0 and 100, which is synced up to offset 150, and changes only the
-//! evidence of its row.
+//! Each test starts from a partition with the segments 0 and 100, which is synced up to offset 150, and changes only
+//! the evidence of its row.
 
 use std::ops::Range;
 use std::path::PathBuf;
