@@ -47,7 +47,7 @@ impl Trace {
         let tiered = std::env::var("SIM_TIERED").map(|value| format!("SIM_TIERED={value} ")).unwrap_or_default();
         format!(
             "\n{}\n\nseed {seed} fails at step {}; reproduce with: {tiered}TEST_SEED={seed} TEST_SEED_COUNT=1 \
-                 cargo test --release --features slow-tests --test {}{}{}",
+                 cargo test --profile ci --features slow-tests --test {}{}{}",
             recent.join("\n"),
             self.step,
             env!("CARGO_CRATE_NAME"),
