@@ -10,12 +10,12 @@
 //!   the log has ever had offset gaps, producers or transactions. The *journal* is the node's shared file in which one
 //!   sync makes the writes of many partitions durable.
 //! - The *expected end* is the offset that the log is known to have reached. [`ExpectedLog`] derives it from the
-//!   inventory and the checkpoints. Damage below it is corruption. From there on, a reboot or a failed sync explains
-//!   any damage. Otherwise, only a partly written last batch is harmless.
+//!   inventory and the checkpoints. Damage below it is corruption. From that offset on, a reboot or a failed sync
+//!   explains any damage. If there was neither, only zeros and a partly written last batch are harmless there.
 //! - Offsets are *lost* if they are missing at the end of the log, and *corrupt* if they are missing or invalid before
 //!   it. Both are saved as *findings*, and their offsets are not reused.
 //! - A *pending* segment was started before its predecessor had been synced, and still has a temporary name.
-//! - A log *needs a sync* unless it is new, or is exactly as a clean shutdown left it.
+//! - A log *needs a sync* unless it is new, or its end is as a clean shutdown left it.
 //!
 //! ## 1. Which segments make up the log? See [`Planner::plan_files`].
 //!
@@ -48,7 +48,8 @@
 //! | No valid leader epochs | They must be rebuilt | Scan the whole log |
 //!
 //! See [`Planner::plan_tail`], for invalid bytes at the end of the last segment, and [`Planner::plan_pending`]. Here,
-//! only the most specific row applies. A tail that is set aside is reported as the truncated tail.
+//! only the most specific row applies, and zeros are always trimmed. Only a tail that is set aside is reported as the
+//! truncated tail.
 //!
 //! | Evidence | Verdict | Action |
 //! |---|---|---|
