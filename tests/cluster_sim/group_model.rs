@@ -62,10 +62,19 @@ impl GroupPartition {
         }
     }
 
-    /// Adds a commit of what `member` has processed, and returns its index. Does nothing unless the member owns the
-    /// partition and has read from it.
+    /// Adds a commit of what `member` has processed, and returns its index. Adds none unless the member owns the
+    /// partition and has received records from it.
     pub(crate) fn begin_commit(&mut self, member: u64) -> Option<usize> {
-        let progress = self.progress.get(&member).filter(|_| self.owner == Some(member))?;
+        if self.owner != Some(member) {
+            return None;
+        }
+        let Some(progress) = self.progress.get(&member) else {
+            // The member has started at one of these commits, and may have passed a transaction marker since.
+            for commit in &mut self.commits[self.acknowledged_index_at_assignment.unwrap_or(0)..] {
+                *commit = Commit::Position(commit.offset());
+            }
+            return None;
+        };
         let commit = Commit::Position(progress.processed_position());
         if self.commits.last() != Some(&commit) {
             self.commits.push(commit);
