@@ -3,6 +3,7 @@
 //! Each of three nodes runs one consumer of a group. Node 0 never fails, and keeps writing to all partitions.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use taffrail::clock::MonotonicTime;
@@ -108,8 +109,9 @@ fn election_of_the_controller_causes_no_rebalance() {
 
 #[test]
 fn consumer_takes_no_partitions_that_it_cannot_read() {
-    let mut service = Service::start(7);
-    // The node cannot join at all if the peer is the controller or the coordinator, so try each pair.
+    // The node cannot join at all if the peer is the controller or the coordinator. So keep the controller on node 0,
+    // and try each pair.
+    let mut service = Service::with_voters(7, 0..=0);
     for node in NODES {
         for distance in [1, 2] {
             service.return_unheard(node, distance);
@@ -157,7 +159,10 @@ struct Service {
 
 impl Service {
     fn start(seed: u64) -> Self {
-        let voters = if cfg!(feature = "raft") { 1..=3 } else { 0..=0 };
+        Self::with_voters(seed, if cfg!(feature = "raft") { 1..=3 } else { 0..=0 })
+    }
+
+    fn with_voters(seed: u64, voters: RangeInclusive<u32>) -> Self {
         let builder = TestCluster::builder(3).seed(seed).voters(voters);
         let cluster = builder.config(|config| config.offsets_topic_partitions(1)).start();
         cluster.create_topic(TOPIC, TopicConfig::new().partitions(PARTITIONS));
@@ -261,8 +266,8 @@ impl Service {
         // Each version of the service names its topics differently.
         let builder = match self.starts % 3 {
             0 => builder.subscribe([TOPIC]),
-            1 => builder.subscribe([TOPIC, "refunds"]),
-            _ => builder.subscribe_pattern("order.*"),
+            1 => builder.subscribe([TOPIC, &format!("refunds-{}", self.starts)]),
+            _ => builder.subscribe_pattern(format!("order.*|refunds-{}", self.starts)),
         };
         self.starts += 1;
         self.consumers.insert(node, builder.rebalance_listener(NoLoss).open().unwrap());
