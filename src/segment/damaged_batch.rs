@@ -146,12 +146,26 @@ impl DamagedBatch {
         if zero_bits < u32::BITS.into() {
             return Ok(difference >> zero_bits == 0);
         }
-        // Four bytes can explain any checksum. But preallocated space hardly ever ends exactly with a batch, so in that
-        // case a flipped bit is the better explanation, if there is one.
-        if zeros.end < cursor.end() {
-            return Ok(true);
+        // Four bytes can explain any checksum, so a flipped bit is the better explanation, if there is one.
+        Ok(!self.is_intact_except_for_one_bit(cursor, mismatch)?)
+    }
+
+    /// Returns whether one flipped bit explains the checksum `mismatch` at the declared end. In a batch of 1 MiB, some
+    /// bit explains one mismatch in 500 by chance, so the records must also be valid once that bit is corrected.
+    fn is_intact_except_for_one_bit(&self, cursor: &mut BatchCursor<'_>, mismatch: u32) -> io::Result<bool> {
+        let len = self.declared_end() - self.checksummed_start();
+        let Some(flipped) = find_flipped_bit(mismatch, len) else { return Ok(false) };
+        let mut checksummed = cursor.read_bytes(self.checksummed_start(), len)?.to_vec();
+        let mut checksum = self.checksum();
+        match flipped {
+            FlippedBit::InChecksum => checksum ^= mismatch,
+            FlippedBit::InData { index } => {
+                let position = usize::try_from(index / 8).ok();
+                let Some(byte) = position.and_then(|position| checksummed.get_mut(position)) else { return Ok(false) };
+                *byte ^= 1 << (index % 8);
+            }
         }
-        Ok(!is_one_flipped_bit(mismatch, zeros.end - self.checksummed_start()))
+        Ok(has_valid_records(checksum, &checksummed))
     }
 
     /// Returns whether the bytes up to `written_end`, which only zeros follow, can be one batch with parts missing.
@@ -185,7 +199,7 @@ impl DamagedBatch {
             return Ok(true);
         }
         let mismatch = self.checksum_mismatch(cursor, declared_end)?;
-        Ok(!is_one_flipped_bit(mismatch, declared_end - self.checksummed_start()))
+        Ok(!self.is_intact_except_for_one_bit(cursor, mismatch)?)
     }
 
     /// Returns whether a batch with offsets above `expected` seems to start before `written_end`. That is only taken as
@@ -233,13 +247,8 @@ impl DamagedBatch {
         if if_readable(cursor.checksum(self.checksummed_start()..end))? != Some(self.checksum()) {
             return Ok(false);
         }
-        let Ok(length) = u32::try_from(end - self.position - LOG_OVERHEAD) else { return Ok(false) };
         let checksummed = cursor.read_bytes(self.checksummed_start(), end - self.checksummed_start())?;
-        // Replace the base offset, length, leader epoch and magic byte, which the checksum does not cover.
-        let parts = [&[0; 8][..], &length.to_be_bytes(), &[0, 0, 0, 0, 2], &self.checksum().to_be_bytes(), checksummed];
-        let parsed = Batches::parse(parts.concat().into(), MAX_DECOMPRESSED_BYTES);
-        // Any other error means that this build cannot decompress the records.
-        Ok(!matches!(parsed, Err(Error::InvalidBatch { .. })))
+        Ok(has_valid_records(self.checksum(), checksummed))
     }
 
     /// Returns the bits in which the stored checksum differs from that of the bytes up to `end`.
@@ -345,16 +354,39 @@ fn record_size(bytes: &[u8]) -> Option<u64> {
     if length < MIN_RECORD_LENGTH { None } else { Some((bytes.len() - rest.len()) as u64 + length) }
 }
 
-/// Returns whether one flipped bit, in the checksum or in the `len` bytes that it covers, explains `mismatch`.
-fn is_one_flipped_bit(mismatch: u32, len: u64) -> bool {
+/// Returns whether `checksummed`, the part of a batch that `checksum` covers, holds valid records.
+fn has_valid_records(checksum: u32, checksummed: &[u8]) -> bool {
+    let size = (CRC_DATA_START + checksummed.len()) as u64;
+    let Ok(length) = u32::try_from(size - LOG_OVERHEAD) else { return false };
+    // Supply the base offset, length, leader epoch and magic byte, which the checksum does not cover.
+    let parts = [&[0; 8][..], &length.to_be_bytes(), &[0, 0, 0, 0, 2], &checksum.to_be_bytes(), checksummed];
+    let parsed = Batches::parse(parts.concat().into(), MAX_DECOMPRESSED_BYTES);
+    // Any other error means that this build cannot decompress the records.
+    !matches!(parsed, Err(Error::InvalidBatch { .. }))
+}
+
+/// The place of the one bit that makes a checksum wrong.
+enum FlippedBit {
+    InChecksum,
+    /// `index` counts from the lowest bit of the first byte that the checksum covers.
+    InData {
+        index: u64,
+    },
+}
+
+/// Finds the bit, in the checksum or in the `len` bytes that it covers, that explains `mismatch`.
+fn find_flipped_bit(mismatch: u32, len: u64) -> Option<FlippedBit> {
+    if mismatch.is_power_of_two() {
+        return Some(FlippedBit::InChecksum);
+    }
     let mut difference = mismatch;
-    for _ in 0..len * 8 {
+    for index in (0..len * 8).rev() {
         difference = unshift(difference);
         if difference == 1 {
-            return true;
+            return Some(FlippedBit::InData { index });
         }
     }
-    mismatch.is_power_of_two()
+    None
 }
 
 /// Advances a CRC-32C by one zero bit.

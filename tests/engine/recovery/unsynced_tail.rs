@@ -142,6 +142,21 @@ fn last_batch_flipped_after_a_kill_is_reported() {
 }
 
 #[test]
+fn flipped_last_batch_that_ends_in_zeros_does_not_pass_for_a_partial_write() {
+    let (storage, log) = log_with_six_segments(Durability::Os);
+    wal::append(&log.raw_partition("t", 0).unwrap(), 1, "value\0\0\0\0\0\0\0\0");
+    let storage = storage.kill();
+    let path = &files_named(&storage, PARTITION, ".log")[5];
+    let mut bytes = storage.contents(path).unwrap().to_vec();
+    let last_letter = bytes.iter().rposition(|byte| *byte != 0).unwrap();
+    bytes[last_letter] ^= 2;
+    // Preallocated space follows the batch.
+    bytes.extend([0; 1000]);
+    storage.set_contents(path, &bytes).unwrap();
+    assert_all_report_loss(&storage, "last batch");
+}
+
+#[test]
 fn power_loss_does_not_explain_damage_to_a_segment_that_was_synced_for_its_roll() {
     let (storage, _log) = log_with_six_segments(Durability::Sync);
     for damage in [Damage::Delete, Damage::Halve, Damage::Flip(200)] {
