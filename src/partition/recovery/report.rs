@@ -146,6 +146,12 @@ impl CorruptRange {
         self.reason == Corruption::Missing
     }
 
+    /// Returns whether the missing records may have been in a later segment that started at `base`. That can be below
+    /// `offsets`, which leave out the records before the log start offset.
+    pub(crate) fn may_lack_segment(&self, base: Offset) -> bool {
+        self.is_missing() && self.segment() < Some(base) && base < self.offsets.end
+    }
+
     pub(crate) fn to_error(&self) -> Error {
         let Self { path, position, offsets, reason, .. } = self.clone();
         Error::Corrupt { path, position, offsets, reason }

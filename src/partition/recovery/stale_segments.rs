@@ -7,6 +7,7 @@ use std::path::Path;
 
 use super::leftover_files::files_with_suffix;
 use super::merged_segments::has_batch_from;
+use super::report::CorruptRange;
 use crate::error::{Error, Result};
 use crate::partition::metadata::inventory::Inventory;
 use crate::partition::metadata::partition_dir::{PartitionFlags, file_base_offset, read_findings};
@@ -75,8 +76,10 @@ pub(crate) fn segment_after_clean_end(
 
 /// Returns `false` if the records from `offset` on may have been lost, so that a file with them restores them.
 fn is_deliberate_gap(storage: &dyn Storage, directory: &Path, offset: Offset) -> Result<bool> {
+    let covers_offset =
+        |range: &CorruptRange| range.is_stand_in() || range.offsets.contains(&offset) || range.may_lack_segment(offset);
     let is_lost = match read_findings(storage, directory) {
-        Ok(findings) => findings.ranges.iter().any(|range| range.is_stand_in() || range.offsets.contains(&offset)),
+        Ok(findings) => findings.ranges.iter().any(covers_offset),
         Err(Error::CorruptFile { .. }) => true,
         Err(error) => return Err(error),
     };

@@ -6,6 +6,7 @@ use std::time::Duration;
 use taffrail::admin::OffsetResetTarget;
 use taffrail::clock::ManualClock;
 use taffrail::config::{CleanupPolicy, CorruptionPolicy, Durability};
+use taffrail::partition::TruncateMode;
 use taffrail::storage::MemoryStorage;
 use taffrail::testkit::LogTestExt as _;
 use taffrail::{BatchBuilder, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp, TopicConfig};
@@ -100,6 +101,29 @@ fn only_segment_can_be_restored_after_its_first_records_were_deleted() {
     damage_and_restore(&storage.kill(), "t", |log| {
         assert_eq!(wal::offsets(&log.raw_partition("t", 0).unwrap()).unwrap(), [1, 2]);
     });
+}
+
+#[test]
+fn last_segment_can_be_restored_while_an_obsolete_one_remains() {
+    let config = wal::config().cleanup_policy(CleanupPolicy::CompactAndDelete);
+    let storage = MemoryStorage::new(1);
+    let partition = wal::open(&storage, config.clone());
+    wal::append(&partition, 2, "compacted");
+    partition.roll().unwrap();
+    partition.compact_all().unwrap();
+    wal::append(&partition, 2, "obsolete");
+    wal::append(&partition, 3, "value");
+    partition.advance_log_start_offset(Offset(5)).unwrap();
+    // The rest of the last batch moves to a segment of its own.
+    partition.truncate_to(Offset(6), TruncateMode::Force).unwrap();
+    partition.close().unwrap();
+    let path = format!("{}/00000000000000000004.log", wal::DIRECTORY);
+    let original = storage.contents(&path).unwrap().to_vec();
+    Damage::Delete.apply(&storage, &path);
+    wal::open(&storage, config.clone()).close().unwrap();
+
+    storage.set_contents(&path, &original).unwrap();
+    assert_eq!(wal::offsets(&wal::open(&storage, config)).unwrap(), [5]);
 }
 
 #[test]
