@@ -310,6 +310,46 @@ fn settings_that_may_be_outdated_are_listed_and_not_applied() {
 }
 
 #[test]
+fn transaction_that_has_lost_its_marker_ends_after_the_metadata_was_reconstructed() {
+    let storage = MemoryStorage::new(1);
+    let log = builder(&storage).open().unwrap();
+    let config = config("orders").durability(Durability::Os);
+    log.create_topic("orders", config.clone()).unwrap();
+    let mut batch = BatchBuilder::new();
+    // The log skips the ids that its partitions have, as it skips many after a restore from a backup.
+    batch.producer(ProducerId(1 << 40), ProducerEpoch(0), Sequence(0));
+    append(&log.raw_partition("orders", 0).unwrap(), batch, 0);
+    log.close().unwrap();
+    let log = builder(&storage).open().unwrap();
+    drop(log.transactional_producer("checkout").open().unwrap());
+    log.close().unwrap();
+    for path in files_in(&storage, "data/__taffrail_metadata-0") {
+        Damage::Delete.apply(&storage, path);
+    }
+    storage.remove_directory("data/__taffrail_metadata-0".as_ref()).unwrap();
+    repair(&storage);
+
+    // The transactional id keeps its producer id, so the log allocates none.
+    let log = builder(&storage).open().unwrap();
+    log.set_topic_config("orders", config).unwrap();
+    let mut producer = log.transactional_producer("checkout").open().unwrap();
+    let transaction = producer.begin().unwrap();
+    transaction.send("orders", Record::new("order")).unwrap().wait().unwrap();
+    log.partition(("orders", 0)).unwrap().sync().unwrap();
+    transaction.commit().unwrap();
+    // The next request makes the coordinator complete the transaction.
+    drop(producer);
+    drop(log.transactional_producer("checkout").open().unwrap());
+
+    for seed in 0..8 {
+        let log = builder(&storage.crash(seed)).open().unwrap();
+        log.tick();
+        let partition = log.raw_partition("orders", 0).unwrap();
+        assert_eq!(partition.last_stable_offset(), partition.log_end_offset(), "seed {seed}");
+    }
+}
+
+#[test]
 fn metadata_snapshot_is_recovered() {
     let (intact, log) = small_log();
     // A snapshot is taken after 1,000 metadata entries.

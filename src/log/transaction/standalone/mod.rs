@@ -114,7 +114,7 @@ impl TransactionMode for StandaloneTransactions {
         for context in contexts {
             self.load(coordinator, &mut context.lock());
         }
-        self.startup_check.list_open_transactions();
+        self.startup_check.list_open_transactions(contexts);
         self.end_hanging_transactions(coordinator);
     }
 

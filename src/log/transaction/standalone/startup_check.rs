@@ -66,10 +66,12 @@ impl StartupCheck {
     ///
     /// Skips topics that were found on disk and have not been configured since (`imported`), because their directories
     /// may still be copied back to a Kafka broker. Except in `__consumer_offsets`, also skips producer ids that this
-    /// log did not allocate, because the application ends those transactions itself.
-    pub(super) fn list_open_transactions(&self) {
+    /// log did not allocate, because the application ends those transactions itself. A repair of the metadata can lose
+    /// an allocation, so an id that one of the `contexts` knows counts as allocated.
+    pub(super) fn list_open_transactions(&self, contexts: &[Mutex<TransactionContext>]) {
         let topics = self.targets.topics.snapshot();
         let image = self.metadata.image();
+        let known = KnownProducers::collect(contexts);
         let mut open_transactions = Vec::new();
         for topic in topics.values() {
             let Some(metadata) = image.topic(&topic.name) else { continue };
@@ -78,7 +80,8 @@ impl StartupCheck {
             }
             for (index, partition) in (0..).zip(topic.local_partitions()) {
                 for transaction in partition.open_transactions() {
-                    let is_allocated_here = transaction.producer_id < image.next_producer_id();
+                    let id = transaction.producer_id;
+                    let is_allocated_here = id < image.next_producer_id() || known.by_id.contains_key(&id);
                     if is_allocated_here || &*topic.name == OFFSETS_TOPIC {
                         let name = TopicPartition { topic: topic.name.to_string(), partition: index };
                         open_transactions.push((name, transaction));
