@@ -185,6 +185,10 @@ pub(crate) fn manifest_gone(bucket: &Bucket, prefix: PartitionPrefix) -> Error {
     bucket.raise(&prefix.manifest_key(), TierProblem::Missing, "the manifest existed before, but is gone")
 }
 
+pub(crate) fn manifest_replaced(bucket: &Bucket, prefix: PartitionPrefix) -> Error {
+    bucket.raise(&prefix.manifest_key(), TierProblem::Diverged, "the manifest was replaced by a copy")
+}
+
 pub(crate) fn manifest_outdated(bucket: &Bucket, prefix: PartitionPrefix, lacking: Range<Offset>) -> Error {
     let Range { start, end } = lacking;
     let detail = format!(

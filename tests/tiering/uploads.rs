@@ -13,6 +13,7 @@ use taffrail::testkit::bucket::{ListedPartition, largest_manifest_bytes};
 use taffrail::tiering::{AttachMode, ObjectStore, PutCondition, StoreFault, StoreMethod};
 use taffrail::{CleanupPolicy, Error, Log, Offset, Record, TopicConfig};
 
+use crate::evidence::{contents, keeping_all, put, uploaded};
 use crate::fixture::{Fixture, TOPIC, append, read_all, tiered_topic};
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -185,6 +186,26 @@ fn sweep_keeps_an_uncommitted_upload_until_its_records_are_uploaded_again() {
     partition.acknowledge_corruption().unwrap();
     fixture.run(&log, 30);
     assert_no_orphans(&fixture);
+}
+
+#[test]
+fn sweep_keeps_the_objects_of_a_manifest_that_has_replaced_its_own() {
+    let (fixture, log) = uploaded(keeping_all());
+    let old_manifest = contents(&fixture.store, "manifest");
+    log.close().unwrap();
+    let unlisted = listed(&fixture).key.replace("manifest", &format!("{:020}-1-99.data", 7));
+    fixture.store.put(&unlisted, &[Bytes::new()], &PutCondition::Always).unwrap();
+
+    // The sweep cannot list the objects until the manifest has been replaced.
+    let failure = StoreFault::Fail(io::ErrorKind::TimedOut);
+    fixture.store.intercept(move |request| (request.method == StoreMethod::List).then_some(failure));
+    let log = fixture.open(keeping_all());
+    fixture.run(&log, 3);
+    assert_ne!(contents(&fixture.store, "manifest"), old_manifest);
+    put(&fixture.store, old_manifest);
+    fixture.store.intercept(|_| None);
+    fixture.run(&log, 60);
+    assert!(fixture.store.keys().contains(&unlisted));
 }
 
 #[test]

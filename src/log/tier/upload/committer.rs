@@ -17,7 +17,7 @@ use crate::partition::Destruction;
 use crate::tiering::ObjectVersion;
 use crate::tiering::bucket::{Replacement, Stored, is_fault};
 use crate::tiering::format::{Encoded, Manifest};
-use crate::tiering::manifest_reader::manifest_gone;
+use crate::tiering::manifest_reader::{manifest_gone, manifest_replaced};
 use crate::tiering::retries::StoreBackoff;
 use crate::types::Offset;
 use crate::util::invariant::debug_invariant;
@@ -228,7 +228,7 @@ impl Committer {
         if current.value.claim > self.draft.manifest.claim {
             return fenced(bucket, prefix, self.draft.manifest.writer, current.value.writer);
         }
-        bucket.raise(&prefix.manifest_key(), TierProblem::Diverged, "the manifest was replaced by a copy")
+        manifest_replaced(bucket, prefix)
     }
 }
 

@@ -9,8 +9,8 @@ use super::objects::ClaimObjects;
 use crate::error::Result;
 use crate::partition::Destruction;
 use crate::tiering::bucket::{Bucket, is_fault, unless_damaged};
-use crate::tiering::format::{Manifest, ObjectId, Page};
-use crate::tiering::manifest_reader::ManifestReader;
+use crate::tiering::format::{Manifest, ObjectId, Page, PartitionPrefix};
+use crate::tiering::manifest_reader::{ManifestReader, manifest_gone, manifest_replaced};
 use crate::types::{Offset, Timestamp};
 use crate::util::sync::Mutex;
 
@@ -125,7 +125,20 @@ impl Sweeper {
                 offsets.start = end;
             }
         }
-        is_permitted()
+        is_permitted() && (objects.is_empty() || self.verify_manifest().await)
+    }
+
+    /// Returns `false` if the bucket has lost the committed manifest. An earlier version in its place may list the
+    /// objects that this one does not, and no commit would notice that while the partition is idle.
+    async fn verify_manifest(&self) -> bool {
+        let prefix = self.led.prefix;
+        let committed = self.objects.lock().in_use().manifest;
+        let verify = move |bucket: &Bucket| match check_not_rolled_back(bucket, prefix, &committed) {
+            // The bucket has reported the fault to the partition.
+            Err(error) if is_fault(&error) => Ok(false),
+            result => result.map(|()| true),
+        };
+        self.led.retry_request(Activity::Sweep, verify).await
     }
 
     /// Verifies the first listed objects in `offsets`. Returns the offset to continue from, or `None` after a fault.
@@ -221,6 +234,15 @@ impl Sweeper {
         *cached = Some((entry.id, page));
         Ok(is_listed)
     }
+}
+
+/// Fails unless the bucket has the `committed` manifest or a later version.
+fn check_not_rolled_back(bucket: &Bucket, prefix: PartitionPrefix, committed: &Manifest) -> Result<()> {
+    let Some(stored) = bucket.manifest(prefix)? else { return Err(manifest_gone(bucket, prefix)) };
+    if (stored.value.claim, stored.value.sequence) < (committed.claim, committed.sequence) {
+        return Err(manifest_replaced(bucket, prefix));
+    }
+    Ok(())
 }
 
 /// Returns the offsets of `objects` in as few ranges as possible. The objects must be in the order of their keys.
