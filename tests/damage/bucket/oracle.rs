@@ -96,6 +96,11 @@ impl Oracle {
         self.census = census;
     }
 
+    /// Returns whether a user has asked for the deletion of a prefix under which `census` has found `record`.
+    fn is_tier_disabled(&self, record: &Record, census: &Census) -> bool {
+        census.prefixes(record).iter().any(|prefix| self.disabled.contains(prefix))
+    }
+
     /// Checks what the log has done since the previous census.
     pub(super) fn check(&mut self, after: &Census, sightings: &[Sighting]) {
         let before = self.census.clone();
@@ -118,13 +123,13 @@ impl Oracle {
         }
         for record in &self.corrupt_before_commit {
             let is_deleted = !before.prefixes(record).is_empty() && after.prefixes(record).is_empty();
-            assert!(!is_deleted || after.is_local(record), "the sweep has deleted the last intact copy: {record:?}");
+            let may_delete = after.is_local(record) || self.is_tier_disabled(record, &before);
+            assert!(may_delete || !is_deleted, "the sweep has deleted the last intact copy: {record:?}");
         }
         for record in &self.required {
             let is_unlisted = before.listed.contains(record) && !after.listed.contains(record);
             let is_unreachable = before.restorable.contains(record) && !after.restorable.contains(record);
-            let is_disabled = before.prefixes(record).iter().any(|prefix| self.disabled.contains(prefix));
-            let may_delete = is_disabled && !self.foreign.contains(record);
+            let may_delete = self.is_tier_disabled(record, &before) && !self.foreign.contains(record);
             assert!(may_delete || !(is_unlisted || is_unreachable), "the bucket's copy was destroyed: {record:?}");
             // A repair can download foreign records. Users may then delete them from the disk, but not from the bucket.
             let is_wanted = !(self.foreign.contains(record) && self.released_foreign.contains(record));

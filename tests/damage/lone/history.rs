@@ -41,6 +41,8 @@ pub(super) struct History {
     /// Copies that were made earlier, while the partition was closed.
     pub(super) copies: Vec<MemoryStorage>,
     pub(super) records: Records,
+    /// Whether the log ends at its start offset.
+    pub(super) is_empty: bool,
 }
 
 impl History {
@@ -57,6 +59,7 @@ impl History {
             storage: MemoryStorage::new(rng.u64(..)),
             copies: Vec::new(),
             records: Records::new(),
+            is_empty: true,
         };
         let steps = [
             (20, Step::Append),
@@ -74,6 +77,7 @@ impl History {
             trace(format_args!("{step:?}: {}..{}", partition.log_start_offset(), partition.log_end_offset()));
         }
         assert_eq!(read(&partition).unwrap(), history.records);
+        history.is_empty = partition.log_start_offset() == partition.log_end_offset();
         match rng.u8(..4) {
             0 => history.storage = history.storage.kill(),
             1 => history.storage = reboot(&history.storage),

@@ -105,8 +105,9 @@ fn damage_and_undo(history: &History, path: &Path, rng: &mut Rng) {
         // No record has expired, so this must delete none, whether or not the damage makes it fail.
         let _outcome = damaged.partition.maintain();
     }
-    // The partition rebuilds its other files, and a segment without batches has nothing to restore.
-    let has_records_to_restore = is_reported_loss && !batch_ranges(&original).is_empty();
+    // The partition rebuilds its other files. A segment has nothing to restore if it has no batches, or only deleted
+    // ones. Its return cannot show that no record was appended before a kill.
+    let has_records_to_restore = is_reported_loss && !batch_ranges(&original).is_empty() && !history.is_empty;
     if is_reported_loss && !has_records_to_restore {
         damaged.partition.acknowledge_corruption().unwrap();
     }
