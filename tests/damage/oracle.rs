@@ -112,7 +112,8 @@ impl Oracle<'_> {
             }
             let is_compacted = partition.cleanup == CleanupPolicy::Compact && self.is_obsolete(name, sent, seen);
             // Kafka would give a transaction without a marker the outcome of the next one.
-            let is_left_out = observer == Observer::Export && self.may_be_aborted(name, sent);
+            let is_left_out = observer == Observer::Export
+                && (self.may_be_aborted(name, sent) || self.has_damaged_replacement(name, sent));
             assert!(
                 is_compacted || is_left_out || exemptions::may_lose_record(self, name, sent),
                 "{observer:?} silently lacks record {id} at offset {} of {name}, which was {:?}",
@@ -135,6 +136,15 @@ impl Oracle<'_> {
     fn may_lack_markers(&self, name: &TopicPartition) -> bool {
         self.model.partitions[name].durability == Durability::Os
             && (self.model.has_lost_power || exemptions::may_lose_unsynced_marker(self, name))
+    }
+
+    /// Returns whether compaction may have replaced `sent` with a record whose transaction has had an accepted loss.
+    fn has_damaged_replacement(&self, name: &TopicPartition, sent: &Sent) -> bool {
+        let partition = &self.model.partitions[name];
+        let mut replacements =
+            partition.records.values().filter(|other| other.key == sent.key && other.offset > sent.offset);
+        partition.cleanup == CleanupPolicy::Compact
+            && replacements.any(|other| self.model.outcome(other) == Outcome::Damaged)
     }
 
     fn is_obsolete(&self, name: &TopicPartition, sent: &Sent, seen: &PartitionView) -> bool {
