@@ -111,8 +111,8 @@ impl Sweeper {
         self.delete(objects.into_iter().map(|object| object.key).collect()).await;
     }
 
-    /// Downloads the listed records at the offsets of `objects`. Returns `false` if the bucket has a fault or a
-    /// conflict.
+    /// Downloads the listed records at the offsets of `objects`, and then the manifest. Returns `false` if the bucket
+    /// has a fault or a conflict.
     async fn verify_listed_copies(&self, objects: &[Unlisted]) -> bool {
         let is_permitted = || self.led.partition().tier().permits(Destruction::Sweep);
         for mut offsets in merge_offsets(objects) {
@@ -125,7 +125,15 @@ impl Sweeper {
                 offsets.start = end;
             }
         }
-        is_permitted() && (objects.is_empty() || self.verify_manifest().await)
+        if !is_permitted() {
+            return false;
+        }
+        if objects.is_empty() {
+            return true;
+        }
+        let has_own_manifest = self.verify_manifest().await;
+        // That request can take long, and a reader may have found a fault meanwhile.
+        has_own_manifest && is_permitted()
     }
 
     /// Returns `false` if the bucket has lost the committed manifest. An earlier version in its place may list the

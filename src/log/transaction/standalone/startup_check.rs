@@ -8,6 +8,7 @@
 //! 3. Unless a shard still tracks the transaction, write a marker. It carries the coordinator's decision if that is
 //!    still known, and otherwise aborts the transaction.
 
+use std::cell::LazyCell;
 use std::sync::Arc;
 
 use super::local_markers::{LocalMarkers, MarkerTargets};
@@ -71,7 +72,8 @@ impl StartupCheck {
     pub(super) fn list_open_transactions(&self, contexts: &[Mutex<TransactionContext>]) {
         let topics = self.targets.topics.snapshot();
         let image = self.metadata.image();
-        let known = KnownProducers::collect(contexts);
+        // Collecting copies the state of every transactional id, and most starts do not need it.
+        let known = LazyCell::new(|| KnownProducers::collect(contexts));
         let mut open_transactions = Vec::new();
         for topic in topics.values() {
             let Some(metadata) = image.topic(&topic.name) else { continue };
