@@ -187,8 +187,8 @@ impl ConsumerBuilder {
     /// Enables automatic commits of the records that the application has processed.
     ///
     /// The consumer commits at the start of a poll once `interval` has elapsed, before partitions are revoked, and in
-    /// [`Consumer::close`]. In a standalone log, both `poll` and `close` block until the commit is durable. In a
-    /// cluster, only `close` does.
+    /// [`Consumer::close`]. A periodic commit runs in the background, and a later poll returns its error. Partitions
+    /// are released, and `close` returns, only after their commit has finished.
     ///
     /// The records of [`Consumer::poll`] count as processed once you poll again, and those of
     /// [`Consumer::poll_pending`] once you mark them as done. Closing does not count, because the handler may have
@@ -312,7 +312,7 @@ impl ConsumerBuilder {
         if is_manual {
             initializer.schedule_now();
         }
-        let commits = CommitManager::new(self.enabled_auto_commit_interval(), fetcher.now());
+        let commits = CommitManager::new(&fetcher, &self.group, self.enabled_auto_commit_interval());
         let keep_alive = self.node.groups().keep_alive(&self.group);
         let session = GroupSession::new(self.group, settings, keep_alive);
         let processing = ProcessingManager::new(&fetcher, self.max_poll_interval);

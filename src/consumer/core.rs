@@ -201,14 +201,12 @@ impl ConsumerCore {
     pub(super) fn unassign(&mut self, partitions: &PartitionSet) {
         if !partitions.is_empty() {
             self.session.remove_unresolved(partitions);
-            self.commits.cancel_retries(&self.fetcher.assigned_among(partitions));
             self.fetcher.assignment_mut().remove(partitions);
         }
     }
 
     pub(super) fn unassign_all(&mut self) {
         self.session.clear_unresolved();
-        self.commits.cancel_retries(&self.fetcher.assignment().partitions());
         self.fetcher.assignment_mut().clear();
     }
 }

@@ -133,9 +133,6 @@ pub struct Consumer {
 /// wakes up, which saves checking every partition for such offsets.
 const MIN_AUTO_COMMIT_WAIT: Duration = Duration::from_millis(100);
 
-/// Interval at which a blocked poll in a standalone log checks for completed asynchronous commits.
-const ASYNC_COMMIT_CHECK_INTERVAL: Duration = Duration::from_millis(10);
-
 impl Consumer {
     pub(super) fn new(core: ConsumerCore, listener: Option<Box<dyn RebalanceListener>>) -> Self {
         let rebalancer = ProcessLocal::new(Rebalancer::new(listener));
@@ -160,9 +157,10 @@ impl Consumer {
     /// records from a partition that the group could have reassigned to another member. The only exception is if
     /// [`Log::remove_static_member`](crate::Log::remove_static_member) removed this consumer while it was running.
     ///
-    /// In a cluster, no poll waits for other nodes beyond `timeout`, so joining can take several polls.
-    /// Automatic commits run in the background, and a later poll returns their errors. No records are returned while a
-    /// revocation waits for a commit, or once the session has expired.
+    /// Periodic automatic commits run in the background, and a later poll returns their errors.
+    ///
+    /// In a cluster, no poll waits for other nodes beyond `timeout`, so joining can take several polls. No records are
+    /// returned while a revocation waits for a commit, or once the session has expired.
     ///
     /// # Errors
     ///
@@ -251,7 +249,7 @@ impl Consumer {
         let core = &mut *self.core;
         core.fetcher.clear_error_partition();
         core.fetcher.refresh_metadata()?;
-        core.commits.poll_pending(&mut core.fetcher, &core.session);
+        core.commits.poll_pending(&mut core.fetcher);
         self.rebalancer.rebalance(core)?;
         core.commits.maybe_auto_commit(&mut core.fetcher, &core.session)?;
         core.maybe_initialize_positions()?;
@@ -270,7 +268,7 @@ impl Consumer {
         let started_at = self.core.now();
         loop {
             self.core.fetcher.refresh_metadata()?;
-            self.join_local_coordinator()?;
+            self.join_if_unassigned()?;
             self.rebalancer.rebalance(&mut self.core)?;
             let ConsumerCore { fetcher, session, .. } = &*self.core;
             let Some(membership) = session.membership().filter(|_| session.is_joining()) else { return Ok(()) };
@@ -285,10 +283,10 @@ impl Consumer {
         }
     }
 
-    /// If the consumer has no partitions and needs no other node to get them, joins the group on this thread.
-    fn join_local_coordinator(&mut self) -> Result<()> {
+    /// If the consumer has no partitions, joins the group. A standalone log completes the join on this thread.
+    fn join_if_unassigned(&mut self) -> Result<()> {
         let ConsumerCore { fetcher, session, .. } = &mut *self.core;
-        if !fetcher.assignment().states().is_empty() || fetcher.node().groups().route_properties().waits_for_peers {
+        if !fetcher.assignment().states().is_empty() {
             return Ok(());
         }
         fetcher.clear_error_partition();
@@ -306,7 +304,7 @@ impl Pollable for Consumer {
     }
 
     fn begin_poll(&mut self) -> Result<()> {
-        self.join_local_coordinator()
+        self.join_if_unassigned()
     }
 
     fn poll_once(&mut self, bound: Option<&FetchBound>) -> Result<FetchOutcome> {
@@ -334,10 +332,6 @@ impl Pollable for Consumer {
         // Wake up in time to report a poll to the group, so that waiting does not exceed `max_poll_interval`.
         if let Some(interval) = session.max_poll_interval() {
             wake_at = wake_at.min(now.after(interval / 2));
-        }
-        // In a standalone log, the reply to a commit does not wake the poll, so the poll must check for it.
-        if commits.has_pending() && !fetcher.node().groups().route_properties().signals_replies {
-            wake_at = wake_at.min(now.after(ASYNC_COMMIT_CHECK_INTERVAL));
         }
         if let Some(due) = commits.next_auto_commit()
             && due < deadline
@@ -414,8 +408,9 @@ impl Consumer {
     /// If the commit fails, the next commit includes its partitions again. A poll waits for pending commits before it
     /// revokes partitions.
     ///
-    /// In a cluster, one commit is in flight at a time. Commits made meanwhile are merged, and a later poll or commit
-    /// sends them. This call blocks only if 100,000 commits are waiting.
+    /// One commit is in flight at a time. Commits made meanwhile are merged, and the log's background threads send them,
+    /// even if the consumer is idle or dropped. [`Log::close`](crate::Log::close) waits for them. This call blocks only
+    /// if 100,000 commits are waiting.
     #[doc(alias = "commitAsync")]
     pub fn commit_async(&mut self, callback: impl FnOnce(Result<()>) + Send + 'static) {
         let core = &mut *self.core;
@@ -731,7 +726,9 @@ impl Consumer {
     /// [`shutdown_timeout`](crate::config::ClusterConfig::shutdown_timeout()). That is an error only if a commit is
     /// unfinished.
     ///
-    /// Dropping a consumer also leaves the group, but does not commit, wait or notify the listener.
+    /// Dropping a consumer also leaves the group, but makes no new commit and does not notify the listener. The member
+    /// leaves after its pending commits have finished. A standalone log syncs them during the drop, and a cluster sends
+    /// them in the background.
     ///
     /// # Errors
     ///

@@ -5,7 +5,7 @@
 //! next runs or another member joins.
 //!
 //! A member's *identity* is its member id and member epoch, which every offset commit carries. A rebalance can advance
-//! the epoch while a commit is in flight. The commit then waits here for the new identity, and is sent again.
+//! the epoch while a commit is in flight. The commit then waits for the new identity, and is sent again.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,13 +22,12 @@ use crate::log::group::state_machine::{
     MemberStateMachine, OffsetsOwner, PartitionSet, Subscription,
 };
 use crate::log::node::Node;
-use crate::log::runtime::next_deadline::earlier;
 use crate::log::runtime::scheduler::COMPLETION_POLL_INTERVAL;
 use crate::util::random::Random;
 use crate::util::sync::{self, Mutex, Signal};
 use crate::util::trace;
 
-/// How long a poll waits for the coordinator of a standalone log to load, for example from an object store.
+/// How long a consumer waits for the coordinator of a standalone log to load, for example from an object store.
 const STANDALONE_COORDINATOR_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Manages one consumer's group membership.
@@ -168,19 +167,6 @@ impl MembershipManager {
         self.process_responses(self.now());
     }
 
-    /// Waits until a heartbeat response changes the member's identity from `stale`, or until `deadline`.
-    pub(crate) fn wait_for_new_epoch(&self, stale: Option<&MemberIdentity>, deadline: MonotonicTime) {
-        self.wait_for_responses();
-        // In a standalone log, all responses have been processed now, so further waiting would not help.
-        if !self.node.groups().route_properties().waits_for_peers || stale.is_none() {
-            return;
-        }
-        let _listener = self.node.scheduler().listen(&self.signal);
-        while self.identity().as_ref() == stale && self.now() < deadline && self.node.check_open().is_ok() {
-            self.node.scheduler().wait(&self.signal, deadline);
-        }
-    }
-
     /// Leaves the group and waits until the coordinator has committed the change.
     ///
     /// If `timer` expires first, the request continues in the background. That is no error, because nothing is lost,
@@ -203,12 +189,10 @@ impl MembershipManager {
         leave
     }
 
-    /// In a cluster, cancels the heartbeats numbered below `sequence`. Their responses would be ignored anyway. If they
-    /// stayed in flight, a retried join could also arrive after a leave request.
+    /// Cancels the heartbeats numbered below `sequence`. Their responses would be ignored anyway. If they stayed in
+    /// flight, a retried join could also arrive after a leave request.
     fn abandon_heartbeats_before(&self, sequence: u64) {
-        if !self.node.groups().route_properties().keeps_order {
-            self.update_in_flight(|in_flight| in_flight.retain(|heartbeat| heartbeat.sequence >= sequence));
-        }
+        self.update_in_flight(|in_flight| in_flight.retain(|heartbeat| heartbeat.sequence >= sequence));
     }
 
     /// Changes the heartbeats in flight, and tells the node whether to check this member for responses.
@@ -240,14 +224,8 @@ impl MembershipManager {
     }
 
     /// Reports the member's current deadline to the scheduler.
-    fn schedule(&self, now: MonotonicTime) {
-        // If a response does not wake the scheduler, the scheduler must check for it periodically.
-        let needs_poll = !self.node.groups().route_properties().signals_replies && !self.in_flight.lock().is_empty();
-        let mut deadline = self.member.lock().deadline();
-        if needs_poll {
-            let next_response_check = now.after(COMPLETION_POLL_INTERVAL);
-            deadline = earlier(deadline, Some(next_response_check));
-        }
+    fn schedule(&self) {
+        let deadline = self.member.lock().deadline();
         if let Some(deadline) = deadline {
             self.node.groups().members().schedule(self.id, deadline);
         }
@@ -280,7 +258,7 @@ impl LocalMember for MembershipManager {
             }
         }
         self.process_responses(now);
-        self.schedule(now);
+        self.schedule();
         let has_failure = self.member.lock().has_failure(now, self.coordinator_timeout());
         if has_failure {
             self.signal.raise();
@@ -301,13 +279,13 @@ impl LocalMember for MembershipManager {
             member.handle_response(now, sequence, response);
         }
         drop(member);
-        self.schedule(now);
+        self.schedule();
         self.signal.raise();
     }
 
-    fn expedite_heartbeat(&self, now: MonotonicTime, deadline: MonotonicTime) {
+    fn expedite_heartbeat(&self, deadline: MonotonicTime) {
         self.member.lock().expedite_heartbeat(deadline);
-        self.schedule(now);
+        self.schedule();
     }
 
     fn prepare_leave(&self) -> Option<HeartbeatRequest> {
@@ -333,6 +311,7 @@ struct Ownership {
 
 impl OffsetsOwner for Ownership {
     fn next_identity(&self, stale: &MemberIdentity, deadline: MonotonicTime) -> Option<MemberIdentity> {
+        let started_at = self.membership.upgrade()?.now();
         loop {
             let membership = self.membership.upgrade()?;
             membership.wait_for_responses();
@@ -349,8 +328,8 @@ impl OffsetsOwner for Ownership {
             }
             let node = &membership.node;
             let now = membership.now();
-            let may_get_response = node.groups().route_properties().waits_for_peers && now < deadline;
-            if !may_get_response || node.check_open().is_err() {
+            let has_timed_out = now >= deadline || now.since(started_at) >= membership.coordinator_timeout();
+            if has_timed_out || node.check_open().is_err() {
                 return None;
             }
             // Sleep on a new signal, because waiting on the membership's signal could consume a wake-up meant for the
@@ -380,11 +359,6 @@ mod tests {
             let scheduled = node.groups().members().deadline_of(member.id).unwrap();
             assert!(scheduled <= actual, "scheduled for {scheduled:?}, but the deadline is {actual:?}");
             assert!(node.groups().members().deadline().unwrap() <= scheduled);
-            let has_in_flight = !member.in_flight.lock().is_empty();
-            assert!(
-                !has_in_flight || scheduled <= node.clock().monotonic().after(COMPLETION_POLL_INTERVAL),
-                "a response poll should be scheduled"
-            );
         }
     }
 

@@ -26,12 +26,13 @@
 // Both clients read through a `Fetcher` and block in `poll_waiter`. A consumer adds a `GroupSession`, a
 // `CommitManager`, a `ProcessingManager`, a `PositionInitializer` and a `Rebalancer`. The consumer does not read a
 // partition if the group could have reassigned it, or if its position is not initialized yet. The scheduler sends the
-// consumer's heartbeats, which report the partitions owned at the last poll.
+// consumer's commits, and its heartbeats, which report the partitions owned at the last poll.
 
 #[cfg(feature = "async")]
 mod asynchronous;
 mod builder;
 mod commit_manager;
+mod commit_queue;
 mod committed_offset;
 mod consumer_record;
 mod consumer_records;

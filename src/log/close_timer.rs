@@ -47,7 +47,7 @@ impl CloseTimer {
     }
 
     /// Records that the close has made progress.
-    fn restart(&self) {
+    pub(crate) fn restart(&self) {
         *self.waited.lock() = Waited::default();
     }
 

@@ -1242,8 +1242,11 @@ impl Log {
     /// waits for commits in progress, aborts all other transactions, and rejects new transactions and producers. A
     /// transaction that cannot be aborted, for example in an outage, ends when it times out.
     ///
+    /// The same step waits for the asynchronous and automatic commits that consumers have already made, within the
+    /// limits of [`Consumer::close`](crate::Consumer::close). It makes no new commits.
+    ///
     /// A node of a cluster next waits for its producers, like [`Producer::close`](crate::Producer::close). Meanwhile,
-    /// its consumers have [`ClusterConfig::shutdown_timeout()`] to leave their groups, without committing.
+    /// its consumers have [`ClusterConfig::shutdown_timeout()`] to leave their groups.
     ///
     /// It then waits up to four heartbeat intervals for the controller to move its leaderships to other nodes.
     /// With several voters, this last wait takes up to two election timeouts if that is longer. If the node is the
@@ -1254,6 +1257,7 @@ impl Log {
     /// Returns [`Error::FlushIncomplete`] if records are still unacknowledged. The same applies if a producer or
     /// appender, even a dropped one, has failed to deliver records and has returned no failure since. The shutdown is
     /// still clean. This does not cover transactions, deleted topics or [`Acks::None`](crate::Acks::None).
+    /// The same error is returned if the close has given up waiting for a consumer's commit.
     ///
     /// Returns the first error from closing a partition or writing a file. The log is still closed, and the next open
     /// recovers it. In a forked child process, returns [`Error::Forked`] without closing anything.

@@ -294,8 +294,8 @@ impl Node {
         }
     }
 
-    /// Ends the producers' transactions, flushes the producers, stops the threads, closes all partitions and writes the
-    /// clean-shutdown file.
+    /// Finishes the consumers' commits, ends the producers' transactions, flushes the producers, stops the threads,
+    /// closes all partitions and writes the clean-shutdown file.
     ///
     /// After an error, the remaining partitions are still closed and the directory is unlocked, but the shutdown is not
     /// marked clean. The first error is returned.
@@ -313,7 +313,7 @@ impl Node {
         let Some(mut close_result) = self.lock_for_close() else { return Ok(()) };
         self.closing_reason.get_or_init(|| reason);
         // A commit that includes a consumer's offsets must finish before that consumer leaves its group.
-        self.scheduler.end_transactions();
+        self.scheduler.finish_commits();
         if let Some(peers) = self.peers() {
             peers.drain();
         }

@@ -343,7 +343,7 @@ impl ScheduledTask for RecordAccumulator {
         }
     }
 
-    fn end_transaction(&self) -> BoxFuture<'_, ()> {
+    fn finish_commits(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let Some(txn_manager) = &self.context.txn_manager else { return };
             let closed = self.context.closed_error();

@@ -11,7 +11,7 @@ use crate::config::ClusterConfig;
 use crate::error::{Error, Result};
 use crate::log::coordinator::runtime::shard_index;
 use crate::log::coordinator::shard_driver::Responder;
-use crate::log::group::client::{CoordinatorRoute, GroupClient, OnReply, RouteProperties, StartedRequest};
+use crate::log::group::client::{CoordinatorRoute, GroupClient, OnReply, StartedRequest};
 use crate::log::group::coordinator::{GroupCoordinator, GroupRequest};
 use crate::log::group::state_machine::{Command, Contact, GroupSummary, HeartbeatIntent, HeartbeatRequest, Reply};
 use crate::log::leader::Leader;
@@ -43,10 +43,6 @@ pub(crate) struct ClusterRoute {
 }
 
 impl CoordinatorRoute for ClusterRoute {
-    fn properties(&self) -> RouteProperties {
-        RouteProperties { keeps_order: false, waits_for_peers: true, signals_replies: true }
-    }
-
     fn prepare_write(&self, _client: &GroupClient) -> Result<()> {
         // There is nothing to prepare: the task that `begin` spawns creates the offsets topic if necessary.
         Ok(())

@@ -395,12 +395,13 @@ impl Fetcher {
         Ok(position)
     }
 
-    /// Returns the position for `start` without waiting for another node or the object store.
+    /// Returns the position for `start` without waiting for another node or the object store. The position is an
+    /// offset, or is looked up before the first fetch.
     pub(super) fn start_position(&self, index: usize, start: StartOffset) -> Result<FetchPosition> {
         let position = start.position();
-        let FetchPosition::AwaitingLookup(spec) = position else { return Ok(position) };
+        let Some(spec) = position.unresolved() else { return Ok(position) };
         if self.prefetcher.is_some() || RemoteLookups::is_needed(&self.assignment.states()[index], spec) {
-            return Ok(position);
+            return Ok(FetchPosition::AwaitingLookup(spec));
         }
         match self.look_up(&[index], spec, self.node.env().api_deadline()) {
             Ok(positions) => Ok(FetchPosition::At(positions[0])),
@@ -492,21 +493,11 @@ impl Fetcher {
     /// An unavailable partition must not hold up the commits of the others. It is tried once, and then left to the
     /// polls, which report its errors.
     pub(super) fn resolve_start_positions(&mut self) {
-        self.resolve_positions(|_| true);
-    }
-
-    /// Like [`Self::resolve_start_positions`], but leaves out the lookups that can wait for the object store.
-    pub(super) fn resolve_earliest_positions(&mut self) {
-        self.resolve_positions(|position| position == FetchPosition::Earliest);
-    }
-
-    fn resolve_positions(&mut self, is_selected: fn(FetchPosition) -> bool) {
         let mut indexes = Vec::new();
         let mut queries = Vec::new();
         for index in self.assignment.uncommitted_indexes() {
             let state = &self.assignment.states()[index];
             if let Some(spec) = state.fetch_position.unresolved()
-                && is_selected(state.fetch_position)
                 && !state.prefetch.has_lookup_failed
             {
                 indexes.push(index);

@@ -18,7 +18,6 @@ use super::group_session::Wait;
 use super::position::{FetchPosition, StartOffset};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, OtherError, Result};
-use crate::log::fetch::read_service::OffsetSpec;
 use crate::log::group::client::PendingReply;
 use crate::log::group::state_machine::{CommittedOffsets, OffsetCommit};
 use crate::types::TopicPartition;
@@ -41,7 +40,6 @@ enum Progress {
     /// All positions are initialized.
     Complete,
     NextAttemptAt(MonotonicTime),
-    /// Occurs only in a cluster.
     AwaitingReply(OffsetLookup),
 }
 
@@ -160,11 +158,7 @@ impl PositionInitializer {
             fetcher.assignment_mut().state_mut(index).committed = committed_position;
             return Ok(());
         }
-        let mut position = fetcher.start_position(index, self.start_offset)?;
-        if position == FetchPosition::Earliest && fetcher.node().groups().route_properties().waits_for_peers {
-            // The start commit needs the offset before the first fetch, and a poll must not wait for the leader.
-            position = FetchPosition::AwaitingLookup(OffsetSpec::Earliest);
-        }
+        let position = fetcher.start_position(index, self.start_offset)?;
         fetcher.assignment_mut().seek(index, position);
         fetcher.assignment_mut().require_start_commit(index);
         Ok(())
@@ -180,11 +174,9 @@ fn fetch_stable_offsets(
     wait: Wait,
 ) -> Result<StableOffsets> {
     let groups = fetcher.node().groups();
-    // In a standalone log, the coordinator is local, so even a poll can wait for it.
-    let may_block = wait == Wait::Block || !groups.route_properties().waits_for_peers;
     while !partitions.is_empty() {
         let previous_lookup = in_flight.take();
-        let result = if may_block {
+        let result = if wait == Wait::Block {
             groups.fetch_offsets(
                 group,
                 Some(partitions.clone()),
@@ -196,6 +188,7 @@ fn fetch_stable_offsets(
                 Some(lookup) => lookup,
                 None => OffsetLookup::begin(fetcher, group, &partitions)?,
             };
+            lookup.reply.drive();
             let Some(result) = lookup.reply.try_take() else { return Ok(StableOffsets::Pending(lookup)) };
             // The lookup may be from an earlier call. It says nothing about partitions that it did not request.
             partitions.retain(|partition| lookup.partitions.binary_search(partition).is_ok());

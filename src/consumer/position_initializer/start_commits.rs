@@ -33,17 +33,13 @@ impl StartCommits {
     }
 
     fn send(&mut self, fetcher: &mut Fetcher, group: &str) {
-        let waits_for_peers = fetcher.node().groups().route_properties().waits_for_peers;
-        if !waits_for_peers {
-            fetcher.resolve_earliest_positions();
-        }
         let mut partitions = Vec::new();
         let mut offsets = Vec::new();
         let mut topic_ids = Vec::new();
         for index in fetcher.assignment_mut().take_due_start_commits() {
             let state = &fetcher.assignment().states()[index];
             partitions.push(state.topic_partition());
-            // The position is unresolved if the lookup has failed. A fetch then reports the partition's error.
+            // The position is unresolved if the topic was deleted. A fetch then reports the partition's error.
             if let Some(position) = state.resolved_position() {
                 offsets.push((state.topic_partition(), CommittedOffset::from(position).into()));
                 topic_ids.push(state.topic_id());
@@ -53,8 +49,10 @@ impl StartCommits {
             return finish(fetcher, group, &partitions, &Ok(()));
         }
         match fetcher.node().groups().begin_initialize_offsets(group, (offsets, &topic_ids), fetcher.signal()) {
-            Ok(reply) if waits_for_peers => self.in_flight.push((partitions, reply)),
-            Ok(reply) => finish(fetcher, group, &partitions, &reply.wait()),
+            Ok(reply) => {
+                reply.drive();
+                self.in_flight.push((partitions, reply));
+            }
             Err(error) => finish(fetcher, group, &partitions, &Err(error)),
         }
     }

@@ -142,11 +142,9 @@ fn retry_does_not_overwrite_later_commit() {
     let _other = bump_member_epoch(&fixture);
     commit_at(&mut consumer, 5, &events);
     seek_all(&mut consumer, 6);
-    // Simulate other threads making progress after `commit_async` has found the first commit still pending.
-    fixture.describe_group();
-    run_heartbeats(&fixture);
-    let core = &mut *consumer.core;
-    core.commits.begin_commit(&mut core.fetcher, &core.session, Box::new(record_result(6, &events)));
+    // Let the member learn its new epoch, but do not let the scheduler retry the first commit.
+    consumer.core.session.membership().unwrap().wait_for_responses();
+    consumer.commit_async(record_result(6, &events));
     consumer.poll(Duration::ZERO).unwrap();
     consumer.close().unwrap();
     assert_eq!(events.take(), ["5 committed", "6 committed", "2 revoked"]);
@@ -178,4 +176,15 @@ fn transaction_offsets_waits_for_pending_commits() {
     let offsets = consumer.core.transaction_offsets();
     assert_eq!(events.take(), ["5 committed"]);
     assert_eq!(offsets.offsets.len(), 2);
+}
+
+#[test]
+fn closing_the_log_retries_a_commit_with_the_new_epoch() {
+    let events = Events::default();
+    let (fixture, mut consumer) = setup(&events);
+    let _other = bump_member_epoch(&fixture);
+    commit_at(&mut consumer, 5, &events);
+    fixture.node.close().unwrap();
+    consumer.core.wait_for_pending_commits();
+    assert_eq!(events.take(), ["5 committed"]);
 }

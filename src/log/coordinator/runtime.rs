@@ -317,6 +317,8 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
                 completion.park();
             }
         }
+        // Another thread may wait for the same completion, which wakes only one thread.
+        completion.wake();
         wake_next_waiter(context);
     }
 

@@ -49,7 +49,6 @@ pub(crate) struct GroupClient {
     scheduler: Arc<Scheduler>,
     topics: Arc<LocalTopics>,
     route: Box<dyn CoordinatorRoute>,
-    route_properties: RouteProperties,
     coordinator: Arc<GroupCoordinator>,
     keep_alives: KeepAlives,
 }
@@ -70,7 +69,6 @@ impl GroupClient {
             env: Arc::clone(&base.env),
             scheduler: Arc::clone(&base.scheduler),
             topics: Arc::clone(base.log_manager.topics()),
-            route_properties: route.properties(),
             route,
             coordinator,
             keep_alives: KeepAlives::new(interval),
@@ -84,11 +82,6 @@ impl GroupClient {
 
     pub(crate) fn members(&self) -> &LocalMembers {
         self.coordinator.members()
-    }
-
-    /// Returns how requests to a coordinator behave.
-    pub(crate) const fn route_properties(&self) -> RouteProperties {
-        self.route_properties
     }
 
     /// Creates `__consumer_offsets` unless it exists.
@@ -177,28 +170,25 @@ impl GroupClient {
         }
     }
 
-    /// Starts an offset commit. In a cluster, `signal` is raised when the commit finishes, and concurrent commits may
-    /// be reordered.
+    /// Must be called before [`Self::begin_commit`]. In a standalone log, this may block to create the offsets topic.
+    pub(crate) fn prepare_commit(&self) -> Result<()> {
+        self.route.prepare_write(self)
+    }
+
+    /// Starts an offset commit. `on_reply` is called like an [`OnReply`]. Concurrent commits may be reordered.
     pub(crate) fn begin_commit(
         &self,
         group: &str,
         member: Option<MemberIdentity>,
         offsets: NewOffsets<'_>,
         deadline: MonotonicTime,
-        signal: &sync::Arc<Signal>,
+        on_reply: impl FnOnce() + Send + 'static,
     ) -> Result<PendingReply<()>> {
-        self.route.prepare_write(self)?;
-        let signal = sync::Arc::clone(signal);
-        self.begin(
-            commit_request(group, member, offsets, None),
-            deadline,
-            |_| Ok(()),
-            Box::new(move |_| signal.raise()),
-        )
+        let request = commit_request(group, member, offsets, None);
+        self.begin(request, deadline, |_| Ok(()), Box::new(move |_| on_reply()))
     }
 
-    /// Starts to store the offsets of those partitions that have none. In a cluster, `signal` is raised when that has
-    /// finished.
+    /// Starts to store the offsets of those partitions that have none, and raises `signal` when that has finished.
     pub(crate) fn begin_initialize_offsets(
         &self,
         group: &str,
@@ -273,8 +263,8 @@ impl GroupClient {
         self.scheduler.block_on(self.fetch_offsets_async(group, partitions, require_stable, deadline))?
     }
 
-    /// Starts to fetch stable offsets in a cluster, and raises `signal` when the reply arrives. Offsets are stable if
-    /// no transactional commit of them is pending. The caller must check their topic ids.
+    /// Starts to fetch stable offsets, and raises `signal` when the reply arrives. Offsets are stable if no
+    /// transactional commit of them is pending. The caller must check their topic ids.
     pub(crate) fn begin_fetch_offsets(
         &self,
         group: &str,
@@ -480,9 +470,6 @@ impl fmt::Debug for GroupClient {
 
 /// Delivers requests to the coordinators of their groups.
 pub(crate) trait CoordinatorRoute: Send + Sync {
-    /// Returns how requests on this route behave.
-    fn properties(&self) -> RouteProperties;
-
     /// Must be called before [`Self::begin`] if the request can create a group. A standalone log creates the offsets
     /// topic here.
     fn prepare_write(&self, client: &GroupClient) -> Result<()>;
@@ -490,7 +477,7 @@ pub(crate) trait CoordinatorRoute: Send + Sync {
     /// Derives a seed that no earlier member of `group` had, even if it started from the same `seed`.
     fn member_seed(&self, group: &str, seed: u64) -> u64;
 
-    /// Starts a request. `on_reply` is called only if the route [signals replies](RouteProperties::signals_replies).
+    /// Starts a request. It finishes in the background, and may be reordered with other requests in flight.
     fn begin(
         &self,
         client: &Arc<GroupClient>,
@@ -528,19 +515,8 @@ pub(crate) trait CoordinatorRoute: Send + Sync {
     fn leaves_finished(&self) -> BoxFuture<'_, ()>;
 }
 
-/// The properties of the requests on a [`CoordinatorRoute`].
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct RouteProperties {
-    /// Whether concurrent requests reach the coordinator once each, in the order in which they were started.
-    pub(crate) keeps_order: bool,
-    /// Whether a reply can depend on other nodes, so that a poll must not block on it. Otherwise, a thread can finish
-    /// any request by itself with `PendingReply::drive`.
-    pub(crate) waits_for_peers: bool,
-    /// Whether a reply wakes the caller. Otherwise, a caller that does not block must check for it periodically.
-    pub(crate) signals_replies: bool,
-}
-
-/// Called once the reply to a request is available.
+/// Called once the reply to a request is available. It may run before the request's sender has the [`PendingReply`], or
+/// while the coordinator is locked, so it must only wake whoever takes the reply.
 pub(crate) type OnReply = Box<dyn FnOnce(&GroupClient) + Send>;
 
 /// The result of [`CoordinatorRoute::begin`].
@@ -623,7 +599,8 @@ impl GroupClient {
         member: Option<MemberIdentity>,
         offsets: NewOffsets<'_>,
     ) -> Result<PendingReply<()>> {
-        self.begin_commit(group, member, offsets, self.env.api_deadline(), &sync::Arc::new(Signal::default()))
+        self.prepare_commit()?;
+        self.begin_commit(group, member, offsets, self.env.api_deadline(), || ())
     }
 
     pub(crate) fn commit_offsets(

@@ -1,16 +1,20 @@
 //! Passes group requests directly to the coordinator on this node.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+use std::task::{Wake, Waker};
 
-use super::client::{CoordinatorRoute, GroupClient, OnReply, RouteProperties, StartedRequest};
+use super::client::{CoordinatorRoute, GroupClient, OnReply, StartedRequest};
 use super::coordinator::{GroupCoordinator, GroupRequest};
 use crate::clock::MonotonicTime;
 use crate::error::Result;
+use crate::log::coordinator::shard_driver::Responder;
 use crate::log::group::state_machine::{Command, GroupSummary, HeartbeatRequest, Reply};
 use crate::log::manager::local_topics::Topic;
+use crate::log::runtime::completion::Completion;
 use crate::log::runtime::environment::mix_seed;
 use crate::log::runtime::executor::BoxFuture;
 use crate::types::Offset;
+use crate::util::sync::Mutex;
 
 /// The route of a standalone log, which coordinates all groups itself.
 pub(crate) struct LocalRoute {
@@ -18,10 +22,6 @@ pub(crate) struct LocalRoute {
 }
 
 impl CoordinatorRoute for LocalRoute {
-    fn properties(&self) -> RouteProperties {
-        RouteProperties { keeps_order: true, waits_for_peers: false, signals_replies: false }
-    }
-
     fn prepare_write(&self, client: &GroupClient) -> Result<()> {
         client.ensure_offsets_topic()
     }
@@ -35,13 +35,14 @@ impl CoordinatorRoute for LocalRoute {
 
     fn begin(
         &self,
-        _client: &Arc<GroupClient>,
+        client: &Arc<GroupClient>,
         request: GroupRequest,
         _deadline: MonotonicTime,
-        _on_reply: OnReply,
+        on_reply: OnReply,
     ) -> Result<StartedRequest> {
-        // The coordinator accepts the request even during shutdown.
-        let responder = self.coordinator.submit(request)?;
+        let responder = self.submit(request)?;
+        let waker = ReplyWaker { client: Arc::downgrade(client), on_reply: Mutex::new(Some(on_reply)) };
+        responder.wake_when_complete(&Waker::from(Arc::new(waker)));
         Ok(StartedRequest { responder, task: None })
     }
 
@@ -79,5 +80,33 @@ impl CoordinatorRoute for LocalRoute {
 
     fn leaves_finished(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {})
+    }
+}
+
+impl LocalRoute {
+    fn submit(&self, request: GroupRequest) -> Result<Responder<Reply>> {
+        let has_offsets_topic = !self.coordinator.runtime().contexts_if_topic_exists().is_empty();
+        if !has_offsets_topic && matches!(request.command, Command::FetchOffsets { .. }) {
+            let responder = Responder::new(Completion::new());
+            responder.complete(Ok(Reply::Offsets(Vec::new())));
+            return Ok(responder);
+        }
+        // The coordinator accepts the request even during shutdown.
+        self.coordinator.submit(request)
+    }
+}
+
+/// Calls `on_reply` when it is first woken.
+struct ReplyWaker {
+    client: Weak<GroupClient>,
+    on_reply: Mutex<Option<OnReply>>,
+}
+
+impl Wake for ReplyWaker {
+    fn wake(self: Arc<Self>) {
+        let on_reply = self.on_reply.lock().take();
+        if let (Some(on_reply), Some(client)) = (on_reply, self.client.upgrade()) {
+            on_reply(&client);
+        }
     }
 }

@@ -53,6 +53,14 @@ impl<T> Completion<T> {
         }
     }
 
+    /// Wakes `waker` at least once when the value has been set, unless [`Self::poll`] replaces it first.
+    pub(crate) fn wake_when_complete(&self, waker: &Waker) {
+        self.waiter.set_waker(waker);
+        if self.is_complete() {
+            waker.wake_by_ref();
+        }
+    }
+
     /// Records that a thread is about to wait, which enables [`Self::wake`].
     pub(crate) fn mark_awaited(&self) {
         self.waiter.awaited.store(true, Ordering::Release);

@@ -20,9 +20,9 @@ pub(crate) trait ScheduledTask: Send + Sync {
     /// Runs the task. It must not block on other nodes or on readers.
     fn run(&self, now: ClockReading);
 
-    /// Ends a client's open transaction. This is the first step of a close, while everything else still works. The
-    /// future must end by itself.
-    fn end_transaction(&self) -> BoxFuture<'_, ()> {
+    /// Finishes a client's commits of transactions or offsets, and aborts a transaction that is still open. This is the
+    /// first step of a close, while everything else still works. The future must end by itself.
+    fn finish_commits(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
 

@@ -280,13 +280,13 @@ impl Scheduler {
         &self.partition_workers
     }
 
-    /// Lets all clients end their open transactions, concurrently.
-    pub(crate) fn end_transactions(self: &Arc<Self>) {
+    /// Lets all clients finish their commits and end their open transactions, concurrently.
+    pub(crate) fn finish_commits(self: &Arc<Self>) {
         if self.env.check_open().is_err() {
             return;
         }
         let clients = self.client_tasks.all();
-        let ends = clients.iter().map(|client| client.end_transaction()).collect();
+        let ends = clients.iter().map(|client| client.finish_commits()).collect();
         // The shutdown continues even if the node fails meanwhile.
         let _ = self.block_on(join_all(ends));
     }

@@ -231,13 +231,6 @@ fn async_commit_callbacks_run_in_later_calls(mode: Mode) {
     fixture.settle();
     assert_eq!(count(), 0, "tick should not run callbacks");
     fixture.try_poll(&mut consumer).unwrap();
-    if fixture.is_remote() {
-        // Only one commit is in flight at a time, so the previous poll sent commit 2 but not commit 3. Poll again,
-        // without consuming records, until all commits have completed.
-        consumer.pause("orders").unwrap();
-        fixture.drain(&mut consumer);
-        consumer.resume("orders").unwrap();
-    }
     assert_eq!(*results.lock().unwrap(), [(1, true), (2, true), (3, true)]);
     assert_eq!(committed_offset(&consumer, "orders", 0), Some(2));
     // Both `commit` and `close` wait for earlier asynchronous commits.

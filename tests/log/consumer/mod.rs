@@ -1,5 +1,6 @@
 //! Consumer groups, committed offsets and lag.
 
+mod background_commits;
 mod commit_order;
 mod committed_offsets;
 mod lag;

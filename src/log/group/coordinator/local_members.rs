@@ -26,7 +26,7 @@ pub(crate) trait LocalMember: Send + Sync {
     fn process_responses(&self, now: MonotonicTime);
 
     /// Schedules the next heartbeat no later than `deadline`.
-    fn expedite_heartbeat(&self, now: MonotonicTime, deadline: MonotonicTime);
+    fn expedite_heartbeat(&self, deadline: MonotonicTime);
 
     /// Closes the member locally and returns the leave request to send, if one is needed.
     fn prepare_leave(&self) -> Option<HeartbeatRequest>;
@@ -225,7 +225,7 @@ impl LocalMembers {
         let member_count = u32::try_from(members.len()).unwrap_or(u32::MAX);
         let deadline = now.after(EXPEDITE_BASE_DELAY + EXPEDITE_DELAY_PER_MEMBER * member_count);
         for member in &members {
-            member.expedite_heartbeat(now, deadline);
+            member.expedite_heartbeat(deadline);
         }
     }
 }
@@ -252,8 +252,8 @@ mod tests {
             self.send_heartbeats(now);
         }
 
-        fn expedite_heartbeat(&self, now: MonotonicTime, _deadline: MonotonicTime) {
-            self.send_heartbeats(now);
+        fn expedite_heartbeat(&self, deadline: MonotonicTime) {
+            self.send_heartbeats(deadline);
         }
 
         fn prepare_leave(&self) -> Option<HeartbeatRequest> {
