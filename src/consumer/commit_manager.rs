@@ -10,7 +10,7 @@
 //! - A commit covers only processed records (see `processing`), and only a transaction commits its own input.
 //! - A consumer's commits take effect in the order they were made.
 //! - A new commit omits offsets that are in flight, and includes those whose commit failed.
-//! - Offsets are committed only under the member id that their partitions were assigned to.
+//! - A member commits only partitions that it owns, and only under the member id that they were assigned to.
 //! - All commits complete before partitions are revoked. Commits for lost partitions are never retried.
 //! - A commit that was made is sent without further calls on the consumer, and before the member leaves its group.
 
@@ -28,7 +28,7 @@ use super::position::Position;
 use super::processing::ProcessingTracker;
 use super::subscription_state::{SubscriptionState, TopicPartitionState};
 use crate::clock::MonotonicTime;
-use crate::error::{Error, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::log::group::state_machine::TransactionOffsets;
 use crate::types::{TopicId, TopicPartition};
 
@@ -121,6 +121,7 @@ impl CommitManager {
         self.wait_for_pending(fetcher, session);
         let offsets = resolve_topic_ids(fetcher, offsets, deadline)?;
         fetcher.refresh_metadata()?;
+        check_ownership(fetcher.assignment(), session, &offsets)?;
         let mut confirmed = Vec::new();
         for (partition, offset) in &offsets.offsets {
             let Some(tracker) = tracker_of(fetcher.assignment(), partition) else { continue };
@@ -354,6 +355,30 @@ fn current_owner(session: &GroupSession) -> Result<Option<Owner>> {
     let identity = session.member_identity()?;
     let (Some(identity), Some(membership)) = (identity, session.membership()) else { return Ok(None) };
     Ok(Some(Owner { membership: Arc::clone(membership), member_id: identity.member_id }))
+}
+
+/// Fails if a member does not own the partition of each of `offsets`. The coordinator checks only the member's id and
+/// epoch, as in Kafka, so it would let the member overwrite the progress of the partition's owner.
+fn check_ownership(
+    assignment: &SubscriptionState,
+    session: &GroupSession,
+    offsets: &OffsetsWithTopicIds,
+) -> Result<()> {
+    // The coordinator accepts the commits of such a consumer only while no member can own a partition.
+    if session.is_manual() {
+        return Ok(());
+    }
+    for ((partition, _), topic_id) in offsets.offsets.iter().zip(&offsets.topic_ids) {
+        let index = assignment.index_of(&partition.topic, partition.partition);
+        let is_owned = index.is_some_and(|index| assignment.states()[index].topic_id() == *topic_id);
+        if !is_owned {
+            // If the consumer is not a member, that is the more useful error.
+            session.member_identity()?;
+            let TopicPartition { topic, partition } = partition.clone();
+            return Err(Error::Other(OtherError::NotAssigned { topic, partition: Some(partition) }));
+        }
+    }
+    Ok(())
 }
 
 /// Adds the topic id to each of `offsets`. Fails if a partition does not exist, or an offset belongs to an earlier

@@ -424,6 +424,9 @@ impl Consumer {
     /// Each offset is that of the next record to read, and may be lower than the current committed offset. An
     /// out-of-range offset is accepted here and detected when a consumer fetches from it.
     ///
+    /// A group member can commit only the partitions in its [`assignment`](Consumer::assignment), because a partition's
+    /// progress belongs to its current owner. Kafka does not check this.
+    ///
     /// Fetch positions do not change, so the next [`commit`](Consumer::commit) overwrites these offsets for assigned
     /// partitions even if nothing was read in between.
     ///
@@ -445,6 +448,8 @@ impl Consumer {
     /// # Errors
     ///
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a partition does not exist. Nothing is committed.
+    /// - A non-retriable error if the consumer is a group member and a partition is not assigned to it, for example
+    ///   because it has moved to another member. Nothing is committed.
     /// - [`Error::TopicIdMismatch`] if a topic was created again after the position was taken, or after the last poll.
     /// - A non-retriable error if the metadata exceeds the size limit.
     /// - [`Error::InvalidRecord`] if an offset is 2^63 or greater.

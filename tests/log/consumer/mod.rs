@@ -2,6 +2,7 @@
 
 mod background_commits;
 mod commit_order;
+mod commit_ownership;
 mod committed_offsets;
 mod lag;
 mod leases;
