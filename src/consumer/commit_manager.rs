@@ -11,12 +11,12 @@
 //! - A consumer's commits take effect in the order they were made.
 //! - A new commit omits offsets that are in flight, and includes those whose commit failed.
 //! - A member commits only partitions that it owns, and only under the member id that they were assigned to.
-//! - All commits complete before partitions are revoked. Commits for lost partitions are never retried.
+//! - A partition's commits complete before it is revoked. Commits for lost partitions are never retried.
 //! - A commit that was made is sent without further calls on the consumer, and before the member leaves its group.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Poll, ready};
 use std::time::Duration;
 
 use super::commit_queue::{CommitId, CommitQueue, FinishedCommit, OffsetEntry, OffsetsWithTopicIds, Owner};
@@ -48,7 +48,8 @@ pub(super) struct CommitManager {
     pending: VecDeque<PendingCommit>,
     /// The error of a failed automatic commit that ran in the background. The next poll returns it.
     auto_commit_error: Option<Error>,
-    revocation: Revocation,
+    /// Set from the final commit of a revocation until that revocation ends.
+    final_commit: Option<FinalCommit>,
     /// Set while a transaction is open. It has the offsets that were last passed to that transaction.
     transaction: Option<PartitionOffsets>,
 }
@@ -66,15 +67,12 @@ enum Recipient {
     Poll,
 }
 
-/// The progress of the commits that must finish before partitions are revoked.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Revocation {
-    /// No revocation is waiting.
-    Idle,
-    /// Commits from before the revocation are still pending.
-    AwaitingEarlierCommits,
-    /// The final automatic commit has been started.
-    AwaitingAutoCommit,
+/// The automatic commit that is made before partitions are revoked.
+struct FinalCommit {
+    /// The partitions that are being revoked.
+    partitions: Vec<TopicPartition>,
+    /// `None` if there was nothing to commit.
+    id: Option<CommitId>,
 }
 
 impl CommitManager {
@@ -86,7 +84,7 @@ impl CommitManager {
             queue: CommitQueue::new(fetcher.node(), group, fetcher.signal()),
             pending: VecDeque::new(),
             auto_commit_error: None,
-            revocation: Revocation::Idle,
+            final_commit: None,
             transaction: None,
         }
     }
@@ -157,15 +155,15 @@ impl CommitManager {
     }
 
     /// Starts an automatic commit, unless there is nothing to commit. The poll has already refreshed the metadata.
-    fn begin_auto_commit(&mut self, fetcher: &mut Fetcher, session: &GroupSession) {
+    fn begin_auto_commit(&mut self, fetcher: &mut Fetcher, session: &GroupSession) -> Option<CommitId> {
         let offsets = self.uncommitted_offsets(fetcher.assignment_mut());
         if offsets.is_empty() {
-            return;
+            return None;
         }
         let deadline = fetcher.node().env().api_deadline();
         let id = self.send_commit(fetcher, session, offsets, deadline);
         self.pending.push_back(PendingCommit { id, recipient: Recipient::Poll });
-        self.poll_pending(fetcher);
+        Some(id)
     }
 
     /// Commits if auto-commit is enabled and its interval has elapsed.
@@ -175,6 +173,7 @@ impl CommitManager {
         if now >= self.next_auto_commit {
             self.next_auto_commit = now.after(interval);
             self.begin_auto_commit(fetcher, session);
+            self.poll_pending(fetcher);
         }
         self.take_auto_commit_error()
     }
@@ -187,32 +186,54 @@ impl CommitManager {
         }
     }
 
-    /// Finishes the pending commits, then commits if auto-commit is enabled. In a cluster, returns `Pending` instead
-    /// of blocking, and must be called again.
-    pub(super) fn commit_for_revocation(&mut self, fetcher: &mut Fetcher, session: &GroupSession) -> Poll<Result<()>> {
-        self.drive_pending(fetcher);
-        if self.revocation != Revocation::AwaitingAutoCommit {
-            self.revocation = Revocation::AwaitingEarlierCommits;
-            if self.pending.is_empty() && self.auto_commit_interval.is_some() {
-                self.revocation = Revocation::AwaitingAutoCommit;
-                self.begin_auto_commit(fetcher, session);
-                self.drive_pending(fetcher);
-            }
+    /// Finishes the commits that contain any of the sorted `partitions`, and then makes their final commit if they need
+    /// one. The positions of `partitions` must not advance meanwhile.
+    ///
+    /// In a cluster, returns `Pending` instead of blocking, and must be called again. A call with other partitions
+    /// starts a new revocation.
+    pub(super) fn commit_for_revocation(
+        &mut self,
+        fetcher: &mut Fetcher,
+        session: &GroupSession,
+        partitions: &[TopicPartition],
+    ) -> Poll<Result<()>> {
+        // Wait first, so that the final commit includes the offsets of any earlier commits that fail.
+        ready!(self.poll_commits_of(fetcher, partitions));
+        let has_final_commit = self.final_commit.as_ref().is_some_and(|commit| commit.partitions == partitions);
+        if !has_final_commit && self.needs_final_commit() {
+            let id = self.begin_auto_commit(fetcher, session);
+            self.final_commit = Some(FinalCommit { partitions: partitions.to_vec(), id });
+            ready!(self.poll_commits_of(fetcher, partitions));
         }
-        if !self.pending.is_empty() {
+        if self.is_final_commit_pending() {
             return Poll::Pending;
         }
         self.end_revocation();
         Poll::Ready(self.take_auto_commit_error())
     }
 
-    pub(super) const fn end_revocation(&mut self) {
-        self.revocation = Revocation::Idle;
+    /// Returns `true` if the consumer commits by itself before it gives up partitions.
+    const fn needs_final_commit(&self) -> bool {
+        self.auto_commit_interval.is_some()
     }
 
-    /// Returns `true` while a revocation waits for commits. The positions must not advance meanwhile.
-    pub(super) fn is_revoking(&self) -> bool {
-        self.revocation != Revocation::Idle
+    fn is_final_commit_pending(&self) -> bool {
+        let Some(FinalCommit { id: Some(id), .. }) = self.final_commit else { return false };
+        self.pending.front().is_some_and(|oldest| oldest.id <= id)
+    }
+
+    /// Reports the results of the finished commits. Returns `Pending` if a commit of any of `partitions` is unfinished.
+    /// A standalone log first finishes all commits on this thread.
+    fn poll_commits_of(&mut self, fetcher: &mut Fetcher, partitions: &[TopicPartition]) -> Poll<()> {
+        self.queue.drive();
+        // Check before taking the results. Otherwise, a commit could fail in between without being noticed.
+        let is_committing = self.queue.is_committing_any(partitions);
+        self.poll_pending(fetcher);
+        if is_committing { Poll::Pending } else { Poll::Ready(()) }
+    }
+
+    pub(super) fn end_revocation(&mut self) {
+        self.final_commit = None;
     }
 
     /// Commits if auto-commit is enabled, regardless of the interval.
@@ -283,12 +304,6 @@ impl CommitManager {
                 }
             }
         }
-    }
-
-    /// Like [`Self::poll_pending`], but a standalone log first finishes all commits on this thread.
-    fn drive_pending(&mut self, fetcher: &mut Fetcher) {
-        self.queue.drive();
-        self.poll_pending(fetcher);
     }
 
     /// Waits for all asynchronous commits and reports their results.

@@ -138,6 +138,14 @@ impl CommitQueue {
         self.state.lock().finished.pop_front()
     }
 
+    /// Returns `true` if an unfinished commit has yet to store an offset for any of `partitions`, or has failed to.
+    /// `partitions` must be sorted.
+    pub(super) fn is_committing_any(&self, partitions: &[TopicPartition]) -> bool {
+        let state = self.state.lock();
+        let mut committing = state.unfinished.iter().flat_map(Commit::uncommitted_partitions);
+        committing.any(|partition| partitions.binary_search(partition).is_ok())
+    }
+
     /// Processes the reply that has arrived, if any, and sends the next request. Does not wait for the coordinator.
     pub(super) fn advance(&self) {
         let mut state = self.state.lock();

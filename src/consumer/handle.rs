@@ -160,7 +160,7 @@ impl Consumer {
     /// Periodic automatic commits run in the background, and a later poll returns their errors.
     ///
     /// In a cluster, no poll waits for other nodes beyond `timeout`, so joining can take several polls. No records are
-    /// returned while a revocation waits for a commit, or once the session has expired.
+    /// returned from a partition whose revocation waits for a commit, or once the session has expired.
     ///
     /// # Errors
     ///
@@ -309,9 +309,7 @@ impl Pollable for Consumer {
 
     fn poll_once(&mut self, bound: Option<&FetchBound>) -> Result<FetchOutcome> {
         self.prepare_fetch()?;
-        // The positions must not advance while a revocation waits for offset commits.
-        let mut outcome =
-            if self.core.commits.is_revoking() { FetchOutcome::Idle } else { self.core.fetcher.fetch(bound)? };
+        let mut outcome = self.core.fetcher.fetch(bound)?;
         if !matches!(outcome, FetchOutcome::BoundReached) {
             self.core.group_description = None;
         } else if !self.core.has_target_assignment()? {
@@ -405,8 +403,8 @@ impl Consumer {
     /// `callback` receives the result during a later poll or commit, [`Consumer::begin_transaction`],
     /// [`Consumer::seek_to_committed`] or [`Consumer::close`]. It is not called if the consumer is dropped first.
     ///
-    /// If the commit fails, the next commit includes its partitions again. A poll waits for pending commits before it
-    /// revokes partitions.
+    /// If the commit fails, the next commit includes its partitions again. A partition is revoked only after the
+    /// commits that contain it have finished.
     ///
     /// One commit is in flight at a time. Commits made meanwhile are merged, and the log's background threads send them,
     /// even if the consumer is idle or dropped. [`Log::close`](crate::Log::close) waits for them. This call blocks only

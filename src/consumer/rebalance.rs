@@ -1,6 +1,7 @@
 //! Applies assignment changes at the start of each poll.
 //!
-//! 1. If partitions are being revoked, finish pending commits, auto-commit and call `on_partitions_revoked`.
+//! 1. If partitions are being revoked, stop fetching them, finish their pending commits, auto-commit and call
+//!    `on_partitions_revoked`.
 //! 2. Report the poll to the membership manager, which returns the changes.
 //! 3. Call `on_partitions_lost`, then unassign the lost and revoked partitions.
 //! 4. Assign new partitions, initialize their positions and call `on_partitions_assigned`.
@@ -256,14 +257,15 @@ impl Rebalancer {
 
     /// Finishes commits and notifies the listener before `revoked` is released.
     fn prepare_revocation(&mut self, core: &mut ConsumerCore, revoked: &PartitionSet) -> Poll<Result<()>> {
+        core.fetcher.assignment_mut().set_leaving(revoked);
         if revoked.is_empty() {
             core.commits.end_revocation();
             return Poll::Ready(Ok(()));
         }
         let partitions = core.fetcher.assigned_among(revoked);
-        // Finish all commits first, because a commit that is retried after the release could overwrite the next owner's
-        // offsets.
-        let commit_result = ready!(core.commits.commit_for_revocation(&mut core.fetcher, &core.session));
+        // Finish their commits first, because a commit that is retried after the release could overwrite the next
+        // owner's offsets.
+        let commit_result = ready!(core.commits.commit_for_revocation(&mut core.fetcher, &core.session, &partitions));
         let listener_result = self.notify_listener(core, RebalanceEvent::Revoked, &partitions);
         Poll::Ready(commit_result.and(listener_result))
     }

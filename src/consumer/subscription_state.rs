@@ -146,6 +146,8 @@ pub(super) struct TopicPartitionState {
     /// The group's committed offset, if known.
     pub(super) committed: Option<Position>,
     pub(super) paused: bool,
+    /// Whether the partition is being revoked. It is not fetched meanwhile.
+    pub(super) is_leaving: bool,
     pub(super) prefetch: Prefetch,
     /// Reports changes of the local replica while the partition has nothing to return. See `ready_set`.
     pub(super) listener: Option<Listener>,
@@ -388,9 +390,9 @@ impl TopicPartitionState {
         !matches!(self.source, PartitionSource::Open { .. })
     }
 
-    /// Returns `true` if the partition is paused or stalled.
+    /// Returns `true` if the partition is paused, stalled or being revoked.
     pub(super) const fn is_suspended(&self) -> bool {
-        self.paused || self.stall.is_some()
+        self.paused || self.stall.is_some() || self.is_leaving
     }
 
     /// Releases what a partition does not need while it is suspended.
@@ -532,6 +534,8 @@ pub(super) struct SubscriptionState {
     /// The indexes of the only partitions whose positions can differ from their committed offsets. `None` means all.
     maybe_uncommitted: Option<SortedSet<usize>>,
     has_due_start_commits: bool,
+    /// `false` if no partition is leaving, which saves ordinary polls from visiting all partitions.
+    may_have_leaving: bool,
 }
 
 impl SubscriptionState {
@@ -596,6 +600,26 @@ impl SubscriptionState {
             state.stop_fetching();
         }
         self.bump_revision();
+    }
+
+    /// Marks exactly `partitions` as leaving.
+    pub(super) fn set_leaving(&mut self, partitions: &PartitionSet) {
+        if partitions.is_empty() && !self.may_have_leaving {
+            return;
+        }
+        self.may_have_leaving = !partitions.is_empty();
+        for index in 0..self.states.len() {
+            let state = &mut self.states[index];
+            let is_leaving = state.is_in(partitions);
+            if state.is_leaving == is_leaving {
+                continue;
+            }
+            state.is_leaving = is_leaving;
+            if is_leaving {
+                state.stop_fetching();
+            }
+            self.bump_revision();
+        }
     }
 
     /// Returns `true` if a partition may be waiting for the commit of its start offset to be sent.
@@ -832,6 +856,7 @@ impl SubscriptionState {
             end_offset: EndOffset::Unknown,
             committed: None,
             paused: false,
+            is_leaving: false,
             prefetch: Prefetch::default(),
             listener: None,
         };

@@ -917,7 +917,7 @@ impl Fetcher {
         }
         let state = &self.assignment.states()[index];
         // A group member skips deleted partitions, because the group will revoke them.
-        let awaits_revocation = state.is_deleted() && self.membership.is_some();
+        let awaits_revocation = state.is_leaving || (state.is_deleted() && self.membership.is_some());
         if state.paused || state.fetch_position == FetchPosition::Uninitialized || awaits_revocation {
             self.ready.remove(index);
             return Ok(TurnOutcome::Idle);

@@ -12,6 +12,7 @@ mod membership;
 mod polls;
 mod processing;
 mod rebalance_listeners;
+mod revocations;
 mod seeks;
 mod start_offsets;
 mod subscriptions;
