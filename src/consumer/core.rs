@@ -98,22 +98,11 @@ impl ConsumerCore {
         self.commits.wait_for_pending(&mut self.fetcher, &self.session);
     }
 
-    /// Records that the application polls again, which shows that it has processed the records of earlier polls. In a
-    /// transaction, only the commit shows that.
+    /// Records that the application polls again or commits, which shows that it has processed the records of earlier
+    /// polls. In a transaction, only the transaction's commit shows that.
     pub(super) fn confirm_previous_poll(&mut self) {
         if !self.commits.is_in_transaction() {
             self.processing.confirm_all();
-        }
-    }
-
-    /// Records that the application commits, which shows that it has processed the records before the fetch positions.
-    /// An async consumer may have returned later records since the application made that call.
-    pub(super) fn confirm_positions(&mut self) {
-        for index in self.fetcher.assignment_mut().uncommitted_indexes() {
-            let state = &self.fetcher.assignment().states()[index];
-            if let (Some(tracker), Some(position)) = (&state.processing, state.resolved_position()) {
-                tracker.confirm_up_to(position);
-            }
         }
     }
 

@@ -394,7 +394,7 @@ impl Consumer {
     /// - [`Error::Closed`] if the log is closed.
     #[doc(alias = "commitSync")]
     pub fn commit(&mut self) -> Result<()> {
-        self.core.confirm_positions();
+        self.core.confirm_previous_poll();
         self.core.commit()
     }
 
@@ -412,7 +412,7 @@ impl Consumer {
     #[doc(alias = "commitAsync")]
     pub fn commit_async(&mut self, callback: impl FnOnce(Result<()>) + Send + 'static) {
         let core = &mut *self.core;
-        core.confirm_positions();
+        core.confirm_previous_poll();
         core.commits.commit_async(&mut core.fetcher, &core.session, Box::new(callback));
     }
 

@@ -150,10 +150,10 @@ impl AsyncConsumer {
     ///
     /// # Cancellation safety
     ///
-    /// If the future is dropped, the commit may still happen, but does not cover records that are returned later. If
-    /// the commit is skipped or fails, the next commit includes its offsets.
+    /// If the future is dropped, the commit may still happen. It covers a record that is returned later only if that
+    /// record has been processed by then. If the commit is skipped or fails, the next commit includes its offsets.
     pub async fn commit(&mut self) -> Result<()> {
-        self.poller.call_keeping_records(Consumer::commit).await
+        self.poller.commit().await
     }
 
     /// Commits explicit offsets, like [`Consumer::commit_offsets`].

@@ -4,9 +4,8 @@
 //! poll in progress and the *unread* records: those that were fetched but not yet returned to the application. Both
 //! therefore outlive any future.
 //!
-//! Invariant: whenever the thread calls a method of the consumer or reader, each partition's fetch position is at or
-//! before its first unread record. Therefore no commit, whether explicit, automatic or made by a rebalance listener,
-//! can cover an unread record.
+//! A consumer's [`ProcessingTracker`]s know where the unread records begin, so no commit can cover them. Before a call
+//! that may poll or seek, the unread records are discarded, and the fetch positions move back to them.
 
 use std::future::poll_fn;
 use std::iter::Peekable;
@@ -19,6 +18,7 @@ use crate::clock::MonotonicTime;
 use crate::consumer::consumer_record::ConsumerRecord;
 use crate::consumer::consumer_records::{ConsumerRecords, PartitionRecords, PositionedRecord, PositionedRecords};
 use crate::consumer::fetcher::{FetchBound, Fetcher, PollScope};
+use crate::consumer::handle::Consumer;
 use crate::consumer::membership::MembershipManager;
 use crate::consumer::position::{FetchPosition, Position};
 use crate::consumer::processing::{PendingRecord, ProcessingTracker};
@@ -129,21 +129,27 @@ impl<C: BlockingClient> AsyncPoller<C> {
 
     /// Returns the next record, which counts as processed once the application asks for another one.
     pub(super) fn poll_record(&mut self, context: &mut Context<'_>) -> Poll<Result<ConsumerRecord>> {
-        let (next, tracker) = ready!(self.poll_positioned_record(context))?;
-        if let Some(tracker) = tracker {
-            tracker.add_unconfirmed(next.start, next.end.offset);
-        }
-        Poll::Ready(Ok(next.record))
+        self.poll_single_record(context, |next, tracker| {
+            if let Some(tracker) = tracker {
+                tracker.add_unconfirmed(next.start, next.end.offset);
+            }
+            Ok(next.record)
+        })
     }
 
     /// Returns the next record, which counts as processed once the application marks it as done.
     pub(super) fn poll_pending_record(&mut self, context: &mut Context<'_>) -> Poll<Result<PendingRecord>> {
-        let (next, tracker) = ready!(self.poll_positioned_record(context))?;
-        let tracker = tracker.ok_or(Error::Internal { reason: "a reader has no pending records" })?;
-        Poll::Ready(Ok(tracker.add_pending(next)))
+        self.poll_single_record(context, |next, tracker| {
+            let tracker = tracker.ok_or(Error::Internal { reason: "a reader has no pending records" })?;
+            Ok(tracker.add_pending(next))
+        })
     }
 
-    fn poll_positioned_record(&mut self, context: &mut Context<'_>) -> Poll<Result<TrackedRecord>> {
+    fn poll_single_record<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        track: fn(PositionedRecord, Option<&ProcessingTracker>) -> Result<T>,
+    ) -> Poll<Result<T>> {
         // A consumer must keep polling while the application works through the records. See `MAX_UNREAD_AGE`.
         if C::HAS_GROUP
             && let Some(unread) = self.state.partly_returned()
@@ -153,8 +159,10 @@ impl<C: BlockingClient> AsyncPoller<C> {
         }
         loop {
             let mut unread = ready!(self.poll_unread(context, PollScope::OneFetch))?;
-            unread.confirm_last_record();
-            let Some(record) = unread.next_record() else { continue };
+            unread.confirm_received();
+            let Some((record, tracker)) = unread.next_record() else { continue };
+            let record = track(record, tracker.as_ref())?;
+            unread.update_first_unread();
             if unread.has_next_record() {
                 self.state = State::Fetched(unread);
             }
@@ -199,22 +207,7 @@ impl<C: BlockingClient> AsyncPoller<C> {
         operation: impl FnOnce(&mut C) -> Result<R> + Send + 'static,
     ) -> Result<R> {
         self.interrupt_poll().await;
-        let rewinds = match &self.state {
-            State::Fetched(unread) => unread.rewinds(),
-            _ => Vec::new(),
-        };
-        let job = move |client: &mut C| {
-            // Move the positions back to the first unread records only for the duration of `operation`.
-            for rewind in &rewinds {
-                rewind.replace_position(client.fetcher(), rewind.from, rewind.to);
-            }
-            let result = operation(client);
-            for rewind in &rewinds {
-                rewind.replace_position(client.fetcher(), rewind.to, rewind.from);
-            }
-            result
-        };
-        self.thread.call(job).await
+        self.thread.call(operation).await
     }
 
     /// Discards the result of the latest poll, unless it is an error that no later poll would return again.
@@ -324,6 +317,18 @@ impl<C: BlockingClient> AsyncPoller<C> {
     }
 }
 
+impl AsyncPoller<Consumer> {
+    /// Commits the records that the application has received so far.
+    pub(super) async fn commit(&mut self) -> Result<()> {
+        self.interrupt_poll().await;
+        let State::Fetched(unread) = &self.state else { return self.thread.call(Consumer::commit).await };
+        // If the future is dropped, the application can receive more of these records before the thread commits. The
+        // thread must therefore not be the one that confirms them.
+        unread.confirm_received();
+        self.thread.call(|consumer| consumer.core.commit()).await
+    }
+}
+
 impl<C> Drop for AsyncPoller<C> {
     fn drop(&mut self) {
         // `is_inherited` is true in a forked child process, where the thread does not exist.
@@ -364,6 +369,14 @@ struct Source {
     tracker: Option<ProcessingTracker>,
 }
 
+impl Source {
+    fn set_first_unread(&self, position: Option<Position>) {
+        if let Some(tracker) = &self.tracker {
+            tracker.set_first_unread(position);
+        }
+    }
+}
+
 /// A record, and the tracker of its partition if it belongs to a consumer.
 type TrackedRecord = (PositionedRecord, Option<ProcessingTracker>);
 
@@ -382,7 +395,9 @@ impl Unread {
         let mut sources = Vec::with_capacity(records.partitions().len());
         for partition in records.partitions() {
             let topic_id = client.fetcher().topic_id(partition.topic(), partition.partition())?;
-            sources.push(Source { topic_id, tracker: client.tracker(partition)? });
+            let source = Source { topic_id, tracker: client.tracker(partition)? };
+            source.set_first_unread(Some(partition.start()));
+            sources.push(source);
         }
         let fetcher = client.fetcher();
         let membership = fetcher.membership().map(Arc::downgrade);
@@ -394,18 +409,25 @@ impl Unread {
         for (partition, source) in self.records.partitions().iter().zip(&self.sources) {
             if let Some(tracker) = &source.tracker {
                 tracker.add_unconfirmed(partition.start(), partition.next_offset());
+                tracker.set_first_unread(None);
             }
         }
         self.records
     }
 
-    /// Records that the application has processed the record that was returned last, because it asks for another one.
-    fn confirm_last_record(&self) {
+    /// Records that the application has processed the record that it received last.
+    fn confirm_received(&self) {
         if let Some(cursor) = &self.cursor
             && let Some(tracker) = &self.sources[cursor.slot].tracker
         {
             tracker.confirm();
         }
+    }
+
+    fn update_first_unread(&mut self) {
+        let Some(cursor) = &mut self.cursor else { return };
+        let first_unread = cursor.remaining.peek().map(|next| next.start);
+        self.sources[cursor.slot].set_first_unread(first_unread);
     }
 
     fn next_record(&mut self) -> Option<TrackedRecord> {
@@ -450,6 +472,7 @@ impl Unread {
                 partition: partition.partition(),
                 from: partition.end(),
                 to: first_unread,
+                tracker: source.tracker.clone(),
             });
         }
         rewinds
@@ -463,30 +486,25 @@ struct Rewind {
     partition: u32,
     from: Position,
     to: Position,
+    tracker: Option<ProcessingTracker>,
 }
 
 impl Rewind {
     /// Rewinds, and discards what was prefetched for the old position.
     fn apply(&self, fetcher: &mut Fetcher) {
-        if let Some(index) = self.index_if_at(fetcher, self.from) {
+        if let Some(index) = self.index_if_unmoved(fetcher) {
             fetcher.assignment_mut().set_position(index, FetchPosition::At(self.to));
         }
-    }
-
-    /// Moves the position from `old` to `new`, and keeps what was prefetched. The caller must restore the position
-    /// before the next fetch.
-    fn replace_position(&self, fetcher: &mut Fetcher, old: Position, new: Position) {
-        if let Some(index) = self.index_if_at(fetcher, old) {
-            fetcher.assignment_mut().replace_position(index, new);
-            fetcher.update_prefetcher(index);
+        if let Some(tracker) = &self.tracker {
+            tracker.set_first_unread(None);
         }
     }
 
-    /// Returns the partition's index in the assignment, unless its topic was recreated or it is not at `position`.
-    fn index_if_at(&self, fetcher: &Fetcher, position: Position) -> Option<usize> {
+    /// Returns the partition's index in the assignment, unless its topic was recreated or its position has moved.
+    fn index_if_unmoved(&self, fetcher: &Fetcher) -> Option<usize> {
         let index = fetcher.assignment().index_of(&self.topic, self.partition)?;
         let state = &fetcher.assignment().states()[index];
-        if state.topic_id() != self.topic_id || state.fetch_position != FetchPosition::At(position) {
+        if state.topic_id() != self.topic_id || state.fetch_position != FetchPosition::At(self.from) {
             return None;
         }
         Some(index)

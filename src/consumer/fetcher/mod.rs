@@ -903,7 +903,7 @@ impl Fetcher {
     }
 
     /// Tells the prefetcher that a partition's position or buffered result has changed.
-    pub(super) fn update_prefetcher(&mut self, index: usize) {
+    fn update_prefetcher(&mut self, index: usize) {
         if let Some(prefetcher) = &mut self.prefetcher {
             prefetcher.update(&self.assignment, index);
         }

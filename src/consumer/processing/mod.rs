@@ -49,6 +49,8 @@ struct Shared {
 struct State {
     /// The position before the first unconfirmed record.
     unconfirmed: Option<Position>,
+    /// The position before the first record that an async consumer has fetched, but not returned yet.
+    unread: Option<Position>,
     /// The offset after the last returned record.
     returned_end: Option<Offset>,
     /// The unfinished records, by their number in the order in which they were returned.
@@ -111,6 +113,12 @@ impl ProcessingTracker {
         let mut state = self.shared.state.lock();
         state.unconfirmed.get_or_insert(start);
         state.returned_end = Some(end);
+    }
+
+    /// Records where the fetched records begin that the application has not received, if there are any.
+    #[cfg(feature = "async")]
+    pub(super) fn set_first_unread(&self, position: Option<Position>) {
+        self.shared.state.lock().unread = position;
     }
 
     /// Records that the application has processed the unconfirmed records.
@@ -182,7 +190,7 @@ impl ProcessingTracker {
     pub(super) fn processed_position(&self, fetch_position: Position) -> Position {
         let state = self.shared.state.lock();
         let first_unfinished = state.unfinished.first_key_value().map(|(_, record)| record.start);
-        match first_unfinished.or(state.unconfirmed) {
+        match first_unfinished.or(state.unconfirmed).or(state.unread) {
             Some(position) if position.offset < fetch_position.offset => position,
             _ => fetch_position,
         }
