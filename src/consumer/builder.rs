@@ -246,6 +246,8 @@ impl ConsumerBuilder {
     /// Sets the maximum total size in bytes of the batches returned by one poll. The first batch is returned even if it
     /// is larger.
     ///
+    /// This also limits the memory of the decoded batches that wait for a later poll, but not to less than 16 MiB.
+    ///
     /// Default: 50 MiB. Kafka: `fetch.max.bytes`.
     #[doc(alias = "fetch.max.bytes")]
     pub fn max_bytes(mut self, bytes: usize) -> Self {
@@ -259,8 +261,8 @@ impl ConsumerBuilder {
     /// Raise it to spread the cost of each commit over more records.
     ///
     /// The position advances only past the returned records, even in the middle of a batch. The rest of the fetch stays
-    /// in memory, and the following polls return it before they move on to another partition. Until those records are
-    /// returned or a seek discards them, they keep their segment's files from being removed, like
+    /// in memory until the partition's next turn (see [`max_bytes`](Self::max_bytes)). Until those records are returned
+    /// or a seek discards them, they keep their segment's files from being removed, like
     /// [`ConsumerRecords`](super::ConsumerRecords).
     ///
     /// Default: 500. Kafka: `max.poll.records`.

@@ -109,9 +109,8 @@ impl ReaderBuilder {
     /// Sets the maximum number of records that one poll returns. Must be at least 1.
     ///
     /// The position advances only past the returned records, even in the middle of a batch. The rest of the fetch stays
-    /// in memory, and the following polls return it before they move on to another partition. Until those records are
-    /// returned or a seek discards them, they keep their segment's files from being removed, like
-    /// [`ConsumerRecords`].
+    /// in memory until the partition's next turn. Until those records are returned or a seek discards them, they keep
+    /// their segment's files from being removed, like [`ConsumerRecords`].
     ///
     /// Default: unlimited, so that only [`max_bytes`](Self::max_bytes) applies. Kafka: `max.poll.records` (default:
     /// 500).

@@ -18,6 +18,7 @@
 //! - If there is no committed offset, the partition returns no records until its start offset has been committed.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use super::committed_offset::PartitionOffsets;
@@ -165,12 +166,37 @@ pub(super) enum Listener {
     Commits { listener_id: usize, _guard: NotifyGuard },
 }
 
-/// The state of a partition's background requests since its last seek. A standalone log uses only `buffered` and
-/// `retry_at`.
+/// Counts towards a total of bytes until it is dropped. See `buffer_pool`.
+#[derive(Debug)]
+pub(super) struct Reservation {
+    total: Arc<AtomicUsize>,
+    bytes: usize,
+}
+
+impl Reservation {
+    pub(super) fn new(total: &Arc<AtomicUsize>, bytes: usize) -> Self {
+        total.fetch_add(bytes, Ordering::Relaxed);
+        Self { total: Arc::clone(total), bytes }
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+/// What a partition has fetched or requested since its last seek.
 #[derive(Debug, Default)]
 pub(super) struct Prefetch {
     /// The fetch result for the current position.
     pub(super) buffered: Option<Buffered>,
+    /// Covers `buffered` while the partition waits for its next turn with records left over.
+    pub(super) reservation: Option<Reservation>,
+    /// Limits the fetches from another node while memory is short.
+    pub(super) max_fetch_bytes: Option<usize>,
+    /// Whether the remainder has more records than the partition's next turn can return.
+    pub(super) has_long_remainder: bool,
     /// The log start offset that the leader last reported. [`FetchPosition::Earliest`] fetches from here.
     pub(super) log_start_offset: Offset,
     /// Whether the leader had nothing more to return, so that the next fetch can be a long poll.
@@ -198,6 +224,22 @@ impl Prefetch {
 
     pub(super) fn has_records(&self) -> bool {
         matches!(self.buffered, Some(Buffered::Remainder(..) | Buffered::Ready(Ok(_))))
+    }
+
+    /// Returns the memory that the buffered records use.
+    pub(super) fn buffered_bytes(&self) -> usize {
+        match &self.buffered {
+            Some(Buffered::Remainder(splitter, later_batches)) => {
+                splitter.memory_bytes() + later_batches.as_ref().map_or(0, |batches| batches.records.len())
+            }
+            Some(Buffered::Ready(Ok(batches))) => batches.records.len(),
+            Some(Buffered::Ready(Err(_)) | Buffered::UnconfirmedError(_)) | None => 0,
+        }
+    }
+
+    pub(super) fn discard_buffered(&mut self) {
+        self.buffered = None;
+        self.reservation = None;
     }
 
     /// Buffers the batches that follow the records that a poll is about to return.
@@ -401,7 +443,7 @@ impl TopicPartitionState {
         // The buffered result is discarded, unless it is a remainder. If remainders were discarded too, an application
         // that pauses between polls would have the same batch decompressed repeatedly.
         if !self.prefetch.has_remainder() {
-            self.prefetch.buffered = None;
+            self.prefetch.discard_buffered();
         }
         self.listener = None;
     }
@@ -489,7 +531,7 @@ impl TopicPartitionState {
             self.source = PartitionSource::TopicDeleted { reported: false };
             // Discard any remainder, because it would keep a deleted segment on disk.
             if self.prefetch.has_remainder() {
-                self.prefetch.buffered = None;
+                self.prefetch.discard_buffered();
             }
         }
     }
@@ -666,9 +708,9 @@ impl SubscriptionState {
     pub(super) fn set_position(&mut self, index: usize, position: FetchPosition) {
         self.bump_revision();
         let state = &mut self.states[index];
-        // A partition with a remainder keeps its turn in the round-robin order. The remainder is discarded here, so end
-        // that turn. Otherwise, a seek after every poll would starve the other partitions.
-        if self.next_fetch_index == index && state.prefetch.has_remainder() {
+        // A partition keeps its turn if its remainder has no reservation. The remainder is discarded here, so end that
+        // turn. Otherwise, a seek after every poll would starve the other partitions.
+        if self.next_fetch_index == index && state.prefetch.has_remainder() && state.prefetch.reservation.is_none() {
             self.next_fetch_index += 1;
         }
         state.fetch_position = position;

@@ -16,7 +16,7 @@
 //! Invariants:
 //!
 //! - Whatever the result of a turn, the next one goes to the next partition, also in the next poll. A busy or failing
-//!   partition cannot starve the others. A fetch that exceeds a limit is one turn, although several polls return it.
+//!   partition cannot starve the others. Only a partition whose remainder does not fit in memory keeps its turn.
 //! - A poll that has records returns them. If it meets an error, it leaves that to the next poll.
 //! - After a poll has returned a partition's error, waiting polls give that partition no turn for [`ERROR_BACKOFF`].
 //! - A position advances only past returned records or invisible offsets (transaction markers, aborted records, gaps).
@@ -25,9 +25,10 @@
 //!   its partitions to another member.
 //! - A fetch tries only the partitions that may have changed since they were last found empty. These are the *ready*
 //!   partitions (see `ready_set`).
-//! - At most one partition has a remainder: records that were fetched but exceeded the poll's limits or a
-//!   [`FetchBound`].
+//! - A *remainder* has the records that were fetched but exceeded the poll's limits or a [`FetchBound`]. The
+//!   [`BufferPool`] covers the memory of all remainders but one.
 
+mod buffer_pool;
 mod collector;
 mod end_offsets;
 mod ready_set;
@@ -36,6 +37,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use self::buffer_pool::BufferPool;
 use self::collector::{FetchCollector, PollLimits};
 use self::end_offsets::EndOffsetLookups;
 use self::ready_set::ReadySet;
@@ -67,6 +69,9 @@ const START_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long waiting polls skip a partition after its error. Hundreds of partitions can fail at once, so it is long.
 const ERROR_BACKOFF: Duration = Duration::from_secs(1);
+
+/// The memory for remainders if a poll's limit on bytes is lower than this.
+const MIN_BUFFER_BYTES: usize = 16 << 20;
 
 const DEFAULT_FETCH_BYTES: usize = ReadOptions::new().max_bytes;
 
@@ -117,8 +122,9 @@ pub(super) struct Fetcher {
     node: Arc<Node>,
     assignment: SubscriptionState,
     ready: ReadySet,
-    /// The partition that most recently had a remainder. That remainder may have been returned or discarded since.
-    remainder_owner: Option<(Arc<str>, u32)>,
+    buffers: BufferPool,
+    /// The revision of the assignment at which the paused partitions last had no remainders.
+    paused_checked_at: Option<u64>,
     /// The number of times that a partition was tried.
     #[cfg(test)]
     pub(super) visit_count: usize,
@@ -243,7 +249,8 @@ impl Fetcher {
             node,
             assignment,
             ready: ReadySet::default(),
-            remainder_owner: None,
+            buffers: BufferPool::new(options.max_bytes.max(MIN_BUFFER_BYTES)),
+            paused_checked_at: None,
             #[cfg(test)]
             visit_count: 0,
             options,
@@ -843,6 +850,7 @@ impl Fetcher {
     fn take_turn(&mut self, index: usize, collector: &mut FetchCollector) -> Result<TurnOutcome> {
         let had_buffered = self.assignment.states()[index].prefetch.buffered.is_some();
         let result = self.fetch_partition(index, collector);
+        let can_end_turn = self.reserve_buffer(index);
         if had_buffered {
             self.update_prefetcher(index);
         }
@@ -852,13 +860,12 @@ impl Fetcher {
                 let state = self.assignment.state_mut(index);
                 state.stop_listening_to_appends();
                 state.prefetch.retry_at = None;
-                if state.prefetch.has_remainder() || matches!(outcome, TurnOutcome::NoRoom) {
-                    // The turn continues in the next poll.
-                    self.assignment.set_next_fetch_index(index);
+                let has_no_room = matches!(outcome, TurnOutcome::NoRoom);
+                if has_no_room || state.prefetch.has_remainder() {
                     collector.finish();
-                } else {
-                    self.assignment.set_next_fetch_index(index + 1);
                 }
+                let next_index = if can_end_turn && !has_no_room { index + 1 } else { index };
+                self.assignment.set_next_fetch_index(next_index);
                 Ok(outcome)
             }
             Err(error) if collector.is_empty() => {
@@ -875,6 +882,17 @@ impl Fetcher {
                 Ok(TurnOutcome::Idle)
             }
         }
+    }
+
+    /// Reserves the memory of what a partition has left after its turn. Returns `false` if that does not fit.
+    fn reserve_buffer(&mut self, index: usize) -> bool {
+        let prefetch = &mut self.assignment.state_mut(index).prefetch;
+        prefetch.reservation = None;
+        if !prefetch.has_remainder() {
+            return true;
+        }
+        prefetch.reservation = self.buffers.reserve(prefetch.buffered_bytes());
+        prefetch.reservation.is_some()
     }
 
     /// Records that the poll returns the error of a partition.
@@ -960,7 +978,8 @@ impl Fetcher {
         if let Some(remainder) = self.take_remainder(index) {
             return Ok(self.split(index, remainder, collector));
         }
-        match self.read(index, collector.next_fetch_bytes()) {
+        let memory_limit = self.buffers.max_read_bytes(self.assignment.len()).unwrap_or(usize::MAX);
+        match self.read(index, collector.next_fetch_bytes().min(memory_limit)) {
             Ok(None) => Ok(TurnOutcome::Idle),
             Ok(Some(empty)) if empty.next_offset() == empty.fetch_offset() => {
                 self.handle_empty_fetch(index, &empty);
@@ -1066,21 +1085,26 @@ impl Fetcher {
     }
 
     fn keep_remainder(&mut self, index: usize, remainder: FetchSplitter) {
-        self.discard_previous_remainder();
-        let state = self.assignment.state_mut(index);
-        let later_batches = state.prefetch.take_ready().and_then(Result::ok);
-        state.prefetch.buffered = Some(Buffered::Remainder(Box::new(remainder), later_batches));
-        self.remainder_owner = Some((Arc::clone(&state.topic), state.partition_index));
+        self.discard_paused_remainders();
+        self.buffers.observe(&remainder);
+        let max_turn_records = self.options.max_poll_records.unwrap_or(usize::MAX);
+        let prefetch = &mut self.assignment.state_mut(index).prefetch;
+        prefetch.has_long_remainder = remainder.remaining_offsets() > max_turn_records as u64;
+        let later_batches = prefetch.take_ready().and_then(Result::ok);
+        prefetch.buffered = Some(Buffered::Remainder(Box::new(remainder), later_batches));
     }
 
-    /// Discards the remainder that another partition can still have if it was paused. This bounds memory use.
-    fn discard_previous_remainder(&mut self) {
-        let Some((topic, partition_index)) = &self.remainder_owner else { return };
-        let Some(index) = self.assignment.index_of(topic, *partition_index) else { return };
-        let prefetch = &mut self.assignment.state_mut(index).prefetch;
-        if prefetch.has_remainder() {
-            prefetch.buffered = None;
-            self.assignment.bump_revision();
+    /// Frees the memory of the partitions that stay paused while others are read.
+    fn discard_paused_remainders(&mut self) {
+        if self.paused_checked_at == Some(self.assignment.revision()) {
+            return;
+        }
+        self.paused_checked_at = Some(self.assignment.revision());
+        for index in 0..self.assignment.len() {
+            let state = self.assignment.state_mut(index);
+            if state.paused {
+                state.prefetch.discard_buffered();
+            }
         }
     }
 
@@ -1137,7 +1161,11 @@ impl Fetcher {
 
     /// Decodes up to `max_bytes` of the buffered result, if there is one that a poll may return.
     fn take_buffered(&mut self, index: usize, max_bytes: usize) -> Result<Option<FetchData>> {
-        let Some(result) = self.assignment.state_mut(index).prefetch.take_ready() else { return Ok(None) };
+        let share = self.buffers.share(self.assignment.len());
+        let prefetch = &mut self.assignment.state_mut(index).prefetch;
+        let Some(result) = prefetch.take_ready() else { return Ok(None) };
+        // No fetch of this partition is in flight now, so its next one can change its size.
+        prefetch.max_fetch_bytes = share;
         let mut raw = result?;
         let later_batches = raw.split_off(max_bytes);
         let split_offset = raw.next_offset;

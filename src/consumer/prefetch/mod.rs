@@ -77,9 +77,14 @@ impl AssignedPartition for TopicPartitionState {
             Demand::Nothing
         } else {
             match &prefetch.buffered {
-                Some(Buffered::Ready(Ok(fetched)) | Buffered::Remainder(_, Some(fetched))) => {
+                Some(Buffered::Ready(Ok(fetched))) => {
                     let bytes = fetched.records.len();
                     Demand::Buffered { bytes, is_read_ahead: bytes > max_bytes }
+                }
+                // The fetcher limits the memory of remainders, so they need not hold up the other partitions' fetches.
+                Some(Buffered::Remainder(_, later_batches)) => {
+                    let has_more_turns = prefetch.has_long_remainder || later_batches.is_some();
+                    Demand::Buffered { bytes: 0, is_read_ahead: has_more_turns }
                 }
                 Some(_) => Demand::Buffered { bytes: 0, is_read_ahead: false },
                 None => Demand::Nothing,
@@ -162,7 +167,7 @@ fn fetch_query(state: &TopicPartitionState, max_bytes: usize) -> Option<Partitio
     let spec = FetchSpec {
         offset: position.offset,
         last_epoch: position.leader_epoch,
-        max_bytes,
+        max_bytes: state.prefetch.max_fetch_bytes.map_or(max_bytes, |limit| limit.min(max_bytes)),
         from_follower: state.follower().is_some(),
     };
     query(state, spec)

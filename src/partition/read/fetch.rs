@@ -373,6 +373,16 @@ impl FetchSplitter {
         self.rest.batches.size_bytes()
     }
 
+    /// Returns the memory that the splitter keeps in use: the stored batches and their decompressed records.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.size_bytes() + self.rest.batches.decompressed_bytes()
+    }
+
+    /// Returns the number of offsets that no part has covered yet.
+    pub(crate) fn remaining_offsets(&self) -> u64 {
+        self.rest.next_offset.0.saturating_sub(self.rest.fetch_offset.0)
+    }
+
     /// Like [`Self::split`], but the part has only records below `end`.
     pub(crate) fn split_below(mut self, end: Offset, max_records: usize) -> (FetchData, Option<Self>) {
         let count = self.rest.records().take(max_records).take_while(|record| record.offset() < end).count();

@@ -2,6 +2,7 @@
 //!
 //! *Unreturned* records have been fetched, but no poll has returned them yet.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -16,7 +17,8 @@ use crate::support::consumers::{OnePartition as _, RecordingListener, committed_
 local_and_remote!(
     polls_split_and_span_batches,
     batch_is_decompressed_once,
-    fetch_is_finished_before_the_next_partition,
+    partitions_with_small_records_take_turns,
+    new_record_does_not_wait_for_the_backlogs_of_other_partitions,
     commit_covers_only_returned_records,
     auto_commit_covers_only_returned_records,
     transaction_covers_only_returned_records,
@@ -98,16 +100,30 @@ fn batch_is_decompressed_once(mode: Mode) {
     }
 }
 
-fn fetch_is_finished_before_the_next_partition(mode: Mode) {
-    let fixture = setup(mode, 2);
-    let mut reader = fixture.log.reader().topics(["t"]).max_poll_records(6).open().unwrap();
-    let first = expect_poll(&fixture, &mut reader, 0..6).one_partition().partition();
-    fixture.settle();
-    send_batch(&fixture, first, 1, Compression::None);
-    let records = fixture.poll(&mut reader).unwrap();
-    let polled: Vec<_> = records.iter().map(|record| (record.partition(), record.offset().0)).collect();
-    assert_eq!(polled, [(first, 6), (first, 7), (first, 8), (first, 9), (1 - first, 0), (1 - first, 1)]);
-    assert_eq!(fixture.drain(&mut reader).len(), 9);
+/// Polls `count` times, and returns the partitions from which there were records.
+fn polled_partitions(fixture: &ClientFixture, client: &mut dyn Poll, count: usize) -> BTreeSet<u32> {
+    let mut partitions = BTreeSet::new();
+    for _ in 0..count {
+        fixture.settle();
+        partitions.extend(fixture.poll(client).unwrap().iter().map(|record| record.partition()));
+    }
+    partitions
+}
+
+/// One fetch has the records of a hundred polls.
+fn partitions_with_small_records_take_turns(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "t", 12);
+    (0..12).for_each(|partition| send_batch(&fixture, partition, 300, Compression::None));
+    assert_eq!(polled_partitions(&fixture, &mut member(&fixture), 14).len(), 12);
+}
+
+fn new_record_does_not_wait_for_the_backlogs_of_other_partitions(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "t", 6);
+    (0..5).for_each(|partition| send_batch(&fixture, partition, 300, Compression::None));
+    let mut consumer = member(&fixture);
+    polled_partitions(&fixture, &mut consumer, 8);
+    fixture.send("t", 5, 1);
+    assert!(polled_partitions(&fixture, &mut consumer, 8).contains(&5));
 }
 
 fn commit_covers_only_returned_records(mode: Mode) {
