@@ -12,6 +12,7 @@ use super::handle::Consumer;
 use super::position::{OffsetResetPolicy, StartOffset};
 use super::position_initializer::PositionInitializer;
 use super::position_initializer::group_start::GroupStart;
+use super::processing::{PendingOptions, ProcessingOrder};
 use super::processing_manager::ProcessingManager;
 use super::rebalance::RebalanceListener;
 use crate::clock::MonotonicTime;
@@ -55,6 +56,7 @@ pub struct ConsumerBuilder {
     pub(super) auto_commit_interval: Duration,
     pub(super) start_offset: StartOffset,
     pub(super) options: FetchOptions,
+    pending: PendingOptions,
     listener: Option<Box<dyn RebalanceListener>>,
 }
 
@@ -70,6 +72,7 @@ impl ConsumerBuilder {
             auto_commit_interval: Duration::from_secs(5),
             start_offset: StartOffset::Earliest,
             options: FetchOptions::for_consumer(),
+            pending: PendingOptions::default(),
             listener: None,
         }
     }
@@ -272,6 +275,44 @@ impl ConsumerBuilder {
         self
     }
 
+    /// Sets which [`PendingRecord`](super::PendingRecord)s may be processed at the same time. The order applies within
+    /// each partition.
+    ///
+    /// Default: [`ProcessingOrder::Key`].
+    pub fn processing_order(mut self, order: ProcessingOrder) -> Self {
+        self.pending.order = order;
+        self
+    }
+
+    /// Sets the maximum number of unfinished records that [`Consumer::poll_pending`] keeps, over all partitions. Must
+    /// be at least 1.
+    ///
+    /// The limit counts the records that are pending, those that wait for an earlier record of their key, and those
+    /// that wait for another attempt. Half of it is divided equally among the partitions. A busy partition borrows from
+    /// the other half, so the only busy one of 200 partitions can use about 30 % of the limit.
+    ///
+    /// Raise it to keep more than a few hundred handlers busy. Lower it if the handlers need longer for this many
+    /// records than [`max_poll_interval`](Self::max_poll_interval) or a [graceful stop](Consumer::close_gracefully)
+    /// allows.
+    ///
+    /// Default: 1,000.
+    pub fn max_pending_records(mut self, count: usize) -> Self {
+        self.pending.limit.records = count;
+        self
+    }
+
+    /// Sets the maximum total size in bytes of the keys, values and headers of the records that
+    /// [`max_pending_records`](Self::max_pending_records) counts. Must be at least 1. The last record may exceed it.
+    ///
+    /// The size is that after decompression. The batches from which the next records will come count towards
+    /// [`max_bytes`](Self::max_bytes) instead.
+    ///
+    /// Default: 64 MiB.
+    pub fn max_pending_bytes(mut self, bytes: usize) -> Self {
+        self.pending.limit.bytes = bytes;
+        self
+    }
+
     /// Sets a listener that is called when partitions are assigned, revoked or lost. Default: none.
     pub fn rebalance_listener(mut self, listener: impl RebalanceListener + 'static) -> Self {
         self.listener = Some(Box::new(listener));
@@ -285,7 +326,8 @@ impl ConsumerBuilder {
     /// - [`Error::InvalidName`] if the group id or a topic name is invalid, or the instance id or rack is empty.
     /// - A non-retriable error if the pattern is empty or not a valid regular expression.
     /// - [`Error::InvalidConfig`] if the consumer has both a subscription and a manual assignment or has neither, if a
-    ///   timeout is not between 1 ms and 2^31 ms, or if `max_poll_records` is 0.
+    ///   timeout is not between 1 ms and 2^31 ms, or if `max_poll_records`, `max_pending_records` or
+    ///   `max_pending_bytes` is 0.
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a manually assigned partition does not exist.
     /// - [`Error::InvalidConfig`] if a new group would start beyond the end of a partition.
     /// - With [`StartOffset::Latest`] or [`StartOffset::Offset`], a storage error if the group cannot be read or
@@ -296,6 +338,7 @@ impl ConsumerBuilder {
     pub fn open(self) -> Result<Consumer> {
         self.node.check_open()?;
         self.options.validate()?;
+        self.pending.validate()?;
         self.start_offset.validate()?;
         check_group_id(&self.group)?;
         let deadline = self.node.env().api_deadline();
@@ -317,8 +360,9 @@ impl ConsumerBuilder {
         let commits = CommitManager::new(&fetcher, &self.group, self.enabled_auto_commit_interval());
         let keep_alive = self.node.groups().keep_alive(&self.group);
         let session = GroupSession::new(self.group, settings, keep_alive);
-        let processing = ProcessingManager::new(&fetcher, self.max_poll_interval);
-        let core = ConsumerCore { fetcher, session, commits, processing, initializer, group_description: None };
+        let processing = ProcessingManager::new(&fetcher, self.pending, self.max_poll_interval);
+        let core =
+            ConsumerCore { fetcher, session, commits, processing, initializer, group_description: None, stop: None };
         Ok(Consumer::new(core, self.listener))
     }
 
@@ -373,6 +417,7 @@ impl fmt::Debug for ConsumerBuilder {
             .field("auto_commit", &self.enabled_auto_commit_interval())
             .field("start_offset", &self.start_offset)
             .field("options", &self.options)
+            .field("pending", &self.pending)
             .finish_non_exhaustive()
     }
 }

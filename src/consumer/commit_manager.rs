@@ -25,7 +25,7 @@ use super::fetcher::Fetcher;
 use super::group_session::GroupSession;
 use super::membership::MembershipManager;
 use super::position::Position;
-use super::processing::ProcessingTracker;
+use super::processing::QueueHandle;
 use super::subscription_state::{SubscriptionState, TopicPartitionState};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, OtherError, Result};
@@ -122,12 +122,16 @@ impl CommitManager {
         check_ownership(fetcher.assignment(), session, &offsets)?;
         let mut confirmed = Vec::new();
         for (partition, offset) in &offsets.offsets {
-            let Some(tracker) = tracker_of(fetcher.assignment(), partition) else { continue };
-            if let Some(unfinished) = tracker.first_unfinished().filter(|unfinished| *unfinished < offset.offset) {
+            let Some(index) = fetcher.assignment().index_of(&partition.topic, partition.partition) else { continue };
+            let state = &fetcher.assignment().states()[index];
+            let first_unfinished = state.queue.as_ref().and_then(QueueHandle::first_offset);
+            if let Some(unfinished) = first_unfinished.filter(|unfinished| *unfinished < offset.offset) {
                 let reason = "no commit may pass it until it is marked as done";
                 return Err(Error::UnfinishedRecord { partition: partition.clone(), offset: unfinished, reason });
             }
-            confirmed.push((tracker.clone(), Position::new(offset.offset, offset.leader_epoch)));
+            if let Some(tracker) = &state.processing {
+                confirmed.push((tracker.clone(), Position::new(offset.offset, offset.leader_epoch)));
+            }
         }
         self.send_commit_and_wait(fetcher, session, offsets, deadline)?;
         for (tracker, position) in confirmed {
@@ -200,7 +204,7 @@ impl CommitManager {
         // Wait first, so that the final commit includes the offsets of any earlier commits that fail.
         ready!(self.poll_commits_of(fetcher, partitions));
         let has_final_commit = self.final_commit.as_ref().is_some_and(|commit| commit.partitions == partitions);
-        if !has_final_commit && self.needs_final_commit() {
+        if !has_final_commit && self.needs_final_commit(fetcher) {
             let id = self.begin_auto_commit(fetcher, session);
             self.final_commit = Some(FinalCommit { partitions: partitions.to_vec(), id });
             ready!(self.poll_commits_of(fetcher, partitions));
@@ -212,9 +216,10 @@ impl CommitManager {
         Poll::Ready(self.take_auto_commit_error())
     }
 
-    /// Returns `true` if the consumer commits by itself before it gives up partitions.
-    const fn needs_final_commit(&self) -> bool {
-        self.auto_commit_interval.is_some()
+    /// Returns `true` if the consumer commits by itself before it gives up partitions. Concurrent handlers can finish
+    /// at any time, so the application's own last commit cannot cover their work.
+    fn needs_final_commit(&self, fetcher: &Fetcher) -> bool {
+        self.auto_commit_interval.is_some() || fetcher.assignment().has_queues()
     }
 
     fn is_final_commit_pending(&self) -> bool {
@@ -236,9 +241,9 @@ impl CommitManager {
         self.final_commit = None;
     }
 
-    /// Commits if auto-commit is enabled, regardless of the interval.
-    pub(super) fn auto_commit_now(&mut self, fetcher: &mut Fetcher, session: &GroupSession) -> Result<()> {
-        if self.auto_commit_interval.is_none() {
+    /// Makes the final commit of a consumer that closes, if it needs one.
+    pub(super) fn commit_for_close(&mut self, fetcher: &mut Fetcher, session: &GroupSession) -> Result<()> {
+        if !self.needs_final_commit(fetcher) {
             return Ok(());
         }
         self.commit(fetcher, session)
@@ -416,12 +421,7 @@ fn resolve_topic_ids(
 /// Returns the topic from which polls have returned the records of `partition`, if they have returned any.
 fn polled_topic_id(assignment: &SubscriptionState, partition: &TopicPartition) -> Option<TopicId> {
     let state = &assignment.states()[assignment.index_of(&partition.topic, partition.partition)?];
-    if state.processing.is_some() { Some(state.topic_id()) } else { None }
-}
-
-fn tracker_of<'a>(assignment: &'a SubscriptionState, partition: &TopicPartition) -> Option<&'a ProcessingTracker> {
-    let index = assignment.index_of(&partition.topic, partition.partition)?;
-    assignment.states()[index].processing.as_ref()
+    if state.processing.is_some() || state.returned_end().is_some() { Some(state.topic_id()) } else { None }
 }
 
 /// Returns the offsets to commit for those of the given partitions for which `position_of` returns a position.

@@ -31,6 +31,11 @@ pub struct ConsumerRecord {
 }
 
 impl ConsumerRecord {
+    /// See [`OwnedRecord::into_copy`].
+    pub(super) fn into_copy(self) -> Self {
+        Self { record: self.record.into_copy(), ..self }
+    }
+
     /// Returns the topic name.
     #[must_use]
     pub fn topic(&self) -> &str {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::Duration;
 
 use super::commit_manager::CommitManager;
 use super::committed_offset::ExplicitOffsets;
@@ -27,6 +28,13 @@ pub(super) enum InputOutcome {
     InDoubt,
 }
 
+/// A call of `Consumer::close_gracefully` that is in progress.
+pub(super) struct GracefulStop {
+    pub(super) deadline: MonotonicTime,
+    /// The first error of the stop's polls.
+    pub(super) result: Result<()>,
+}
+
 /// A consumer's components, and the operations that involve several of them.
 pub(super) struct ConsumerCore {
     pub(super) fetcher: Fetcher,
@@ -36,6 +44,7 @@ pub(super) struct ConsumerCore {
     pub(super) initializer: PositionInitializer,
     /// The request of [`Self::has_target_assignment`], while it is in flight.
     pub(super) group_description: Option<BackgroundCall<Result<GroupSnapshot>>>,
+    pub(super) stop: Option<GracefulStop>,
 }
 
 impl ConsumerCore {
@@ -90,8 +99,8 @@ impl ConsumerCore {
         self.commits.commit_offsets(&mut self.fetcher, &self.session, offsets)
     }
 
-    pub(super) fn auto_commit_now(&mut self) -> Result<()> {
-        self.commits.auto_commit_now(&mut self.fetcher, &self.session)
+    pub(super) fn commit_for_close(&mut self) -> Result<()> {
+        self.commits.commit_for_close(&mut self.fetcher, &self.session)
     }
 
     pub(super) fn wait_for_pending_commits(&mut self) {
@@ -115,6 +124,8 @@ impl ConsumerCore {
                 return Err(Error::Other(OtherError::InputNotCommitted { partition: state.topic_partition() }));
             }
         }
+        // The transaction commits the fetch positions, which must not be past records that wait for a handler.
+        self.processing.take_back(&mut self.fetcher, |_| true);
         self.processing.confirm_all();
         self.commits.begin_transaction();
         Ok(())
@@ -144,6 +155,22 @@ impl ConsumerCore {
             }
         }
         self.processing.confirm_all();
+    }
+
+    /// Waits until the handlers have finished the work of the partitions that are being revoked.
+    pub(super) fn poll_handover(&mut self) -> Poll<()> {
+        let time_left = self.session.membership().map_or(Duration::MAX, |membership| membership.revocation_time_left());
+        let handover = self.processing.poll_handover(&mut self.fetcher, time_left);
+        if handover.is_pending() {
+            // A seek can reopen a handover whose final commit was made, and that commit must then be made again.
+            self.commits.end_revocation();
+        }
+        handover
+    }
+
+    /// Fails if the consumer cannot read because its heartbeats fail.
+    pub(super) fn check_heartbeats(&self) -> Result<()> {
+        self.session.membership().map_or(Ok(()), |membership| membership.check_heartbeats())
     }
 
     /// Returns whether the consumer has all the partitions that its group means to give it. Returns `false`

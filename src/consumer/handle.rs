@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use super::committed_offset::{CommittedOffset, to_explicit_offsets};
 use super::consumer_records::ConsumerRecords;
-use super::core::ConsumerCore;
-use super::fetcher::{FetchBound, FetchOutcome, Fetcher};
+use super::core::{ConsumerCore, GracefulStop};
+use super::fetcher::{FetchBound, FetchOutcome, Fetcher, Handling};
 use super::poll_waiter::{self, Pollable};
 use super::position::Position;
 use super::processing::PendingRecord;
+use super::processing_manager::awaited_record;
 use super::rebalance::{RebalanceListener, Rebalancer};
 use super::subscription_state::PartitionSelector;
 use super::waker::PollWaker;
@@ -115,7 +116,7 @@ use crate::util::sync::ProcessLocal;
 /// poll only after you have polled again.
 ///
 /// To process records **concurrently**, use [`Consumer::poll_pending`], and mark each record as done when its handler
-/// has finished. No commit then passes an unfinished record.
+/// has finished. The records of each key stay in order, and no commit passes an unfinished record.
 ///
 /// For **exactly-once** processing, use [`Consumer::begin_transaction`]. It commits the offsets together with the
 /// output, which must go to the same log.
@@ -132,6 +133,9 @@ pub struct Consumer {
 /// this time, the poll wakes up for it only if there are offsets to commit. If the commit is due later, the poll always
 /// wakes up, which saves checking every partition for such offsets.
 const MIN_AUTO_COMMIT_WAIT: Duration = Duration::from_millis(100);
+
+/// The time that a graceful stop gives its final commit, even if the handlers have used up its timeout.
+const MIN_FINAL_COMMIT_TIME: Duration = Duration::from_secs(1);
 
 impl Consumer {
     pub(super) fn new(core: ConsumerCore, listener: Option<Box<dyn RebalanceListener>>) -> Self {
@@ -176,7 +180,6 @@ impl Consumer {
     ///   cluster, a retriable error instead, once the coordinator has been unavailable for
     ///   [`api_timeout`](crate::config::ClusterConfig::api_timeout()). The consumer keeps trying, and these errors
     ///   recur until it succeeds.
-    /// - [`Error::UnfinishedRecord`] if a [`PendingRecord`] has stopped its partition.
     /// - Any error from an automatic commit (see [`Consumer::commit`]) or from the rebalance listener. That includes
     ///   [`Error::UnknownMemberId`] if processing took so long that the group has removed the consumer.
     /// - [`Error::Closed`] if the log is closed.
@@ -187,19 +190,33 @@ impl Consumer {
         Ok(records)
     }
 
-    /// Polls like [`Consumer::poll`], but returns records that count as processed only when you mark them as done.
+    /// Polls like [`Consumer::poll`], but returns records for handlers that run concurrently. Each one counts as
+    /// processed only when you mark it as done.
     ///
-    /// Use this if handlers run on other threads. Each partition's records are adjacent and in offset order. See
-    /// [`PendingRecord`] for an example, and for what happens if a handler fails.
+    /// The consumer keeps each key's order, limits the unfinished records, and returns a dropped record again. A
+    /// waiting poll returns as soon as a handler has released the next record of its key. See [`PendingRecord`] for the
+    /// rules and an example, and stop with [`Consumer::close_gracefully`].
+    ///
+    /// If you switch to [`Consumer::poll`], each partition waits for its pending records, and then continues at its
+    /// first unfinished one.
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`Consumer::poll`].
+    /// Returns the same errors as [`Consumer::poll`]. A handler's failure causes none.
     pub fn poll_pending(&mut self, timeout: Duration) -> Result<Vec<PendingRecord>> {
+        self.wait_for_ready_records(timeout)?;
+        Ok(self.take_ready_records())
+    }
+
+    /// Polls until a pending record can be taken from the dispatcher, `timeout` expires or the waker interrupts the
+    /// wait.
+    pub(super) fn wait_for_ready_records(&mut self, timeout: Duration) -> Result<()> {
         self.core.confirm_previous_poll();
-        let records = poll_waiter::poll(self, timeout)?;
-        let ConsumerCore { fetcher, processing, .. } = &mut *self.core;
-        processing.add_pending(fetcher, records)
+        poll_waiter::poll(&mut ConcurrentPoll { consumer: self, goal: Goal::Records }, timeout)
+    }
+
+    fn take_ready_records(&self) -> Vec<PendingRecord> {
+        PendingRecord::take_from(self.core.processing.dispatcher(), self.core.fetcher.max_poll_records())
     }
 
     /// Returns the next records, or `None` once each of this consumer's partitions has been read up to the end that it
@@ -245,8 +262,9 @@ impl Consumer {
     }
 
     /// Brings the metadata, commits, assignment and positions up to date before a fetch.
-    fn prepare_fetch(&mut self) -> Result<()> {
+    fn prepare_fetch(&mut self, handling: Handling) -> Result<()> {
         let core = &mut *self.core;
+        core.fetcher.set_handling(handling);
         core.fetcher.clear_error_partition();
         core.fetcher.refresh_metadata()?;
         core.commits.poll_pending(&mut core.fetcher);
@@ -254,7 +272,7 @@ impl Consumer {
         core.commits.maybe_auto_commit(&mut core.fetcher, &core.session)?;
         core.maybe_initialize_positions()?;
         core.initializer.start_commits.poll(&mut core.fetcher, core.session.group());
-        core.processing.update_stalls(&mut core.fetcher);
+        core.processing.update(&mut core.fetcher);
         Ok(())
     }
 
@@ -299,6 +317,8 @@ impl Consumer {
 }
 
 impl Pollable for Consumer {
+    type Records = ConsumerRecords;
+
     fn fetcher(&mut self) -> &mut Fetcher {
         &mut self.core.fetcher
     }
@@ -308,17 +328,15 @@ impl Pollable for Consumer {
     }
 
     fn poll_once(&mut self, bound: Option<&FetchBound>) -> Result<FetchOutcome> {
-        self.prepare_fetch()?;
+        self.prepare_fetch(Handling::Sequential)?;
         let mut outcome = self.core.fetcher.fetch(bound)?;
         if !matches!(outcome, FetchOutcome::BoundReached) {
             self.core.group_description = None;
         } else if !self.core.has_target_assignment()? {
             outcome = FetchOutcome::Idle;
         }
-        if matches!(outcome, FetchOutcome::Idle)
-            && let Some(membership) = self.core.session.membership()
-        {
-            membership.check_heartbeats()?;
+        if matches!(outcome, FetchOutcome::Idle) {
+            self.core.check_heartbeats()?;
         }
         Ok(outcome)
     }
@@ -335,12 +353,8 @@ impl Pollable for Consumer {
             && due < deadline
         {
             let soonest = now.after(MIN_AUTO_COMMIT_WAIT);
-            let assignment = fetcher.assignment();
-            if due > soonest || commits.has_offsets_to_commit(assignment) {
+            if due > soonest || commits.has_offsets_to_commit(fetcher.assignment()) {
                 wake_at = wake_at.min(due);
-            } else if assignment.any_uncommitted(|state| state.uncommitted_fetch_position().is_some()) {
-                // Marking a record as done does not wake the poll.
-                wake_at = wake_at.min(soonest);
             }
         }
         if let Some(next_check) = processing.next_check() {
@@ -350,6 +364,57 @@ impl Pollable for Consumer {
             wake_at = wake_at.min(next_attempt);
         }
         wake_at
+    }
+}
+
+/// A poll for concurrent handlers. It returns no records itself, but leaves them in the dispatcher.
+struct ConcurrentPoll<'a> {
+    consumer: &'a mut Consumer,
+    goal: Goal,
+}
+
+/// What ends a [`ConcurrentPoll`], apart from a record that is ready.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Goal {
+    Records,
+    /// All partitions have finished their work. The poll fetches nothing.
+    Handover,
+}
+
+impl Pollable for ConcurrentPoll<'_> {
+    type Records = ();
+
+    fn fetcher(&mut self) -> &mut Fetcher {
+        self.consumer.fetcher()
+    }
+
+    fn begin_poll(&mut self) -> Result<()> {
+        self.consumer.begin_poll()
+    }
+
+    fn poll_once(&mut self, _: Option<&FetchBound>) -> Result<FetchOutcome<()>> {
+        let follows_error = self.consumer.last_error_partition().is_some();
+        self.consumer.prepare_fetch(Handling::Concurrent)?;
+        let core = &mut *self.consumer.core;
+        let outcome = match self.goal {
+            Goal::Handover if awaited_record(&core.fetcher).is_none() => return Ok(FetchOutcome::BoundReached),
+            Goal::Handover => FetchOutcome::Idle,
+            // A partition that fails in every poll must not keep the ready records of the others from their handlers.
+            Goal::Records if follows_error && core.processing.dispatcher().has_ready() => FetchOutcome::Retry,
+            Goal::Records => core.processing.fill_queues(&mut core.fetcher)?,
+        };
+        if core.processing.dispatcher().has_ready() {
+            return Ok(FetchOutcome::Records(()));
+        }
+        if matches!(outcome, FetchOutcome::Retry) {
+            return Ok(FetchOutcome::Retry);
+        }
+        core.check_heartbeats()?;
+        Ok(FetchOutcome::Idle)
+    }
+
+    fn next_wakeup(&self, deadline: MonotonicTime) -> MonotonicTime {
+        self.consumer.next_wakeup(deadline)
     }
 }
 
@@ -526,6 +591,8 @@ impl Consumer {
     /// The next fetch checks that the position is in range, and the next commit includes it. The position is discarded
     /// if the partition is unassigned first.
     ///
+    /// No seek skips an unfinished [`PendingRecord`] before its target: commits still stop at that record.
+    ///
     /// The last poll's records from other partitions still count as processed when you poll again. To repeat a whole
     /// poll after a handler has failed, use [`Consumer::seek_to_committed`].
     ///
@@ -606,7 +673,8 @@ impl Consumer {
     /// With any other selector, a partition that is revoked and assigned again is no longer paused.
     ///
     /// Such polls confirm the earlier records like any others. Receive records that you are still working on with
-    /// [`Consumer::poll_pending`].
+    /// [`Consumer::poll_pending`]. That call returns records of a paused partition only if the partition must finish
+    /// them before it [moves to another member](PendingRecord#rebalances).
     ///
     /// # Errors
     ///
@@ -725,6 +793,9 @@ impl Consumer {
     /// Closing does not show that the records of the last poll were processed, so neither the automatic commit nor the
     /// listener's includes them. [`Consumer::commit`] does.
     ///
+    /// This does not wait for [`PendingRecord`]s. It commits up to each partition's first unfinished one, and the next
+    /// owner repeats all later records. [`Consumer::close_gracefully`] waits, and repeats nothing.
+    ///
     /// If too few nodes of a cluster are left, this gives up after
     /// [`shutdown_timeout`](crate::config::ClusterConfig::shutdown_timeout()). That is an error only if a commit is
     /// unfinished.
@@ -741,9 +812,76 @@ impl Consumer {
         self.close_in_place()
     }
 
+    /// Finishes the work of the concurrent handlers, commits it, and closes the consumer. The next owners of its
+    /// partitions then repeat no record that was done.
+    ///
+    /// The consumer fetches nothing more, and waits for its [`PendingRecord`]s. A commit stores only one offset for
+    /// each partition, so a record must also be finished if it comes before one that is pending or done. Such a record
+    /// may be waiting for its key, or for another attempt. When it becomes ready, this call passes it to `dispatch`,
+    /// which must start its handler just as the poll loop did. Keep the handlers running until this returns.
+    ///
+    /// The call returns within `timeout`, plus at most a second for the final commit to reach other nodes. See
+    /// [`PendingRecord`] for an example.
+    ///
+    /// # Errors
+    ///
+    /// The consumer commits what it can, and closes, after any error.
+    ///
+    /// - [`Error::UnfinishedRecord`] if `timeout` has expired first. The pending records are then
+    ///   [lost](PendingRecord::is_lost), and each partition's next owner starts at its first unfinished record.
+    /// - Any error of [`Consumer::poll`] or [`Consumer::close`].
+    #[doc(alias = "drain")]
+    #[doc(alias = "shutdown")]
+    pub fn close_gracefully(mut self, timeout: Duration, mut dispatch: impl FnMut(PendingRecord)) -> Result<()> {
+        self.begin_stop(self.core.now().after(timeout));
+        while let Some(records) = self.poll_stop() {
+            records.into_iter().for_each(&mut dispatch);
+        }
+        self.finish_stop()
+    }
+
+    /// Makes all partitions leave, including those that the group assigns from now on.
+    pub(super) fn begin_stop(&mut self, deadline: MonotonicTime) {
+        let core = &mut *self.core;
+        core.stop = Some(GracefulStop { deadline, result: Ok(()) });
+        core.fetcher.assignment_mut().leave_all();
+        core.fetcher.set_handling(Handling::Concurrent);
+    }
+
+    /// Waits for the next records that a graceful stop must finish. Returns `None` once there is nothing to wait for.
+    pub(super) fn poll_stop(&mut self) -> Option<Vec<PendingRecord>> {
+        let time_left = self.core.stop.as_ref()?.deadline.since(self.core.now());
+        let is_open = self.core.fetcher.node().check_open().is_ok();
+        if time_left.is_zero() || !is_open || awaited_record(&self.core.fetcher).is_none() {
+            return None;
+        }
+        let result = poll_waiter::poll(&mut ConcurrentPoll { consumer: self, goal: Goal::Handover }, time_left);
+        let stop = self.core.stop.as_mut()?;
+        if stop.result.is_ok() {
+            stop.result = result;
+        }
+        Some(self.take_ready_records())
+    }
+
+    pub(super) fn finish_stop(&mut self) -> Result<()> {
+        let Some(stop) = self.core.stop.take() else { return self.close_in_place() };
+        let awaited = awaited_record(&self.core.fetcher);
+        let deadline = stop.deadline.max(self.core.now().after(MIN_FINAL_COMMIT_TIME));
+        self.close_with(CloseTimer::new(self.core.fetcher.node()).until(deadline))?;
+        if let Some((partition, offset)) = awaited {
+            let reason = "the timeout of `close_gracefully` has expired, so the next owner starts at or before it";
+            return Err(Error::UnfinishedRecord { partition, offset, reason });
+        }
+        stop.result
+    }
+
     /// Like [`Self::close`]. Afterwards, the consumer must be unsubscribed or dropped.
     pub(super) fn close_in_place(&mut self) -> Result<()> {
-        let timer = Arc::new(CloseTimer::new(self.core.fetcher.node()));
+        self.close_with(CloseTimer::new(self.core.fetcher.node()))
+    }
+
+    fn close_with(&mut self, timer: CloseTimer) -> Result<()> {
+        let timer = Arc::new(timer);
         self.core.session.close_timer = Some(Arc::clone(&timer));
         // Finish the pending commits first, because the coordinator rejects commits once the member has left.
         self.core.wait_for_pending_commits();

@@ -106,6 +106,11 @@ impl MembershipManager {
         self.member.lock().pending_changes(now)
     }
 
+    /// Returns the time until the group removes this member for not revoking its partitions.
+    pub(super) fn revocation_time_left(&self) -> Duration {
+        self.member.lock().revocation_time_left(self.now()).unwrap_or(Duration::MAX)
+    }
+
     /// Returns `false` if the group could have reassigned this member's partitions by now.
     pub(crate) fn can_fetch(&self) -> bool {
         self.member.lock().readable(self.now()).is_some()

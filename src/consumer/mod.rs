@@ -68,7 +68,7 @@ pub use handle::Consumer;
 #[cfg(all(test, not(loom)))]
 pub(crate) use membership::MembershipManager;
 pub use position::{OffsetResetPolicy, Position, StartOffset};
-pub use processing::PendingRecord;
+pub use processing::{PendingRecord, ProcessingOrder};
 pub use reader::{Reader, ReaderBuilder};
 pub use rebalance::{ListenerResult, RebalanceContext, RebalanceListener};
 pub use subscription_state::PartitionSelector;

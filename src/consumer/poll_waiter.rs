@@ -25,6 +25,9 @@ const MIN_ERROR_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A client that the poll loop can drive.
 pub(super) trait Pollable {
+    /// The result of a poll. The default value stands for no records.
+    type Records: Default;
+
     fn fetcher(&mut self) -> &mut Fetcher;
 
     /// Does the work that a waiting poll needs before its first attempt.
@@ -33,7 +36,7 @@ pub(super) trait Pollable {
     }
 
     /// Makes one fetch attempt without waiting for records.
-    fn poll_once(&mut self, bound: Option<&FetchBound>) -> Result<FetchOutcome>;
+    fn poll_once(&mut self, bound: Option<&FetchBound>) -> Result<FetchOutcome<Self::Records>>;
 
     /// Returns when an idle poll must wake up even if no records arrive. Never later than `deadline`.
     fn next_wakeup(&self, deadline: MonotonicTime) -> MonotonicTime {
@@ -42,6 +45,8 @@ pub(super) trait Pollable {
 }
 
 impl Pollable for Fetcher {
+    type Records = ConsumerRecords;
+
     fn fetcher(&mut self) -> &mut Fetcher {
         self
     }
@@ -52,7 +57,7 @@ impl Pollable for Fetcher {
 }
 
 /// Polls until records are available, `timeout` expires or the waker interrupts the wait.
-pub(super) fn poll(client: &mut impl Pollable, timeout: Duration) -> Result<ConsumerRecords> {
+pub(super) fn poll<C: Pollable>(client: &mut C, timeout: Duration) -> Result<C::Records> {
     client.fetcher().clear_end_offsets();
     let deadline = client.fetcher().now().after(timeout);
     let records = poll_paced(client, None, deadline)?;
@@ -60,7 +65,7 @@ pub(super) fn poll(client: &mut impl Pollable, timeout: Duration) -> Result<Cons
 }
 
 /// Polls until records are available or all partitions are idle.
-pub(super) fn try_poll(client: &mut impl Pollable) -> Result<ConsumerRecords> {
+pub(super) fn try_poll<C: Pollable>(client: &mut C) -> Result<C::Records> {
     client.fetcher().clear_end_offsets();
     let records = poll_without_waiting(client, None)?;
     Ok(records.unwrap_or_default())
@@ -68,7 +73,7 @@ pub(super) fn try_poll(client: &mut impl Pollable) -> Result<ConsumerRecords> {
 
 /// Like [`poll`], but returns `None` once the end of `bound` is reached, and fails if `timeout` expires.
 pub(super) fn poll_to(
-    client: &mut impl Pollable,
+    client: &mut impl Pollable<Records = ConsumerRecords>,
     bound: &FetchBound,
     timeout: Duration,
 ) -> Result<Option<ConsumerRecords>> {
@@ -83,11 +88,11 @@ pub(super) fn poll_to(
     Ok(Some(records))
 }
 
-fn poll_paced(
-    client: &mut impl Pollable,
+fn poll_paced<C: Pollable>(
+    client: &mut C,
     bound: Option<&FetchBound>,
     deadline: MonotonicTime,
-) -> Result<Option<ConsumerRecords>> {
+) -> Result<Option<C::Records>> {
     let result = poll_until(client, bound, deadline);
     match result {
         Ok(_) => client.fetcher().clear_reported_error(),
@@ -128,11 +133,11 @@ fn sleep(fetcher: &Fetcher, wake_at: MonotonicTime) {
 }
 
 /// Returns `None` only if the end of `bound` is reached.
-fn poll_until(
-    client: &mut impl Pollable,
+fn poll_until<C: Pollable>(
+    client: &mut C,
     bound: Option<&FetchBound>,
     deadline: MonotonicTime,
-) -> Result<Option<ConsumerRecords>> {
+) -> Result<Option<C::Records>> {
     client.begin_poll()?;
     let mut driver = ClockDriver::until(deadline);
     let mut listener: Option<NodeListener> = None;
@@ -152,11 +157,11 @@ fn poll_until(
                     if has_skipped_errors {
                         return poll_without_waiting(client, bound);
                     }
-                    return Ok(Some(ConsumerRecords::default()));
+                    return Ok(Some(C::Records::default()));
                 }
                 let was_woken = client.fetcher().waker().take_wakeup();
                 if was_woken {
-                    return Ok(Some(ConsumerRecords::default()));
+                    return Ok(Some(C::Records::default()));
                 }
                 let wake_at = client.next_wakeup(deadline);
                 let fetcher = &*client.fetcher();
@@ -173,14 +178,14 @@ fn poll_until(
     }
 }
 
-fn poll_without_waiting(client: &mut impl Pollable, bound: Option<&FetchBound>) -> Result<Option<ConsumerRecords>> {
+fn poll_without_waiting<C: Pollable>(client: &mut C, bound: Option<&FetchBound>) -> Result<Option<C::Records>> {
     client.fetcher().begin_attempt(FailedPartitions::Retry);
     loop {
         match client.poll_once(bound)? {
             FetchOutcome::Records(records) => return Ok(Some(records)),
             FetchOutcome::BoundReached => return Ok(None),
             FetchOutcome::Retry => {}
-            FetchOutcome::Idle => return Ok(Some(ConsumerRecords::default())),
+            FetchOutcome::Idle => return Ok(Some(C::Records::default())),
         }
     }
 }

@@ -1,37 +1,62 @@
-//! Gives a consumer's partitions their [`ProcessingTracker`]s, and stalls the partitions that a tracker holds up.
+//! Connects a consumer's assignment to its [`ProcessingTracker`]s and its [`Dispatcher`].
 
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
+use super::consumer_record::ConsumerRecord;
 use super::consumer_records::{ConsumerRecords, PartitionRecords};
-use super::fetcher::Fetcher;
-use super::processing::{Obstacle, ObstacleAlert, PendingRecord, ProcessingTracker};
-use super::subscription_state::{Stall, StallPhase, TopicPartitionState};
+use super::fetcher::{FetchOutcome, Fetcher, Handling};
+use super::processing::{Dispatcher, Gate, PendingOptions, ProcessingTracker, QueueHandle, Ticket};
+use super::subscription_state::TopicPartitionState;
 use crate::clock::MonotonicTime;
-use crate::error::Result;
+use crate::error::{Error, Result};
+use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::next_deadline::earlier;
-use crate::util::trace;
+use crate::types::{Offset, TopicPartition};
+use crate::util::sync::listener_waker;
 
-/// A shorter stall is ordinary backpressure, and causes no warning.
-const STALL_WARNING_DELAY: Duration = Duration::from_secs(1);
+/// The longest time between two searches for records that stay unfinished. A background error expires unless it is
+/// reported again.
+const MAX_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Tracks which of the returned records the application has processed.
+/// A record is reported once it has failed this many times.
+const FAILURES_TO_REPORT: u32 = 10;
+
+/// Tracks which of the fetched records the application has processed.
 pub(super) struct ProcessingManager {
     /// The trackers of the partitions that may have unconfirmed records.
     recent: Vec<ProcessingTracker>,
-    alert: Arc<ObstacleAlert>,
-    /// How long one record may stall its partition before polls report that.
-    max_stall: Duration,
-    /// When the next stall enters a new phase.
-    next_check: Option<MonotonicTime>,
+    dispatcher: Dispatcher,
+    max_poll_interval: Duration,
+    /// The revision of the assignment that the queues are configured for. `None` until the first poll for pending
+    /// records, before which there are no queues.
+    configured_revision: Option<u64>,
+    next_backoff_end: Option<MonotonicTime>,
+    next_report: MonotonicTime,
+    /// The oldest pending record, and since when it is known to be the oldest.
+    oldest_pending: Option<(Ticket, MonotonicTime)>,
+    /// When the consumer stops waiting for the records of the partitions that are leaving.
+    handover_deadline: Option<MonotonicTime>,
 }
 
 impl ProcessingManager {
-    pub(super) fn new(fetcher: &Fetcher, max_stall: Duration) -> Self {
-        let alert = Arc::new(ObstacleAlert::new(fetcher.waker().clone()));
-        Self { recent: Vec::new(), alert, max_stall, next_check: None }
+    pub(super) fn new(fetcher: &Fetcher, options: PendingOptions, max_poll_interval: Duration) -> Self {
+        Self {
+            recent: Vec::new(),
+            dispatcher: Dispatcher::new(Arc::clone(fetcher.node().clock()), options),
+            max_poll_interval,
+            configured_revision: None,
+            next_backoff_end: None,
+            next_report: fetcher.now(),
+            oldest_pending: None,
+            handover_deadline: None,
+        }
     }
+}
 
+/// The records of ordinary polls.
+impl ProcessingManager {
     /// Records that the application has processed the records that ordinary polls have returned.
     pub(super) fn confirm_all(&mut self) {
         for tracker in self.recent.drain(..) {
@@ -42,8 +67,7 @@ impl ProcessingManager {
     /// Returns the tracker of a partition for which the current poll has fetched `records`.
     pub(super) fn tracker(&mut self, fetcher: &mut Fetcher, records: &PartitionRecords) -> Result<ProcessingTracker> {
         let index = fetcher.index_of(records.topic(), records.partition())?;
-        let state = fetcher.assignment_mut().state_mut(index);
-        let tracker = state.processing.get_or_insert_with(|| ProcessingTracker::new(Arc::clone(&self.alert)));
+        let tracker = fetcher.assignment_mut().state_mut(index).processing.get_or_insert_default();
         // A tracker with unconfirmed records is listed already.
         if tracker.first_unconfirmed().is_none() {
             self.recent.push(tracker.clone());
@@ -59,83 +83,162 @@ impl ProcessingManager {
         }
         Ok(())
     }
+}
 
-    /// Turns the result of a poll into records that the application must mark as done.
-    pub(super) fn add_pending(
-        &mut self,
-        fetcher: &mut Fetcher,
-        records: ConsumerRecords,
-    ) -> Result<Vec<PendingRecord>> {
-        let mut pending = Vec::new();
-        for partition in records.into_partitions() {
-            let tracker = self.tracker(fetcher, &partition)?;
-            for record in partition.into_positioned() {
-                pending.push(tracker.add_pending(record));
-            }
-        }
-        Ok(pending)
+/// The records of concurrent handlers.
+impl ProcessingManager {
+    pub(super) const fn dispatcher(&self) -> &Dispatcher {
+        &self.dispatcher
     }
 
-    /// Returns when a poll must call [`Self::update_stalls`] even if nothing wakes it.
-    pub(super) const fn next_check(&self) -> Option<MonotonicTime> {
-        self.next_check
+    /// Returns `true` once the application has polled for pending records.
+    const fn has_queues(&self) -> bool {
+        self.configured_revision.is_some()
     }
 
-    /// Stops or resumes fetching the partitions whose obstacles have changed.
-    pub(super) fn update_stalls(&mut self, fetcher: &mut Fetcher) {
-        let was_alerted = self.alert.take();
-        let is_due = self.next_check.is_some_and(|time| time <= fetcher.now());
-        if !was_alerted && !is_due {
+    /// Returns when a poll must call [`Self::update`] or [`Self::poll_handover`] even if nothing wakes it.
+    pub(super) fn next_check(&self) -> Option<MonotonicTime> {
+        let next_report = if self.has_queues() { Some(self.next_report) } else { None };
+        earlier(earlier(self.next_backoff_end, self.handover_deadline), next_report)
+    }
+
+    /// Applies the changes of the assignment, ends the backoffs that are due, and reports the records that are stuck.
+    pub(super) fn update(&mut self, fetcher: &mut Fetcher) {
+        if !self.has_queues() && fetcher.handling() == Handling::Sequential {
             return;
         }
+        if fetcher.handling() == Handling::Sequential {
+            self.take_back(fetcher, |state| !state.paused);
+        }
+        self.configure_queues(fetcher);
+        self.next_backoff_end = self.dispatcher.end_backoffs();
         let now = fetcher.now();
-        self.next_check = None;
-        for index in 0..fetcher.assignment().len() {
-            let state = &fetcher.assignment().states()[index];
-            let stall = self.current_stall(state, now);
-            if let Some(stall) = stall {
-                self.schedule_check(stall);
-                if stall.phase == StallPhase::Long && state.stall != Some(stall) {
-                    warn_about_stall(fetcher, state, stall);
-                }
-            }
-            fetcher.assignment_mut().set_stall(index, stall);
+        if now >= self.next_report {
+            self.next_report = now.after(MAX_REPORT_INTERVAL.min(self.max_poll_interval / 2));
+            self.report_stuck_records(fetcher, now);
         }
     }
 
-    fn current_stall(&self, state: &TopicPartitionState, now: MonotonicTime) -> Option<Stall> {
-        let offset = match state.processing.as_ref()?.obstacle()? {
-            Obstacle::InProgress(offset) => offset,
-            Obstacle::Dropped(offset) => return Some(Stall { offset, since: now, phase: StallPhase::Dropped }),
-        };
-        let since = match state.stall {
-            Some(stall) if stall.offset == offset => stall.since,
-            _ => now,
-        };
-        let phase = match now.since(since) {
-            age if age >= self.max_stall => StallPhase::Expired,
-            age if age >= STALL_WARNING_DELAY => StallPhase::Long,
-            _ => StallPhase::Short,
-        };
-        Some(Stall { offset, since, phase })
+    /// Leaves the unfinished records of the selected partitions to ordinary polls, which fetch them again. A partition
+    /// with pending records keeps its queue, and is not fetched meanwhile.
+    pub(super) fn take_back(&self, fetcher: &mut Fetcher, is_selected: fn(&TopicPartitionState) -> bool) {
+        if self.dispatcher.is_empty() {
+            return;
+        }
+        let has_pending = |state: &TopicPartitionState| state.queue.as_ref().is_some_and(QueueHandle::has_pending);
+        fetcher.assignment_mut().discard_unfinished_of(&|state| is_selected(state) && !has_pending(state));
     }
 
-    fn schedule_check(&mut self, stall: Stall) {
-        let phase_end = match stall.phase {
-            StallPhase::Short => stall.since.after(STALL_WARNING_DELAY.min(self.max_stall)),
-            StallPhase::Long => stall.since.after(self.max_stall),
-            StallPhase::Expired | StallPhase::Dropped => return,
-        };
-        self.next_check = earlier(self.next_check, Some(phase_end));
+    fn configure_queues(&mut self, fetcher: &mut Fetcher) {
+        let revision = fetcher.assignment().revision();
+        if self.configured_revision == Some(revision) {
+            return;
+        }
+        self.configured_revision = Some(revision);
+        let partitions = fetcher.assignment().len();
+        self.dispatcher.configure(partitions, fetcher.membership());
+        for index in 0..partitions {
+            let waker = listener_waker(fetcher.signal(), index);
+            let state = fetcher.assignment_mut().state_mut(index);
+            let gate = gate_of(state);
+            let partition = state.partition_id();
+            let queue = state.queue.get_or_insert_with(|| self.dispatcher.open_queue(partition));
+            queue.configure(gate, waker);
+        }
+    }
+
+    /// Fetches records into the queues, until these are full or there are no more. Never returns any records.
+    pub(super) fn fill_queues(&mut self, fetcher: &mut Fetcher) -> Result<FetchOutcome> {
+        while self.dispatcher.has_room() {
+            let records = match fetcher.fetch(None)? {
+                FetchOutcome::Records(records) => records,
+                outcome => return Ok(outcome),
+            };
+            for partition in records.into_partitions() {
+                let index = fetcher.index_of(partition.topic(), partition.partition())?;
+                let queue = fetcher.assignment().states()[index].queue.as_ref();
+                queue.ok_or(Error::Internal { reason: "a partition was fetched without a queue" })?.push(partition);
+            }
+        }
+        Ok(FetchOutcome::Idle)
+    }
+
+    fn report_stuck_records(&mut self, fetcher: &Fetcher, now: MonotonicTime) {
+        for record in self.dispatcher.failing_records(FAILURES_TO_REPORT + 1) {
+            report_stuck(fetcher, &record, "its handler keeps dropping it, and should give up after some attempts");
+        }
+        // Any other pending record may just be waiting in the application's queue.
+        let Some((ticket, record)) = self.dispatcher.oldest_pending() else { return };
+        match self.oldest_pending {
+            Some((oldest, since)) if oldest == ticket => {
+                if now.since(since) >= self.max_poll_interval {
+                    report_stuck(fetcher, &record, "its handler has kept it for longer than `max_poll_interval`");
+                }
+            }
+            _ => self.oldest_pending = Some((ticket, now)),
+        }
+    }
+
+    /// Waits until the partitions that are leaving have finished their work. `time_left` is the time until the group
+    /// removes this member for not releasing them. Shortly before that, this gives up on their unfinished records.
+    pub(super) fn poll_handover(&mut self, fetcher: &mut Fetcher, time_left: Duration) -> Poll<()> {
+        self.update(fetcher);
+        self.handover_deadline = None;
+        let Some((partition, offset)) = awaited_record(fetcher) else { return Poll::Ready(()) };
+        let tenth = self.max_poll_interval / 10;
+        if time_left > tenth {
+            if self.max_poll_interval.saturating_sub(time_left) >= tenth {
+                self.dispatcher.mark_handover_as_slow();
+            }
+            self.handover_deadline = Some(fetcher.now().after(time_left.saturating_sub(tenth)));
+            return Poll::Pending;
+        }
+        let reason = "its partition could not wait for it any longer, so the next owner starts at or before it";
+        report_unfinished(fetcher, partition, offset, reason);
+        fetcher.assignment_mut().discard_unfinished_of(&|state| state.is_leaving);
+        Poll::Ready(())
+    }
+
+    /// Records that no partition is leaving.
+    pub(super) fn end_handover(&mut self) {
+        if self.has_queues() {
+            self.handover_deadline = None;
+            self.dispatcher.end_handover();
+        }
     }
 }
 
-fn warn_about_stall(fetcher: &Fetcher, state: &TopicPartitionState, stall: Stall) {
-    let partition = state.topic_partition();
-    trace::warn!(
-        fetcher.node().env(),
-        topic = &partition.topic,
-        "stopped fetching {partition} until its record at offset {} is marked as done",
-        stall.offset
-    );
+/// Returns a record that a leaving partition must finish before the next owner starts, if there is one.
+pub(super) fn awaited_record(fetcher: &Fetcher) -> Option<(TopicPartition, Offset)> {
+    let awaited_offset = match fetcher.handling() {
+        Handling::Concurrent => QueueHandle::offset_before_handover,
+        // An ordinary poll cannot return the records in the gaps.
+        Handling::Sequential => QueueHandle::offset_in_handler,
+    };
+    let mut leaving = fetcher.assignment().states().iter().filter(|state| state.is_leaving);
+    leaving.find_map(|state| {
+        let offset = awaited_offset(state.queue.as_ref()?)?;
+        Some((state.topic_partition(), offset))
+    })
+}
+
+/// A paused partition that leaves must still fill its gaps, or the next owner would repeat finished work.
+const fn gate_of(state: &TopicPartitionState) -> Gate {
+    if state.is_leaving {
+        Gate::Leaving
+    } else if state.paused {
+        Gate::Paused
+    } else {
+        Gate::Open
+    }
+}
+
+fn report_stuck(fetcher: &Fetcher, record: &ConsumerRecord, reason: &'static str) {
+    let partition = TopicPartition::from((record.topic(), record.partition()));
+    report_unfinished(fetcher, partition, record.offset(), reason);
+}
+
+fn report_unfinished(fetcher: &Fetcher, partition: TopicPartition, offset: Offset, reason: &'static str) {
+    let error = Error::UnfinishedRecord { partition, offset, reason };
+    report_error!(fetcher.node().env(), &error, "a pending record holds up its partition");
 }

@@ -1,7 +1,7 @@
 //! Applies assignment changes at the start of each poll.
 //!
-//! 1. If partitions are being revoked, stop fetching them, finish their pending commits, auto-commit and call
-//!    `on_partitions_revoked`.
+//! 1. If partitions are being revoked, stop fetching them, wait for their pending records and commits, make their final
+//!    commit and call `on_partitions_revoked`. This can take several polls, in which the other partitions continue.
 //! 2. Report the poll to the membership manager, which returns the changes.
 //! 3. Call `on_partitions_lost`, then unassign the lost and revoked partitions.
 //! 4. Assign new partitions, initialize their positions and call `on_partitions_assigned`.
@@ -93,7 +93,7 @@ pub trait RebalanceListener: Send {
 
     /// Handles partitions that are about to be released. This is the last chance to commit their offsets.
     ///
-    /// Any automatic commit has already run. If the callback exceeds the maximum poll interval, these partitions are
+    /// Their [`PendingRecord`](super::PendingRecord)s have been waited for, and any automatic commit has already run. If the callback exceeds the maximum poll interval, these partitions are
     /// lost without a further notification. The default implementation does nothing.
     ///
     /// # Errors
@@ -255,13 +255,15 @@ impl Rebalancer {
         apply_result
     }
 
-    /// Finishes commits and notifies the listener before `revoked` is released.
+    /// Finishes the pending records and the commits, and notifies the listener, before `revoked` is released.
     fn prepare_revocation(&mut self, core: &mut ConsumerCore, revoked: &PartitionSet) -> Poll<Result<()>> {
         core.fetcher.assignment_mut().set_leaving(revoked);
         if revoked.is_empty() {
+            core.processing.end_handover();
             core.commits.end_revocation();
             return Poll::Ready(Ok(()));
         }
+        ready!(core.poll_handover());
         let partitions = core.fetcher.assigned_among(revoked);
         // Finish their commits first, because a commit that is retried after the release could overwrite the next
         // owner's offsets.
@@ -279,6 +281,8 @@ impl Rebalancer {
     ) -> Result<()> {
         let lost = core.fetcher.assigned_among(&changes.lost.difference(revoked));
         let commit_result = core.check_no_progress_is_lost(&changes.lost);
+        // The member may have rejoined, so its lease no longer tells the handlers that their records are lost.
+        core.fetcher.assignment_mut().discard_unfinished_of(&|state| state.is_in(&changes.lost));
         let listener_result = self.handle_lost_partitions(core, &lost, |core| core.unassign(&changes.lost));
         let lost_result = commit_result.and(listener_result);
         core.unassign(&changes.revoked);
@@ -333,13 +337,13 @@ impl Rebalancer {
     /// Releases all partitions and leaves the group.
     pub(super) fn leave_group(&mut self, core: &mut ConsumerCore, timer: &CloseTimer) -> Result<()> {
         let membership = core.session.membership().cloned();
-        let Some(membership) = membership else { return core.auto_commit_now() };
+        let Some(membership) = membership else { return core.commit_for_close() };
         let is_member = membership.identity().is_some();
         let release_result = if is_member {
             self.revoke_all_partitions(core)
         } else {
             // The commit fails if there is anything to commit, which tells the caller that records will be repeated.
-            let commit_result = core.auto_commit_now();
+            let commit_result = core.commit_for_close();
             let listener_result = self.lose_all_partitions(core, &PartitionSet::default());
             commit_result.and(listener_result)
         };
@@ -350,7 +354,7 @@ impl Rebalancer {
 
     /// Auto-commits, then reports all partitions to the listener as revoked, even if the commit has failed.
     fn revoke_all_partitions(&mut self, core: &mut ConsumerCore) -> Result<()> {
-        let commit_result = core.auto_commit_now();
+        let commit_result = core.commit_for_close();
         let partitions = core.fetcher.assignment().partitions();
         let listener_result = self.notify_listener(core, RebalanceEvent::Revoked, &partitions);
         commit_result?;

@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use super::committed_offset::PartitionOffsets;
 use super::position::{FetchPosition, Position};
-use super::processing::ProcessingTracker;
+use super::processing::{ProcessingTracker, QueueHandle};
 use crate::clock::MonotonicTime;
 use crate::config::Durability;
 use crate::error::{Error, OtherError, Result};
@@ -110,26 +110,6 @@ pub(super) enum EndOffset {
     Known(Offset),
 }
 
-/// A partition is not fetched, because a pending record is unfinished.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Stall {
-    /// The offset of the first unfinished record.
-    pub(super) offset: Offset,
-    pub(super) since: MonotonicTime,
-    pub(super) phase: StallPhase,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum StallPhase {
-    Short,
-    /// The consumer has logged a warning.
-    Long,
-    /// The stall has lasted for `max_poll_interval`.
-    Expired,
-    /// The record was dropped.
-    Dropped,
-}
-
 /// Fetch state of one assigned partition.
 #[derive(Debug)]
 pub(super) struct TopicPartitionState {
@@ -139,15 +119,16 @@ pub(super) struct TopicPartitionState {
     topic_id: TopicId,
     source: PartitionSource,
     pub(super) fetch_position: FetchPosition,
-    /// Set once a consumer has fetched records since the last seek. Always `None` for a reader.
+    /// Set once an ordinary poll of a consumer has fetched records since the last seek. Always `None` for a reader.
     pub(super) processing: Option<ProcessingTracker>,
-    pub(super) stall: Option<Stall>,
+    /// Set once a consumer has polled for pending records.
+    pub(super) queue: Option<QueueHandle>,
     pub(super) start_commit: StartCommit,
     pub(super) end_offset: EndOffset,
     /// The group's committed offset, if known.
     pub(super) committed: Option<Position>,
     pub(super) paused: bool,
-    /// Whether the partition is being revoked. It is not fetched meanwhile.
+    /// Whether the partition is being revoked, or its consumer is stopping. It is not fetched meanwhile.
     pub(super) is_leaving: bool,
     pub(super) prefetch: Prefetch,
     /// Reports changes of the local replica while the partition has nothing to return. See `ready_set`.
@@ -195,6 +176,8 @@ pub(super) struct Prefetch {
     pub(super) reservation: Option<Reservation>,
     /// Limits the fetches from another node while memory is short.
     pub(super) max_fetch_bytes: Option<usize>,
+    /// Whether the partition has fetched more than its queue has room for.
+    pub(super) is_throttled: bool,
     /// Whether the remainder has more records than the partition's next turn can return.
     pub(super) has_long_remainder: bool,
     /// The log start offset that the leader last reported. [`FetchPosition::Earliest`] fetches from here.
@@ -220,6 +203,10 @@ pub(super) struct Prefetch {
 impl Prefetch {
     pub(super) fn has_remainder(&self) -> bool {
         matches!(self.buffered, Some(Buffered::Remainder(..)))
+    }
+
+    pub(super) fn remainder(&self) -> Option<&FetchSplitter> {
+        if let Some(Buffered::Remainder(splitter, _)) = &self.buffered { Some(splitter) } else { None }
     }
 
     pub(super) fn has_records(&self) -> bool {
@@ -432,9 +419,9 @@ impl TopicPartitionState {
         !matches!(self.source, PartitionSource::Open { .. })
     }
 
-    /// Returns `true` if the partition is paused, stalled or being revoked.
+    /// Returns `true` if the partition needs no fetch from another node, whatever it has buffered.
     pub(super) const fn is_suspended(&self) -> bool {
-        self.paused || self.stall.is_some() || self.is_leaving
+        self.paused || self.is_leaving || self.prefetch.is_throttled
     }
 
     /// Releases what a partition does not need while it is suspended.
@@ -448,15 +435,14 @@ impl TopicPartitionState {
         self.listener = None;
     }
 
-    /// Fails if the partition is stalled, and the application must be told.
-    pub(super) fn check_stall(&self) -> Result<()> {
-        let Some(stall) = self.stall else { return Ok(()) };
-        let reason = match stall.phase {
-            StallPhase::Short | StallPhase::Long => return Ok(()),
-            StallPhase::Expired => "it has stopped the partition for longer than `max_poll_interval`",
-            StallPhase::Dropped => "it was dropped without a call of `done`, which has stopped the partition",
-        };
-        Err(Error::UnfinishedRecord { partition: self.topic_partition(), offset: stall.offset, reason })
+    /// Stops waiting for new records, because the partition's queue has no room for them.
+    pub(super) fn throttle(&mut self) {
+        self.listener = None;
+        self.prefetch.sequential_fetches = 0;
+        // Without a buffered result, a fetch from another node may be in flight. It continues.
+        if self.prefetch.buffered.is_some() {
+            self.prefetch.is_throttled = true;
+        }
     }
 
     /// Returns the fetch position, if it is an offset in a partition that exists.
@@ -467,10 +453,22 @@ impl TopicPartitionState {
         }
     }
 
-    /// Returns the position before the first returned record that the application has not processed yet.
+    /// Returns the position before the first fetched record that the application has not processed yet.
     pub(super) fn processed_position(&self) -> Option<Position> {
         let position = self.resolved_position()?;
-        Some(self.processing.as_ref().map_or(position, |tracker| tracker.processed_position(position)))
+        let first_unfinished = self.queue.as_ref().and_then(QueueHandle::first_position);
+        let first_unprocessed = first_unfinished.or_else(|| self.processing.as_ref()?.first_unprocessed());
+        match first_unprocessed {
+            Some(first) if first.offset < position.offset => Some(first),
+            _ => Some(position),
+        }
+    }
+
+    /// Returns the offset after the last record that the application has received since the last seek.
+    pub(super) fn returned_end(&self) -> Option<Offset> {
+        let of_ordinary_polls = self.processing.as_ref().and_then(ProcessingTracker::returned_end);
+        let of_pending_records = self.queue.as_ref().and_then(QueueHandle::returned_end);
+        of_ordinary_polls.max(of_pending_records)
     }
 
     /// Returns the processed position if it differs from the committed offset.
@@ -486,16 +484,8 @@ impl TopicPartitionState {
     /// Returns `true` if the application has received records that are not committed yet.
     pub(super) fn has_uncommitted_records(&self) -> bool {
         let Some(position) = self.resolved_position() else { return false };
-        let Some(returned_end) = self.processing.as_ref().and_then(ProcessingTracker::returned_end) else {
-            return false;
-        };
+        let Some(returned_end) = self.returned_end() else { return false };
         self.committed.is_none_or(|committed| committed.offset < returned_end.min(position.offset))
-    }
-
-    /// Forgets the records that were returned so far, so that they no longer affect commits.
-    fn forget_returned_records(&mut self) {
-        self.processing = None;
-        self.stall = None;
     }
 
     pub(super) fn is_in(&self, partitions: &PartitionSet) -> bool {
@@ -549,7 +539,8 @@ impl TopicPartitionState {
         self.topic_id = topic.id;
         self.source = PartitionSource::open(topic, route);
         self.fetch_position = FetchPosition::Earliest;
-        self.forget_returned_records();
+        self.processing = None;
+        self.queue = None;
         self.start_commit = StartCommit::NotNeeded;
         self.end_offset = EndOffset::Unknown;
         self.prefetch = Prefetch::default();
@@ -576,8 +567,17 @@ pub(super) struct SubscriptionState {
     /// The indexes of the only partitions whose positions can differ from their committed offsets. `None` means all.
     maybe_uncommitted: Option<SortedSet<usize>>,
     has_due_start_commits: bool,
-    /// `false` if no partition is leaving, which saves ordinary polls from visiting all partitions.
-    may_have_leaving: bool,
+    leaving: Leaving,
+}
+
+/// Which of the assigned partitions may be leaving.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Leaving {
+    #[default]
+    None,
+    Some,
+    /// The consumer is stopping.
+    All,
 }
 
 impl SubscriptionState {
@@ -607,15 +607,18 @@ impl SubscriptionState {
         &mut self.states[index]
     }
 
-    /// Like `set_position`, but also forgets the returned records. The next commit includes the position even if this
-    /// consumer has committed it before, because another client may have overwritten that commit.
+    /// Like `set_position`, but also forgets the returned records, except for the unfinished ones before `position`.
+    /// The next commit includes the position even if this consumer has committed it before, because another client may
+    /// have overwritten that commit.
     pub(super) fn seek(&mut self, index: usize, position: FetchPosition) {
         self.set_position(index, position);
         let state = &mut self.states[index];
-        if let Some(stall) = state.stall {
-            state.prefetch.retry_at = Some(stall.since.after(REDELIVERY_BACKOFF));
+        if let Some(queue) = &state.queue {
+            // Any other position stands for the committed offset, which no unfinished record precedes.
+            let target = if let FetchPosition::At(position) = position { position.offset } else { Offset::ZERO };
+            queue.seek(target);
         }
-        state.forget_returned_records();
+        state.processing = None;
         state.committed = None;
         state.start_commit = StartCommit::NotNeeded;
     }
@@ -626,33 +629,49 @@ impl SubscriptionState {
             let tracker = self.states[index].processing.as_ref();
             let Some(start) = tracker.and_then(ProcessingTracker::first_unconfirmed) else { continue };
             self.set_position(index, FetchPosition::At(start));
-            self.states[index].forget_returned_records();
+            self.states[index].processing = None;
             self.states[index].prefetch.retry_at = Some(now.after(REDELIVERY_BACKOFF));
         }
     }
 
-    pub(super) fn set_stall(&mut self, index: usize, stall: Option<Stall>) {
-        let state = &mut self.states[index];
-        let old_phase = state.stall.map(|stall| stall.phase);
-        state.stall = stall;
-        if old_phase == stall.map(|stall| stall.phase) {
-            return;
+    /// Discards the unfinished records of the selected partitions, and moves each position back to the first of them.
+    pub(super) fn discard_unfinished_of(&mut self, is_selected: &dyn Fn(&TopicPartitionState) -> bool) {
+        for index in 0..self.states.len() {
+            let state = &self.states[index];
+            if !is_selected(state) {
+                continue;
+            }
+            let Some(queue) = &state.queue else { continue };
+            let Some(first) = queue.first_position() else { continue };
+            queue.truncate(first.offset);
+            if state.resolved_position().is_none_or(|position| first.offset < position.offset) {
+                self.set_position(index, FetchPosition::At(first));
+            }
         }
-        if stall.is_some() {
-            state.stop_fetching();
-        }
-        self.bump_revision();
     }
 
     /// Marks exactly `partitions` as leaving.
     pub(super) fn set_leaving(&mut self, partitions: &PartitionSet) {
-        if partitions.is_empty() && !self.may_have_leaving {
+        // Ordinary polls must not visit all partitions.
+        if partitions.is_empty() && self.leaving == Leaving::None {
             return;
         }
-        self.may_have_leaving = !partitions.is_empty();
+        if self.leaving != Leaving::All {
+            self.leaving = if partitions.is_empty() { Leaving::None } else { Leaving::Some };
+            self.mark_leaving(&|state| state.is_in(partitions));
+        }
+    }
+
+    /// Marks all partitions as leaving for good, including those that are assigned later.
+    pub(super) fn leave_all(&mut self) {
+        self.leaving = Leaving::All;
+        self.mark_leaving(&|_| true);
+    }
+
+    fn mark_leaving(&mut self, should_leave: &dyn Fn(&TopicPartitionState) -> bool) {
         for index in 0..self.states.len() {
             let state = &mut self.states[index];
-            let is_leaving = state.is_in(partitions);
+            let is_leaving = should_leave(state);
             if state.is_leaving == is_leaving {
                 continue;
             }
@@ -662,6 +681,11 @@ impl SubscriptionState {
             }
             self.bump_revision();
         }
+    }
+
+    /// Returns `true` if the consumer has polled any of the partitions for pending records.
+    pub(super) fn has_queues(&self) -> bool {
+        self.states.iter().any(|state| state.queue.is_some())
     }
 
     /// Returns `true` if a partition may be waiting for the commit of its start offset to be sent.
@@ -893,12 +917,12 @@ impl SubscriptionState {
             source: PartitionSource::open(topic, route),
             fetch_position,
             processing: None,
-            stall: None,
+            queue: None,
             start_commit: StartCommit::NotNeeded,
             end_offset: EndOffset::Unknown,
             committed: None,
             paused: false,
-            is_leaving: false,
+            is_leaving: self.leaving == Leaving::All,
             prefetch: Prefetch::default(),
             listener: None,
         };

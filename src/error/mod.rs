@@ -780,19 +780,15 @@ pub enum Error {
         /// The instance id.
         instance: String,
     },
-    /// A pending record has not been marked as done, so its partition cannot advance.
+    /// A pending record has not been marked as done, so no commit can pass it.
     ///
-    /// Seek to `offset` to receive the record again, or to the next offset to skip it. Either way, the later records of
-    /// the partition are delivered again too.
-    #[error(
-        "the record at offset {offset} of {partition} is unfinished: {reason}; `seek` to that offset to receive it \
-         again, or to the next one to skip it"
-    )]
+    /// Polls never return this error. A record that stays unfinished is reported as a background error of the log.
+    #[error("the record at offset {offset} of {partition} is unfinished: {reason}")]
     #[non_exhaustive]
     UnfinishedRecord {
         /// The record's partition.
         partition: TopicPartition,
-        /// The offset of the partition's first unfinished record.
+        /// The record's offset.
         offset: Offset,
         /// Why this is an error.
         reason: &'static str,

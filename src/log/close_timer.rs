@@ -11,6 +11,7 @@ use std::time::Duration;
 use super::group::client::PendingReply;
 use super::group::state_machine::OFFSETS_TOPIC;
 use super::node::Node;
+use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::types::TopicPartition;
 use crate::util::sync::Mutex;
@@ -25,6 +26,8 @@ const REPEATED_WAIT: Duration = Duration::from_secs(1);
 pub(crate) struct CloseTimer {
     node: Arc<Node>,
     waited: Mutex<Waited>,
+    /// When the timer expires even if the close makes progress.
+    deadline: Option<MonotonicTime>,
 }
 
 /// The time since the last progress. It is counted in checks, which excludes pauses of this process.
@@ -43,7 +46,12 @@ impl CloseTimer {
         {
             waited.in_outage = config.shutdown_timeout.saturating_sub(REPEATED_WAIT);
         }
-        Self { node: Arc::clone(node), waited: Mutex::new(waited) }
+        Self { node: Arc::clone(node), waited: Mutex::new(waited), deadline: None }
+    }
+
+    /// Makes the timer expire at `deadline` at the latest.
+    pub(crate) fn until(self, deadline: MonotonicTime) -> Self {
+        Self { deadline: Some(deadline), ..self }
     }
 
     /// Records that the close has made progress.
@@ -53,6 +61,9 @@ impl CloseTimer {
 
     pub(crate) fn has_expired(&self) -> bool {
         let Some(config) = self.node.env().cluster() else { return false };
+        if self.deadline.is_some_and(|deadline| deadline <= self.node.clock().monotonic()) {
+            return true;
+        }
         let Waited { total, in_outage } = *self.waited.lock();
         in_outage > config.shutdown_timeout || total > config.api_timeout.max(config.shutdown_timeout)
     }

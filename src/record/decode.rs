@@ -207,6 +207,11 @@ impl<'a> RecordView<'a> {
     pub const fn headers(&self) -> Headers<'a> {
         Headers { rest: self.raw.headers, remaining: self.raw.header_count }
     }
+
+    /// Returns the total size of the key, the value and the encoded headers.
+    pub(crate) fn content_bytes(&self) -> usize {
+        self.key().map_or(0, <[u8]>::len) + self.value().map_or(0, <[u8]>::len) + self.headers().rest.len()
+    }
 }
 
 impl fmt::Debug for RecordView<'_> {

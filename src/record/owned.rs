@@ -54,6 +54,11 @@ impl OwnedRecord {
         Self { encoded, resolved: record.resolved(), value_start, value_len }
     }
 
+    /// Returns the record in a buffer of its own, so that it no longer keeps the buffer of its batch alive.
+    pub(crate) fn into_copy(self) -> Self {
+        Self { encoded: Bytes::copy_from_slice(&self.encoded), ..self }
+    }
+
     /// Borrows the record as a [`RecordView`], so that the same code can process owned and borrowed records.
     #[inline]
     #[must_use]

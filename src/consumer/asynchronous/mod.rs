@@ -127,7 +127,8 @@ impl AsyncConsumer {
     }
 
     /// Returns a stream of the records of [`Self::recv_pending`], for combinators such as `try_for_each_concurrent`.
-    /// The stream ends after it has reported that the log is closed. Dropping it loses no record.
+    /// The stream ends after it has reported that the log is closed. Dropping it loses no record. Dropping such a
+    /// combinator cancels its handlers, so their records are returned again.
     pub fn pending_records(&mut self) -> impl Stream<Item = Result<PendingRecord>> + Send + Unpin {
         PendingRecords { poller: &mut self.poller }
     }
@@ -218,6 +219,23 @@ impl AsyncConsumer {
     /// listener.
     pub async fn close(mut self) -> Result<()> {
         self.poller.call(Consumer::close_in_place).await
+    }
+
+    /// Finishes the work of the concurrent handlers, commits it, and closes the consumer, like
+    /// [`Consumer::close_gracefully`].
+    ///
+    /// `dispatch` runs in the caller's task, and must start a handler without blocking, for example by spawning a task.
+    /// The earlier handlers must keep running while this future is awaited.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Consumer::close_gracefully`].
+    ///
+    /// # Cancellation safety
+    ///
+    /// If the future is dropped, the consumer still leaves the group, but may skip the final commit.
+    pub async fn close_gracefully(mut self, timeout: Duration, dispatch: impl FnMut(PendingRecord)) -> Result<()> {
+        self.poller.close_gracefully(timeout, dispatch).await
     }
 }
 
@@ -379,7 +397,10 @@ impl BlockingClient for Reader {
     }
 }
 
-fn poll_without_timeout(client: &mut impl Pollable, bound: Option<&FetchBound>) -> Result<Option<ConsumerRecords>> {
+fn poll_without_timeout(
+    client: &mut impl Pollable<Records = ConsumerRecords>,
+    bound: Option<&FetchBound>,
+) -> Result<Option<ConsumerRecords>> {
     match bound {
         Some(bound) => poll_waiter::poll_to(client, bound, Duration::MAX),
         None => poll_waiter::poll(client, Duration::MAX).map(Some),

@@ -6,6 +6,8 @@
 //!
 //! A consumer's [`ProcessingTracker`]s know where the unread records begin, so no commit can cover them. Before a call
 //! that may poll or seek, the unread records are discarded, and the fetch positions move back to them.
+//!
+//! The records for concurrent handlers stay in the consumer's [`Dispatcher`] until a future returns them.
 
 use std::future::poll_fn;
 use std::iter::Peekable;
@@ -21,7 +23,7 @@ use crate::consumer::fetcher::{FetchBound, Fetcher, PollScope};
 use crate::consumer::handle::Consumer;
 use crate::consumer::membership::MembershipManager;
 use crate::consumer::position::{FetchPosition, Position};
-use crate::consumer::processing::{PendingRecord, ProcessingTracker};
+use crate::consumer::processing::{Dispatcher, PendingRecord, ProcessingTracker};
 use crate::consumer::waker::PollWaker;
 use crate::error::{Error, ErrorKind, OtherError, Result};
 use crate::log::node::Node;
@@ -54,10 +56,17 @@ pub(super) struct AsyncPoller<C> {
     thread: ClientThread<C>,
     waker: PollWaker,
     state: State,
-    /// The bound of the poll that `state` belongs to, as long as a call with the same bound can continue it.
-    bound: Option<FetchBound>,
+    /// The kind of poll that `state` belongs to. Only a call of the same kind can continue that poll.
+    kind: PollKind,
     /// Set once the stream has returned the error of a closed log.
     has_stream_ended: bool,
+}
+
+#[derive(PartialEq, Eq)]
+enum PollKind {
+    Unbounded,
+    Bounded(FetchBound),
+    Concurrent,
 }
 
 #[derive(Default)]
@@ -67,9 +76,17 @@ enum State {
     /// The reply is the next state.
     Polling(Reply<Self>),
     Fetched(Box<Unread>),
+    /// A poll for concurrent handlers has left its records in the dispatcher.
+    Dispatching(Dispatching),
     BoundReached,
     /// The error of a poll, which the application has not received yet.
     Failed(Error),
+}
+
+struct Dispatching {
+    dispatcher: Dispatcher,
+    polled_at: MonotonicTime,
+    has_returned_record: bool,
 }
 
 impl State {
@@ -84,7 +101,7 @@ impl State {
         match std::mem::take(self) {
             Self::Fetched(unread) => Ok(Some(unread)),
             Self::Failed(error) => Err(error),
-            Self::Idle | Self::Polling(_) | Self::BoundReached => Ok(None),
+            Self::Idle | Self::Polling(_) | Self::Dispatching(_) | Self::BoundReached => Ok(None),
         }
     }
 }
@@ -93,7 +110,7 @@ impl<C: BlockingClient> AsyncPoller<C> {
     pub(super) async fn open(node: Arc<Node>, open: impl FnOnce() -> Result<C> + Send + 'static) -> Result<Self> {
         let thread = ClientThread::open(node.scheduler(), "taffrail-poll", open).await?;
         let waker = thread.call(|client| Ok(client.fetcher().waker().clone())).await?;
-        Ok(Self { node, thread, waker, state: State::Idle, bound: None, has_stream_ended: false })
+        Ok(Self { node, thread, waker, state: State::Idle, kind: PollKind::Unbounded, has_stream_ended: false })
     }
 
     /// Returns the records of one poll.
@@ -108,11 +125,12 @@ impl<C: BlockingClient> AsyncPoller<C> {
 
     /// Returns the next records within `bound`, or `None` once its end is reached.
     pub(super) async fn poll_to(&mut self, bound: FetchBound) -> Result<Option<ConsumerRecords>> {
-        if self.bound.as_ref() != Some(&bound) {
+        let kind = PollKind::Bounded(bound.clone());
+        if self.kind != kind {
             self.interrupt_poll().await;
             // The unread records may be outside the bound.
             self.discard_result();
-            self.bound = Some(bound.clone());
+            self.kind = kind;
         }
         loop {
             poll_fn(|context| self.poll_reply(context)).await;
@@ -129,27 +147,6 @@ impl<C: BlockingClient> AsyncPoller<C> {
 
     /// Returns the next record, which counts as processed once the application asks for another one.
     pub(super) fn poll_record(&mut self, context: &mut Context<'_>) -> Poll<Result<ConsumerRecord>> {
-        self.poll_single_record(context, |next, tracker| {
-            if let Some(tracker) = tracker {
-                tracker.add_unconfirmed(next.start, next.end.offset);
-            }
-            Ok(next.record)
-        })
-    }
-
-    /// Returns the next record, which counts as processed once the application marks it as done.
-    pub(super) fn poll_pending_record(&mut self, context: &mut Context<'_>) -> Poll<Result<PendingRecord>> {
-        self.poll_single_record(context, |next, tracker| {
-            let tracker = tracker.ok_or(Error::Internal { reason: "a reader has no pending records" })?;
-            Ok(tracker.add_pending(next))
-        })
-    }
-
-    fn poll_single_record<T>(
-        &mut self,
-        context: &mut Context<'_>,
-        track: fn(PositionedRecord, Option<&ProcessingTracker>) -> Result<T>,
-    ) -> Poll<Result<T>> {
         // A consumer must keep polling while the application works through the records. See `MAX_UNREAD_AGE`.
         if C::HAS_GROUP
             && let Some(unread) = self.state.partly_returned()
@@ -160,13 +157,15 @@ impl<C: BlockingClient> AsyncPoller<C> {
         loop {
             let mut unread = ready!(self.poll_unread(context, PollScope::OneFetch))?;
             unread.confirm_received();
-            let Some((record, tracker)) = unread.next_record() else { continue };
-            let record = track(record, tracker.as_ref())?;
+            let Some((next, tracker)) = unread.next_record() else { continue };
+            if let Some(tracker) = tracker {
+                tracker.add_unconfirmed(next.start, next.end.offset);
+            }
             unread.update_first_unread();
             if unread.has_next_record() {
                 self.state = State::Fetched(unread);
             }
-            return Poll::Ready(Ok(record));
+            return Poll::Ready(Ok(next.record));
         }
     }
 
@@ -221,11 +220,7 @@ impl<C: BlockingClient> AsyncPoller<C> {
 
     /// Takes the unread records, polling until there are some.
     fn poll_unread(&mut self, context: &mut Context<'_>, scope: PollScope) -> Poll<Result<Box<Unread>>> {
-        let was_bounded = self.bound.take().is_some();
-        if was_bounded && matches!(self.state, State::Polling(_)) {
-            // That poll would not read beyond its bound.
-            self.waker.wake();
-        }
+        self.switch_to(PollKind::Unbounded);
         loop {
             ready!(self.poll_reply(context));
             match self.state.take_result()? {
@@ -236,6 +231,14 @@ impl<C: BlockingClient> AsyncPoller<C> {
             }
             self.start_poll(scope);
         }
+    }
+
+    /// Ends a poll of another kind that is in progress, because it may not return the records that `kind` waits for.
+    fn switch_to(&mut self, kind: PollKind) {
+        if self.kind != kind && matches!(self.state, State::Polling(_)) {
+            self.waker.wake();
+        }
+        self.kind = kind;
     }
 
     fn start_poll(&mut self, scope: PollScope) {
@@ -318,6 +321,59 @@ impl<C: BlockingClient> AsyncPoller<C> {
 }
 
 impl AsyncPoller<Consumer> {
+    /// Returns the next record, which counts as processed once the application marks it as done.
+    pub(super) fn poll_pending_record(&mut self, context: &mut Context<'_>) -> Poll<Result<PendingRecord>> {
+        if let Err(error) = self.thread.check_running() {
+            return Poll::Ready(Err(error));
+        }
+        self.switch_to(PollKind::Concurrent);
+        loop {
+            ready!(self.poll_reply(context));
+            if let State::Failed(_) = self.state {
+                self.state.take_result()?;
+            }
+            if let Some(record) = self.take_ready_record() {
+                return Poll::Ready(Ok(record));
+            }
+            let reply = self.rewind_and_run(|consumer| {
+                consumer.wait_for_ready_records(Duration::MAX)?;
+                let dispatcher = consumer.core.processing.dispatcher().clone();
+                let polled_at = consumer.core.now();
+                Ok(State::Dispatching(Dispatching { dispatcher, polled_at, has_returned_record: false }))
+            });
+            self.state = State::Polling(reply);
+        }
+    }
+
+    /// Takes a record from the dispatcher, unless it is time to poll again. See `MAX_UNREAD_AGE`.
+    fn take_ready_record(&mut self) -> Option<PendingRecord> {
+        let State::Dispatching(dispatching) = &mut self.state else { return None };
+        let age = self.node.clock().monotonic().since(dispatching.polled_at);
+        if dispatching.has_returned_record && age >= MAX_UNREAD_AGE {
+            return None;
+        }
+        dispatching.has_returned_record = true;
+        PendingRecord::take_from(&dispatching.dispatcher, 1).pop()
+    }
+
+    /// Implements [`Consumer::close_gracefully`], and runs `dispatch` in the caller's task.
+    pub(super) async fn close_gracefully(
+        &mut self,
+        timeout: Duration,
+        mut dispatch: impl FnMut(PendingRecord),
+    ) -> Result<()> {
+        let deadline = self.node.clock().monotonic().after(timeout);
+        let begin = move |consumer: &mut Consumer| {
+            consumer.begin_stop(deadline);
+            Ok(())
+        };
+        self.call(begin).await?;
+        while let Some(records) = self.call(|consumer| Ok(consumer.poll_stop())).await? {
+            records.into_iter().for_each(&mut dispatch);
+        }
+        self.call(Consumer::finish_stop).await
+    }
+
     /// Commits the records that the application has received so far.
     pub(super) async fn commit(&mut self) -> Result<()> {
         self.interrupt_poll().await;
@@ -346,7 +402,6 @@ fn recurs_until_resolved(error: &Error) -> bool {
             error,
             Error::OffsetOutOfRange { .. }
                 | Error::LogTruncation { .. }
-                | Error::UnfinishedRecord { .. }
                 | Error::Other(OtherError::NoCommittedOffset { .. })
                 | Error::DecompressedSizeExceeded { .. }
         )

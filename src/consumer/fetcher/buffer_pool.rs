@@ -32,6 +32,13 @@ impl BufferPool {
         if bytes <= available { Some(Reservation::new(&self.reserved, bytes)) } else { None }
     }
 
+    /// Reserves `bytes` even if they exceed the limit, provided that nothing else is reserved.
+    pub(super) fn reserve_alone(&self, bytes: usize) -> Option<Reservation> {
+        let is_unused = self.reserved.load(Ordering::Relaxed) == 0;
+        if is_unused { Some(Reservation::new(&self.reserved, bytes)) } else { None }
+    }
+
+    /// Learns from a remainder how much the records grow through decompression.
     pub(super) fn observe(&mut self, remainder: &FetchSplitter) {
         self.compression_ratio = (remainder.memory_bytes() / remainder.size_bytes().max(1)).max(1);
     }

@@ -5,6 +5,7 @@
 use std::collections::VecDeque;
 
 use crate::consumer::consumer_records::{ConsumerRecords, PartitionRecords};
+use crate::consumer::processing::Amount;
 use crate::partition::FetchData;
 use crate::util::collections::SortedMap;
 
@@ -20,6 +21,8 @@ pub(super) struct PollLimits {
 pub(super) struct FetchCollector {
     partitions: Vec<PartitionRecords>,
     remaining: PollLimits,
+    /// The room in the queue of the partition whose turn it is.
+    turn_room: Amount,
     /// The most bytes that one fetch may return.
     max_fetch_bytes: usize,
     /// The indexes of the partitions that have more records than their last fetch returned, in the order of their next
@@ -35,6 +38,7 @@ impl FetchCollector {
         Self {
             partitions: Vec::new(),
             remaining: limits,
+            turn_room: Amount::UNLIMITED,
             max_fetch_bytes,
             unfinished: VecDeque::new(),
             slots: SortedMap::new(),
@@ -57,8 +61,13 @@ impl FetchCollector {
         self.unfinished.clear();
     }
 
-    pub(super) const fn remaining_records(&self) -> usize {
-        self.remaining.records
+    pub(super) const fn begin_turn(&mut self, room: Amount) {
+        self.turn_room = room;
+    }
+
+    /// Returns the most records that the current turn may add, and the size of their contents at which it must stop.
+    pub(super) fn turn_limit(&self) -> Amount {
+        Amount { records: self.remaining.records.min(self.turn_room.records), ..self.turn_room }
     }
 
     /// Returns the most bytes that the next fetch should read.

@@ -46,6 +46,7 @@ use super::membership::MembershipManager;
 use super::position::{FetchPosition, OffsetResetPolicy, Position, StartOffset};
 use super::prefetch::position_validation::{self, PositionValidator};
 use super::prefetch::remote_lookups::RemoteLookups;
+use super::processing::Amount;
 use super::subscription_state::{
     Buffered, EndOffset, PartitionSelector, StartCommit, SubscriptionState, TopicPartitionState,
 };
@@ -130,6 +131,7 @@ pub(super) struct Fetcher {
     pub(super) visit_count: usize,
     options: FetchOptions,
     scope: PollScope,
+    handling: Handling,
     waker: PollWaker,
     /// `None` in a standalone log.
     prefetcher: Option<Box<dyn Prefetcher>>,
@@ -205,6 +207,15 @@ pub(super) enum PollScope {
     OneFetch,
 }
 
+/// How the application processes the records of the current poll.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Handling {
+    Sequential,
+    /// The records go to the partitions' queues. A fetch then ends after one turn with records, because those records
+    /// change how much room the other partitions have.
+    Concurrent,
+}
+
 /// How the current attempt of a poll treats the partitions whose errors were returned less than [`ERROR_BACKOFF`] ago.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum FailedPartitions {
@@ -226,8 +237,8 @@ enum TurnOutcome {
 }
 
 /// Result of one fetch attempt.
-pub(super) enum FetchOutcome {
-    Records(ConsumerRecords),
+pub(super) enum FetchOutcome<R = ConsumerRecords> {
+    Records(R),
     /// There are no records, but the position or the metadata changed. Fetch again without waiting.
     Retry,
     /// There is nothing to fetch.
@@ -255,6 +266,7 @@ impl Fetcher {
             visit_count: 0,
             options,
             scope: PollScope::ReadyPartitions,
+            handling: Handling::Sequential,
             waker,
             prefetcher,
             remote_lookups: RemoteLookups::default(),
@@ -670,6 +682,18 @@ impl Fetcher {
         self.scope = scope;
     }
 
+    pub(super) const fn handling(&self) -> Handling {
+        self.handling
+    }
+
+    pub(super) const fn set_handling(&mut self, handling: Handling) {
+        self.handling = handling;
+    }
+
+    pub(super) fn max_poll_records(&self) -> usize {
+        self.options.max_poll_records.unwrap_or(usize::MAX)
+    }
+
     /// Ends the current `poll_to_end` loop, if there is one.
     pub(super) fn clear_end_offsets(&mut self) {
         if self.end_lookups.is_none() {
@@ -829,12 +853,11 @@ impl Fetcher {
     }
 
     fn poll_limits(&self) -> PollLimits {
-        let fetches = match self.scope {
-            PollScope::ReadyPartitions => usize::MAX,
-            PollScope::OneFetch => 1,
+        let fetches = match (self.handling, self.scope) {
+            (Handling::Sequential, PollScope::ReadyPartitions) => usize::MAX,
+            (Handling::Sequential, PollScope::OneFetch) | (Handling::Concurrent, _) => 1,
         };
-        let records = self.options.max_poll_records.unwrap_or(usize::MAX);
-        PollLimits { records, bytes: self.options.max_bytes, fetches }
+        PollLimits { records: self.max_poll_records(), bytes: self.options.max_bytes, fetches }
     }
 
     /// Moves the positions back to the start of `records`, which the poll will not return.
@@ -848,10 +871,12 @@ impl Fetcher {
 
     /// Fetches from one partition, and records whose turn is next. Fails only if the poll has no records yet.
     fn take_turn(&mut self, index: usize, collector: &mut FetchCollector) -> Result<TurnOutcome> {
-        let had_buffered = self.assignment.states()[index].prefetch.buffered.is_some();
+        let prefetch = &self.assignment.states()[index].prefetch;
+        let had_buffered = prefetch.buffered.is_some();
+        let was_throttled = prefetch.is_throttled;
         let result = self.fetch_partition(index, collector);
         let can_end_turn = self.reserve_buffer(index);
-        if had_buffered {
+        if had_buffered || was_throttled {
             self.update_prefetcher(index);
         }
         match result {
@@ -884,15 +909,32 @@ impl Fetcher {
         }
     }
 
-    /// Reserves the memory of what a partition has left after its turn. Returns `false` if that does not fit.
+    /// Reserves the memory of what a partition has left after its turn. Returns `false` if that does not fit, and the
+    /// partition must therefore keep its turn.
     fn reserve_buffer(&mut self, index: usize) -> bool {
         let prefetch = &mut self.assignment.state_mut(index).prefetch;
         prefetch.reservation = None;
-        if !prefetch.has_remainder() {
+        if !prefetch.has_remainder() && !prefetch.is_throttled {
             return true;
         }
-        prefetch.reservation = self.buffers.reserve(prefetch.buffered_bytes());
-        prefetch.reservation.is_some()
+        let bytes = prefetch.buffered_bytes();
+        prefetch.reservation = self.buffers.reserve(bytes);
+        if prefetch.reservation.is_some() {
+            return true;
+        }
+        if self.handling == Handling::Sequential && !prefetch.is_throttled {
+            return false;
+        }
+        // A partition that waits for its handlers must not stop the others, so it reads the records again later. That
+        // read is smaller, unless this one was a single batch.
+        if prefetch.remainder().is_some_and(|remainder| remainder.batch_count() == 1) {
+            prefetch.reservation = self.buffers.reserve_alone(bytes);
+        }
+        if prefetch.reservation.is_none() {
+            prefetch.discard_buffered();
+            prefetch.is_throttled = true;
+        }
+        true
     }
 
     /// Records that the poll returns the error of a partition.
@@ -928,7 +970,7 @@ impl Fetcher {
     }
 
     /// Fetches from one partition. If it is idle, makes sure that its next change raises the signal.
-    fn fetch_partition(&mut self, index: usize, collector: &FetchCollector) -> Result<TurnOutcome> {
+    fn fetch_partition(&mut self, index: usize, collector: &mut FetchCollector) -> Result<TurnOutcome> {
         #[cfg(test)]
         {
             self.visit_count += 1;
@@ -936,12 +978,9 @@ impl Fetcher {
         let state = &self.assignment.states()[index];
         // A group member skips deleted partitions, because the group will revoke them.
         let awaits_revocation = state.is_leaving || (state.is_deleted() && self.membership.is_some());
-        if state.paused || state.fetch_position == FetchPosition::Uninitialized || awaits_revocation {
-            self.ready.remove(index);
-            return Ok(TurnOutcome::Idle);
-        }
-        state.check_stall()?;
-        if state.stall.is_some() || state.start_commit == StartCommit::InFlight {
+        let awaits_start =
+            state.fetch_position == FetchPosition::Uninitialized || state.start_commit == StartCommit::InFlight;
+        if state.paused || awaits_revocation || awaits_start {
             self.ready.remove(index);
             return Ok(TurnOutcome::Idle);
         }
@@ -949,6 +988,22 @@ impl Fetcher {
             // The next attempt sends the commit.
             return Ok(TurnOutcome::Retry);
         }
+        let room = match (self.handling, &state.queue) {
+            // The next attempt creates the queue.
+            (Handling::Concurrent, None) => return Ok(TurnOutcome::Retry),
+            (Handling::Concurrent, Some(queue)) => queue.room(),
+            // An ordinary poll must not overtake the records of concurrent handlers.
+            (Handling::Sequential, Some(queue)) if !queue.is_empty() => Amount::default(),
+            (Handling::Sequential, _) => Amount::UNLIMITED,
+        };
+        if room.is_exhausted() {
+            // The end of a handler brings the partition back.
+            self.assignment.state_mut(index).throttle();
+            self.ready.remove(index);
+            return Ok(TurnOutcome::Idle);
+        }
+        self.assignment.state_mut(index).prefetch.is_throttled = false;
+        collector.begin_turn(room);
         let outcome = self.try_fetch(index, collector)?;
         if !matches!(outcome, TurnOutcome::Idle) {
             return Ok(outcome);
@@ -1023,8 +1078,11 @@ impl Fetcher {
 
     fn handle_nonempty_fetch(&mut self, index: usize, fetched: FetchData, collector: &FetchCollector) -> TurnOutcome {
         let is_within_bound = self.bound_end(index).is_none_or(|end| fetched.next_offset() <= end);
-        let is_within_limits = fetched.max_record_count() <= collector.remaining_records()
-            && collector.has_room_for(fetched.batches().size_bytes());
+        let limit = collector.turn_limit();
+        let batches = fetched.batches();
+        let is_within_limits = fetched.max_record_count() <= limit.records
+            && batches.size_bytes() + batches.decompressed_bytes() <= limit.bytes
+            && collector.has_room_for(batches.size_bytes());
         if is_within_bound && is_within_limits {
             self.advance_position(index, fetched, collector)
         } else {
@@ -1057,7 +1115,8 @@ impl Fetcher {
             self.postpone(index, splitter);
             return TurnOutcome::NoRoom;
         }
-        let max_records = collector.remaining_records();
+        let limit = collector.turn_limit();
+        let max_records = splitter.records_to_reach(limit.bytes, limit.records);
         let (part, remainder) = match self.bound_end(index) {
             Some(end) => splitter.split_below(end, max_records),
             None => splitter.split(max_records),
@@ -1087,7 +1146,7 @@ impl Fetcher {
     fn keep_remainder(&mut self, index: usize, remainder: FetchSplitter) {
         self.discard_paused_remainders();
         self.buffers.observe(&remainder);
-        let max_turn_records = self.options.max_poll_records.unwrap_or(usize::MAX);
+        let max_turn_records = self.max_poll_records();
         let prefetch = &mut self.assignment.state_mut(index).prefetch;
         prefetch.has_long_remainder = remainder.remaining_offsets() > max_turn_records as u64;
         let later_batches = prefetch.take_ready().and_then(Result::ok);

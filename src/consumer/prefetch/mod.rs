@@ -13,6 +13,8 @@ pub(super) mod position_validation;
 #[cfg_attr(not(feature = "tiering"), path = "remote_lookups_disabled.rs")]
 pub(super) mod remote_lookups;
 
+use bytes::Bytes;
+
 use super::position::FetchPosition;
 use super::subscription_state::{Buffered, SubscriptionState, TopicPartitionState};
 use crate::clock::MonotonicTime;
@@ -113,7 +115,11 @@ impl AssignedPartition for TopicPartitionState {
     ) {
         self.prefetch.can_long_poll = true;
         match result {
-            Ok(fetched) => {
+            Ok(mut fetched) => {
+                // The batches may wait long for room in the queue, and would keep the whole response in memory.
+                if self.queue.is_some() {
+                    fetched.records = Bytes::copy_from_slice(&fetched.records);
+                }
                 // Return to the preferred follower once the backoff after its failure has passed.
                 if self.prefetch.use_leader_until.is_some_and(|time| time <= now) {
                     self.prefetch.use_leader_until = None;

@@ -3,92 +3,144 @@
 use std::fmt;
 use std::ops::Deref;
 
-use super::ProcessingTracker;
+use super::dispatcher::{Dispatcher, Outcome, Ticket};
 use crate::consumer::consumer_record::ConsumerRecord;
 #[cfg(doc)]
 use crate::error::Error;
 use crate::record::Record;
 
-/// A record that no commit passes until you mark it as [done](Self::done).
+/// A record for a handler that runs concurrently with others. No commit passes it until it is [done](Self::done).
 ///
-/// [`Consumer::poll_pending`](crate::Consumer::poll_pending) returns these records for handlers that run concurrently.
-/// A pending record dereferences to a [`ConsumerRecord`], and does not borrow the consumer. Any thread or task can mark
-/// it as done, in any order. A commit stores the offset of each partition's first unfinished record: if the offsets 0,
-/// 1 and 3 are done, it stores 2.
+/// [`Consumer::poll_pending`](crate::Consumer::poll_pending) returns these records. A pending record dereferences to a
+/// [`ConsumerRecord`], and can be sent to any thread or task. Handlers may finish in any order, and need no bookkeeping
+/// of their own:
+///
+/// - **Order.** At most one record of a key is pending at a time. When it is done, the next poll returns the key's next
+///   record. See [`processing_order`](crate::consumer::ConsumerBuilder::processing_order).
+/// - **Bounds.** The consumer limits its [unfinished records](crate::consumer::ConsumerBuilder::max_pending_records),
+///   so the queue between the poll and the handlers needs no limit.
+/// - **Failure.** A record that is dropped is returned again.
+/// - **Commits.** A commit stores the offset of each partition's first unfinished record. If the offsets 0, 1 and 3 are
+///   done, it stores 2.
 ///
 /// ```
 /// # use std::time::Duration;
 /// # use taffrail::{Log, Record, TopicConfig};
+/// use taffrail::consumer::PendingRecord;
 /// # let directory = tempfile::tempdir()?;
 /// # let log = Log::open(directory.path())?;
 /// # log.ensure_topic("orders", TopicConfig::new())?;
 /// # log.producer().open()?.send("orders", Record::new("placed"))?.wait()?;
-/// let mut consumer = log.consumer("billing").subscribe(["orders"]).auto_commit(Duration::from_secs(1)).open()?;
-/// for record in consumer.poll_pending(Duration::from_secs(1))? {
-///     let handler = std::thread::spawn(move || {
-///         println!("{:?}", record.value_str());
-///         record.done();
+/// # let mut turns = 0..1;
+/// # let mut is_running = || turns.next().is_some();
+/// # fn bill(_: &PendingRecord) -> std::io::Result<()> { Ok(()) }
+/// fn start_handler(order: PendingRecord) {
+///     std::thread::spawn(move || match bill(&order) {
+///         Ok(()) => order.done(),
+///         Err(error) => eprintln!("attempt {} has failed: {error}", order.attempt()),
 ///     });
-/// #   handler.join().unwrap();
 /// }
-/// consumer.close()?; // Commits what is done by now.
+///
+/// let mut consumer = log.consumer("billing").subscribe(["orders"]).auto_commit(Duration::from_secs(1)).open()?;
+/// while is_running() {
+///     consumer.poll_pending(Duration::from_secs(1))?.into_iter().for_each(start_handler);
+/// }
+/// consumer.close_gracefully(Duration::from_secs(20), start_handler)?;
 /// # assert_eq!(log.describe_group("billing")?.offsets[0].committed.offset.0, 1);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 ///
-/// # Records that are not done
+/// # Failures
 ///
-/// A record that is dropped is not done, whether its handler has failed, panicked or was cancelled. The consumer then
-/// stops fetching the record's partition. Once the earlier records are done, polls return
-/// [`Error::UnfinishedRecord`] with the record's offset. Seek to that offset to try again, or to the next one to skip
-/// the record. The other partitions continue.
+/// A record that is dropped is not done, whether its handler has failed, panicked or was cancelled. A poll returns it
+/// again after a backoff, before any later record of its key. The backoff starts at 100 ms, and doubles up to a second.
+/// Nothing else is repeated, the other keys continue, and no poll fails. To give up after some
+/// [attempts](Self::attempt), send the record to another topic, and then mark it as done.
 ///
-/// That seek also delivers the partition's later records again, even those that are done. To repeat only one record,
-/// keep it in the handler until an attempt succeeds.
+/// A record that stays unfinished stops its partition once the partition has used up its share of the limits, or once
+/// 10,000 later records are done. The other partitions continue. The consumer reports such a record as a `tracing`
+/// warning, and as an [`Error::UnfinishedRecord`] in [`Log::background_errors`](crate::Log::background_errors). It does
+/// so once the record has failed ten times, or has been the oldest pending record for
+/// [`max_poll_interval`](crate::consumer::ConsumerBuilder::max_poll_interval).
 ///
-/// The consumer also stops fetching a partition once it has returned 10,000 records since the first unfinished one, and
-/// continues when that number has fallen to 5,000. If one record holds up its partition like this, the consumer emits
-/// a `tracing` warning after a second. After
-/// [`max_poll_interval`](crate::consumer::ConsumerBuilder::max_poll_interval), polls return the same error until the
-/// record is done.
+/// # Rebalances
 ///
-/// # Rebalances and seeks
+/// A partition that moves to another member first finishes the work that it has begun, while the member's other
+/// partitions continue. Polls return only those of its records that come before one that is pending or done, even if it
+/// is paused. Once all of them are done, the consumer commits, even without
+/// [`auto_commit`](crate::consumer::ConsumerBuilder::auto_commit). The next owner therefore repeats nothing that was
+/// done. If a record is dropped meanwhile, and no later one is pending or done, it goes to the next owner.
 ///
-/// A rebalance does not wait for pending records. With
-/// [`auto_commit`](crate::consumer::ConsumerBuilder::auto_commit), the consumer commits what is done before it releases
-/// a partition. The next owner starts at the committed offset, so it can receive a record whose first handler is still
-/// running.
+/// The group allows `max_poll_interval` for a handover. If nine tenths of that time have passed, the consumer reports
+/// the record that it still waits for, commits up to its first unfinished record, and releases the partitions. Their
+/// pending records are then [lost](Self::is_lost), as they are when the member is removed from its group. As after a
+/// crash, the next owner repeats the records from the last commit, even those that were done.
 ///
-/// After a partition is revoked, lost or moved by a seek, its earlier pending records no longer count. They do not hold
-/// back commits, and it has no effect to drop them or to mark them as done.
-#[must_use = "commits do not pass a record until it is marked as done"]
+/// # Seeks
+///
+/// A seek discards the records at and after its target, and fetches them again. The unfinished records before its
+/// target remain: only `done` skips them.
+#[must_use = "a record that is not marked as done is returned again"]
 #[doc(alias = "ack")]
+#[doc(alias = "nack")]
 #[doc(alias = "store_offset")]
 pub struct PendingRecord {
     record: ConsumerRecord,
-    tracker: ProcessingTracker,
-    /// Identifies the record in `tracker`, until the record is done.
-    number: Option<u64>,
+    attempt: u32,
+    dispatcher: Dispatcher,
+    ticket: Ticket,
+    /// What to tell the dispatcher when this value is dropped.
+    outcome: Outcome,
 }
 
 impl PendingRecord {
-    pub(super) const fn new(record: ConsumerRecord, tracker: ProcessingTracker, number: u64) -> Self {
-        Self { record, tracker, number: Some(number) }
+    /// Takes up to `max_records` of the records that are ready.
+    pub(in crate::consumer) fn take_from(dispatcher: &Dispatcher, max_records: usize) -> Vec<Self> {
+        let attempts = dispatcher.take(max_records).into_iter();
+        let records = attempts.map(|(ticket, attempt)| Self {
+            record: attempt.record,
+            attempt: attempt.number,
+            dispatcher: dispatcher.clone(),
+            ticket,
+            outcome: Outcome::Dropped,
+        });
+        records.collect()
     }
 
-    /// Marks the record as processed. This does no I/O: the consumer's next commit stores the progress.
+    /// Marks the record as processed, which releases the next record of its key. This does no I/O: the consumer's next
+    /// commit stores the progress.
     pub fn done(mut self) {
-        if let Some(number) = self.number.take() {
-            self.tracker.mark_done(number);
-        }
+        self.outcome = Outcome::Done;
+    }
+
+    /// Returns the number of this attempt: 1 if the record is returned for the first time, 2 after it was dropped once,
+    /// and so on.
+    ///
+    /// The count is not stored. It starts again after a restart or a seek, and when the partition moves.
+    #[must_use]
+    #[doc(alias = "delivery_count")]
+    pub fn attempt(&self) -> u32 {
+        self.attempt
+    }
+
+    /// Returns `true` if this consumer can no longer vouch for the record, so that its handler should drop it.
+    ///
+    /// Another member may then be processing the same key. That happens if the consumer has been removed from its
+    /// group, has closed, or has given up waiting for a handover. It is also assumed while the consumer has not reached
+    /// its coordinator for a session timeout, and after a seek that fetches the record again. Dropping a lost record
+    /// skips nothing.
+    ///
+    /// Check this before a write that must not overwrite a later one. The result can be out of date at once, so only a
+    /// conditional write, for example on the record's offset, rules that out completely.
+    #[must_use]
+    pub fn is_lost(&self) -> bool {
+        self.dispatcher.is_lost(self.ticket)
     }
 }
 
 impl Drop for PendingRecord {
     fn drop(&mut self) {
-        if let Some(number) = self.number {
-            self.tracker.mark_dropped(number);
-        }
+        self.dispatcher.end_attempt(self.ticket, self.outcome);
     }
 }
 
@@ -113,6 +165,7 @@ impl fmt::Debug for PendingRecord {
             .field("topic", &self.topic())
             .field("partition", &self.partition())
             .field("offset", &self.offset())
+            .field("attempt", &self.attempt)
             .finish_non_exhaustive()
     }
 }

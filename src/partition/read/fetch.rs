@@ -378,6 +378,30 @@ impl FetchSplitter {
         self.size_bytes() + self.rest.batches.decompressed_bytes()
     }
 
+    pub(crate) fn batch_count(&self) -> usize {
+        self.rest.batches.len()
+    }
+
+    /// Returns how many of the next `max_records` records it takes for their contents to reach `max_bytes`, or
+    /// `max_records` if they are smaller.
+    pub(crate) fn records_to_reach(&self, max_bytes: usize, max_records: usize) -> usize {
+        if self.memory_bytes() <= max_bytes {
+            return max_records;
+        }
+        let mut records = self.rest.records();
+        for _ in 0..self.next_batch {
+            records.visible.skip_batch();
+        }
+        let mut bytes = 0;
+        for (index, record) in records.take(max_records).enumerate() {
+            bytes += record.content_bytes();
+            if bytes >= max_bytes {
+                return index + 1;
+            }
+        }
+        max_records
+    }
+
     /// Returns the number of offsets that no part has covered yet.
     pub(crate) fn remaining_offsets(&self) -> u64 {
         self.rest.next_offset.0.saturating_sub(self.rest.fetch_offset.0)
@@ -458,6 +482,12 @@ pub(super) struct VisibleBatches<'a> {
 }
 
 impl<'a> VisibleBatches<'a> {
+    /// Skips one stored batch, whether or not it is visible.
+    fn skip_batch(&mut self) {
+        self.batches.next();
+        self.aborted.next();
+    }
+
     #[inline]
     pub(super) fn next(&mut self) -> Option<Batch<'a>> {
         loop {

@@ -380,6 +380,12 @@ impl MemberStateMachine {
         }
     }
 
+    /// Returns the time until the group removes the member for not revoking its partitions, if it must revoke any.
+    pub(crate) fn revocation_time_left(&mut self, now: MonotonicTime) -> Option<Duration> {
+        self.clock.step(now);
+        Some(self.revocation_deadline?.saturating_sub(self.clock.elapsed()))
+    }
+
     /// Returns the fatal error that ended the membership, if any.
     pub(crate) fn fatal_error(&self) -> Option<&Error> {
         if let State::Failed(error) = &self.state { Some(error) } else { None }

@@ -1,0 +1,444 @@
+//! Decides which of a consumer's unfinished records its polls return, and how many more it may fetch.
+//!
+//! The consumer's thread adds the fetched records, polls take the ready ones, and the handlers' threads mark them as
+//! done or drop them. One lock covers all partitions, because they share the limits. Whenever a handler ends, the
+//! dispatcher wakes the poll, and tells it to try that partition.
+//!
+//! A partition that leaves may have many records of one key in its gaps, and each of them passes through the
+//! application's queue on its own. If the other partitions keep that queue long, the handover could miss its deadline.
+//! Once a handover is *slow*, the other partitions therefore have only a few records in that queue, for as long as the
+//! handover makes progress.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::sync::{Arc, Weak};
+use std::task::Waker;
+use std::time::Duration;
+
+use super::limits::{Amount, SharedLimits};
+use super::partition_queue::{Attempt, Gate, PartitionQueue, ProcessingOrder};
+use crate::clock::{Clock, MonotonicTime};
+use crate::config::invalid_setting;
+use crate::consumer::consumer_record::ConsumerRecord;
+use crate::consumer::consumer_records::{PartitionRecords, PositionedRecord};
+use crate::consumer::membership::MembershipManager;
+use crate::consumer::position::Position;
+use crate::error::Result;
+use crate::ids::PartitionId;
+use crate::types::Offset;
+use crate::util::collections::{SortedMap, SortedSet};
+use crate::util::sync::Mutex;
+
+/// The delay before a dropped record is returned again. It doubles with each attempt. Kafka: `retry.backoff.ms`.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+
+/// Kafka: `retry.backoff.max.ms`.
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
+
+/// During a slow handover, the limit on records is divided by this number, and applies to the ready and pending ones.
+const SLOW_HANDOVER_DIVISOR: usize = 32;
+
+/// A consumer's settings for concurrent handlers.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::consumer) struct PendingOptions {
+    pub(in crate::consumer) order: ProcessingOrder,
+    pub(in crate::consumer) limit: Amount,
+}
+
+impl Default for PendingOptions {
+    fn default() -> Self {
+        Self { order: ProcessingOrder::default(), limit: Amount { records: 1000, bytes: 64 << 20 } }
+    }
+}
+
+impl PendingOptions {
+    pub(in crate::consumer) fn validate(&self) -> Result<()> {
+        if self.limit.records == 0 {
+            return Err(invalid_setting("max_pending_records", "must be at least 1"));
+        }
+        if self.limit.bytes == 0 {
+            return Err(invalid_setting("max_pending_bytes", "must be at least 1"));
+        }
+        Ok(())
+    }
+}
+
+/// Identifies one attempt at a record. Tickets increase in the order in which polls return records.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::consumer) struct Ticket(u64);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct RecordId {
+    partition: PartitionId,
+    number: u64,
+}
+
+/// How an attempt has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Done,
+    Dropped,
+}
+
+/// The unfinished records of a consumer. Clones share their state.
+#[derive(Clone)]
+pub(in crate::consumer) struct Dispatcher {
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    clock: Arc<dyn Clock>,
+    state: Mutex<State>,
+}
+
+struct State {
+    options: PendingOptions,
+    partitions: SortedMap<PartitionId, Slot>,
+    limits: SharedLimits,
+    /// The ready records, in the order in which polls return them. Some may have been discarded since.
+    ready: VecDeque<RecordId>,
+    /// The records that a handler has, including the lost ones.
+    pending: SortedMap<Ticket, RecordId>,
+    next_ticket: Ticket,
+    /// The records that are backing off, by the time at which they become ready.
+    backoffs: SortedSet<(MonotonicTime, RecordId)>,
+    /// `None` if partitions are assigned manually.
+    membership: Option<Weak<MembershipManager>>,
+    slow_handover: Option<SlowHandover>,
+}
+
+struct Slot {
+    queue: PartitionQueue,
+    /// Wakes the poll, and makes it try this partition.
+    waker: Waker,
+    /// The numbers of the ready records that the gate has stopped. They are not in [`State::ready`].
+    stopped: Vec<u64>,
+}
+
+struct SlowHandover {
+    /// How many more handlers of other partitions may end before the handover counts as stuck. A handover that is stuck
+    /// gains nothing from slowing them down.
+    patience: usize,
+}
+
+impl Dispatcher {
+    pub(in crate::consumer) fn new(clock: Arc<dyn Clock>, options: PendingOptions) -> Self {
+        let state = State {
+            options,
+            partitions: SortedMap::new(),
+            limits: SharedLimits::new(options.limit, 0),
+            ready: VecDeque::new(),
+            pending: SortedMap::new(),
+            next_ticket: Ticket::default(),
+            backoffs: SortedSet::new(),
+            membership: None,
+            slow_handover: None,
+        };
+        Self { shared: Arc::new(Shared { clock, state: Mutex::new(state) }) }
+    }
+
+    /// Returns the handle of a newly assigned partition's queue, which starts paused.
+    pub(in crate::consumer) fn open_queue(&self, partition: PartitionId) -> QueueHandle {
+        let mut state = self.shared.state.lock();
+        let queue = PartitionQueue::new(state.options.order);
+        let slot = Slot { queue, waker: Waker::noop().clone(), stopped: Vec::new() };
+        // The queue of an earlier assignment may still have lost records, which must keep their keys.
+        state.partitions.entry(partition).or_insert(slot).queue.gate = Gate::Paused;
+        QueueHandle { dispatcher: self.clone(), partition }
+    }
+
+    /// Divides the limits among the assigned partitions, and sets the membership whose lease permits returning records.
+    pub(in crate::consumer) fn configure(&self, partitions: usize, membership: Option<&Arc<MembershipManager>>) {
+        let mut state = self.shared.state.lock();
+        let mut limits = SharedLimits::new(state.options.limit, partitions);
+        for slot in state.partitions.values() {
+            limits.update(Amount::default(), slot.queue.used());
+        }
+        state.limits = limits;
+        state.membership = membership.map(Arc::downgrade);
+    }
+
+    /// Slows the partitions that stay, until [`Self::end_handover`] is called.
+    pub(in crate::consumer) fn mark_handover_as_slow(&self) {
+        self.shared.state.lock().slow_handover.get_or_insert(SlowHandover { patience: 0 });
+    }
+
+    pub(in crate::consumer) fn end_handover(&self) {
+        self.shared.state.lock().slow_handover = None;
+    }
+
+    /// Returns `true` if no record is unfinished or lost.
+    pub(in crate::consumer) fn is_empty(&self) -> bool {
+        self.shared.state.lock().limits.is_unused()
+    }
+
+    /// Returns `false` if no partition can take another record.
+    pub(in crate::consumer) fn has_room(&self) -> bool {
+        let state = self.shared.state.lock();
+        !state.limits.total_room().is_exhausted() && state.handover_room() > 0
+    }
+
+    /// Makes the records ready whose backoffs have ended, and returns when the next backoff ends.
+    pub(in crate::consumer) fn end_backoffs(&self) -> Option<MonotonicTime> {
+        let now = self.shared.clock.monotonic();
+        let mut state = self.shared.state.lock();
+        loop {
+            let &(end, id) = state.backoffs.first()?;
+            if end > now {
+                return Some(end);
+            }
+            state.backoffs.pop_first();
+            state.update_queue(id.partition, |queue| queue.end_backoff(id.number));
+        }
+    }
+
+    /// Returns `true` if [`Self::take`] would return a record.
+    pub(in crate::consumer) fn has_ready(&self) -> bool {
+        let first = self.shared.state.lock().first_ready();
+        first.is_some() && self.has_valid_lease()
+    }
+
+    /// Makes up to `max_records` ready records pending. The caller must pass each ticket to [`Self::end_attempt`].
+    pub(super) fn take(&self, max_records: usize) -> Vec<(Ticket, Attempt)> {
+        let mut attempts = Vec::new();
+        if !self.has_valid_lease() {
+            return attempts;
+        }
+        let mut state = self.shared.state.lock();
+        while attempts.len() < max_records
+            && let Some(id) = state.first_ready()
+        {
+            state.ready.pop_front();
+            attempts.extend(state.begin_attempt(id));
+        }
+        attempts
+    }
+
+    pub(super) fn end_attempt(&self, ticket: Ticket, outcome: Outcome) {
+        let mut state = self.shared.state.lock();
+        let Some(id) = state.pending.remove(&ticket) else { return };
+        let Some(slot) = state.partitions.get_mut(&id.partition) else { return };
+        let waker = slot.waker.clone();
+        let gate = slot.queue.gate;
+        let failed_attempts = match outcome {
+            Outcome::Done => None,
+            Outcome::Dropped => slot.queue.begin_backoff(id.number),
+        };
+        if let Some(attempts) = failed_attempts {
+            let end = self.shared.clock.monotonic().after(backoff(attempts));
+            state.backoffs.insert((end, id));
+        } else {
+            state.update_queue(id.partition, |queue| queue.remove(id.number));
+        }
+        state.count_for_handover(gate, outcome);
+        drop(state);
+        waker.wake();
+    }
+
+    pub(super) fn is_lost(&self, ticket: Ticket) -> bool {
+        let state = self.shared.state.lock();
+        let Some(id) = state.pending.get(&ticket) else { return true };
+        let is_discarded = state.partitions.get(&id.partition).is_none_or(|slot| slot.queue.is_lost(id.number));
+        drop(state);
+        is_discarded || !self.has_valid_lease()
+    }
+
+    /// Returns `false` if the group could have reassigned the partitions to another member by now.
+    fn has_valid_lease(&self) -> bool {
+        let Some(membership) = self.shared.state.lock().membership.clone() else { return true };
+        membership.upgrade().is_some_and(|membership| membership.can_fetch())
+    }
+
+    /// Returns the record that a handler has had for the longest time.
+    pub(in crate::consumer) fn oldest_pending(&self) -> Option<(Ticket, ConsumerRecord)> {
+        let state = self.shared.state.lock();
+        let (ticket, id) = state.pending.first_key_value()?;
+        let record = state.partitions.get(&id.partition)?.queue.record(id.number)?;
+        Some((*ticket, record.clone()))
+    }
+
+    /// Returns the records that hold back the commits of their partitions after at least `attempts` attempts.
+    pub(in crate::consumer) fn failing_records(&self, attempts: u32) -> Vec<ConsumerRecord> {
+        let state = self.shared.state.lock();
+        state.partitions.values().filter_map(|slot| slot.queue.first_if_attempted(attempts)).cloned().collect()
+    }
+}
+
+impl State {
+    /// Applies `change` to a queue, and updates the limits. `change` returns the record that has become ready, if any.
+    fn update_queue(&mut self, partition: PartitionId, change: impl FnOnce(&mut PartitionQueue) -> Option<u64>) {
+        let Some(slot) = self.partitions.get_mut(&partition) else { return };
+        let old = slot.queue.used();
+        let ready = change(&mut slot.queue);
+        let new = slot.queue.used();
+        self.limits.update(old, new);
+        if let Some(number) = ready {
+            self.ready.push_back(RecordId { partition, number });
+        }
+        if slot.queue.gate == Gate::Unassigned && new.records == 0 {
+            self.partitions.remove(&partition);
+        }
+    }
+
+    /// Removes the records that no poll may return from the front of `ready`, and returns the first one that is left.
+    fn first_ready(&mut self) -> Option<RecordId> {
+        loop {
+            let id = *self.ready.front()?;
+            if let Some(slot) = self.partitions.get_mut(&id.partition)
+                && slot.queue.is_ready(id.number)
+            {
+                if slot.queue.may_return(id.number) {
+                    return Some(id);
+                }
+                slot.stopped.push(id.number);
+            }
+            self.ready.pop_front();
+        }
+    }
+
+    fn begin_attempt(&mut self, id: RecordId) -> Option<(Ticket, Attempt)> {
+        let attempt = self.partitions.get_mut(&id.partition)?.queue.begin_attempt(id.number)?;
+        let ticket = self.next_ticket;
+        self.next_ticket.0 += 1;
+        self.pending.insert(ticket, id);
+        Some((ticket, attempt))
+    }
+
+    /// Returns how many more records a slow handover lets the other partitions fetch.
+    fn handover_room(&self) -> usize {
+        if self.slow_handover.as_ref().is_none_or(|handover| handover.patience == 0) {
+            return usize::MAX;
+        }
+        let limit = self.options.limit.records.div_ceil(SLOW_HANDOVER_DIVISOR);
+        limit.saturating_sub(self.pending.len() + self.ready.len())
+    }
+
+    fn count_for_handover(&mut self, gate: Gate, outcome: Outcome) {
+        let Some(handover) = &mut self.slow_handover else { return };
+        if gate == Gate::Leaving && outcome == Outcome::Done {
+            handover.patience = self.options.limit.records;
+        } else {
+            handover.patience = handover.patience.saturating_sub(1);
+        }
+    }
+}
+
+/// Returns the delay after a record has been dropped for the `attempts`th time.
+fn backoff(attempts: u32) -> Duration {
+    let factor = 2_u32.saturating_pow(attempts.saturating_sub(1));
+    INITIAL_BACKOFF.saturating_mul(factor).min(MAX_BACKOFF)
+}
+
+/// The queue of an assigned partition. Dropping the handle discards the partition's records.
+pub(in crate::consumer) struct QueueHandle {
+    dispatcher: Dispatcher,
+    partition: PartitionId,
+}
+
+impl QueueHandle {
+    /// Sets which records polls may return, and the waker that makes the poll try this partition.
+    pub(in crate::consumer) fn configure(&self, gate: Gate, waker: Waker) {
+        let mut state = self.dispatcher.shared.state.lock();
+        let Some(slot) = state.partitions.get_mut(&self.partition) else { return };
+        slot.queue.gate = gate;
+        slot.waker = waker;
+        let stopped = std::mem::take(&mut slot.stopped);
+        state.ready.extend(stopped.into_iter().map(|number| RecordId { partition: self.partition, number }));
+    }
+
+    /// Returns how much the partition may fetch.
+    pub(in crate::consumer) fn room(&self) -> Amount {
+        let state = self.dispatcher.shared.state.lock();
+        let Some(slot) = state.partitions.get(&self.partition) else { return Amount::default() };
+        if slot.queue.is_too_far_ahead() {
+            return Amount::default();
+        }
+        let room = state.limits.room(slot.queue.used());
+        // The handover's room can shrink after `has_room`. A partition without records must still get some, because
+        // only the end of one of its own handlers gives it another turn.
+        Amount { records: room.records.min(state.handover_room().max(1)), ..room }
+    }
+
+    /// Adds fetched records. Each one is copied, because it would otherwise keep a whole batch, response or segment in
+    /// memory, which no limit would count.
+    pub(in crate::consumer) fn push(&self, records: PartitionRecords) {
+        // The offset reset policy may have moved the position back.
+        self.truncate(records.start().offset);
+        for PositionedRecord { record, start, .. } in records.into_positioned() {
+            let record = record.into_copy();
+            self.dispatcher.shared.state.lock().update_queue(self.partition, |queue| queue.push(record, start));
+        }
+    }
+
+    /// Discards the records at and after `offset`.
+    pub(in crate::consumer) fn truncate(&self, offset: Offset) {
+        self.update(|queue| queue.truncate(offset));
+    }
+
+    /// Discards the records at and after the target of a seek. The earlier ones must still be finished.
+    pub(in crate::consumer) fn seek(&self, offset: Offset) {
+        self.update(|queue| queue.seek(offset));
+    }
+
+    /// Returns the position before the first unfinished record.
+    pub(in crate::consumer) fn first_position(&self) -> Option<Position> {
+        self.read(PartitionQueue::first_position)
+    }
+
+    /// Returns the offset of the first unfinished record.
+    pub(in crate::consumer) fn first_offset(&self) -> Option<Offset> {
+        self.read(PartitionQueue::first_offset)
+    }
+
+    /// Returns the offset after the last record that a poll has returned.
+    pub(in crate::consumer) fn returned_end(&self) -> Option<Offset> {
+        self.read(PartitionQueue::returned_end)
+    }
+
+    /// Returns `true` if no record is unfinished or lost.
+    pub(in crate::consumer) fn is_empty(&self) -> bool {
+        self.read(PartitionQueue::used).records == 0
+    }
+
+    /// Returns `true` if a record is pending and not lost.
+    pub(in crate::consumer) fn has_pending(&self) -> bool {
+        self.read(PartitionQueue::has_pending)
+    }
+
+    /// Returns the offset of a record whose handler has not ended, whether or not the record is lost.
+    pub(in crate::consumer) fn offset_in_handler(&self) -> Option<Offset> {
+        self.read(PartitionQueue::offset_in_handler)
+    }
+
+    /// Returns the offset of a record that must be finished before the next owner can start without repeating work.
+    pub(in crate::consumer) fn offset_before_handover(&self) -> Option<Offset> {
+        self.read(|queue| queue.first_gap().or_else(|| queue.offset_in_handler()))
+    }
+
+    fn read<R: Default>(&self, read: impl FnOnce(&PartitionQueue) -> R) -> R {
+        let state = self.dispatcher.shared.state.lock();
+        state.partitions.get(&self.partition).map(|slot| read(&slot.queue)).unwrap_or_default()
+    }
+
+    fn update(&self, change: impl FnOnce(&mut PartitionQueue)) {
+        self.dispatcher.shared.state.lock().update_queue(self.partition, |queue| {
+            change(queue);
+            None
+        });
+    }
+}
+
+impl Drop for QueueHandle {
+    fn drop(&mut self) {
+        self.update(|queue| {
+            queue.seek(Offset::ZERO);
+            queue.gate = Gate::Unassigned;
+        });
+    }
+}
+
+impl fmt::Debug for QueueHandle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("QueueHandle").field("partition", &self.partition).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,301 @@
+//! The unfinished records of one partition, and the order among those with the same key. Performs no I/O.
+//!
+//! ```text
+//!             its key is free           a poll returns it             done
+//!  HeldBack ──────────────────► Ready ────────────────────► Pending ────────► (removed)
+//!                                 ▲                            │ dropped
+//!                                 └──────── BackingOff ◄───────┘
+//! ```
+//!
+//! A record that is not held back *holds* its key until it is done. Records are identified by numbers that increase
+//! with their offsets, and are never reused.
+//!
+//! A seek or the end of the assignment discards records. The handler of a pending record may still be running then, so
+//! such a record becomes *lost*. It no longer holds back commits, and is never returned again. It does hold its key
+//! until its handler ends, because the same key may be fetched again.
+//!
+//! A commit is one offset, so a partition that leaves must finish a prefix of its records. Suppose that the offsets 0
+//! and 1 have the key A, and that 2 and 3 have the key B. If 0 is pending, 1 is held back, and 2 and 3 are done, then
+//! committing 1 would make the next owner process 2 after 3. The queue therefore still returns the records in its
+//! *gaps*: those before a record that is pending or done.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use super::limits::Amount;
+use crate::consumer::consumer_record::ConsumerRecord;
+use crate::consumer::position::Position;
+use crate::types::Offset;
+use crate::util::collections::{SortedMap, SortedSet};
+use crate::util::invariant::debug_invariant;
+
+/// A partition is not fetched while this many records after its first unfinished one are done. This limits the work
+/// that a crash repeats.
+const MAX_UNCOMMITTABLE_RECORDS: u64 = 10_000;
+
+/// Which [`PendingRecord`](crate::consumer::PendingRecord)s of a partition may be processed at the same time.
+///
+/// ```
+/// use taffrail::consumer::ProcessingOrder;
+/// assert_eq!(ProcessingOrder::default(), ProcessingOrder::Key);
+/// ```
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum ProcessingOrder {
+    /// A record is returned only when the earlier ones with the same key are done. Records without a key have no order.
+    #[default]
+    Key,
+    /// No record waits for another one.
+    Unordered,
+}
+
+/// Which of a partition's ready records a poll may return.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(in crate::consumer) enum Gate {
+    Open,
+    /// The partition is leaving, and returns only the records in its gaps.
+    Leaving,
+    Paused,
+    /// The partition is not assigned. Its queue remains until the handlers of its lost records have ended.
+    #[default]
+    Unassigned,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    HeldBack,
+    Ready,
+    Pending,
+    BackingOff,
+}
+
+#[derive(Debug)]
+struct Entry {
+    record: ConsumerRecord,
+    /// The position before the record.
+    start: Position,
+    /// The number of times that a poll has returned the record.
+    attempts: u32,
+    phase: Phase,
+}
+
+/// A record that a poll is about to return.
+#[derive(Debug)]
+pub(super) struct Attempt {
+    pub(super) record: ConsumerRecord,
+    /// Starts at 1.
+    pub(super) number: u32,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct PartitionQueue {
+    order: ProcessingOrder,
+    pub(super) gate: Gate,
+    unfinished: SortedMap<u64, Entry>,
+    /// The numbers of the unfinished records that are pending.
+    pending: SortedSet<u64>,
+    lost: SortedMap<u64, Entry>,
+    /// The keys that a record holds, each with the numbers of the records that are held back behind it.
+    keys: SortedMap<Bytes, VecDeque<u64>>,
+    next_number: u64,
+    /// The size of the unfinished and the lost records.
+    bytes: usize,
+    /// The offset after the last record that is done, or that a seek has skipped.
+    done_end: Offset,
+    /// The offset after the last record that a poll has returned.
+    returned_end: Option<Offset>,
+}
+
+impl PartitionQueue {
+    pub(super) fn new(order: ProcessingOrder) -> Self {
+        Self { order, ..Self::default() }
+    }
+
+    pub(super) const fn used(&self) -> Amount {
+        Amount { records: self.unfinished.len() + self.lost.len(), bytes: self.bytes }
+    }
+
+    /// Returns `true` if the first unfinished record keeps too many finished ones from being committed.
+    pub(super) fn is_too_far_ahead(&self) -> bool {
+        let Some((first, _)) = self.unfinished.first_key_value() else { return false };
+        self.next_number - first - self.unfinished.len() as u64 >= MAX_UNCOMMITTABLE_RECORDS
+    }
+
+    /// Returns the position before the first unfinished record.
+    pub(super) fn first_position(&self) -> Option<Position> {
+        self.unfinished.first_key_value().map(|(_, entry)| entry.start)
+    }
+
+    /// Returns the offset of the first unfinished record.
+    pub(super) fn first_offset(&self) -> Option<Offset> {
+        self.unfinished.first_key_value().map(|(_, entry)| entry.record.offset())
+    }
+
+    /// Returns the first unfinished record, if polls have returned it at least `attempts` times.
+    pub(super) fn first_if_attempted(&self, attempts: u32) -> Option<&ConsumerRecord> {
+        let (_, first) = self.unfinished.first_key_value()?;
+        if first.attempts >= attempts { Some(&first.record) } else { None }
+    }
+
+    pub(super) fn record(&self, number: u64) -> Option<&ConsumerRecord> {
+        let entry = self.unfinished.get(&number).or_else(|| self.lost.get(&number))?;
+        Some(&entry.record)
+    }
+
+    pub(super) const fn returned_end(&self) -> Option<Offset> {
+        self.returned_end
+    }
+
+    pub(super) fn is_lost(&self, number: u64) -> bool {
+        self.lost.contains_key(&number)
+    }
+
+    pub(super) fn is_ready(&self, number: u64) -> bool {
+        self.unfinished.get(&number).is_some_and(|entry| entry.phase == Phase::Ready)
+    }
+
+    /// Returns `true` if a record is pending and not lost.
+    pub(super) const fn has_pending(&self) -> bool {
+        !self.pending.is_empty()
+    }
+
+    /// Returns the offset of a record whose handler has not ended, whether or not the record is lost.
+    pub(super) fn offset_in_handler(&self) -> Option<Offset> {
+        let number = self.pending.first().or_else(|| self.lost.keys().next())?;
+        self.record(*number).map(|record| record.offset())
+    }
+
+    /// Returns the offset of the first record that is unfinished although a later one is done.
+    pub(super) fn first_gap(&self) -> Option<Offset> {
+        self.first_offset().filter(|offset| *offset < self.done_end)
+    }
+
+    /// Returns whether the gate lets a poll return the record.
+    pub(super) fn may_return(&self, number: u64) -> bool {
+        match self.gate {
+            Gate::Open => true,
+            Gate::Leaving => {
+                let precedes_pending = self.pending.last().is_some_and(|last| number < *last);
+                let precedes_done = self.record(number).is_some_and(|record| record.offset() < self.done_end);
+                precedes_pending || precedes_done
+            }
+            Gate::Paused | Gate::Unassigned => false,
+        }
+    }
+
+    /// Adds a record after all others. Returns its number if it is ready.
+    pub(super) fn push(&mut self, record: ConsumerRecord, start: Position) -> Option<u64> {
+        let last = self.unfinished.last_key_value().map(|(_, entry)| entry.record.offset());
+        debug_invariant!(last < Some(record.offset()), "numbers increase with offsets");
+        let number = self.next_number;
+        self.next_number += 1;
+        let mut phase = Phase::Ready;
+        if let Some(key) = self.ordering_key(&record) {
+            if let Some(held_back) = self.keys.get_mut(key) {
+                held_back.push_back(number);
+                phase = Phase::HeldBack;
+            } else {
+                self.keys.insert(Bytes::copy_from_slice(key), VecDeque::new());
+            }
+        }
+        self.bytes += record.view().content_bytes();
+        self.unfinished.insert(number, Entry { record, start, attempts: 0, phase });
+        if phase == Phase::Ready { Some(number) } else { None }
+    }
+
+    /// Makes a ready record pending.
+    pub(super) fn begin_attempt(&mut self, number: u64) -> Option<Attempt> {
+        let entry = self.unfinished.get_mut(&number)?;
+        debug_invariant!(entry.phase == Phase::Ready, "a poll returns only ready records");
+        entry.phase = Phase::Pending;
+        entry.attempts = entry.attempts.saturating_add(1);
+        self.pending.insert(number);
+        self.returned_end = self.returned_end.max(Some(entry.record.offset().plus(1)));
+        Some(Attempt { record: entry.record.clone(), number: entry.attempts })
+    }
+
+    /// Removes a pending record that is done, or a lost one. Returns the record that has become ready, if any.
+    pub(super) fn remove(&mut self, number: u64) -> Option<u64> {
+        let entry = if let Some(entry) = self.unfinished.remove(&number) {
+            debug_invariant!(entry.phase == Phase::Pending, "only a pending record can be done");
+            self.pending.remove(&number);
+            self.done_end = self.done_end.max(entry.record.offset().plus(1));
+            entry
+        } else {
+            self.lost.remove(&number)?
+        };
+        self.bytes -= entry.record.view().content_bytes();
+        self.release_key(&entry.record)
+    }
+
+    /// Starts the backoff of a pending record that was dropped. Returns the number of its attempts.
+    pub(super) fn begin_backoff(&mut self, number: u64) -> Option<u32> {
+        let entry = self.unfinished.get_mut(&number)?;
+        debug_invariant!(entry.phase == Phase::Pending, "only a pending record can be dropped");
+        entry.phase = Phase::BackingOff;
+        self.pending.remove(&number);
+        Some(entry.attempts)
+    }
+
+    /// Makes a record ready after its backoff. Returns `None` if it was discarded meanwhile.
+    pub(super) fn end_backoff(&mut self, number: u64) -> Option<u64> {
+        let entry = self.unfinished.get_mut(&number).filter(|entry| entry.phase == Phase::BackingOff)?;
+        entry.phase = Phase::Ready;
+        Some(number)
+    }
+
+    /// Discards the records at and after `offset`, because the partition will be fetched from there.
+    pub(super) fn truncate(&mut self, offset: Offset) {
+        while self.unfinished.last_key_value().is_some_and(|(_, entry)| entry.record.offset() >= offset) {
+            self.discard_last();
+        }
+        self.done_end = self.done_end.min(offset);
+        self.returned_end = self.returned_end.map(|end| end.min(offset));
+    }
+
+    /// Like [`Self::truncate`]. If the seek skips offsets, the records before them become gaps, because the next owner
+    /// would otherwise read the skipped ones.
+    pub(super) fn seek(&mut self, offset: Offset) {
+        self.truncate(offset);
+        self.done_end = offset;
+        if self.unfinished.is_empty() {
+            self.returned_end = None;
+        }
+    }
+
+    fn discard_last(&mut self) {
+        let Some((number, entry)) = self.unfinished.pop_last() else { return };
+        if entry.phase == Phase::Pending {
+            self.pending.remove(&number);
+            self.lost.insert(number, entry);
+            return;
+        }
+        self.bytes -= entry.record.view().content_bytes();
+        let Some(key) = self.ordering_key(&entry.record) else { return };
+        // This record was the last one, so no other record is held back behind it.
+        if entry.phase != Phase::HeldBack {
+            self.keys.remove(key);
+        } else if let Some(held_back) = self.keys.get_mut(key) {
+            held_back.pop_back();
+        }
+    }
+
+    /// Passes the key of `record` on to the first record that is held back behind it, and returns that record's number.
+    fn release_key(&mut self, record: &ConsumerRecord) -> Option<u64> {
+        let key = self.ordering_key(record)?;
+        let Some(next) = self.keys.get_mut(key)?.pop_front() else {
+            self.keys.remove(key);
+            return None;
+        };
+        self.unfinished.get_mut(&next)?.phase = Phase::Ready;
+        Some(next)
+    }
+
+    fn ordering_key<'a>(&self, record: &'a ConsumerRecord) -> Option<&'a [u8]> {
+        match self.order {
+            ProcessingOrder::Key => record.key(),
+            ProcessingOrder::Unordered => None,
+        }
+    }
+}
