@@ -36,6 +36,8 @@ pub(super) struct ProcessingManager {
     next_report: MonotonicTime,
     /// The oldest pending record, and since when it is known to be the oldest.
     oldest_pending: Option<(Ticket, MonotonicTime)>,
+    /// When the current revocation was first noticed.
+    handover_start: Option<MonotonicTime>,
     /// When the consumer stops waiting for the records of the partitions that are leaving.
     handover_deadline: Option<MonotonicTime>,
 }
@@ -50,6 +52,7 @@ impl ProcessingManager {
             next_backoff_end: None,
             next_report: fetcher.now(),
             oldest_pending: None,
+            handover_start: None,
             handover_deadline: None,
         }
     }
@@ -179,18 +182,21 @@ impl ProcessingManager {
         }
     }
 
-    /// Waits until the partitions that are leaving have finished their work. `time_left` is the time until the group
-    /// removes this member for not releasing them. Shortly before that, this gives up on their unfinished records.
-    pub(super) fn poll_handover(&mut self, fetcher: &mut Fetcher, time_left: Duration) -> Poll<()> {
+    /// Waits until the partitions that are leaving have finished their work. `time_to_removal` is the time until the
+    /// group removes this member for not releasing them. This gives up early enough for the final commit.
+    pub(super) fn poll_handover(&mut self, fetcher: &mut Fetcher, time_to_removal: Duration) -> Poll<()> {
         self.update(fetcher);
         self.handover_deadline = None;
         let Some((partition, offset)) = awaited_record(fetcher) else { return Poll::Ready(()) };
+        let now = fetcher.now();
+        let waited = now.since(*self.handover_start.get_or_insert(now));
         let tenth = self.max_poll_interval / 10;
-        if time_left > tenth {
-            if self.max_poll_interval.saturating_sub(time_left) >= tenth {
+        let time_left = self.max_poll_interval.saturating_sub(waited).min(time_to_removal).saturating_sub(tenth);
+        if !time_left.is_zero() {
+            if waited >= tenth {
                 self.dispatcher.mark_handover_as_slow();
             }
-            self.handover_deadline = Some(fetcher.now().after(time_left.saturating_sub(tenth)));
+            self.handover_deadline = Some(now.after(time_left));
             return Poll::Pending;
         }
         let reason = "its partition could not wait for it any longer, so the next owner starts at or before it";
@@ -201,7 +207,8 @@ impl ProcessingManager {
 
     /// Records that no partition is leaving.
     pub(super) fn end_handover(&mut self) {
-        if self.has_queues() {
+        if self.handover_start.is_some() {
+            self.handover_start = None;
             self.handover_deadline = None;
             self.dispatcher.end_handover();
         }

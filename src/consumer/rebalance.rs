@@ -268,6 +268,7 @@ impl Rebalancer {
         // Finish their commits first, because a commit that is retried after the release could overwrite the next
         // owner's offsets.
         let commit_result = ready!(core.commits.commit_for_revocation(&mut core.fetcher, &core.session, &partitions));
+        core.processing.end_handover();
         let listener_result = self.notify_listener(core, RebalanceEvent::Revoked, &partitions);
         Poll::Ready(commit_result.and(listener_result))
     }

@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use futures_core::Stream;
-use taffrail::consumer::{ListenerResult, RebalanceContext, RebalanceListener};
+use taffrail::consumer::{ListenerResult, PendingRecord, RebalanceContext, RebalanceListener};
 use taffrail::{Error, Offset, Record, TopicPartition};
 
 use super::executor::{IS_EXECUTOR, block_on, on_executor, poll_once};
@@ -25,6 +25,8 @@ in_every_setup!(
     poll_to_end_advances_although_each_future_is_polled_only_once,
     close_commits_only_records_after_which_another_was_requested,
     commits_stop_at_the_first_unfinished_pending_record,
+    pending_records_keep_their_order_through_a_retry_and_a_graceful_stop,
+    pending_record_that_no_future_has_returned_holds_up_no_stop,
     poll_to_end_finishes_at_the_ends_of_the_start,
     slow_receiver_commits_before_its_fetch_is_used_up,
 );
@@ -253,6 +255,51 @@ fn commits_stop_at_the_first_unfinished_pending_record(fixture: &Fixture) {
     block_on(consumer.recv_pending()).unwrap().done();
     block_on(consumer.close()).unwrap();
     assert_eq!(fixture.committed(&group, &topic), 7);
+}
+
+/// Creates a topic with one partition, and a record for each character of `keys`.
+fn topic_with_keys(fixture: &Fixture, keys: &str) -> String {
+    let topic = fixture.create_topic(1);
+    let producer = fixture.log.producer().linger(WATCHDOG).open().unwrap();
+    for key in keys.as_bytes().chunks(1) {
+        let _ = producer.send(&topic, Record::new("v").key(key)).unwrap();
+    }
+    producer.close().unwrap();
+    topic
+}
+
+fn pending_records_keep_their_order_through_a_retry_and_a_graceful_stop(fixture: &Fixture) {
+    let topic = topic_with_keys(fixture, "aaaba");
+    let group = fixture.new_name();
+    let mut consumer = block_on(fixture.log.consumer(&group).subscribe([&topic]).open_async()).unwrap();
+    let first = block_on(consumer.recv_pending()).unwrap();
+    let other_key = block_on(consumer.recv_pending()).unwrap();
+    assert_eq!([first.offset(), other_key.offset()], [Offset(0), Offset(3)]);
+    other_key.done();
+    drop(first);
+    let repeated = block_on(consumer.recv_pending()).unwrap();
+    assert_eq!((repeated.offset(), repeated.attempt()), (Offset(0), 2));
+
+    let mut dispatched = Vec::new();
+    std::thread::scope(|scope| {
+        scope.spawn(move || repeated.done());
+        let dispatch = |record: PendingRecord| {
+            dispatched.push(record.offset());
+            scope.spawn(move || record.done());
+        };
+        block_on(consumer.close_gracefully(WATCHDOG, dispatch)).unwrap();
+    });
+    assert_eq!(dispatched, [Offset(1), Offset(2)]);
+    assert_eq!(fixture.committed(&group, &topic), 4);
+}
+
+fn pending_record_that_no_future_has_returned_holds_up_no_stop(fixture: &Fixture) {
+    let topic = topic_with_keys(fixture, "abc");
+    let group = fixture.new_name();
+    let mut consumer = block_on(fixture.log.consumer(&group).subscribe([&topic]).open_async()).unwrap();
+    block_on(consumer.recv_pending()).unwrap().done();
+    block_on(consumer.close_gracefully(WATCHDOG, |record| panic!("{record:?} was dispatched"))).unwrap();
+    assert_eq!(fixture.committed(&group, &topic), 1);
 }
 
 fn poll_to_end_finishes_at_the_ends_of_the_start(fixture: &Fixture) {

@@ -38,7 +38,7 @@ fn handles_and_results_can_move_between_threads() {
         producer::TransactionalProducerBuilder, producer::Transaction<'_>, taffrail::Reader, consumer::ReaderBuilder,
         taffrail::Segment, taffrail::OffsetIndex, partition::PartitionBuilder, partition::RetentionPin,
         partition::AppendInfo<'_>, tools::ReadOnlyLog, lag::LagMonitor, storage::FileStorage, clock::ManualClock,
-        consumer::PendingRecord, producer::TransactionDelivery,
+        consumer::PendingRecord, consumer::ProcessingOrder, producer::TransactionDelivery,
     );
     // These hold callbacks or codec state that need not be `Sync`.
     assert_impl!([Send + Debug]

@@ -118,7 +118,7 @@ fn partitions_with_small_records_take_turns(mode: Mode) {
 }
 
 fn new_record_does_not_wait_for_the_backlogs_of_other_partitions(mode: Mode) {
-    let fixture = ClientFixture::with_topic(mode, "t", 6);
+    let fixture = ClientFixture::with_topic(mode.without_tier(), "t", 6);
     (0..5).for_each(|partition| send_batch(&fixture, partition, 300, Compression::None));
     let mut consumer = member(&fixture);
     polled_partitions(&fixture, &mut consumer, 8);

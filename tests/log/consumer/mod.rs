@@ -4,6 +4,7 @@ mod background_commits;
 mod commit_order;
 mod commit_ownership;
 mod committed_offsets;
+mod concurrent_handlers;
 mod lag;
 mod leases;
 mod leaving;

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use taffrail::consumer::{ListenerResult, PendingRecord, RebalanceContext, RebalanceListener};
-use taffrail::{Consumer, ConsumerRecords, Error, Offset, Record, Result, TopicPartition};
+use taffrail::{Consumer, ConsumerRecords, Error, Offset, Result, TopicPartition};
 
 use crate::support::clients::{ClientFixture, Mode, Poll, local_and_remote};
 use crate::support::consumers::RecordingListener;
@@ -14,10 +14,7 @@ use crate::support::consumers::RecordingListener;
 local_and_remote!(
     every_kind_of_commit_stops_at_the_first_unfinished_record,
     explicit_offset_cannot_pass_an_unfinished_record,
-    dropped_record_stops_only_its_partition,
-    record_that_is_never_finished_stops_its_partition_and_is_reported,
-    records_from_before_a_seek_do_not_count,
-    records_of_a_revoked_partition_do_not_count,
+    records_that_a_seek_fetches_again_do_not_count,
     close_does_not_commit_the_last_poll,
     close_keeps_what_was_committed_of_the_last_poll,
     slow_consumer_is_told_that_its_automatic_commit_came_too_late,
@@ -49,7 +46,7 @@ impl Poll for Handlers<'_> {
 }
 
 /// Polls until no records are left, and returns them sorted by partition and offset.
-fn drain_pending(fixture: &ClientFixture, consumer: &mut Consumer) -> Result<Vec<PendingRecord>> {
+pub(super) fn drain_pending(fixture: &ClientFixture, consumer: &mut Consumer) -> Result<Vec<PendingRecord>> {
     let mut handlers = Handlers { consumer, records: Vec::new() };
     loop {
         let count = handlers.records.len();
@@ -74,7 +71,7 @@ fn setup(mode: Mode, partitions: u32) -> ClientFixture {
     fixture
 }
 
-fn committed(fixture: &ClientFixture) -> Vec<u64> {
+pub(super) fn committed(fixture: &ClientFixture) -> Vec<u64> {
     fixture.settle();
     fixture.log.describe_group("g").unwrap().offsets.iter().map(|entry| entry.committed.offset.0).collect()
 }
@@ -155,78 +152,19 @@ fn explicit_offset_cannot_pass_an_unfinished_record(mode: Mode) {
     consumer.commit_offsets([(("t", 0), Offset(2))]).unwrap();
 }
 
-fn dropped_record_stops_only_its_partition(mode: Mode) {
-    let fixture = setup(mode, 2);
-    let mut consumer = fixture.member("t").open().unwrap();
-    let mut records = drain_pending(&fixture, &mut consumer).unwrap();
-    records.split_off(5).into_iter().for_each(PendingRecord::done);
-    drop(records.remove(2));
-    (0..2).for_each(|partition| fixture.send("t", partition, 1));
-
-    // A seek to the dropped record would skip the earlier ones, so the error waits until they are done.
-    let others = drain_pending(&fixture, &mut consumer).unwrap();
-    assert_eq!(others.iter().map(|record| record.partition()).collect::<Vec<_>>(), [1]);
-    records.into_iter().chain(others).for_each(PendingRecord::done);
-    let error = consumer.poll_pending(Duration::ZERO).unwrap_err();
-    assert_eq!(
-        error.to_string(),
-        "the record at offset 2 of t-0 is unfinished: it was dropped without a call of `done`, which has stopped the \
-         partition; `seek` to that offset to receive it again, or to the next one to skip it"
-    );
-    consumer.commit().unwrap();
-    assert_eq!(committed(&fixture), [2, 6]);
-    consumer.seek(("t", 0), Offset(2)).unwrap();
-    assert_eq!(drain_pending(&fixture, &mut consumer).unwrap().len(), 4);
-}
-
-fn record_that_is_never_finished_stops_its_partition_and_is_reported(mode: Mode) {
-    let fixture = ClientFixture::with_topic(mode, "t", 1);
-    let mut producer = fixture.log.producer().open().unwrap();
-    for _ in 0..11_000 {
-        let _ = producer.send("t", Record::new("")).unwrap();
-    }
-    producer.flush().unwrap();
-    let mut consumer = fixture.member("t").max_poll_interval(Duration::from_secs(60)).open().unwrap();
-    let records = drain_pending(&fixture, &mut consumer).unwrap();
-    let returned = records.len();
-    assert!((10_000..=10_500).contains(&returned), "{returned}");
-    let stuck = finish_all_but(records, 7);
-    let error = (0..130).find_map(|_| {
-        fixture.advance(Duration::from_millis(500));
-        consumer.poll_pending(Duration::ZERO).map(|records| assert!(records.is_empty())).err()
-    });
-    let message = error.unwrap().to_string();
-    assert!(message.contains("offset 7 of t-0") && message.contains("max_poll_interval"), "{message}");
-    stuck.done();
-    assert_eq!(drain_pending(&fixture, &mut consumer).unwrap().len(), 11_000 - returned);
-}
-
-fn records_from_before_a_seek_do_not_count(mode: Mode) {
+fn records_that_a_seek_fetches_again_do_not_count(mode: Mode) {
     let fixture = setup(mode, 1);
     let mut consumer = fixture.member("t").open().unwrap();
     let mut old = drain_pending(&fixture, &mut consumer).unwrap();
+    old.remove(0).done();
     consumer.seek(("t", 0), Offset(1)).unwrap();
+    assert!(old.iter().all(PendingRecord::is_lost));
     let _unfinished = finish_all_but(drain_pending(&fixture, &mut consumer).unwrap(), 3);
-    old.remove(3).done();
+    old.remove(2).done();
     drop(old);
     consumer.poll_pending(Duration::ZERO).unwrap();
     consumer.commit().unwrap();
     assert_eq!(committed(&fixture), [3]);
-}
-
-fn records_of_a_revoked_partition_do_not_count(mode: Mode) {
-    let fixture = setup(mode, 2);
-    let mut first = fixture.member("t").auto_commit(HOUR).open().unwrap();
-    let mut records = drain_pending(&fixture, &mut first).unwrap();
-    let unfinished = [finish_all_but(records.split_off(5), 2), finish_all_but(records, 2)];
-    let mut second = fixture.member("t").open().unwrap();
-    let received = fixture.poll_for(&mut [&mut first, &mut second], 15);
-    assert_eq!(received[1].iter().map(|(_, offset)| *offset).collect::<Vec<_>>(), [2, 3, 4]);
-    unfinished.into_iter().for_each(PendingRecord::done);
-    first.commit().unwrap();
-    let mut expected = [5, 5];
-    expected[second.assignment()[0].partition as usize] = 2;
-    assert_eq!(committed(&fixture), expected);
 }
 
 fn close_does_not_commit_the_last_poll(mode: Mode) {
@@ -287,16 +225,4 @@ fn stored_start_does_not_replace_a_later_commit(mode: Mode) {
     open().commit_offsets([(("t", 0), Offset(4))]).unwrap();
     assert!(!fixture.poll(&mut late).unwrap().is_empty());
     assert_eq!(committed(&fixture), [4]);
-}
-
-#[test]
-fn dropping_a_record_on_another_thread_wakes_the_poll() {
-    let log = taffrail::Log::builder("data").storage(taffrail::storage::MemoryStorage::new(1).shared()).open().unwrap();
-    log.create_topic("t", taffrail::TopicConfig::new()).unwrap();
-    log.producer().open().unwrap().send("t", Record::new("v")).unwrap().wait().unwrap();
-    let mut consumer = log.consumer("g").subscribe(["t"]).max_poll_interval(HOUR).open().unwrap();
-    let records = consumer.poll_pending(HOUR).unwrap();
-    let handler = std::thread::spawn(move || drop(records));
-    assert!(matches!(consumer.poll_pending(HOUR), Err(Error::UnfinishedRecord { .. })));
-    handler.join().unwrap();
 }
