@@ -177,9 +177,11 @@ fn members_and_offsets_survive_coordinator_failover() {
     cluster.run_for(50 * SECOND);
     cluster.log(0).cluster().unwrap().elect_preferred_leaders().unwrap();
     assert_eq!(cluster.leader(OFFSETS, 0), coordinator);
-    commit(&mut second, 8).unwrap();
+    let owned = second.assignment().remove(0);
+    second.commit_offsets([(&owned, Offset(8))]).unwrap();
     assert_eq!(cluster.log(coordinator).describe_group(GROUP).unwrap().members, before.members);
-    assert_eq!(committed(&cluster, 0), Some(8));
+    assert_eq!(committed(&cluster, 0), Some(7));
+    assert_eq!(first.committed([&owned]).unwrap()[0].1.offset, Offset(8));
 }
 
 #[test]
@@ -468,19 +470,16 @@ fn groups_run_on_background_threads_and_are_freed_on_close() {
         builder().cluster(NodeId(id), config.clone(), network.join(NodeId(id))).open().unwrap()
     });
     logs[0].cluster().unwrap().wait_for_nodes(3, 60 * SECOND).unwrap();
-    logs[0].create_topic(TOPIC, topic()).unwrap();
     std::thread::scope(|scope| {
-        for (index, log) in (0..).zip(&logs) {
+        // Each member has a topic of its own, so that it owns the partition that it commits.
+        for (name, log) in ["a", "b", "c"].into_iter().zip(&logs) {
+            log.create_topic(name, topic().partitions(1)).unwrap();
             scope.spawn(move || {
-                let mut member = join(log.consumer(GROUP).subscribe([TOPIC]));
+                let mut member = join(log.consumer(GROUP).subscribe([name]));
                 for round in 1..=50 {
                     member.try_poll().unwrap();
-                    member
-                        .commit_offsets([(
-                            (TOPIC, index),
-                            CommittedOffset::from(Offset(0)).metadata(round.to_string()),
-                        )])
-                        .unwrap();
+                    let offset = CommittedOffset::from(Offset(0)).metadata(round.to_string());
+                    member.commit_offsets([((name, 0), offset)]).unwrap();
                 }
                 member.close().unwrap();
             });

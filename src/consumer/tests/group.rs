@@ -242,7 +242,7 @@ fn oversized_commit_stores_all_offsets() {
     let fixture = GroupFixture::new();
     let name = "n".repeat(249);
     fixture.create_topic(&name, 1_000);
-    let builder = ConsumerBuilder::new(Arc::clone(&fixture.node), "g".repeat(2_000)).subscribe(["t"]);
+    let builder = ConsumerBuilder::new(Arc::clone(&fixture.node), "g".repeat(2_000)).subscribe([&name]);
     let mut consumer = builder.open().unwrap();
     consumer.poll(Duration::ZERO).unwrap();
     let partitions: SortedSet<u32> = (0..1_000).collect();
