@@ -32,7 +32,6 @@
 mod asynchronous;
 mod builder;
 mod commit_manager;
-mod commit_queue;
 mod committed_offset;
 mod consumer_record;
 mod consumer_records;

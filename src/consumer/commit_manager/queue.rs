@@ -13,9 +13,9 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 use std::task::{Poll, ready};
 
-use super::committed_offset::PartitionOffsets;
-use super::membership::MembershipManager;
 use crate::clock::{ClockReading, MonotonicTime};
+use crate::consumer::committed_offset::PartitionOffsets;
+use crate::consumer::membership::MembershipManager;
 use crate::error::{CloseReason, Error, MembershipProblem, Result};
 use crate::log::close_timer::{CloseTimer, close_timed_out, list_partitions};
 use crate::log::group::client::PendingReply;

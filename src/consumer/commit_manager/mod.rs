@@ -14,12 +14,14 @@
 //! - A partition's commits complete before it is revoked. Commits for lost partitions are never retried.
 //! - A commit that was made is sent without further calls on the consumer, and before the member leaves its group.
 
+mod queue;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::{Poll, ready};
 use std::time::Duration;
 
-use super::commit_queue::{CommitId, CommitQueue, FinishedCommit, OffsetEntry, OffsetsWithTopicIds, Owner};
+use self::queue::{CommitId, CommitQueue, FinishedCommit, OffsetEntry, OffsetsWithTopicIds, Owner};
 use super::committed_offset::{CommittedOffset, ExplicitOffsets, PartitionOffsets};
 use super::fetcher::Fetcher;
 use super::group_session::GroupSession;
