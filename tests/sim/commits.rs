@@ -215,6 +215,30 @@ impl World {
         self.groups[group_index].members[member_index].pending_commits.push(commit);
     }
 
+    /// Waits for the member's automatic commits. Their outcome is unknown, because only a later poll reports a failure.
+    pub(super) fn wait_for_auto_commits(&mut self, group_index: usize, member_index: usize) {
+        let member = &mut self.groups[group_index].members[member_index];
+        // An explicit commit waits for the earlier commits, even if it is empty.
+        let no_offsets: [(TopicPartition, Offset); 0] = [];
+        let result = member.consumer().commit_offsets(no_offsets);
+        for commit in std::mem::take(&mut member.auto_commits) {
+            self.end_commit(group_index, &commit, CommitOutcome::Unknown);
+        }
+        if let Err(error) = &result {
+            self.assert_error_allowed(error, "failed to wait for automatic commits");
+        }
+    }
+
+    /// Returns whether the member is active and no fault can make its commits fail.
+    pub(super) fn must_accept_commits(&self, group_index: usize, member_index: usize) -> bool {
+        let member = &self.groups[group_index].members[member_index];
+        let is_active = !member.assignment.is_empty()
+            && !member.may_have_timed_out(self.clock.monotonic())
+            && member.fenced == InstanceFenced::No;
+        let is_fault_free = !self.errors_allowed && !self.model.groups[group_index].is_corrupt;
+        is_active && is_fault_free
+    }
+
     pub(super) fn on_async_commit_result(
         &mut self,
         group_index: usize,
@@ -299,13 +323,9 @@ impl World {
     ) -> CommitOutcome {
         match error {
             error if is_rejection(error) => {
-                let now = self.clock.monotonic();
                 let member = &self.groups[group_index].members[member_index];
-                let is_active = !member.assignment.is_empty()
-                    && !member.may_have_timed_out(now)
-                    && member.fenced == InstanceFenced::No;
-                let is_fault_free = !self.errors_allowed && !self.model.groups[group_index].is_corrupt;
-                assert!(!is_active || !is_fault_free, "{member} is active, but its commit was rejected: {error}");
+                let must_accept = self.must_accept_commits(group_index, member_index);
+                assert!(!must_accept, "{member} is active, but its commit was rejected: {error}");
                 self.trace.count("rejected commits");
                 CommitOutcome::Rejected
             }

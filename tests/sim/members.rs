@@ -46,6 +46,8 @@ pub(super) struct MemberActor {
     pub(super) progress: BTreeMap<TopicPartition, Progress>,
     /// Asynchronous commits that have not completed, oldest first.
     pub(super) pending_commits: Vec<Commit>,
+    /// The automatic commits that polls may have started, and that may still be running.
+    pub(super) auto_commits: Vec<Commit>,
     /// Whether the member usually calls `poll_pending`.
     pub(super) has_handlers: bool,
     pub(super) held_records: Vec<HeldRecord>,
@@ -288,6 +290,7 @@ impl World {
             assignment: BTreeMap::new(),
             progress: BTreeMap::new(),
             pending_commits: Vec::new(),
+            auto_commits: Vec::new(),
             has_handlers: commit_mode != CommitMode::Transactional && self.rng.one_in(2),
             held_records: Vec::new(),
             pending_record_count: 0,
@@ -366,7 +369,7 @@ impl World {
     fn remove_member(&mut self, group_index: usize, member_index: usize) {
         self.process_member_events(group_index, member_index);
         let member = self.groups[group_index].members.remove(member_index);
-        for commit in member.pending_commits {
+        for commit in member.pending_commits.into_iter().chain(member.auto_commits) {
             self.model.end_offset_commit(group_index, &commit.definite, CommitOutcome::Unknown);
             self.model.end_offset_commit(group_index, &commit.optional, CommitOutcome::Unknown);
         }

@@ -127,8 +127,13 @@ impl World {
         let now = self.clock.monotonic();
         let auto_commit = match self.groups[group_index].members[member_index].commit_mode {
             CommitMode::Auto(interval, deadline) => {
+                // Only a commit that runs alone, and that the member waits for, is certain to take effect.
+                let is_awaited = self.rng.one_in(2);
+                if is_awaited {
+                    self.wait_for_auto_commits(group_index, member_index);
+                }
                 let commit = self.begin_commit(group_index, member_index, /* include unchanged */ true);
-                Some((commit, interval, deadline))
+                Some((commit, interval, deadline, is_awaited))
             }
             _ => None,
         };
@@ -142,13 +147,21 @@ impl World {
         self.track_membership(group_index, member_index);
         let lost_partitions = self.groups[group_index].members[member_index].listener.has_lost_partitions();
         self.process_member_events(group_index, member_index);
-        if let Some((commit, interval, deadline)) = auto_commit {
-            let is_committed = result.is_ok() && deadline <= now && !lost_partitions && !self.storage.has_lost_power();
-            let outcome = if is_committed { CommitOutcome::Committed } else { CommitOutcome::Unknown };
-            self.end_commit(group_index, &commit, outcome);
+        if let Some((commit, interval, deadline, is_awaited)) = auto_commit {
             // The commit may also include the initial positions of partitions assigned during this poll.
             let new_commit = self.begin_commit(group_index, member_index, /* include unchanged */ true);
-            self.end_commit(group_index, &new_commit, CommitOutcome::Unknown);
+            self.groups[group_index].members[member_index].auto_commits.push(new_commit);
+            if is_awaited {
+                self.wait_for_auto_commits(group_index, member_index);
+                let was_started = result.is_ok() && deadline <= now && !lost_partitions;
+                let is_committed = was_started
+                    && !self.storage.has_lost_power()
+                    && self.must_accept_commits(group_index, member_index);
+                let outcome = if is_committed { CommitOutcome::Committed } else { CommitOutcome::Unknown };
+                self.end_commit(group_index, &commit, outcome);
+            } else {
+                self.groups[group_index].members[member_index].auto_commits.push(commit);
+            }
             if deadline <= now {
                 // A failed poll may or may not have reached the auto-commit, so the next deadline is unknown.
                 let next = if result.is_ok() { now.after(interval) } else { MonotonicTime(u64::MAX) };
