@@ -161,3 +161,18 @@ fn offline_topic_does_not_cut_short_a_close_that_waits_for_another() {
     cluster.kill(cluster.leader("t", 0));
     sending_producer(&cluster.log(0), 0).close().unwrap();
 }
+
+#[test]
+fn closing_the_log_reports_a_commit_that_it_gives_up() {
+    let cluster = start(&[1, 2, 3]);
+    let log = cluster.log(1);
+    let mut consumer = reading_consumer(&log, "g");
+    stop_others(&cluster, 1, TestCluster::kill);
+    consumer.commit_async(|result| assert!(result.is_err()));
+
+    let start = cluster.now();
+    let error = log.close().unwrap_err();
+    assert!(error.to_string().contains(r#"commit the offsets of group "g" for t-0"#), "{error}");
+    let elapsed = cluster.now().since(start);
+    assert!(elapsed < 10 * SECOND, "the commit and the leave request each took a shutdown timeout: {elapsed:?}");
+}

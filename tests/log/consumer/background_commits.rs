@@ -4,6 +4,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use taffrail::consumer::ConsumerBuilder;
+use taffrail::storage::OperationKind;
 use taffrail::{Consumer, Offset};
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
@@ -94,4 +95,21 @@ fn dropped_consumer_sends_queued_commits_before_it_leaves(mode: Mode) {
     drop(consumer);
     let mut successor = member(&fixture).open().unwrap();
     assert_eq!(fixture.poll_for(&mut [&mut successor], 8), [[("t-0".to_owned(), 2)]]);
+}
+
+#[test]
+fn poll_does_not_sync_a_periodic_commit() {
+    let fixture = ClientFixture::with_topic(Mode::Local, "t", 1);
+    let interval = Duration::from_millis(1);
+    let mut consumer = open_and_read(&fixture, member(&fixture).auto_commit(interval));
+    fixture.storage.fail_when(|operation| {
+        assert!(!matches!(operation.kind, OperationKind::Sync), "the poll has synced");
+        None
+    });
+    fixture.clock.advance(interval);
+    consumer.try_poll().unwrap();
+
+    fixture.storage.clear_faults();
+    fixture.poll_for(&mut [], 5);
+    assert_eq!(stored_offset(&fixture.crash_and_reopen(1)), Some(3));
 }
