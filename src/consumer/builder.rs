@@ -250,6 +250,8 @@ impl ConsumerBuilder {
     /// is larger.
     ///
     /// This also limits the memory of the decoded batches that wait for a later poll, but not to less than 16 MiB.
+    /// If one batch of each busy partition does not fit, [`Consumer::poll`] finishes some batches before it moves on to
+    /// the next partition, and [`Consumer::poll_pending`] reads some batches several times.
     ///
     /// Default: 50 MiB. Kafka: `fetch.max.bytes`.
     #[doc(alias = "fetch.max.bytes")]
@@ -289,11 +291,13 @@ impl ConsumerBuilder {
     ///
     /// The limit counts the records that are pending, those that wait for an earlier record of their key, and those
     /// that wait for another attempt. Half of it is divided equally among the partitions. A busy partition borrows from
-    /// the other half, so the only busy one of 200 partitions can use about 30 % of the limit.
+    /// the other half, so the only busy one of 200 partitions can use about 30 % of the limit. A partition that the
+    /// consumer gains gets its part even if stuck partitions have used up the limit. The consumer then holds back more
+    /// records for a while, but never has more pending.
     ///
     /// Raise it to keep more than a few hundred handlers busy. Lower it if the handlers need longer for this many
     /// records than [`max_poll_interval`](Self::max_poll_interval) or a [graceful stop](Consumer::close_gracefully)
-    /// allows.
+    /// allows. If one key has most of them, its handler processes them one after another.
     ///
     /// Default: 1,000.
     pub fn max_pending_records(mut self, count: usize) -> Self {

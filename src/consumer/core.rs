@@ -11,7 +11,7 @@ use super::group_session::{GroupSession, Wait};
 use super::position::{FetchPosition, Position};
 use super::position_initializer::PositionInitializer;
 use super::prefetch::background_call::BackgroundCall;
-use super::processing_manager::ProcessingManager;
+use super::processing_manager::{AwaitedRecord, ProcessingManager};
 use super::subscription_state::{PartitionSelector, TopicPartitionState};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, MembershipProblem, OtherError, Result};
@@ -31,8 +31,16 @@ pub(super) enum InputOutcome {
 /// A call of `Consumer::close_gracefully` that is in progress.
 pub(super) struct GracefulStop {
     pub(super) deadline: MonotonicTime,
-    /// The first error of the stop's polls.
+    /// The first error that has occurred during the stop.
     pub(super) result: Result<()>,
+}
+
+impl GracefulStop {
+    pub(super) fn record_error(&mut self, error: Error) {
+        if self.result.is_ok() {
+            self.result = Err(error);
+        }
+    }
 }
 
 /// A consumer's components, and the operations that involve several of them.
@@ -157,15 +165,25 @@ impl ConsumerCore {
         self.processing.confirm_all();
     }
 
-    /// Waits until the handlers have finished the work of the partitions that are being revoked.
-    pub(super) fn poll_handover(&mut self) -> Poll<()> {
+    /// Stops reading the `revoked` partitions, and waits until the handlers have finished their work.
+    pub(super) fn poll_handover(&mut self, revoked: &PartitionSet) -> Poll<()> {
         let time_left = self.session.membership().map_or(Duration::MAX, |membership| membership.revocation_time_left());
-        let handover = self.processing.poll_handover(&mut self.fetcher, time_left);
+        let on_failure = |error| {
+            if let Some(stop) = &mut self.stop {
+                stop.record_error(error);
+            }
+        };
+        let handover = self.processing.poll_handover(&mut self.fetcher, revoked, time_left, on_failure);
         if handover.is_pending() {
             // A seek can reopen a handover whose final commit was made, and that commit must then be made again.
             self.commits.end_revocation();
         }
         handover
+    }
+
+    /// Returns a record that a graceful stop must still wait for.
+    pub(super) fn awaited_record(&self) -> Option<AwaitedRecord> {
+        AwaitedRecord::find(&self.fetcher, |_| true)
     }
 
     /// Fails if the consumer cannot read because its heartbeats fail.
@@ -198,11 +216,18 @@ impl ConsumerCore {
     }
 
     /// Fails if `lost` has processed records that an automatic commit has missed, because the application was too slow.
-    /// Without this error, such a consumer would process the same records forever.
+    /// Without this error, such a consumer would process the same records forever. A graceful stop promises to repeat
+    /// nothing, so it fails whatever the cause of the loss.
     pub(super) fn check_no_progress_is_lost(&self, lost: &PartitionSet) -> Result<()> {
         let mut states = self.fetcher.assignment().states_in(lost);
+        if !states.any(TopicPartitionState::has_uncommitted_records) {
+            return Ok(());
+        }
+        if self.stop.is_some() {
+            return Err(self.session.not_a_member_error());
+        }
         let commits_automatically = self.commits.next_auto_commit().is_some() && !self.commits.is_in_transaction();
-        if !commits_automatically || !states.any(TopicPartitionState::has_uncommitted_records) {
+        if !commits_automatically {
             return Ok(());
         }
         match self.session.not_a_member_error() {

@@ -11,7 +11,6 @@ use super::fetcher::{FetchBound, FetchOutcome, Fetcher, Handling};
 use super::poll_waiter::{self, Pollable};
 use super::position::Position;
 use super::processing::PendingRecord;
-use super::processing_manager::awaited_record;
 use super::rebalance::{RebalanceListener, Rebalancer};
 use super::subscription_state::PartitionSelector;
 use super::waker::PollWaker;
@@ -397,7 +396,7 @@ impl Pollable for ConcurrentPoll<'_> {
         self.consumer.prepare_fetch(Handling::Concurrent)?;
         let core = &mut *self.consumer.core;
         let outcome = match self.goal {
-            Goal::Handover if awaited_record(&core.fetcher).is_none() => return Ok(FetchOutcome::BoundReached),
+            Goal::Handover if core.awaited_record().is_none() => return Ok(FetchOutcome::BoundReached),
             Goal::Handover => FetchOutcome::Idle,
             // A partition that fails in every poll must not keep the ready records of the others from their handlers.
             Goal::Records if follows_error && core.processing.dispatcher().has_ready() => FetchOutcome::Retry,
@@ -820,6 +819,9 @@ impl Consumer {
     /// may be waiting for its key, or for another attempt. When it becomes ready, this call passes it to `dispatch`,
     /// which must start its handler just as the poll loop did. Keep the handlers running until this returns.
     ///
+    /// The records of one key are finished one after another. If a busy key has 300 such records, and its handler takes
+    /// 50 ms, the stop takes 15 s. [`max_pending_records`](super::ConsumerBuilder::max_pending_records) limits that.
+    ///
     /// The call returns within `timeout`, plus at most a second for the final commit to reach other nodes. See
     /// [`PendingRecord`] for an example.
     ///
@@ -829,6 +831,7 @@ impl Consumer {
     ///
     /// - [`Error::UnfinishedRecord`] if `timeout` has expired first. The pending records are then
     ///   [lost](PendingRecord::is_lost), and each partition's next owner starts at its first unfinished record.
+    /// - [`Error::UnknownMemberId`] if the group has removed the consumer meanwhile, with records left to commit.
     /// - Any error of [`Consumer::poll`] or [`Consumer::close`].
     #[doc(alias = "drain")]
     #[doc(alias = "shutdown")]
@@ -852,25 +855,24 @@ impl Consumer {
     pub(super) fn poll_stop(&mut self) -> Option<Vec<PendingRecord>> {
         let time_left = self.core.stop.as_ref()?.deadline.since(self.core.now());
         let is_open = self.core.fetcher.node().check_open().is_ok();
-        if time_left.is_zero() || !is_open || awaited_record(&self.core.fetcher).is_none() {
+        if time_left.is_zero() || !is_open || self.core.awaited_record().is_none() {
             return None;
         }
         let result = poll_waiter::poll(&mut ConcurrentPoll { consumer: self, goal: Goal::Handover }, time_left);
-        let stop = self.core.stop.as_mut()?;
-        if stop.result.is_ok() {
-            stop.result = result;
+        if let Err(error) = result {
+            self.core.stop.as_mut()?.record_error(error);
         }
         Some(self.take_ready_records())
     }
 
     pub(super) fn finish_stop(&mut self) -> Result<()> {
         let Some(stop) = self.core.stop.take() else { return self.close_in_place() };
-        let awaited = awaited_record(&self.core.fetcher);
+        let awaited = self.core.awaited_record();
         let deadline = stop.deadline.max(self.core.now().after(MIN_FINAL_COMMIT_TIME));
         self.close_with(CloseTimer::new(self.core.fetcher.node()).until(deadline))?;
-        if let Some((partition, offset)) = awaited {
+        if let Some(awaited) = awaited {
             let reason = "the timeout of `close_gracefully` has expired, so the next owner starts at or before it";
-            return Err(Error::UnfinishedRecord { partition, offset, reason });
+            return Err(awaited.into_error(reason));
         }
         stop.result
     }

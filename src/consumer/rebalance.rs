@@ -257,13 +257,13 @@ impl Rebalancer {
 
     /// Finishes the pending records and the commits, and notifies the listener, before `revoked` is released.
     fn prepare_revocation(&mut self, core: &mut ConsumerCore, revoked: &PartitionSet) -> Poll<Result<()>> {
-        core.fetcher.assignment_mut().set_leaving(revoked);
         if revoked.is_empty() {
+            core.fetcher.assignment_mut().set_leaving(revoked);
             core.processing.end_handover();
             core.commits.end_revocation();
             return Poll::Ready(Ok(()));
         }
-        ready!(core.poll_handover());
+        ready!(core.poll_handover(revoked));
         let partitions = core.fetcher.assigned_among(revoked);
         // Finish their commits first, because a commit that is retried after the release could overwrite the next
         // owner's offsets.

@@ -211,7 +211,8 @@ impl CommitManager {
             self.final_commit = Some(FinalCommit { partitions: partitions.to_vec(), id });
             ready!(self.poll_commits_of(fetcher, partitions));
         }
-        if self.is_final_commit_pending() {
+        let must_commit_again = self.final_commit.is_none() && self.needs_final_commit(fetcher);
+        if must_commit_again || self.is_final_commit_pending() {
             return Poll::Pending;
         }
         self.end_revocation();
@@ -306,6 +307,8 @@ impl CommitManager {
             for pending in self.pending.drain(..merged_count) {
                 match (pending.recipient, &result) {
                     (Recipient::Callback(callback), _) => callback(result.clone()),
+                    // A topic was deleted meanwhile. The next commit leaves it out, and covers the other partitions.
+                    (Recipient::Poll, Err(Error::UnknownTopic { .. })) => self.final_commit = None,
                     (Recipient::Poll, Err(error)) => self.auto_commit_error = Some(error.clone()),
                     (Recipient::Poll, Ok(())) => {}
                 }

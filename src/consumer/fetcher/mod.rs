@@ -32,6 +32,7 @@ mod buffer_pool;
 mod collector;
 mod end_offsets;
 mod ready_set;
+mod repeated_reads;
 
 use std::sync::Arc;
 use std::task::Poll;
@@ -41,6 +42,7 @@ use self::buffer_pool::BufferPool;
 use self::collector::{FetchCollector, PollLimits};
 use self::end_offsets::EndOffsetLookups;
 use self::ready_set::ReadySet;
+use self::repeated_reads::RepeatedReads;
 use super::consumer_records::{ConsumerRecords, PartitionRecords};
 use super::membership::MembershipManager;
 use super::position::{FetchPosition, OffsetResetPolicy, Position, StartOffset};
@@ -124,6 +126,7 @@ pub(super) struct Fetcher {
     assignment: SubscriptionState,
     ready: ReadySet,
     buffers: BufferPool,
+    repeated_reads: RepeatedReads,
     /// The revision of the assignment at which the paused partitions last had no remainders.
     paused_checked_at: Option<u64>,
     /// The number of times that a partition was tried.
@@ -261,6 +264,7 @@ impl Fetcher {
             assignment,
             ready: ReadySet::default(),
             buffers: BufferPool::new(options.max_bytes.max(MIN_BUFFER_BYTES)),
+            repeated_reads: RepeatedReads::default(),
             paused_checked_at: None,
             #[cfg(test)]
             visit_count: 0,
@@ -690,6 +694,18 @@ impl Fetcher {
         self.handling = handling;
     }
 
+    /// Lets the partition that has waited longest read its discarded records again. See `repeated_reads`.
+    pub(super) fn permit_repeated_read(&mut self) {
+        if let Some(index) = self.repeated_reads.permit_next(self.assignment.revision()) {
+            self.assignment.mark_received(index);
+        }
+    }
+
+    /// Returns `true` if a partition waits for [`Self::permit_repeated_read`].
+    pub(super) fn has_deferred_reads(&self) -> bool {
+        self.repeated_reads.has_deferred()
+    }
+
     pub(super) fn max_poll_records(&self) -> usize {
         self.options.max_poll_records.unwrap_or(usize::MAX)
     }
@@ -1001,6 +1017,14 @@ impl Fetcher {
             self.assignment.state_mut(index).throttle();
             self.ready.remove(index);
             return Ok(TurnOutcome::Idle);
+        }
+        let has_discarded_records = state.prefetch.is_throttled && state.prefetch.buffered.is_none();
+        if has_discarded_records && self.handling == Handling::Concurrent {
+            let is_permitted = self.repeated_reads.request(index, self.assignment.revision());
+            if !is_permitted {
+                self.ready.remove(index);
+                return Ok(TurnOutcome::Idle);
+            }
         }
         self.assignment.state_mut(index).prefetch.is_throttled = false;
         collector.begin_turn(room);

@@ -99,6 +99,7 @@ struct State {
     ready: VecDeque<RecordId>,
     /// The records that a handler has, including the lost ones.
     pending: SortedMap<Ticket, RecordId>,
+    pending_bytes: usize,
     next_ticket: Ticket,
     /// The records that are backing off, by the time at which they become ready.
     backoffs: SortedSet<(MonotonicTime, RecordId)>,
@@ -126,9 +127,10 @@ impl Dispatcher {
         let state = State {
             options,
             partitions: SortedMap::new(),
-            limits: SharedLimits::new(options.limit, 0),
+            limits: SharedLimits::new(options.limit),
             ready: VecDeque::new(),
             pending: SortedMap::new(),
+            pending_bytes: 0,
             next_ticket: Ticket::default(),
             backoffs: SortedSet::new(),
             membership: None,
@@ -150,11 +152,8 @@ impl Dispatcher {
     /// Divides the limits among the assigned partitions, and sets the membership whose lease permits returning records.
     pub(in crate::consumer) fn configure(&self, partitions: usize, membership: Option<&Arc<MembershipManager>>) {
         let mut state = self.shared.state.lock();
-        let mut limits = SharedLimits::new(state.options.limit, partitions);
-        for slot in state.partitions.values() {
-            limits.update(Amount::default(), slot.queue.used());
-        }
-        state.limits = limits;
+        let used: Vec<_> = state.partitions.values().map(|slot| slot.queue.used()).collect();
+        state.limits.divide(partitions, &used);
         state.membership = membership.map(Arc::downgrade);
     }
 
@@ -220,6 +219,7 @@ impl Dispatcher {
         let Some(slot) = state.partitions.get_mut(&id.partition) else { return };
         let waker = slot.waker.clone();
         let gate = slot.queue.gate;
+        let bytes = slot.queue.record(id.number).map_or(0, |record| record.view().content_bytes());
         let failed_attempts = match outcome {
             Outcome::Done => None,
             Outcome::Dropped => slot.queue.begin_backoff(id.number),
@@ -230,6 +230,7 @@ impl Dispatcher {
         } else {
             state.update_queue(id.partition, |queue| queue.remove(id.number));
         }
+        state.pending_bytes -= bytes;
         state.count_for_handover(gate, outcome);
         drop(state);
         waker.wake();
@@ -282,6 +283,11 @@ impl State {
 
     /// Removes the records that no poll may return from the front of `ready`, and returns the first one that is left.
     fn first_ready(&mut self) -> Option<RecordId> {
+        // The queues can exceed the limits after the consumer has gained partitions, but the pending records never do.
+        let limit = self.options.limit;
+        if self.pending.len() >= limit.records || self.pending_bytes >= limit.bytes {
+            return None;
+        }
         loop {
             let id = *self.ready.front()?;
             if let Some(slot) = self.partitions.get_mut(&id.partition)
@@ -301,6 +307,7 @@ impl State {
         let ticket = self.next_ticket;
         self.next_ticket.0 += 1;
         self.pending.insert(ticket, id);
+        self.pending_bytes += attempt.record.view().content_bytes();
         Some((ticket, attempt))
     }
 
@@ -413,6 +420,11 @@ impl QueueHandle {
     /// Returns the offset of a record that must be finished before the next owner can start without repeating work.
     pub(in crate::consumer) fn offset_before_handover(&self) -> Option<Offset> {
         self.read(|queue| queue.first_gap().or_else(|| queue.offset_in_handler()))
+    }
+
+    /// Returns `true` if polls have returned the first unfinished record at least `attempts` times.
+    pub(in crate::consumer) fn first_has_attempts(&self, attempts: u32) -> bool {
+        self.read(|queue| queue.first_if_attempted(attempts).is_some())
     }
 
     fn read<R: Default>(&self, read: impl FnOnce(&PartitionQueue) -> R) -> R {

@@ -7,6 +7,9 @@
 //!
 //! With a limit of 1,000 records, a sole partition can have them all, and twelve busy partitions have 83 each. The only
 //! busy one of 200 partitions has 302. If it is stuck, the next busy one has 152, and none ever has fewer than 2.
+//!
+//! When the consumer gains partitions, the shares of the others shrink, but a stuck partition cannot give anything back.
+//! What it has beyond its new share then does not count towards the limit, or the new partitions would never be read.
 
 /// A number of records, and a number of bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -32,9 +35,14 @@ pub(super) struct SharedLimits {
 }
 
 impl SharedLimits {
-    /// Divides `limit` among `partitions`, none of which uses any of it yet.
-    pub(super) fn new(limit: Amount, partitions: usize) -> Self {
-        Self { records: SharedLimit::new(limit.records, partitions), bytes: SharedLimit::new(limit.bytes, partitions) }
+    pub(super) fn new(limit: Amount) -> Self {
+        Self { records: SharedLimit::new(limit.records), bytes: SharedLimit::new(limit.bytes) }
+    }
+
+    /// Divides the limits among `partitions`. `used` has the amount of each partition that uses any.
+    pub(super) fn divide(&mut self, partitions: usize, used: &[Amount]) {
+        self.records.divide(partitions, used.iter().map(|amount| amount.records));
+        self.bytes.divide(partitions, used.iter().map(|amount| amount.bytes));
     }
 
     /// Records that the amount that a partition uses has changed.
@@ -67,30 +75,50 @@ struct SharedLimit {
     used: usize,
     /// The part of `used` that the partitions have beyond their guaranteed amounts.
     borrowed: usize,
+    /// The part of `borrowed` that exceeds the pool because the guaranteed amount has shrunk.
+    excess: usize,
 }
 
 impl SharedLimit {
-    fn new(limit: usize, partitions: usize) -> Self {
+    fn new(limit: usize) -> Self {
+        let mut shared = Self { limit, partitions: 0, guaranteed: 0, used: 0, borrowed: 0, excess: 0 };
+        shared.divide(1, std::iter::empty());
+        shared
+    }
+
+    fn divide(&mut self, partitions: usize, used: impl Iterator<Item = usize>) {
         let partitions = partitions.max(1);
-        let guaranteed = (limit / 2 / partitions).max(1);
-        Self { limit, partitions, guaranteed, used: 0, borrowed: 0 }
+        let has_grown = partitions > self.partitions;
+        self.partitions = partitions;
+        self.guaranteed = (self.limit / 2 / partitions).max(1);
+        self.borrowed = used.map(|used| self.borrowed_part(used)).sum();
+        self.excess = if has_grown { self.overdraft() } else { self.excess.min(self.overdraft()) };
+    }
+
+    fn pool(&self) -> usize {
+        self.limit - (self.guaranteed * self.partitions).min(self.limit / 2)
+    }
+
+    fn overdraft(&self) -> usize {
+        self.borrowed.saturating_sub(self.pool())
     }
 
     const fn borrowed_part(&self, used: usize) -> usize {
         used.saturating_sub(self.guaranteed)
     }
 
-    const fn update(&mut self, old: usize, new: usize) {
+    fn update(&mut self, old: usize, new: usize) {
         self.used = self.used - old + new;
         self.borrowed = self.borrowed - self.borrowed_part(old) + self.borrowed_part(new);
+        self.excess = self.excess.min(self.overdraft());
     }
 
     const fn total_room(&self) -> usize {
-        self.limit.saturating_sub(self.used)
+        self.limit.saturating_sub(self.used - self.excess)
     }
 
     fn room(&self, used: usize) -> usize {
-        let pool = self.limit - (self.guaranteed * self.partitions).min(self.limit / 2);
+        let pool = self.pool();
         let borrowed_by_others = self.borrowed - self.borrowed_part(used);
         let available = pool.saturating_sub(borrowed_by_others);
         let loan = (pool / self.partitions).max(available / 2).min(available);
@@ -105,7 +133,8 @@ mod tests {
 
     /// Lets the partitions fill their shares one after another, and returns those shares.
     fn fill_in_order(limit: usize, partitions: usize) -> Vec<usize> {
-        let mut shared = SharedLimit::new(limit, partitions);
+        let mut shared = SharedLimit::new(limit);
+        shared.divide(partitions, std::iter::empty());
         let mut shares = Vec::new();
         for _ in 0..partitions {
             let share = shared.room(0);

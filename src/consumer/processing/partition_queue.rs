@@ -75,6 +75,8 @@ struct Entry {
     record: ConsumerRecord,
     /// The position before the record.
     start: Position,
+    /// The value of [`PartitionQueue::fetched_count`] before the record was added.
+    fetched_before: u64,
     /// The number of times that a poll has returned the record.
     attempts: u32,
     phase: Phase,
@@ -99,6 +101,8 @@ pub(super) struct PartitionQueue {
     /// The keys that a record holds, each with the numbers of the records that are held back behind it.
     keys: SortedMap<Bytes, VecDeque<u64>>,
     next_number: u64,
+    /// The number of records that were added, without those that must be fetched again.
+    fetched_count: u64,
     /// The size of the unfinished and the lost records.
     bytes: usize,
     /// The offset after the last record that is done, or that a seek has skipped.
@@ -118,8 +122,8 @@ impl PartitionQueue {
 
     /// Returns `true` if the first unfinished record keeps too many finished ones from being committed.
     pub(super) fn is_too_far_ahead(&self) -> bool {
-        let Some((first, _)) = self.unfinished.first_key_value() else { return false };
-        self.next_number - first - self.unfinished.len() as u64 >= MAX_UNCOMMITTABLE_RECORDS
+        let Some((_, first)) = self.unfinished.first_key_value() else { return false };
+        self.fetched_count - first.fetched_before - self.unfinished.len() as u64 >= MAX_UNCOMMITTABLE_RECORDS
     }
 
     /// Returns the position before the first unfinished record.
@@ -200,7 +204,8 @@ impl PartitionQueue {
             }
         }
         self.bytes += record.view().content_bytes();
-        self.unfinished.insert(number, Entry { record, start, attempts: 0, phase });
+        self.unfinished.insert(number, Entry { record, start, fetched_before: self.fetched_count, attempts: 0, phase });
+        self.fetched_count += 1;
         if phase == Phase::Ready { Some(number) } else { None }
     }
 
@@ -250,7 +255,11 @@ impl PartitionQueue {
         while self.unfinished.last_key_value().is_some_and(|(_, entry)| entry.record.offset() >= offset) {
             self.discard_last();
         }
-        self.done_end = self.done_end.min(offset);
+        if offset < self.done_end {
+            // It is not known how many of the finished records remain, so count none after the last unfinished one.
+            self.fetched_count = self.unfinished.last_key_value().map_or(0, |(_, last)| last.fetched_before + 1);
+            self.done_end = offset;
+        }
         self.returned_end = self.returned_end.map(|end| end.min(offset));
     }
 
@@ -266,6 +275,7 @@ impl PartitionQueue {
 
     fn discard_last(&mut self) {
         let Some((number, entry)) = self.unfinished.pop_last() else { return };
+        self.fetched_count = entry.fetched_before;
         if entry.phase == Phase::Pending {
             self.pending.remove(&number);
             self.lost.insert(number, entry);

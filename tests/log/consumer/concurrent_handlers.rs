@@ -20,6 +20,8 @@ local_and_remote!(
     limit_on_records_covers_all_partitions,
     limit_on_bytes_counts_decompressed_records,
     stuck_key_stops_only_its_partition,
+    stuck_partition_leaves_room_for_an_inherited_one,
+    seeks_do_not_count_as_finished_work,
     only_busy_partition_borrows_from_the_idle_ones,
     waiting_in_the_queue_is_not_an_error,
     dropped_record_alone_is_returned_again,
@@ -36,10 +38,13 @@ local_and_remote!(
     other_partitions_continue_during_a_handover,
     last_dropped_record_goes_to_the_next_owner,
     handover_gives_up_before_the_member_is_removed,
+    stuck_partition_does_not_stop_those_that_move_with_it,
+    handover_does_not_wait_for_a_deleted_topic,
     slow_handover_gets_ahead_of_the_other_partitions,
     record_of_a_removed_member_is_lost,
     graceful_stop_repeats_nothing,
     graceful_stop_reports_its_timeout,
+    graceful_stop_reports_lost_partitions,
     limits_of_zero_are_rejected,
 );
 
@@ -189,6 +194,32 @@ fn stuck_key_stops_only_its_partition(mode: Mode) {
         send(&fixture, 5, &"a".repeat(30));
         assert_eq!(finish_all(&fixture, &mut consumer).len(), 30);
     }
+}
+
+fn stuck_partition_leaves_room_for_an_inherited_one(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "t", 2);
+    let mut first = fixture.member("t").max_pending_records(20).open().unwrap();
+    let mut second = member(&fixture);
+    poll_for(&fixture, [&mut first, &mut second], 15);
+    let own = first.assignment()[0].partition;
+    send(&fixture, own, &"a".repeat(30));
+    let _stuck = drain(&fixture, &mut first);
+    second.close().unwrap();
+    poll_for(&fixture, [&mut first], 15);
+    send(&fixture, 1 - own, &"-".repeat(30));
+    assert_eq!(finish_all(&fixture, &mut first).len(), 30);
+}
+
+fn seeks_do_not_count_as_finished_work(mode: Mode) {
+    let fixture = setup(mode, 1, &"a".repeat(990));
+    let mut consumer = member(&fixture);
+    let _slow = drain(&fixture, &mut consumer);
+    for _ in 0..11 {
+        consumer.seek(("t", 0), Offset(1)).unwrap();
+        drain(&fixture, &mut consumer);
+    }
+    send(&fixture, 0, "b");
+    assert_eq!(offsets(&drain(&fixture, &mut consumer)), [990]);
 }
 
 fn only_busy_partition_borrows_from_the_idle_ones(mode: Mode) {
@@ -430,6 +461,51 @@ fn handover_gives_up_before_the_member_is_removed(mode: Mode) {
     }
 }
 
+/// Finishes the records that `consumer` returns for some seconds, except that it drops those with the key `x`. Returns
+/// the partitions of the finished ones.
+fn finish_all_but_x(fixture: &ClientFixture, consumer: &mut Consumer, seconds: u32) -> Vec<u32> {
+    let mut partitions = Vec::new();
+    for _ in 0..seconds {
+        let [mut records] = poll_for(fixture, [&mut *consumer], 1);
+        records.retain(|record| record.key_str() != Some("x"));
+        partitions.extend(records.iter().map(|record| record.partition()));
+        finish(records);
+    }
+    partitions
+}
+
+/// Two of the four partitions move, whichever they are. The odd ones have a record that always fails.
+fn stuck_partition_does_not_stop_those_that_move_with_it(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "t", 4);
+    (0..4).for_each(|partition| send(&fixture, partition, if partition % 2 == 1 { "xa" } else { "aa" }));
+    let mut first = fixture.member("t").max_poll_interval(40 * SECOND).open().unwrap();
+    finish_all_but_x(&fixture, &mut first, 2);
+    let mut second = member(&fixture);
+    poll_for(&fixture, [&mut second], 1);
+    finish_all_but_x(&fixture, &mut first, 10);
+    assert_eq!(first.assignment().len(), 4);
+    (0..4).for_each(|partition| send(&fixture, partition, "a"));
+    let served = finish_all_but_x(&fixture, &mut first, 1);
+    assert!(served.contains(&0) && served.contains(&2), "{served:?}");
+
+    while first.assignment().len() == 4 {
+        finish_all_but_x(&fixture, &mut first, 1);
+    }
+    let [received] = poll_for(&fixture, [&mut second], 10);
+    assert!(second.assignment().iter().any(|moved| moved.partition % 2 == 0));
+    assert!(!received.is_empty() && received.iter().all(|record| record.partition() % 2 == 1), "{received:?}");
+}
+
+fn handover_does_not_wait_for_a_deleted_topic(mode: Mode) {
+    let fixture = setup(mode, 1, "xa");
+    let mut consumer = member(&fixture);
+    finish_all_but_x(&fixture, &mut consumer, 2);
+    fixture.log.delete_topic("t").unwrap();
+    fixture.create_topic("t", 1);
+    send(&fixture, 0, "b");
+    assert_eq!(finish_all_but_x(&fixture, &mut consumer, 15), [0]);
+}
+
 /// Each partition has 30 records of one key in its gap, and the one that stays then has a backlog without keys. One
 /// handler finishes 50 records per second in the order of their polls. Behind a full queue, the gap would take over a
 /// minute.
@@ -496,6 +572,18 @@ fn graceful_stop_reports_its_timeout(mode: Mode) {
     assert_eq!(committed(&fixture), [1]);
 }
 
+fn graceful_stop_reports_lost_partitions(mode: Mode) {
+    let fixture = setup(mode, 1, "aaab");
+    let mut consumer = fixture.member("t").max_poll_interval(3 * SECOND).open().unwrap();
+    finish(drain(&fixture, &mut consumer));
+    let block_for_too_long = |record: PendingRecord| {
+        fixture.poll_for(&mut [], 5);
+        record.done();
+    };
+    let result = consumer.close_gracefully(HOUR, block_for_too_long);
+    assert!(matches!(result, Err(Error::UnknownMemberId { .. })), "{result:?}");
+}
+
 fn limits_of_zero_are_rejected(mode: Mode) {
     let fixture = ClientFixture::with_topic(mode, "t", 1);
     let builders = [fixture.member("t").max_pending_records(0), fixture.member("t").max_pending_bytes(0)];
@@ -528,4 +616,24 @@ fn handlers_on_other_threads_wake_the_poll_and_the_stop() {
         consumer.close_gracefully(HOUR, start_handler).unwrap();
     });
     assert_eq!(log.describe_group("g").unwrap().offsets[0].committed.offset, Offset(4));
+}
+
+/// The batches take twice the memory that the consumer may use for them, so some must be read several times.
+#[cfg(feature = "slow-tests")]
+#[test]
+fn partitions_whose_batches_do_not_fit_in_memory_still_take_turns() {
+    const PARTITIONS: u32 = 40;
+    let fixture = ClientFixture::with_topic(Mode::Local, "t", PARTITIONS);
+    let producer = fixture.log.producer().batch_size(1_000_000).linger(HOUR).open().unwrap();
+    for partition in 0..PARTITIONS {
+        for _ in 0..90 {
+            let _ = producer.send("t", Record::new(&[0; 10_000]).partition(partition)).unwrap();
+        }
+    }
+    producer.close().unwrap();
+    let mut consumer = fixture.member("t").max_bytes(16 << 20).max_pending_records(80).open().unwrap();
+    let finished = finish_all(&fixture, &mut consumer);
+    assert_eq!(finished.len(), 90 * PARTITIONS as usize);
+    let first_half = &finished[..finished.len() / 2];
+    assert!((0..PARTITIONS).all(|partition| first_half.contains(&(partition, 3))));
 }

@@ -1,9 +1,13 @@
 //! Connects a consumer's assignment to its [`ProcessingTracker`]s and its [`Dispatcher`].
 
+mod handover;
+
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+pub(super) use self::handover::AwaitedRecord;
+use self::handover::{Handover, Progress};
 use super::consumer_record::ConsumerRecord;
 use super::consumer_records::{ConsumerRecords, PartitionRecords};
 use super::fetcher::{FetchOutcome, Fetcher, Handling};
@@ -11,9 +15,10 @@ use super::processing::{Dispatcher, Gate, PendingOptions, ProcessingTracker, Que
 use super::subscription_state::TopicPartitionState;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
+use crate::log::group::state_machine::PartitionSet;
 use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::next_deadline::earlier;
-use crate::types::{Offset, TopicPartition};
+use crate::types::TopicPartition;
 use crate::util::sync::listener_waker;
 
 /// The longest time between two searches for records that stay unfinished. A background error expires unless it is
@@ -36,10 +41,8 @@ pub(super) struct ProcessingManager {
     next_report: MonotonicTime,
     /// The oldest pending record, and since when it is known to be the oldest.
     oldest_pending: Option<(Ticket, MonotonicTime)>,
-    /// When the current revocation was first noticed.
-    handover_start: Option<MonotonicTime>,
-    /// When the consumer stops waiting for the records of the partitions that are leaving.
-    handover_deadline: Option<MonotonicTime>,
+    handover: Option<Handover>,
+    next_handover_check: Option<MonotonicTime>,
 }
 
 impl ProcessingManager {
@@ -52,8 +55,8 @@ impl ProcessingManager {
             next_backoff_end: None,
             next_report: fetcher.now(),
             oldest_pending: None,
-            handover_start: None,
-            handover_deadline: None,
+            handover: None,
+            next_handover_check: None,
         }
     }
 }
@@ -102,7 +105,7 @@ impl ProcessingManager {
     /// Returns when a poll must call [`Self::update`] or [`Self::poll_handover`] even if nothing wakes it.
     pub(super) fn next_check(&self) -> Option<MonotonicTime> {
         let next_report = if self.has_queues() { Some(self.next_report) } else { None };
-        earlier(earlier(self.next_backoff_end, self.handover_deadline), next_report)
+        earlier(earlier(self.next_backoff_end, self.next_handover_check), next_report)
     }
 
     /// Applies the changes of the assignment, ends the backoffs that are due, and reports the records that are stuck.
@@ -151,16 +154,16 @@ impl ProcessingManager {
     }
 
     /// Fetches records into the queues, until these are full or there are no more. Never returns any records.
-    pub(super) fn fill_queues(&mut self, fetcher: &mut Fetcher) -> Result<FetchOutcome> {
+    ///
+    /// A partition whose fetched records did not fit in memory must read them again, which costs a whole batch for a
+    /// few records. Only one such partition is read in a call that has other records to offer.
+    pub(super) fn fill_queues(&self, fetcher: &mut Fetcher) -> Result<FetchOutcome> {
+        fetcher.permit_repeated_read();
         while self.dispatcher.has_room() {
-            let records = match fetcher.fetch(None)? {
-                FetchOutcome::Records(records) => records,
+            match fetcher.fetch(None)? {
+                FetchOutcome::Records(records) => add_to_queues(fetcher, records)?,
+                FetchOutcome::Idle if fetcher.has_deferred_reads() => return Ok(FetchOutcome::Retry),
                 outcome => return Ok(outcome),
-            };
-            for partition in records.into_partitions() {
-                let index = fetcher.index_of(partition.topic(), partition.partition())?;
-                let queue = fetcher.assignment().states()[index].queue.as_ref();
-                queue.ok_or(Error::Internal { reason: "a partition was fetched without a queue" })?.push(partition);
             }
         }
         Ok(FetchOutcome::Idle)
@@ -182,58 +185,63 @@ impl ProcessingManager {
         }
     }
 
-    /// Waits until the partitions that are leaving have finished their work. `time_to_removal` is the time until the
-    /// group removes this member for not releasing them. This gives up early enough for the final commit.
-    pub(super) fn poll_handover(&mut self, fetcher: &mut Fetcher, time_to_removal: Duration) -> Poll<()> {
-        self.update(fetcher);
-        self.handover_deadline = None;
-        let Some((partition, offset)) = awaited_record(fetcher) else { return Poll::Ready(()) };
-        let now = fetcher.now();
-        let waited = now.since(*self.handover_start.get_or_insert(now));
-        let tenth = self.max_poll_interval / 10;
-        let time_left = self.max_poll_interval.saturating_sub(waited).min(time_to_removal).saturating_sub(tenth);
-        if !time_left.is_zero() {
-            if waited >= tenth {
-                self.dispatcher.mark_handover_as_slow();
+    /// Stops reading the `revoked` partitions, and waits until they have finished their work. `time_to_removal` is the
+    /// time until the group removes this member for not releasing them. If a partition gives up on its records before
+    /// that, `on_failure` receives the error, which is also reported as a background error.
+    pub(super) fn poll_handover(
+        &mut self,
+        fetcher: &mut Fetcher,
+        revoked: &PartitionSet,
+        time_to_removal: Duration,
+        mut on_failure: impl FnMut(Error),
+    ) -> Poll<()> {
+        let mut handover = self.handover.take().unwrap_or_else(|| Handover::new(fetcher.now(), self.max_poll_interval));
+        self.next_handover_check = loop {
+            fetcher.assignment_mut().set_leaving(&handover.leaving(revoked));
+            self.update(fetcher);
+            match handover.poll(fetcher, time_to_removal) {
+                Progress::Finished => break None,
+                Progress::WaitsUntil(time) => break Some(time),
+                Progress::PartitionsChanged => {}
+                Progress::GaveUp(error) => {
+                    report_unfinished(fetcher, &error);
+                    on_failure(error);
+                }
             }
-            self.handover_deadline = Some(now.after(time_left));
-            return Poll::Pending;
+        };
+        if handover.is_slow(fetcher.now()) {
+            self.dispatcher.mark_handover_as_slow();
         }
-        let reason = "its partition could not wait for it any longer, so the next owner starts at or before it";
-        report_unfinished(fetcher, partition, offset, reason);
-        fetcher.assignment_mut().discard_unfinished_of(&|state| state.is_leaving);
-        Poll::Ready(())
+        self.handover = Some(handover);
+        if self.next_handover_check.is_some() { Poll::Pending } else { Poll::Ready(()) }
     }
 
-    /// Records that no partition is leaving.
+    /// Records that no partition is being revoked.
     pub(super) fn end_handover(&mut self) {
-        if self.handover_start.is_some() {
-            self.handover_start = None;
-            self.handover_deadline = None;
+        if self.handover.is_some() {
+            self.handover = None;
+            self.next_handover_check = None;
             self.dispatcher.end_handover();
         }
     }
 }
 
-/// Returns a record that a leaving partition must finish before the next owner starts, if there is one.
-pub(super) fn awaited_record(fetcher: &Fetcher) -> Option<(TopicPartition, Offset)> {
-    let awaited_offset = match fetcher.handling() {
-        Handling::Concurrent => QueueHandle::offset_before_handover,
-        // An ordinary poll cannot return the records in the gaps.
-        Handling::Sequential => QueueHandle::offset_in_handler,
-    };
-    let mut leaving = fetcher.assignment().states().iter().filter(|state| state.is_leaving);
-    leaving.find_map(|state| {
-        let offset = awaited_offset(state.queue.as_ref()?)?;
-        Some((state.topic_partition(), offset))
-    })
+fn add_to_queues(fetcher: &Fetcher, records: ConsumerRecords) -> Result<()> {
+    for partition in records.into_partitions() {
+        let index = fetcher.index_of(partition.topic(), partition.partition())?;
+        let Some(queue) = &fetcher.assignment().states()[index].queue else {
+            return Err(Error::Internal { reason: "a partition was fetched without a queue" });
+        };
+        queue.push(partition);
+    }
+    Ok(())
 }
 
 /// A paused partition that leaves must still fill its gaps, or the next owner would repeat finished work.
-const fn gate_of(state: &TopicPartitionState) -> Gate {
-    if state.is_leaving {
+fn gate_of(state: &TopicPartitionState) -> Gate {
+    if state.is_leaving && !state.is_deleted() {
         Gate::Leaving
-    } else if state.paused {
+    } else if state.paused || state.is_deleted() {
         Gate::Paused
     } else {
         Gate::Open
@@ -242,10 +250,9 @@ const fn gate_of(state: &TopicPartitionState) -> Gate {
 
 fn report_stuck(fetcher: &Fetcher, record: &ConsumerRecord, reason: &'static str) {
     let partition = TopicPartition::from((record.topic(), record.partition()));
-    report_unfinished(fetcher, partition, record.offset(), reason);
+    report_unfinished(fetcher, &Error::UnfinishedRecord { partition, offset: record.offset(), reason });
 }
 
-fn report_unfinished(fetcher: &Fetcher, partition: TopicPartition, offset: Offset, reason: &'static str) {
-    let error = Error::UnfinishedRecord { partition, offset, reason };
-    report_error!(fetcher.node().env(), &error, "a pending record holds up its partition");
+fn report_unfinished(fetcher: &Fetcher, error: &Error) {
+    report_error!(fetcher.node().env(), error, "a pending record holds up its partition");
 }
