@@ -20,6 +20,10 @@ pub(crate) const FEATURE_SEEDS: Count = Count::new(4, 50, 5_000);
 pub(crate) const SIMULATOR_SEEDS: Count = Count::new(1, 300, 10_000);
 /// Seeds of the naive application on three nodes.
 pub(crate) const NAIVE_CLUSTER_SEEDS: Count = Count::new(1, 40, 2_000);
+/// Seeds of the naive application with a pool of handlers and small backlogs.
+pub(crate) const POOL_SEEDS: Count = Count::new(2, 200, 5_000);
+/// Seeds of the naive application with large backlogs in a standalone log.
+pub(crate) const BACKLOG_SEEDS: Count = Count::new(1, 60, 2_000);
 /// Seeds of the simulation of a consumer group.
 pub(crate) const GROUP_SEEDS: Count = Count::new(3, 300, 10_000);
 /// Seeds of the damage test on simulated storage.

@@ -24,6 +24,9 @@ pub(super) trait Deployment {
     /// Ends a node's process, whether or not its log is closed.
     fn kill(&mut self, node: NodeId);
     fn run_for(&self, duration: Duration);
+    /// Cuts a node off from the others, if there are any.
+    fn isolate(&self, _: NodeId) {}
+    fn heal(&self) {}
 
     /// Polls for up to a second.
     fn poll(&self, mut poll: impl FnMut(Duration) -> Result<ConsumerRecords>) -> Result<ConsumerRecords> {
@@ -176,6 +179,14 @@ pub(super) mod cluster {
 
         fn run_for(&self, duration: Duration) {
             self.0.cluster.run_for(duration);
+        }
+
+        fn isolate(&self, node: NodeId) {
+            self.0.cluster.isolate(node);
+        }
+
+        fn heal(&self) {
+            self.0.cluster.heal();
         }
     }
 }

@@ -3,7 +3,7 @@
 //! Such an `application` uses public calls with default settings, never waits for a node to be ready, and does not
 //! retry. Its `deployment` starts and stops it at any time, but a node is never down for longer than a call waits. So
 //! every call must succeed, and have the result that the `model` expects. The `workers` of a second kind
-//! of application have handlers that are slow, concurrent and fallible.
+//! of application have handlers that are slow and fallible. A third kind runs its handlers concurrently, in a `pool`.
 //!
 //! `TEST_SEED=17 TEST_SEED_COUNT=1` repeats one seed, and prints its steps. `SIM_KEEP_GOING=1` continues after a
 //! failure.
@@ -11,12 +11,14 @@
 mod application;
 mod deployment;
 mod model;
+mod pool;
 mod workers;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use self::application::Application;
 use self::deployment::Standalone;
+use self::pool::{PoolService, Size};
 use self::workers::Service;
 use crate::support::counts::{self, Count};
 
@@ -54,4 +56,23 @@ fn workers_of_a_standalone_log_process_every_job() {
 #[test]
 fn workers_on_three_nodes_process_every_job() {
     check_seeds(counts::NAIVE_CLUSTER_SEEDS, |seed| Service::<deployment::cluster::ThreeNodes>::new(seed).run());
+}
+
+#[test]
+fn pool_of_a_standalone_log_keeps_each_keys_order() {
+    check_seeds(counts::POOL_SEEDS, |seed| PoolService::<Standalone>::new(seed, Size::SMALL).run());
+}
+
+#[cfg(feature = "slow-tests")]
+#[test]
+fn pool_of_a_standalone_log_works_off_large_backlogs() {
+    check_seeds(counts::BACKLOG_SEEDS, |seed| PoolService::<Standalone>::new(seed, Size::LARGE).run());
+}
+
+#[cfg(all(feature = "raft", feature = "slow-tests"))]
+#[test]
+fn pool_on_three_nodes_works_off_large_backlogs() {
+    check_seeds(counts::NAIVE_CLUSTER_SEEDS, |seed| {
+        PoolService::<deployment::cluster::ThreeNodes>::new(seed, Size::MEDIUM).run();
+    });
 }

@@ -1,5 +1,5 @@
-//! A generated service whose workers share a group. Their handlers are slow or concurrent, fail and are cancelled,
-//! while workers come and go.
+//! A generated service whose workers share a group. Their handlers are slow and fail, while workers come and
+//! go.
 //!
 //! The model only says that each job is *processed* at least once, unless an error has reported that retention deleted
 //! it, and that the group reaches the end once the handlers stop failing.
@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use taffrail::clock::Clock as _;
-use taffrail::consumer::PendingRecord;
 use taffrail::{Consumer, Error, Log, NodeId, Record, Retention, TopicConfig, TransactionalProducer};
 
 use super::deployment::Deployment;
@@ -20,7 +19,6 @@ const SECOND: Duration = Duration::from_secs(1);
 const JOBS: &str = "jobs";
 const RESULTS: &str = "results";
 const GROUP: &str = "workers";
-const CONCURRENT_HANDLERS: usize = 16;
 /// The number of turns without progress after which the group counts as stuck. They outlast a killed worker's session.
 const MAX_IDLE_TURNS: usize = 100;
 
@@ -32,7 +30,6 @@ type Job = (u32, u64);
 enum Style {
     CommitAfterEachPoll,
     AutoCommit,
-    Concurrent,
     Transactional,
 }
 
@@ -64,8 +61,6 @@ struct Worker {
     node: NodeId,
     consumer: Consumer,
     producer: Option<TransactionalProducer>,
-    /// The records of the handlers that are running, and of those that wait for their turn.
-    unfinished: Vec<PendingRecord>,
 }
 
 /// What has happened to the jobs.
@@ -109,7 +104,7 @@ pub(super) struct Service<D> {
 impl<D: Deployment> Service<D> {
     pub(super) fn new(seed: u64) -> Self {
         let mut random = fastrand::Rng::with_seed(!seed);
-        let styles = [Style::CommitAfterEachPoll, Style::AutoCommit, Style::Concurrent, Style::Transactional];
+        let styles = [Style::CommitAfterEachPoll, Style::AutoCommit, Style::Transactional];
         Self {
             deployment: D::new(seed),
             workers: Vec::new(),
@@ -217,7 +212,7 @@ impl<D: Deployment> Service<D> {
         if self.style == Style::Transactional {
             producer = Some(log.transactional_producer(format!("worker-{}", self.started_workers)).open().unwrap());
         }
-        self.workers.push(Worker { node, consumer: builder.open().unwrap(), producer, unfinished: Vec::new() });
+        self.workers.push(Worker { node, consumer: builder.open().unwrap(), producer });
     }
 
     /// Runs one turn of a worker's loop.
@@ -225,7 +220,6 @@ impl<D: Deployment> Service<D> {
         let Some(mut worker) = self.take_random_worker() else { return };
         let result = match self.style {
             Style::CommitAfterEachPoll | Style::AutoCommit => self.run_sequentially(&mut worker),
-            Style::Concurrent => self.run_concurrently(&mut worker),
             Style::Transactional => self.run_in_transaction(&mut worker),
         };
         if counts::repeats_one_seed() {
@@ -247,7 +241,6 @@ impl<D: Deployment> Service<D> {
                 self.ledger.required_from.insert(partition.partition, log_start_offset.0);
                 consumer.seek(partition, *log_start_offset)
             }
-            Error::UnfinishedRecord { partition, offset, .. } => consumer.seek(partition, *offset),
             _ => Err(error.clone()),
         };
         if let Err(error) = result {
@@ -267,28 +260,6 @@ impl<D: Deployment> Service<D> {
         if self.style == Style::CommitAfterEachPoll {
             worker.consumer.commit()?;
         }
-        Ok(())
-    }
-
-    fn run_concurrently(&mut self, worker: &mut Worker) -> Result<(), Failure> {
-        let mut polled = Vec::new();
-        let mut poll = |timeout| worker.consumer.poll_pending(timeout).map(|records| polled.extend(records));
-        poll(Duration::ZERO)?;
-        self.deployment.run_for(SECOND);
-        poll(Duration::ZERO)?;
-        for record in polled {
-            self.ledger.receive((record.partition(), record.offset().0));
-            worker.unfinished.push(record);
-        }
-        for _ in 0..self.random.usize(..=worker.unfinished.len()) {
-            let running = worker.unfinished.len().min(CONCURRENT_HANDLERS);
-            let record = worker.unfinished.remove(self.random.usize(..running));
-            if !self.does_handler_fail() {
-                self.ledger.processed.insert((record.partition(), record.offset().0));
-                record.done();
-            }
-        }
-        worker.consumer.commit()?;
         Ok(())
     }
 
@@ -370,9 +341,7 @@ impl<D: Deployment> Service<D> {
     }
 }
 
-/// Cancels the worker's handlers, and closes its consumer.
 fn close(worker: Worker) {
-    drop(worker.unfinished);
     if let Err(error) = worker.consumer.close() {
         assert!(is_removal(&error), "failed to close a consumer: {error}");
     }
