@@ -1,54 +1,70 @@
-//! Sixteen handlers process records concurrently, and a graceful shutdown loses none of them.
+//! Concurrent handlers store a backlog of real flights in an unreliable database, and keep each aircraft's order.
 //!
 //! ```text
 //! cargo run --release --example concurrent_handlers
 //! ```
 //!
-//! Handlers finish in any order. Each one marks its record as done, and the consumer commits each partition up to its
-//! first unfinished record. The service is stopped halfway, and a second run finishes the work.
+//! The service is `serve` and `handle`. It starts a task for each flight, and leaves the rest to the consumer:
+//!
+//! - An aircraft's next flight arrives only when its previous one is done.
+//! - A flight that is dropped arrives again after a backoff.
+//! - The number of unfinished flights is limited, and so is the number of tasks.
+//!
+//! A second instance starts after a third of the flights, and the first one stops after two thirds. The database checks
+//! that no flight is stored twice or out of order.
 
-use std::collections::BTreeSet;
+use std::collections::{HashMap, HashSet};
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
-use taffrail::consumer::PendingRecord;
-use taffrail::{Log, Record, TopicConfig};
-use tokio::sync::mpsc::{self, UnboundedSender};
-use tokio::task::JoinSet;
+use taffrail::consumer::{ConsumerRecord, PendingRecord};
+use taffrail::{AsyncProducer, Log, Offset, Record, TopicConfig};
+use tokio::sync::{Mutex, Semaphore};
+use tokio::time::{sleep, timeout};
 
 type AppResult<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-const HANDLERS: usize = 16;
-const ORDERS: usize = 400;
+const FLIGHTS_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/data/flights.jsonl");
+const GROUP: &str = "tracker";
+const MAX_ATTEMPTS: u32 = 3;
+const CONNECTIONS: usize = 16;
 
-/// Processes orders until `shutdown` completes.
-async fn serve(log: &Log, invoices: UnboundedSender<String>, shutdown: impl Future<Output = ()>) -> AppResult<()> {
-    let mut consumer =
-        log.consumer("billing").subscribe(["orders"]).auto_commit(Duration::from_secs(1)).open_async().await?;
-    let mut handlers = JoinSet::new();
+/// Runs one instance of the service until `shutdown` completes.
+async fn serve(log: &Log, database: &Arc<Database>, shutdown: impl Future<Output = ()>) -> AppResult<()> {
+    let builder = log.consumer(GROUP).subscribe(["flights"]).auto_commit(Duration::from_secs(1));
+    let mut consumer = builder.open_async().await?;
+    let producer = log.producer().open_async().await?;
+    let start_handler = |flight| {
+        tokio::spawn(handle(flight, Arc::clone(database), producer.clone()));
+    };
     tokio::pin!(shutdown);
     loop {
         tokio::select! {
             () = &mut shutdown => break,
-            order = consumer.recv_pending(), if handlers.len() < HANDLERS => {
-                handlers.spawn(handle(order?, invoices.clone()));
-            }
-            Some(result) = handlers.join_next() => result??,
+            flight = consumer.recv_pending() => start_handler(flight?),
         }
     }
-    // Let the running handlers finish. If they were cancelled instead, the next run would receive their orders again.
-    while let Some(result) = handlers.join_next().await {
-        result??;
-    }
-    consumer.close().await?;
+    consumer.close_gracefully(Duration::from_secs(20), start_handler).await?;
+    producer.close().await?;
     Ok(())
 }
 
-async fn handle(order: PendingRecord, invoices: UnboundedSender<String>) -> AppResult<()> {
-    // This stands for a call to another service.
-    tokio::time::sleep(Duration::from_millis(fastrand::u64(1..40))).await;
-    invoices.send(order.value_str().ok_or("an order is not text")?.to_owned())?;
-    order.done();
+/// If this returns without calling `done`, the consumer returns the flight again.
+async fn handle(flight: PendingRecord, database: Arc<Database>, producer: AsyncProducer) {
+    match database.store(&flight).await {
+        Ok(()) => flight.done(),
+        Err(_) if flight.attempt() < MAX_ATTEMPTS => {}
+        Err(_) => match send_dead_letter(&flight, &producer).await {
+            Ok(()) => flight.done(),
+            Err(error) => eprintln!("cannot send a dead letter: {error}"),
+        },
+    }
+}
+
+async fn send_dead_letter(flight: &PendingRecord, producer: &AsyncProducer) -> AppResult<()> {
+    let delivery = producer.send("dead-letters", Record::from(flight)).await?;
+    delivery.await?;
     Ok(())
 }
 
@@ -64,37 +80,111 @@ async fn main() -> ExitCode {
 async fn run() -> AppResult<()> {
     let directory = tempfile::tempdir()?;
     let log = Log::open(directory.path())?;
-    log.create_topic("orders", TopicConfig::new().partitions(4))?;
-    let producer = log.producer().open()?;
-    for number in 0..ORDERS {
-        let order = format!("order-{number}");
-        let _ = producer.send("orders", Record::new(&order).key(&order))?;
-    }
-    producer.close()?;
+    log.create_topic("flights", TopicConfig::new().partitions(8))?;
+    log.create_topic("dead-letters", TopicConfig::new().partitions(1))?;
+    let flights = publish_flights(&log).await?;
+    println!("published a backlog of {flights} flights");
 
-    let mut invoices = Vec::new();
-    for stop_at in [ORDERS / 2, ORDERS] {
-        let (sender, mut receiver) = mpsc::unbounded_channel();
-        let shutdown = async {
-            while invoices.len() < stop_at {
-                invoices.extend(receiver.recv().await);
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(15), serve(&log, sender, shutdown)).await??;
-        while let Some(invoice) = receiver.recv().await {
-            invoices.push(invoice);
-        }
-        println!("stopped after {} orders", invoices.len());
-    }
+    let database = Arc::new(Database::new());
+    let first = async {
+        serve(&log, &database, database.wait_for_flights(flights * 2 / 3)).await?;
+        println!("the first instance has stopped");
+        Ok(())
+    };
+    let second = async {
+        database.wait_for_flights(flights / 3).await;
+        println!("a second instance starts");
+        serve(&log, &database, wait_until_caught_up(&log)).await
+    };
+    timeout(Duration::from_secs(120), async { tokio::try_join!(first, second) }).await??;
+    let dead_letters = usize::try_from(log.end_offset(("dead-letters", 0))?.0)?;
     log.close()?;
 
-    let distinct = invoices.iter().collect::<BTreeSet<_>>().len();
-    if distinct != ORDERS {
-        return Err(format!("only {distinct} of {ORDERS} orders were processed").into());
-    }
-    println!(
-        "{HANDLERS} handlers processed all {ORDERS} orders in two runs, with {} duplicates",
-        invoices.len() - ORDERS
+    let Tables { stored, failed_calls, duplicates, out_of_order, .. } = &*database.tables.lock().await;
+    let stored = stored.len();
+    let result = format!(
+        "stored {stored} of {flights} flights despite {failed_calls} failed calls, with {dead_letters} dead letters, \
+         {duplicates} duplicates and {out_of_order} out of order"
     );
+    if stored + dead_letters != flights || *duplicates > 0 || *out_of_order > 0 {
+        return Err(result.into());
+    }
+    println!("{result}");
     Ok(())
+}
+
+/// Publishes each flight with the aircraft's tail number as its key. Returns the number of flights.
+async fn publish_flights(log: &Log) -> AppResult<usize> {
+    let text = std::fs::read_to_string(FLIGHTS_PATH).map_err(|error| format!("cannot read {FLIGHTS_PATH}: {error}"))?;
+    let producer = log.producer().open_async().await?;
+    for line in text.lines() {
+        let flight: serde_json::Value = serde_json::from_str(line)?;
+        let mut record = Record::new(line);
+        if let Some(tail) = flight["tail"].as_str() {
+            record = record.key(tail);
+        }
+        drop(producer.send("flights", record).await?);
+    }
+    producer.close().await?; // Reports any record that has failed.
+    Ok(text.lines().count())
+}
+
+async fn wait_until_caught_up(log: &Log) {
+    while !log.lag(GROUP).is_ok_and(|lag| lag.partitions.iter().all(|partition| partition.records == 0)) {
+        sleep(Duration::from_millis(50)).await;
+    }
+}
+
+/// Stands for a remote database. One call in 50 times out, and a cancelled flight is always rejected.
+struct Database {
+    connections: Semaphore,
+    tables: Mutex<Tables>,
+}
+
+#[derive(Default)]
+struct Tables {
+    /// The offset of each aircraft's latest flight.
+    aircraft: HashMap<Vec<u8>, Offset>,
+    /// The partition and offset of each stored flight.
+    stored: HashSet<(u32, Offset)>,
+    failed_calls: usize,
+    duplicates: usize,
+    out_of_order: usize,
+}
+
+impl Database {
+    fn new() -> Self {
+        Self { connections: Semaphore::new(CONNECTIONS), tables: Mutex::default() }
+    }
+
+    /// Overwrites the aircraft's row, as a real database would, whether or not the flight is newer.
+    async fn store(&self, flight: &ConsumerRecord) -> AppResult<()> {
+        let _connection = self.connections.acquire().await?;
+        sleep(Duration::from_millis(fastrand::u64(..8))).await;
+
+        let mut tables = self.tables.lock().await;
+        let is_cancelled = flight.value_str().is_some_and(|line| line.contains(r#""dep_delay":null"#));
+        let has_timed_out = fastrand::u32(..50) == 0;
+        if is_cancelled || has_timed_out {
+            tables.failed_calls += 1;
+            return Err("the database has not stored the flight".into());
+        }
+        let is_new = tables.stored.insert((flight.partition(), flight.offset()));
+        if !is_new {
+            tables.duplicates += 1;
+        }
+        if let Some(tail) = flight.key() {
+            let previous = tables.aircraft.insert(tail.to_vec(), flight.offset());
+            if previous > Some(flight.offset()) {
+                tables.out_of_order += 1;
+            }
+        }
+        Ok(())
+    }
+
+    async fn wait_for_flights(&self, count: usize) {
+        while self.tables.lock().await.stored.len() < count {
+            sleep(Duration::from_millis(10)).await;
+        }
+    }
 }

@@ -10,20 +10,20 @@ use super::model::{Job, Limits};
 /// Limits the real time that a run takes.
 #[derive(Clone, Copy)]
 pub(in super::super) struct Size {
-    max_partitions: u32,
-    max_backlog: u32,
+    partitions: u32,
+    backlog: u32,
     /// The longest steps outlast this interval, and idle nodes take real time too.
     max_poll_interval: Duration,
 }
 
 impl Size {
     pub(in super::super) const SMALL: Self =
-        Self { max_partitions: 12, max_backlog: 200, max_poll_interval: Duration::from_secs(60) };
+        Self { partitions: 12, backlog: 200, max_poll_interval: Duration::from_secs(60) };
     #[cfg(all(feature = "raft", feature = "slow-tests"))]
-    pub(in super::super) const MEDIUM: Self = Self { max_partitions: 200, max_backlog: 4000, ..Self::SMALL };
+    pub(in super::super) const MEDIUM: Self = Self { partitions: 200, backlog: 4000, ..Self::SMALL };
     #[cfg(feature = "slow-tests")]
     pub(in super::super) const LARGE: Self =
-        Self { max_partitions: 200, max_backlog: 24_000, max_poll_interval: Duration::from_secs(300) };
+        Self { partitions: 200, backlog: 24_000, max_poll_interval: Duration::from_secs(300) };
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -82,7 +82,7 @@ pub(super) fn choose<T: Copy>(random: &mut Rng, values: &[T]) -> T {
 
 impl Plan {
     pub(super) fn generate(random: &mut Rng, size: Size) -> Self {
-        let Size { max_partitions, max_backlog, max_poll_interval } = size;
+        let Size { partitions: max_partitions, backlog: max_backlog, max_poll_interval } = size;
         let partitions = choose(random, &[1, 2, 3, 12, 12, 50, 200]).min(max_partitions);
         let keys = choose(
             random,
