@@ -7,6 +7,7 @@ mod delays;
 mod deployment;
 mod failover;
 mod growth;
+mod handlers;
 #[allow(dead_code, unreachable_pub, clippy::unwrap_used, reason = "shared with the tests")]
 #[path = "../../tests/support/hooked_storage.rs"]
 mod hooked_storage;
@@ -30,6 +31,8 @@ enum Command {
     Scenario(scenario::Arguments),
     /// The fixed cost of a batch
     Rounds(workload::Layouts),
+    /// Sixteen concurrent handlers on a backlog
+    Handlers(handlers::Arguments),
     /// Blocking calls when syncs and round trips take milliseconds
     Delays(delays::Arguments),
     /// The pause when one of three processes fails
@@ -52,6 +55,7 @@ fn main() -> anyhow::Result<()> {
         Command::Sustained(arguments) => sustained::run(&arguments),
         Command::Scenario(arguments) => scenario::run(&arguments),
         Command::Rounds(layouts) => rounds::run(&layouts),
+        Command::Handlers(arguments) => handlers::run(&arguments),
         Command::Delays(arguments) => delays::run(&arguments),
         Command::Failover(arguments) => failover::run(&arguments),
         Command::Connections(arguments) => connections::run(&arguments),
