@@ -49,7 +49,7 @@ use super::super::mmap::{AppendMap, FileMap, loan_into_bytes};
 use super::super::platform::{
     self, Directory, FileExt as _, FileId, FileInfo, Location, file_info, id_and_len_at, removed_error,
 };
-use super::pool::{CloseResult, DescriptorPool, PooledFile};
+use super::pool::{CloseResult, DescriptorPool, PooledFile, Registration};
 use super::range_locks::RangeLocks;
 use super::resolver::Resolver;
 use super::system;
@@ -125,6 +125,8 @@ pub(super) struct FileHandle {
     needs_directory_sync: AtomicBool,
     location: Mutex<FileLocation>,
     file: RwLock<Option<Arc<fs::File>>>,
+    /// The open file's place in the pool. Changed only under the write lock of `file`.
+    registration: Mutex<Option<Arc<Registration>>>,
     mmap_slot: MmapSlot<FileMap>,
     writer: Mutex<Writer>,
 }
@@ -281,7 +283,13 @@ impl FileHandle {
         let maps_reads = methods.maps_reads && is_writable && capacity.max(length) >= MIN_MAPPED_BYTES;
         let extent = sync::Arc::new(Extent::new(length, length));
         let file = Arc::new(file);
-        let range_locks = RangeLocks::new();
+        let writer = Writer {
+            file: Some(Arc::clone(&file)),
+            extent: sync::Arc::clone(&extent),
+            range_locks: RangeLocks::new(),
+            append_map: None,
+            is_unshared: false,
+        };
         let handle = Arc::new_cyclic(|weak_self| Self {
             weak_self: Weak::clone(weak_self),
             pool: Arc::clone(pool),
@@ -299,16 +307,31 @@ impl FileHandle {
             deferred_sync_error: Mutex::new(None),
             needs_directory_sync: AtomicBool::new(false),
             location: Mutex::new(FileLocation { path: resolver.absolute(path), identity: identity(&metadata) }),
-            file: RwLock::new(Some(Arc::clone(&file))),
-            mmap_slot: MmapSlot::new(sync::Arc::clone(&extent)),
-            writer: Mutex::new(Writer { file: Some(file), extent, range_locks, append_map: None, is_unshared: false }),
+            file: RwLock::new(None),
+            registration: Mutex::new(None),
+            mmap_slot: MmapSlot::new(extent),
+            writer: Mutex::new(writer),
         });
-        pool.register(handle.as_pooled_file());
+        handle.set_descriptor(file);
         handle
     }
 
-    fn as_pooled_file(&self) -> Weak<dyn PooledFile> {
-        Weak::<Self>::clone(&self.weak_self)
+    /// Makes `descriptor` the current one, and registers the file with the pool if it was closed. Returns the previous
+    /// descriptor.
+    fn set_descriptor(&self, descriptor: Arc<fs::File>) -> Option<Arc<fs::File>> {
+        let mut file = self.file.write();
+        if file.is_none() {
+            let pooled_file = Weak::<Self>::clone(&self.weak_self);
+            *self.registration.lock() = Some(self.pool.register(pooled_file));
+        }
+        file.replace(descriptor)
+    }
+
+    /// Removes the current descriptor, and ends the registration with the pool.
+    fn take_descriptor(&self) -> Option<Arc<fs::File>> {
+        let mut file = self.file.write();
+        *self.registration.lock() = None;
+        file.take()
     }
 
     /// Marks the file as recently used, so that the pool closes other files first.
@@ -354,8 +377,7 @@ impl FileHandle {
         }
         let file = Arc::new(file);
         self.is_writable.store(is_writable, Ordering::Release);
-        *self.file.write() = Some(Arc::clone(&file));
-        self.pool.register(self.as_pooled_file());
+        self.set_descriptor(Arc::clone(&file));
         Ok(file)
     }
 
@@ -659,10 +681,7 @@ impl FileHandle {
         let extent = sync::Arc::new(Extent::new(len, stable_end));
         location.identity = identity(&metadata);
         self.is_writable.store(true, Ordering::Release);
-        let previous = self.file.write().replace(Arc::clone(&copy));
-        if previous.is_none() {
-            self.pool.register(self.as_pooled_file());
-        }
+        let previous = self.set_descriptor(Arc::clone(&copy));
         self.mmap_slot.replace(sync::Arc::clone(&extent));
         *writer = Writer { file: Some(copy), extent, range_locks, append_map: None, is_unshared: true };
         drop(previous);
@@ -688,7 +707,7 @@ impl FileHandle {
         }
         if !platform::CAN_REPLACE_OPEN_FILES {
             writer.file = None;
-            *self.file.write() = None;
+            self.take_descriptor();
             self.pool.record_close();
         }
         temporary.rename(target)?;
@@ -950,7 +969,7 @@ impl PooledFile for FileHandle {
         self.mmap_slot.replace(sync::Arc::clone(&extent));
         let range_locks = RangeLocks::new();
         *writer = Writer { file: None, extent, range_locks, append_map: None, is_unshared: writer.is_unshared };
-        let file = self.file.write().take();
+        let file = self.take_descriptor();
         if file.is_some() { CloseResult::Closed } else { CloseResult::AlreadyClosed }
     }
 
@@ -1066,6 +1085,21 @@ mod tests {
         file.truncate(3).unwrap();
         assert!(file.is_dirty(), "truncation should make the file dirty");
         assert!(file.sync_for_eviction() && !file.is_dirty());
+    }
+
+    #[test]
+    fn released_files_do_not_accumulate_in_the_pool() {
+        let directory = tempfile::tempdir().unwrap();
+        let storage = FileStorage::new().max_open_files(10);
+        let files = ["a", "b"].map(|name| storage.create(&directory.path().join(name), 0).unwrap());
+        for _ in 0..200 {
+            for file in &files {
+                file.release();
+                file.read(0..1).unwrap();
+            }
+        }
+        assert_eq!(storage.open_file_count(), 2);
+        assert!(storage.pool.queue_len() < 100);
     }
 
     #[test]

@@ -8,8 +8,8 @@
 //! clean file can be closed, the least recently used dirty file is synced first.
 //!
 //! Every open file is either in the queue, or held by a thread that is trying to close it. If a file is closed by the
-//! code that uses it rather than by the pool, its entry stays in the queue until an eviction reaches it. A reopened
-//! file can therefore have several entries.
+//! code that uses it rather than by the pool, its entry becomes stale. Stale entries are removed in bulk, so the length
+//! of the queue is proportional to the number of open files.
 //!
 //! The pool's lock is never held while a file is opened, synced or closed. Concurrent opens can exceed the limit by one
 //! file per thread.
@@ -43,10 +43,25 @@ pub(super) trait PooledFile: Send + Sync {
     fn sync_for_eviction(&self) -> bool;
 }
 
-struct QueueEntry {
+/// Keeps a file in the queue. The file drops its registration when it closes, and gets a new one when it reopens.
+pub(super) struct Registration {
     file: Weak<dyn PooledFile>,
+}
+
+struct QueueEntry {
+    registration: Weak<Registration>,
     /// The tick at which the file was enqueued. It is raised when the entry moves to the back of the queue.
     enqueued_at: u64,
+}
+
+impl QueueEntry {
+    fn is_stale(&self) -> bool {
+        self.registration.strong_count() == 0
+    }
+
+    fn file(&self) -> Option<Arc<dyn PooledFile>> {
+        self.registration.upgrade()?.file.upgrade()
+    }
 }
 
 /// Tracks open files and evicts them to stay within a limit.
@@ -133,21 +148,24 @@ impl DescriptorPool {
         self.tick.load(Ordering::Relaxed)
     }
 
-    /// Adds a newly opened file to the queue.
-    pub(super) fn register(&self, file: Weak<dyn PooledFile>) {
+    /// Adds a newly opened file to the queue, for as long as the result is kept.
+    #[must_use]
+    pub(super) fn register(&self, file: Weak<dyn PooledFile>) -> Arc<Registration> {
+        let registration = Arc::new(Registration { file });
         let open = self.open_count.fetch_add(1, Ordering::Relaxed) + 1;
         let enqueued_at = self.tick.fetch_add(1, Ordering::Relaxed) + 1;
         let mut queue = self.queue.lock();
-        // An entry keeps the memory of its dropped handle. Most such handles were for one brief read or write.
-        queue.pop_back_if(|entry| entry.file.strong_count() == 0);
-        // Remove the other entries of dropped handles once they clearly outnumber the open files.
+        // Most stale entries are from one brief read or write.
+        queue.pop_back_if(|entry| entry.is_stale());
+        // Remove the other stale entries once they clearly outnumber the open files.
         if queue.len() > 2 * open + 64 {
-            queue.retain(|entry| entry.file.strong_count() > 0);
+            queue.retain(|entry| !entry.is_stale());
         }
-        queue.push_back(QueueEntry { file, enqueued_at });
+        queue.push_back(QueueEntry { registration: Arc::downgrade(&registration), enqueued_at });
+        registration
     }
 
-    /// Accounts for a closed descriptor. The queue entry of a dropped handle is removed lazily.
+    /// Accounts for a closed descriptor. Its queue entry is removed lazily.
     pub(super) fn record_close(&self) {
         self.open_count.fetch_sub(1, Ordering::Relaxed);
     }
@@ -160,6 +178,11 @@ impl DescriptorPool {
                 break;
             }
         }
+    }
+
+    #[cfg(all(test, not(loom)))]
+    pub(super) fn queue_len(&self) -> usize {
+        self.queue.lock().len()
     }
 
     fn is_full(&self) -> bool {
@@ -181,7 +204,7 @@ impl DescriptorPool {
         let max_attempts = 2 * self.queue.lock().len();
         for _ in 0..max_attempts {
             let Some(mut entry) = self.queue.lock().pop_front() else { return false };
-            let Some(file) = entry.file.upgrade() else { continue };
+            let Some(file) = entry.file() else { continue };
             let last_used = file.last_used();
             let was_used_since_enqueued = last_used > entry.enqueued_at;
             let result = if was_used_since_enqueued { CloseResult::Busy } else { file.try_close() };
@@ -205,7 +228,7 @@ impl DescriptorPool {
         let max_attempts = self.queue.lock().len();
         for _ in 0..max_attempts {
             let Some(mut entry) = self.take_oldest() else { return false };
-            let Some(file) = entry.file.upgrade() else { continue };
+            let Some(file) = entry.file() else { continue };
             let is_synced = file.sync_for_eviction();
             let result = if is_synced { file.try_close() } else { CloseResult::Dirty };
             match result {
@@ -245,6 +268,7 @@ mod tests {
         open: AtomicBool,
         dirty: AtomicBool,
         syncs_fail: bool,
+        registration: Mutex<Option<Arc<Registration>>>,
     }
 
     impl PooledFile for FakeFile {
@@ -273,9 +297,10 @@ mod tests {
             open: AtomicBool::new(true),
             dirty: AtomicBool::new(dirty),
             syncs_fail,
+            registration: Mutex::new(None),
         });
         let file: Arc<dyn PooledFile> = Arc::<FakeFile>::clone(&fake);
-        pool.register(Arc::downgrade(&file));
+        *fake.registration.lock() = Some(pool.register(Arc::downgrade(&file)));
         fake
     }
 
@@ -321,7 +346,7 @@ mod tests {
             drop(file);
             pool.record_close();
         }
-        assert!(pool.queue.lock().len() < 100);
+        assert!(pool.queue_len() < 100);
         assert_eq!(pool.open_count.load(Ordering::Relaxed), 0);
     }
 }
