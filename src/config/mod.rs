@@ -380,6 +380,8 @@ impl PartitionConfig {
     }
 
     /// Sets how long a partition must go without appends before its in-memory indexes are released. Default: 10 s.
+    ///
+    /// A sealed segment is closed, and its indexes are unloaded, after one to two such periods without a read.
     pub const fn index_idle_timeout(mut self, timeout: Duration) -> Self {
         self.index_idle_timeout = timeout;
         self

@@ -464,6 +464,8 @@ partition_setters! {
     /// Sets how often maintenance checkpoints the recovery point and the high watermark. Default: 5 s.
     checkpoint_interval: Duration;
     /// Sets how long a partition must go without appends before its in-memory indexes are released. Default: 10 s.
+    ///
+    /// A sealed segment is closed, and its indexes are unloaded, after one to two such periods without a read.
     index_idle_timeout: Duration;
     /// Sets how long the state of an inactive producer is kept (Kafka's broker-wide `producer.id.expiration.ms`). Must
     /// be at least 1 ms. Default: 24 hours.

@@ -73,7 +73,8 @@ impl Partition {
     /// 1. Syncs records that have been unsynced for `flush_interval`.
     /// 2. Syncs sealed segments and writes checkpoints, every `checkpoint_interval`.
     /// 3. Expires producers that have been inactive for `producer_id_expiration`.
-    /// 4. Unloads the active segment's indexes after `index_idle_timeout` without an append.
+    /// 4. Unloads the active segment's indexes after `index_idle_timeout` without an append, and closes the sealed
+    ///    segments that have not been read for that long.
     /// 5. Deletes segments according to the retention settings, unless the partition is a follower in a cluster.
     /// 6. Runs about 8 MiB of compaction I/O, if the partition needs it and is not part of a `Log`.
     ///
@@ -317,12 +318,17 @@ impl PartitionMaintenance<'_> {
         // After a jump of the wall clock, the time is uncertain. Use its lower bound, so that nothing expires early.
         report.producers_expired = writer.expire_producers(ClockReading { wall: wall.earliest, ..now });
         report.index_unloaded = writer.unload_index_if_idle(now.monotonic);
+        let deletes_by_age = !writer.is_follower() && RetentionPolicy::from(writer.config()).max_age.is_some();
+        let idle_timeout = writer.config().index_idle_timeout;
+        let is_idle_check_due = writer.log.begin_idle_check(now.monotonic, idle_timeout);
+        drop(writer);
+        if is_idle_check_due {
+            self.release_idle_segments()?;
+        }
         if inner.dir.corruption.rejects_clients() {
             // Delete nothing until the corruption has been repaired or acknowledged.
             return Ok(report);
         }
-        let deletes_by_age = !writer.is_follower() && RetentionPolicy::from(writer.config()).max_age.is_some();
-        drop(writer);
 
         report.deleted_segments = inner.retention.apply_retention(wall.earliest, progress, age_limit)?;
         if deletes_by_age {
@@ -332,6 +338,21 @@ impl PartitionMaintenance<'_> {
         }
         report.compaction = inner.cleaner.compact_unmanaged(now);
         Ok(report)
+    }
+
+    /// Releases the descriptors, maps and indexes of the synced sealed segments that were not used since the last call.
+    /// Does not block appends.
+    fn release_idle_segments(&self) -> Result<()> {
+        let inner = self.inner;
+        // This lock prevents a truncation, which would make a sealed segment active again.
+        let _removal = inner.lock_removals()?;
+        let first_unsynced = inner.lock_writer()?.log.first_unsynced_base();
+        let view = inner.published.view();
+        let synced_count = view.segments.count_starting_before(first_unsynced);
+        for segment in view.segments.range(0..synced_count) {
+            segment.release_if_idle();
+        }
+        Ok(())
     }
 
     /// Records whether retention by age is stalled, because the oldest records have a timestamp far in the future.

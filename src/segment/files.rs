@@ -1,7 +1,7 @@
 //! Names, handles and lifecycle of the four files of a segment.
 //!
-//! The `.log` is opened immediately and the indexes on first use. The files of a deleted segment are renamed
-//! immediately, and removed when the last reference to the segment is dropped.
+//! The `.log` is opened immediately and the indexes on first use. The files of an idle segment are closed again. Those
+//! of a deleted segment are renamed immediately, and removed when the last reference to the segment is dropped.
 //!
 //! ```text
 //!   Live ──► Deleted               <name> ──► <name>.<serial>.deleted
@@ -14,13 +14,14 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use super::config::SegmentConfig;
 use super::file_name::SegmentFileName;
+use super::usage::Usage;
 use crate::error::{Error, Result};
 use crate::record::header::HEADER_BYTES;
-use crate::storage::directory::ignore_not_found;
+use crate::storage::directory::{if_exists, ignore_not_found};
 use crate::storage::{Storage, StorageFile};
 use crate::types::Offset;
 use crate::util::sync::Mutex;
@@ -76,6 +77,9 @@ pub(crate) enum Deletion {
     Unrecorded,
 }
 
+/// The handle of an index file, once it is opened. The lock is never held during I/O.
+type IndexSlot = Mutex<Option<Arc<dyn StorageFile>>>;
+
 /// The files of a segment, shared by its writer and readers.
 #[derive(Debug)]
 pub(crate) struct SegmentFiles {
@@ -83,9 +87,10 @@ pub(crate) struct SegmentFiles {
     directory: PathBuf,
     base_offset: Offset,
     log: Arc<dyn StorageFile>,
-    offset_index: OnceLock<Arc<dyn StorageFile>>,
-    time_index: OnceLock<Arc<dyn StorageFile>>,
-    txn_index: OnceLock<Arc<dyn StorageFile>>,
+    offset_index: IndexSlot,
+    time_index: IndexSlot,
+    txn_index: IndexSlot,
+    pub(super) usage: Usage,
     max_index_bytes: u64,
     /// A counter that is incremented whenever the transaction index needs another sync.
     txn_index_version: AtomicU64,
@@ -189,9 +194,10 @@ impl SegmentFiles {
             directory: directory.to_owned(),
             base_offset,
             log,
-            offset_index: OnceLock::new(),
-            time_index: OnceLock::new(),
-            txn_index: OnceLock::new(),
+            offset_index: Mutex::new(None),
+            time_index: Mutex::new(None),
+            txn_index: Mutex::new(None),
+            usage: Usage::new(),
             max_index_bytes: config.segment_index_bytes.into(),
             txn_index_version: AtomicU64::new(0),
             synced_txn_index_version: AtomicU64::new(0),
@@ -202,6 +208,7 @@ impl SegmentFiles {
     }
 
     pub(super) fn log(&self) -> &Arc<dyn StorageFile> {
+        self.usage.record_use();
         &self.log
     }
 
@@ -241,28 +248,28 @@ impl SegmentFiles {
     }
 
     /// Returns an index file, opening it on first use, or `None` if it does not exist.
-    pub(super) fn open_index(&self, kind: FileKind) -> io::Result<Option<&Arc<dyn StorageFile>>> {
-        let Some(slot) = self.index_slot(kind) else { return Ok(Some(&self.log)) };
-        if slot.get().is_none() {
-            let state = self.state.lock();
-            let path = self.path_in_state(kind, *state);
-            let opened = match *state {
-                FileState::ReadOnly => self.storage.open_read_only(&path),
-                _ => self.storage.open(&path, self.max_index_bytes),
-            };
-            match opened {
-                Ok(file) => {
-                    // Another thread may have opened the file first. Its handle is then the one to keep.
-                    let _ = slot.set(file);
-                }
-                Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
-                Err(e) => return Err(e),
-            }
+    pub(super) fn open_index(&self, kind: FileKind) -> io::Result<Option<Arc<dyn StorageFile>>> {
+        self.usage.record_use();
+        let Some(slot) = self.index_slot(kind) else { return Ok(Some(Arc::clone(&self.log))) };
+        if let Some(file) = &*slot.lock() {
+            return Ok(Some(Arc::clone(file)));
         }
-        Ok(slot.get())
+        let state = self.state.lock();
+        // Another thread may have opened the file meanwhile.
+        if let Some(file) = &*slot.lock() {
+            return Ok(Some(Arc::clone(file)));
+        }
+        let path = self.path_in_state(kind, *state);
+        let opened = match *state {
+            FileState::ReadOnly => self.storage.open_read_only(&path),
+            _ => self.storage.open(&path, self.max_index_bytes),
+        };
+        let file = if_exists(opened)?;
+        slot.lock().clone_from(&file);
+        Ok(file)
     }
 
-    pub(super) fn open_or_create_index(&self, kind: FileKind) -> io::Result<&Arc<dyn StorageFile>> {
+    pub(super) fn open_or_create_index(&self, kind: FileKind) -> io::Result<Arc<dyn StorageFile>> {
         if let Some(file) = self.open_index(kind)? {
             return Ok(file);
         }
@@ -271,19 +278,29 @@ impl SegmentFiles {
             self.is_txn_index_new.store(true, Ordering::Release);
         }
         let created = self.storage.create(&self.path_in_state(kind, *state), self.max_index_bytes)?;
-        match self.index_slot(kind) {
-            Some(slot) => Ok(slot.get_or_init(|| created)),
-            None => Ok(&self.log),
+        if let Some(slot) = self.index_slot(kind) {
+            *slot.lock() = Some(Arc::clone(&created));
         }
+        Ok(created)
     }
 
     /// Closes the files until they are next used.
     pub(super) fn release(&self) {
         self.log.release();
         for slot in [&self.offset_index, &self.time_index, &self.txn_index] {
-            if let Some(index) = slot.get() {
+            let handle = slot.lock().clone();
+            if let Some(index) = handle {
                 index.release();
             }
+        }
+    }
+
+    /// Drops the handles of the offset index and the time index. A handle that is in use stays, because it must follow
+    /// a rename of its file.
+    pub(super) fn drop_index_handles(&self) {
+        for slot in [&self.offset_index, &self.time_index] {
+            let unused = slot.lock().take_if(|handle| Arc::strong_count(handle) == 1);
+            drop(unused);
         }
     }
 
@@ -337,7 +354,7 @@ impl SegmentFiles {
         }
         let sync_error = |error| self.io_error(Error::SYNC, FileKind::TxnIndex, error);
         if let Some(file) = self.open_index(FileKind::TxnIndex).map_err(sync_error)? {
-            self.sync_file(FileKind::TxnIndex, &**file)?;
+            self.sync_file(FileKind::TxnIndex, &*file)?;
             // Make a new file's directory entry durable too. Recovery does not rescan batches that are below both the
             // recovery point and a producer snapshot, so it would not notice that a crash lost the file.
             if self.is_txn_index_new.load(Ordering::Acquire) {
@@ -349,7 +366,7 @@ impl SegmentFiles {
         Ok(())
     }
 
-    fn index_slot(&self, kind: FileKind) -> Option<&OnceLock<Arc<dyn StorageFile>>> {
+    fn index_slot(&self, kind: FileKind) -> Option<&IndexSlot> {
         match kind {
             FileKind::Log => None,
             FileKind::OffsetIndex => Some(&self.offset_index),
@@ -467,7 +484,8 @@ impl SegmentFiles {
 
     fn rename(&self, kind: FileKind, from: &Path, to: &Path) -> io::Result<()> {
         let Some(slot) = self.index_slot(kind) else { return self.log.rename(to) };
-        match slot.get() {
+        let handle = slot.lock().clone();
+        match handle {
             Some(file) => file.rename(to),
             // This segment has not opened the index, but a reader from before the partition was reopened may still have
             // it open. `Storage::rename` is only for closed files, so open a handle and rename through that.

@@ -52,6 +52,7 @@ mod segment;
 #[cfg(all(test, not(loom)))]
 mod tests;
 mod timestamp_search;
+mod usage;
 mod validator;
 
 pub(crate) use bounds::Decoding;

@@ -21,6 +21,7 @@ use super::offset_search::{BatchLocation, OffsetSearch};
 use super::read_batches::read_batches_strict;
 use super::recovery::SegmentCorruption;
 use super::timestamp_search::TimestampSearch;
+use super::usage::Activity;
 use super::validator::{BatchValidator, ExpectedOffset};
 use crate::error::{Corruption, Error, OtherError, Result};
 use crate::record::batches::Batches;
@@ -331,6 +332,20 @@ impl SegmentReader {
     /// Closes the files until they are next used.
     pub(crate) fn release_files(&self) {
         self.log.files.release();
+    }
+
+    /// Closes the files and unloads the sparse indexes, if the segment was not used since the previous call. The
+    /// segment must be sealed and synced, because a closed file may never report a failed writeback.
+    ///
+    /// The transaction index stays loaded. Only recovery compares its file with a checksum.
+    pub(crate) fn release_if_idle(&self) {
+        let files = &self.log.files;
+        let activity = files.usage.check();
+        if activity == Activity::NewlyIdle {
+            self.indexes.unload(&self.log);
+            files.drop_index_handles();
+            files.release();
+        }
     }
 
     pub(crate) fn set_max_decompressed_bytes(&self, bytes: usize) {

@@ -44,6 +44,8 @@ mod mapped_writes;
 #[cfg(all(feature = "slow-tests", target_os = "linux"))]
 mod mounts;
 #[cfg(all(feature = "slow-tests", target_os = "linux"))]
+mod old_process;
+#[cfg(all(feature = "slow-tests", target_os = "linux"))]
 mod resource_limits;
 #[cfg(feature = "slow-tests")]
 mod shortage;

@@ -56,6 +56,8 @@ pub(crate) struct LocalLog {
     /// The time at which maintenance first saw `last_seen_end`.
     idle_since: MonotonicTime,
     index_unloaded: bool,
+    /// The time at which maintenance last looked for idle sealed segments.
+    last_idle_check: MonotonicTime,
     dir: Arc<PartitionDir>,
     clock: Arc<dyn Clock>,
     published: Arc<PublishedState>,
@@ -100,6 +102,7 @@ impl LocalLog {
             last_seen_end: handles.published.log_end(),
             idle_since: now,
             index_unloaded: false,
+            last_idle_check: now,
             dir: Arc::clone(&handles.dir),
             clock: Arc::clone(&handles.clock),
             published: Arc::clone(&handles.published),
@@ -259,6 +262,21 @@ impl LocalLog {
         self.files.active.release_index_memory();
         self.index_unloaded = true;
         true
+    }
+
+    /// Returns whether it is time to look for idle sealed segments again, and if so starts the next `interval`.
+    pub(crate) fn begin_idle_check(&mut self, now: MonotonicTime, interval: Duration) -> bool {
+        if now.since(self.last_idle_check) < interval {
+            return false;
+        }
+        self.last_idle_check = now;
+        true
+    }
+
+    /// Returns the base offset of the first segment that may have unsynced bytes.
+    pub(crate) fn first_unsynced_base(&self) -> Offset {
+        let sealed_bases = self.files.unsynced.iter().map(|segment| segment.base_offset());
+        sealed_bases.min().unwrap_or(self.files.active.base_offset())
     }
 
     /// Extends the zero-filled preallocation of the active segment if less than half of it remains. Its size grows

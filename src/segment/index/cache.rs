@@ -60,6 +60,11 @@ impl LoadedIndexes {
         Self { offset_index: Some(offset_index), time_index: Some(time_index), sealed_timestamp: None }
     }
 
+    fn has_entries_in_memory(&self) -> bool {
+        self.offset_index.as_ref().is_some_and(|index| index.0.has_entries_in_memory())
+            || self.time_index.as_ref().is_some_and(|index| index.0.has_entries_in_memory())
+    }
+
     fn offset_index_from(&self, from: Offset) -> Option<&Arc<OffsetIndex>> {
         let index = self.offset_index.as_ref()?;
         if index.0.is_checked_from(from) { Some(index) } else { None }
@@ -197,6 +202,20 @@ impl IndexCache {
         }
         self.rebuild(log, validator, &mut state)?;
         Ok(true)
+    }
+
+    /// Drops the indexes of a sealed segment until they are next used. Keeps those that the files cannot replace,
+    /// because the next use would have to build them from the whole log.
+    pub(crate) fn unload(&self, log: &LogFile) {
+        // Whoever holds the lock is using the indexes, and may be waiting for the disk.
+        let Some(mut state) = self.state.try_lock() else { return };
+        let indexes = LoadedIndexes::clone(&self.indexes.load());
+        let is_complete = matches!(*state, IndexState::Stored | IndexState::Rebuilt) && !log.is_corrupt();
+        if !is_complete || indexes.has_entries_in_memory() {
+            return;
+        }
+        *state = IndexState::Stored;
+        self.indexes.store(sync::Arc::new(LoadedIndexes { offset_index: None, time_index: None, ..indexes }));
     }
 
     /// Publishes the writer's indexes.

@@ -34,7 +34,7 @@ impl IndexSource<'_> {
             Self::Borrowed(index) => Ok(index.entries()),
             Self::Shared(index) => Ok(index.entries()),
             Self::Files(files) => match files.open_index(FileKind::OffsetIndex)? {
-                Some(file) => read_entries(&**file, base_offset),
+                Some(file) => read_entries(&*file, base_offset),
                 None => Ok(Vec::new()),
             },
             Self::NextTo(storage, log) => {

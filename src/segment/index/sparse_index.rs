@@ -151,6 +151,10 @@ impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
         self.table.len()
     }
 
+    pub(crate) fn has_entries_in_memory(&self) -> bool {
+        self.table.has_entries_in_memory()
+    }
+
     /// Returns the last entry that satisfies `predicate`, or `None` if there is none or the file cannot be read.
     pub(crate) fn find_last(&self, predicate: impl Fn(&E) -> bool) -> Option<E::Absolute> {
         let Ok(Some(entry)) = self.table.find_last(predicate) else { return None };

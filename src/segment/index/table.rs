@@ -66,6 +66,10 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
         self.file_only + self.memory.len()
     }
 
+    pub(crate) fn has_entries_in_memory(&self) -> bool {
+        self.memory.len() > 0
+    }
+
     /// Returns the entry at `index`, or `None` if it is out of bounds or cannot be read.
     pub(crate) fn get(&self, index: usize) -> Option<E> {
         if index < self.file_only {
@@ -182,12 +186,15 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
         }
     }
 
-    /// Writes all unwritten entries and truncates the file after the last one.
+    /// Writes all unwritten entries, truncates the file after the last one, and closes it until it is next used.
     pub(crate) fn write_all(&self) -> io::Result<()> {
         let Some((files, kind)) = &self.file else { return Ok(()) };
         self.write_entries(self.len() - self.written.load(Ordering::Relaxed))?;
         let file = files.open_or_create_index(*kind)?;
-        truncate_file(files, &**file, *kind, (self.len() * E::BYTES) as u64)
+        truncate_file(files, &*file, *kind, (self.len() * E::BYTES) as u64)?;
+        // Nothing syncs an index, so the storage would otherwise keep it open in preference to the files in use.
+        file.release();
+        Ok(())
     }
 
     /// Writes the next `count` unwritten entries to the file, creating the file if necessary.
@@ -238,7 +245,7 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
         if let Some((files, kind)) = &self.file
             && let Ok(Some(file)) = files.open_index(*kind)
         {
-            let _ = truncate_file(files, &**file, *kind, (written * E::BYTES) as u64);
+            let _ = truncate_file(files, &*file, *kind, (written * E::BYTES) as u64);
         }
         table
     }

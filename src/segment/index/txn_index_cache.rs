@@ -89,7 +89,7 @@ fn load_txn_index(log: &LogFile) -> Result<TxnIndex> {
         let message = format!("file size {len} exceeds the limit of {max_len} bytes for this segment");
         return Err(corrupt_error(Corruption::Malformed { reason: message }));
     }
-    let Some(bytes) = try_read(&**file, 0..len).map_err(read_error)? else {
+    let Some(bytes) = try_read(&*file, 0..len).map_err(read_error)? else {
         return Err(corrupt_error(Corruption::Unreadable));
     };
     TxnIndex::from_bytes(log.base_offset, &bytes).map_err(corrupt_error)

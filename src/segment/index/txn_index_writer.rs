@@ -123,7 +123,7 @@ fn replace_entries(files: &SegmentFiles, bytes: &[u8]) -> Result<()> {
     };
     // Correct entries must stay in the file. If a crash or a full disk prevented writing them again, the next recovery
     // would find a valid index without them. An unreadable file is written anew.
-    let stored = try_read(&**file, 0..bytes.len() as u64).map_err(write_error)?.unwrap_or_default();
+    let stored = try_read(&*file, 0..bytes.len() as u64).map_err(write_error)?.unwrap_or_default();
     let correct_bytes = stored.iter().zip(bytes).take_while(|(stored, new)| stored == new).count();
     let correct_end = correct_bytes as u64;
     drop(stored); // it may map the bytes that are truncated
@@ -132,7 +132,7 @@ fn replace_entries(files: &SegmentFiles, bytes: &[u8]) -> Result<()> {
     }
     if !bytes.is_empty() {
         let path = files.path(FileKind::TxnIndex);
-        Rewriter::new(&**files.storage(), &path, &**file).write(0, bytes).map_err(write_error)?;
+        Rewriter::new(&**files.storage(), &path, &*file).write(0, bytes).map_err(write_error)?;
     }
     files.mark_txn_index_dirty();
     files.sync_txn_index()?;
