@@ -4,13 +4,11 @@
 //!
 //! - A *shard* is the state machine for one partition of that topic. It is *loaded* by replaying the partition.
 //! - A [`ShardDriver`] passes commands to a shard, and appends the resulting records to the partition.
-//! - A *context* holds one driver and its uncommitted writes behind a mutex. Each group id or transactional id hashes
-//!   to one context.
+//! - A *context* holds one driver behind a mutex. Each group id or transactional id hashes to one context.
 //!
-//! In a standalone log, a caller that needs a reply syncs the shard's pending writes itself, while other callers sleep.
-//! This is called *driving* the shard. Once the caller has its reply, it wakes another caller to take over, so no
-//! thread works longer than its own request takes. The flush threads sync the writes that no caller waits for, and the
-//! timer thread checks whether those writes have completed.
+//! In a standalone log, a caller that needs a reply syncs the shard's pending writes itself. This is called *driving*
+//! the shard. Concurrent callers share the partition's syncs, and each returns once it has its own reply. The flush
+//! threads sync the writes that no caller waits for, and the timer thread checks whether those writes have completed.
 //!
 //! In a cluster, each context has a [`ShardTask`]. It keeps the shard loaded while this node leads the partition with
 //! enough in-sync replicas, and completes the writes as the high watermark advances.
@@ -19,11 +17,10 @@
 //! reports its deadline with [`CoordinatorRuntime::schedule_context`]. At the earliest deadline, the timer thread
 //! services all contexts of that kind and schedules them again.
 
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use super::shard_driver::{Input, PendingWrite, Responder, ShardDriver, check_can_commit};
+use super::shard_driver::{Input, Responder, ShardDriver, check_can_commit};
 use super::shard_loader::load_shard;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::{ClusterConfig, CorruptionPolicy};
@@ -307,36 +304,29 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         self.next_deadline.clear_if_expired(now)
     }
 
-    /// Blocks until `completion` has a value, without taking it. Meanwhile, completes any pending writes that no
-    /// other thread has taken. Only for a standalone log.
-    pub(crate) fn drive_until_complete<T>(&self, context: &Mutex<K>, completion: &Completion<T>) {
-        completion.mark_awaited();
-        while !completion.is_complete() {
-            let made_progress = self.drive_one_write(context);
-            if !made_progress {
-                completion.park();
-            }
+    /// Syncs the shard's pending writes until `completion`, which belongs to one of its requests, has a value. Does not
+    /// take the value. Only for a standalone log.
+    fn drive_until_complete<T>(&self, context: &Mutex<K>, completion: &Completion<T>) {
+        // A shard without pending writes has replied to every request.
+        let mut had_write = true;
+        while had_write && !completion.is_complete() {
+            had_write = self.drive_one_write(context);
         }
-        // Another thread may wait for the same completion, which wakes only one thread.
-        completion.wake();
-        wake_next_waiter(context);
     }
 
-    /// Waits for one pending write, outside the lock, and reports its result. Returns `false` if there was none.
-    /// Only for a standalone log.
+    /// Waits for the oldest pending write, outside the lock, and then completes all writes that the sync has covered.
+    /// Returns `false` if there was none. Only for a standalone log.
     pub(crate) fn drive_one_write(&self, context: &Mutex<K>) -> bool {
         let mut guard = context.lock();
-        let Some(PendingWrite { id, ticket }) = guard.inner_mut().pending_writes.pop() else { return false };
-        let Some(partition) = guard.inner_mut().driver.partition().cloned() else { return false };
+        let driver = &guard.inner_mut().driver;
+        let Some(write) = driver.oldest_pending_write() else { return false };
+        let Some(partition) = driver.partition().cloned() else { return false };
         drop(guard);
-        match catch_unwind(AssertUnwindSafe(|| partition.flusher().wait_durable(ticket))) {
-            Ok(result) => context.lock().inner_mut().step(self.env.now(), Input::WriteDone(id, result)),
-            Err(panic) => {
-                // No other thread can complete this write, so the other callers would wait for it forever.
-                context.lock().inner_mut().driver.fail(&Error::Internal { reason: "a thread panicked while syncing" });
-                resume_unwind(panic);
-            }
-        }
+        let input = match partition.flusher().wait_durable(write.ticket) {
+            Ok(()) => Input::Poll,
+            Err(error) => Input::SyncFailed(write, error),
+        };
+        context.lock().inner_mut().step(self.env.now(), input);
         true
     }
 
@@ -355,11 +345,9 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
                 _ => None,
             };
             let env = Arc::clone(&self.env);
-            let clock = Arc::clone(self.env.clock());
             let cleaner = Arc::clone(&self.cleaner);
-            let driver =
-                ShardDriver::new((K::TOPIC, index).into(), standalone, clock, env, cleaner, self.corruption_policy);
-            Mutex::new(K::new(CoordinatorContext { driver, pending_writes: Vec::new() }))
+            let driver = ShardDriver::new((K::TOPIC, index).into(), standalone, env, cleaner, self.corruption_policy);
+            Mutex::new(K::new(CoordinatorContext { driver }))
         };
         self.contexts.get_or_init(|| (0..topic.partition_count()).map(new_context).collect())
     }
@@ -418,8 +406,7 @@ impl<K: CoordinatorKind> ShardTask<K> {
             match executor.run_scan(move || load_shard(&partition, policy)).await {
                 Ok(loaded) => {
                     let unloaded = self.update(|context, now| {
-                        let write = context.driver.activate(now, Arc::clone(replica), epoch, loaded);
-                        context.pending_writes = write.into_iter().collect();
+                        context.driver.activate(now, Arc::clone(replica), epoch, loaded);
                         context.driver.unloaded().clone()
                     });
                     self.complete_writes_until_unloaded(replica, &unloaded).await;
@@ -503,18 +490,16 @@ pub(crate) trait CoordinatorKind: Sized + Send + 'static {
     fn inner_mut(&mut self) -> &mut CoordinatorContext<Self::Shard, Self::Reply>;
 }
 
-/// One coordinator shard and its writes that are not committed yet.
+/// One coordinator shard, with the operations that both kinds of coordinator need.
 #[derive(Debug)]
 pub(crate) struct CoordinatorContext<M: CoordinatorShard<Reply = Result<R>>, R> {
     pub(crate) driver: ShardDriver<M, R>,
-    pending_writes: Vec<PendingWrite>,
 }
 
 impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> CoordinatorContext<M, R> {
-    /// Processes one input and queues the resulting writes.
+    /// Processes one input, without waiting for a commit.
     pub(crate) fn step(&mut self, now: ClockReading, input: Input<M::Command, R>) {
-        let writes = self.driver.step(now, input);
-        self.pending_writes.extend(writes);
+        self.driver.step(now, input);
     }
 
     /// Submits a command without waiting for its reply.
@@ -534,21 +519,12 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> CoordinatorContext<M, 
 
     /// Completes the pending writes whose result is known, without blocking.
     pub(crate) fn poll_writes(&mut self, now: ClockReading) {
-        if self.driver.has_running_append() {
-            self.step(now, Input::PollAppend);
-        }
-        for write in std::mem::take(&mut self.pending_writes) {
-            let Some(replica) = self.driver.replica() else { return };
-            match replica.poll_committed(write.ticket) {
-                Some(result) => self.step(now, Input::WriteDone(write.id, result)),
-                None => self.pending_writes.push(write),
-            }
-        }
+        self.step(now, Input::Poll);
     }
 
     /// Returns the earliest time at which a write must be polled, a load must be retried, or a shard timer expires.
     pub(crate) fn deadline(&self, now: ClockReading) -> Option<MonotonicTime> {
-        let needs_poll = self.driver.is_standalone() && !self.pending_writes.is_empty();
+        let needs_poll = self.driver.is_standalone() && self.driver.oldest_pending_write().is_some();
         let next_poll = needs_poll.then(|| now.monotonic.after(COMPLETION_POLL_INTERVAL));
         let next_reload = self.driver.needs_load().then(|| now.monotonic.after(RELOAD_BACKOFF));
         let mut next_timer = self.driver.deadline();
@@ -577,13 +553,4 @@ const fn is_isr_too_small(error: &Error) -> bool {
 
 fn not_coordinator<K: CoordinatorKind>(index: u32) -> Error {
     Error::Other(OtherError::NotCoordinator { partition: (K::TOPIC, index).into() })
-}
-
-/// Wakes another waiting thread to take over the remaining writes.
-fn wake_next_waiter<K: CoordinatorKind>(context: &Mutex<K>) {
-    let mut context = context.lock();
-    let CoordinatorContext { driver, pending_writes } = context.inner_mut();
-    if !pending_writes.is_empty() {
-        driver.wake_one_waiter();
-    }
 }

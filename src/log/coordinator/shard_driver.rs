@@ -1,36 +1,57 @@
 //! Connects a coordinator shard to its partition.
 //!
 //! ```text
-//!  command ─► runner ─► batch ─► partition (page cache) ─► PendingWrite ─┐
-//!                ▲                                                       │ awaited outside the lock
-//!                └──────── replies ◄── committed ◄── Input::WriteDone ◄──┘
+//!  command ─► runner ─► batches ─► partition (page cache) ─► pending writes ─┐
+//!                ▲                                                           │ synced or replicated
+//!                └──────── replies ◄── committed, oldest first ◄─────────────┘ outside the lock
 //! ```
 //!
 //! The *runner* (`StateMachineRunner`) passes commands to the shard, collects the resulting events into batches, and
 //! holds each reply until its events are committed.
 //!
-//! [`ShardDriver::step`] does not wait for appends to be committed. It returns a [`PendingWrite`]. The caller awaits
-//! that write without holding its lock on the driver, and reports the result as another input. A loaded shard's state
-//! counts as committed only once the replayed records are committed. A failed write unloads the shard and fails all
-//! pending requests.
+//! An append never waits for the commit of an earlier one. A batch has only one producer, so each transaction of a
+//! group needs a batch for its offsets and another for its marker. If each waited for a round trip of 2 ms, the group
+//! could not exceed 250 transactions per second, however many members it had.
 //!
 //! In a standalone log (one without a cluster), a command loads the shard if necessary. If a disk failure has poisoned
-//! the partition, the partition is reopened first. In a cluster, the `CoordinatorRuntime` loads the shard for one
-//! leader epoch, and appends fail in any other epoch. A partition worker runs each append there, and the first step
-//! after it has finished returns the `PendingWrite`.
+//! the partition, the partition is reopened first. Appends run within [`ShardDriver::step`].
 //!
-//! A transaction marker ([`Input::Marker`]) is a separate batch. It waits until all earlier batches are committed, and
-//! later commands queue up after it.
+//! In a cluster, the `CoordinatorRuntime` loads the shard for one leader epoch, and appends fail in any other epoch. A
+//! partition worker runs one append at a time, which writes all batches and markers that were ready when it began.
+//!
+//! # Invariants
+//!
+//! 1. **The log holds a prefix of the shard's events.** An event may depend on any earlier one, committed or not. A
+//!    batch is therefore appended only at the offset that the runner has assigned to it, and never after a batch that
+//!    has failed or was lost. Truncation and recovery remove only a suffix, so every load finds a state that the shard
+//!    once had.
+//! 2. **Writes are committed in log order.** Only the oldest pending write is polled. Suppose that a recovery drops the
+//!    batch at offset 5, and that a marker then gets that offset. The commit of the marker must not release the replies
+//!    of the lost batch.
+//! 3. **No reply reveals an uncommitted batch.** The runner holds a reply until everything before it is committed. That
+//!    includes the records that the shard was loaded from.
+//! 4. **A failure unloads the shard.** If a batch of events cannot be appended, or any write cannot be committed, the
+//!    driver discards the state and fails all pending requests. Their batches may still be committed, so a request that
+//!    was appended never gets the error of a later append, which could claim that nothing was written.
+//!
+//! # Transaction markers
+//!
+//! A marker ([`Input::Marker`]) takes up to two offsets, and can fence its producer. Only the append shows which, so
+//! commands wait in a queue until then, but not until the marker is committed. The sender of the marker gets a ticket,
+//! and waits for the commit itself. A marker that cannot be appended changes nothing, so the shard stays loaded.
+//!
+//! To share one append, the queued commands go before the queued markers. A command never passes another command, or a
+//! marker of its own producer, which would then end the wrong transaction.
 
 use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
 
-use super::shard_append::{AppendOutcome, ShardAppend};
+use super::shard_append::{AppendOutcome, BatchContent, ShardAppend, WrittenBatch};
 use super::shard_loader::{LoadedShard, load_shard};
-use super::state_machine_runner::{EventBatch, StateMachineRunner};
+use super::state_machine_runner::StateMachineRunner;
 use super::txn_marker::{MarkerResponder, TxnMarkerEntry};
-use crate::clock::{Clock, ClockReading, MonotonicTime};
+use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::CorruptionPolicy;
 use crate::error::{Error, OtherError, Result};
 use crate::log::manager::log_cleaner::LogCleaner;
@@ -39,10 +60,11 @@ use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::completion::Completion;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::job_queue::Job;
-use crate::log::state_machine::{CoordinatorRecord, CoordinatorShard, ProducerIdentity};
+use crate::log::state_machine::{CoordinatorShard, ProducerIdentity};
 use crate::partition::{AppendTicket, BatchLimits, Partition};
-use crate::record::builder::{BatchBuilder, Record};
-use crate::types::{LeaderEpoch, Offset, Sequence, Timestamp, TopicPartition};
+use crate::record::builder::BatchBuilder;
+use crate::types::{LeaderEpoch, Offset, TopicPartition};
+use crate::util::collections::SortedSet;
 use crate::util::sync::Notify;
 use crate::util::{mutants, trace};
 
@@ -58,25 +80,18 @@ pub(crate) enum Input<C, R> {
     Command(C, Responder<R>),
     /// Load the shard unless it is already loaded.
     Load,
-    /// Continue after a worker's append, if it has finished.
-    PollAppend,
-    /// A [`PendingWrite`] was committed or failed.
-    WriteDone(WriteId, Result<()>),
+    /// Continue after an append or a commit that has finished.
+    Poll,
+    /// The sync of a write has failed. Polling does not show every such failure, for example the lack of a descriptor.
+    SyncFailed(PendingWrite, Error),
     /// Append a transaction marker.
     Marker(TxnMarkerEntry, MarkerResponder),
 }
 
-/// Identifies an append. `load_count` lets the driver ignore the results of appends from before a reload.
+/// A batch that is appended, but not known to be committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct WriteId {
-    load_count: u64,
-    end_offset: Offset,
-}
-
-/// An append that is not committed yet. Its result must be reported with [`Input::WriteDone`].
-#[derive(Clone, Copy, Debug)]
 pub(crate) struct PendingWrite {
-    pub(crate) id: WriteId,
+    end_offset: Offset,
     /// Identifies the append to `Flusher::wait_durable` and `Replica::poll_committed`.
     pub(crate) ticket: AppendTicket,
 }
@@ -86,7 +101,6 @@ pub(crate) struct PendingWrite {
 #[derive(Debug)]
 pub(crate) struct ShardDriver<M: CoordinatorShard<Reply = Result<R>>, R> {
     source: ShardSource,
-    clock: Arc<dyn Clock>,
     env: Arc<Environment>,
     cleaner: Arc<LogCleaner>,
     corruption_policy: CorruptionPolicy,
@@ -113,8 +127,12 @@ enum ShardSource {
 struct ActiveShard<M: CoordinatorShard<Reply = Result<R>>, R> {
     replica: Arc<Replica>,
     runner: StateMachineRunner<M, Responder<R>>,
-    /// A marker that is not appended yet, followed by the requests that arrived after it.
+    /// The markers that wait for the next append, and the commands that arrived while a marker was not appended yet.
     queue: VecDeque<QueuedRequest<M::Command, R>>,
+    /// The responders of the markers in the current append, in order.
+    marker_responders: Vec<MarkerResponder>,
+    /// Oldest first.
+    pending_writes: VecDeque<PendingWrite>,
     /// Kept between appends to reuse its buffer.
     builder: Option<Box<BatchBuilder>>,
     running_append: Option<RunningAppend>,
@@ -149,7 +167,6 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
     pub(crate) fn new(
         name: TopicPartition,
         standalone: Option<Arc<Replica>>,
-        clock: Arc<dyn Clock>,
         env: Arc<Environment>,
         cleaner: Arc<LogCleaner>,
         corruption_policy: CorruptionPolicy,
@@ -161,16 +178,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
                 name,
             },
         };
-        Self {
-            source,
-            clock,
-            env,
-            cleaner,
-            corruption_policy,
-            active: None,
-            load_count: 0,
-            unloaded: Notify::default(),
-        }
+        Self { source, env, cleaner, corruption_policy, active: None, load_count: 0, unloaded: Notify::default() }
     }
 
     pub(crate) const fn is_standalone(&self) -> bool {
@@ -250,38 +258,20 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         }
     }
 
-    /// Wakes one thread that is waiting for a reply, if there is any, so that it takes over the pending writes.
-    pub(crate) fn wake_one_waiter(&self) {
-        let Some(active) = &self.active else { return };
-        for responder in active.runner.responders() {
-            let had_waiter = responder.wake();
-            if had_waiter {
-                return;
-            }
-        }
-        for request in &active.queue {
-            let had_waiter = match request {
-                QueuedRequest::Command(_, responder) => responder.wake(),
-                QueuedRequest::Marker(_, responder) => responder.wake(),
-            };
-            if had_waiter {
-                return;
-            }
-        }
+    /// Returns the write that must be committed next.
+    pub(crate) fn oldest_pending_write(&self) -> Option<PendingWrite> {
+        self.active.as_ref()?.pending_writes.front().copied()
     }
 
-    /// Returns the number of requests that wait for a commit.
+    /// Returns the number of requests that wait for an append or a commit.
     pub(crate) fn deferred_count(&self) -> usize {
-        self.active.as_ref().map_or(0, |active| active.runner.deferred_count() + active.queue.len())
+        let Some(active) = &self.active else { return 0 };
+        active.runner.deferred_count() + active.queue.len() + active.marker_responders.len()
     }
 
-    pub(crate) fn has_running_append(&self) -> bool {
-        self.active.as_ref().is_some_and(|active| active.running_append.is_some())
-    }
-
-    /// Returns `true` while a marker waits to be appended. New commands then queue behind it.
+    /// Returns `true` while a marker waits for a partition worker. New commands then wait in a queue.
     pub(crate) fn has_waiting_marker(&self) -> bool {
-        self.active.as_ref().is_some_and(|active| !active.queue.is_empty())
+        self.active.as_ref().is_some_and(ActiveShard::has_waiting_marker)
     }
 
     /// Returns the coordinator epoch, which is the partition's leader epoch at load time, or 0 if the shard is not
@@ -304,7 +294,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
     /// loaded.
     pub(crate) fn submit(&mut self, now: ClockReading, command: M::Command, responder: Responder<R>) {
         match &mut self.active {
-            Some(active) if active.queue.is_empty() => active.submit(now, command, responder),
+            Some(active) if !active.has_waiting_marker() => active.submit(now, command, responder),
             Some(active) => active.queue.push_back(QueuedRequest::Command(command, responder)),
             None => responder.complete(Err(self.unavailable_error())),
         }
@@ -317,16 +307,15 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         }
     }
 
-    /// Processes one input and returns the new writes that are not committed yet.
-    pub(crate) fn step(&mut self, now: ClockReading, input: Input<M::Command, R>) -> Vec<PendingWrite> {
-        let mut writes = Vec::new();
+    /// Processes one input, appends what is ready, and sends the replies that are committed. Waits for no commit.
+    pub(crate) fn step(&mut self, now: ClockReading, input: Input<M::Command, R>) {
         match input {
-            Input::Command(command, responder) => match self.ensure_loaded(now, &mut writes) {
+            Input::Command(command, responder) => match self.ensure_loaded(now) {
                 Ok(()) => self.submit(now, command, responder),
                 Err(error) => responder.complete(Err(error)),
             },
             Input::Load => {
-                let result = self.ensure_loaded(now, &mut writes);
+                let result = self.ensure_loaded(now);
                 // In a cluster, an unloaded shard is routine. The task that loads it reports its own failures.
                 if let Err(error) = result
                     && let ShardSource::Standalone(replica) = &self.source
@@ -335,31 +324,25 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
                     report_error!(self.env, &error, partition = name, "failed to load coordinator state");
                 }
             }
-            Input::WriteDone(id, result) if id.load_count == self.load_count => match result {
-                Ok(()) => self.on_committed(id.end_offset),
-                Err(error) => self.fail(&error),
-            },
-            // Any other write was made before the shard was reloaded, so its requests have already failed.
-            Input::WriteDone(..) | Input::PollAppend => {}
-            Input::Marker(marker, responder) => match self.ensure_loaded(now, &mut writes) {
+            Input::SyncFailed(write, error) if self.oldest_pending_write() == Some(write) => self.fail(&error),
+            // Any other write has been committed or has failed since its sync began.
+            Input::SyncFailed(..) | Input::Poll => {}
+            Input::Marker(marker, responder) => match self.ensure_loaded(now) {
                 Ok(()) => self.submit_marker(marker, responder),
                 Err(error) => responder.complete(Err(error)),
             },
         }
-        self.drain(now, &mut writes);
-        writes
+        while let Some(active) = &mut self.active {
+            let Some(outcome) = active.next_outcome(now) else { break };
+            self.finish_append(outcome);
+        }
+        self.complete_writes();
     }
 
     /// Loads the shard of a standalone log if necessary. In a cluster, fails unless the shard can handle requests.
-    ///
-    /// If the loaded records are not committed yet, adds a pending write for them to `writes`.
-    fn ensure_loaded(&mut self, now: ClockReading, writes: &mut Vec<PendingWrite>) -> Result<()> {
+    fn ensure_loaded(&mut self, now: ClockReading) -> Result<()> {
         match &self.source {
-            ShardSource::Standalone(replica) => {
-                let write = self.load_standalone(now, Arc::clone(replica))?;
-                writes.extend(write);
-                Ok(())
-            }
+            ShardSource::Standalone(replica) => self.load_standalone(now, Arc::clone(replica)),
             ShardSource::Cluster { .. } => {
                 self.unload_if_unavailable();
                 if self.is_loaded() { Ok(()) } else { Err(self.unavailable_error()) }
@@ -367,8 +350,8 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         }
     }
 
-    /// Loads the shard unless it is loaded and up to date. Returns the pending write of [`Self::activate`], if any.
-    fn load_standalone(&mut self, now: ClockReading, replica: Arc<Replica>) -> Result<Option<PendingWrite>> {
+    /// Loads the shard unless it is loaded and up to date.
+    fn load_standalone(&mut self, now: ClockReading, replica: Arc<Replica>) -> Result<()> {
         let partition = replica.partition();
         if partition.health().is_poisoned() {
             self.fail(&self.unavailable_error());
@@ -378,41 +361,46 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
             self.fail(&self.unavailable_error());
         }
         if self.is_loaded() {
-            return Ok(None);
+            return Ok(());
         }
         let loaded = load_shard(partition, self.corruption_policy)?;
         let epoch = partition.leader_epoch();
-        Ok(self.activate(now, replica, epoch, loaded))
+        self.activate(now, replica, epoch, loaded);
+        Ok(())
     }
 
     /// Starts to use a shard that was loaded from `replica` in `epoch`. No reply is released until the loaded records
-    /// are committed. If they are not committed yet, returns a pending write for them.
+    /// are committed.
     pub(crate) fn activate(
         &mut self,
         now: ClockReading,
         replica: Arc<Replica>,
         epoch: LeaderEpoch,
         loaded: LoadedShard<M>,
-    ) -> Option<PendingWrite> {
+    ) {
         let LoadedShard { shard, end_offset, load_errors, repair_version, .. } = loaded;
         for error in &load_errors {
             trace::warn!(replica.partition(), error = error, "skipped corrupt coordinator state");
         }
         let ticket = replica.partition().log_end_ticket();
-        self.active = Some(ActiveShard {
+        let mut active = ActiveShard {
             replica,
             runner: StateMachineRunner::for_partition(shard, end_offset, now),
             queue: VecDeque::new(),
+            marker_responders: Vec::new(),
+            pending_writes: VecDeque::new(),
             builder: None,
             running_append: None,
             epoch,
             load_errors,
             repair_version,
-        });
+        };
+        active.track_write(PendingWrite { end_offset, ticket });
+        self.active = Some(active);
         self.load_count += 1;
         // If the epoch has ended, the log may have been truncated, so the ticket may not cover the loaded records.
         self.unload_if_unavailable();
-        self.track_write(end_offset, ticket)
+        self.complete_writes();
     }
 
     /// Unloads the shard if its replica can no longer commit records, if it is outdated, or if more than
@@ -426,34 +414,15 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         }
     }
 
-    /// Handles the result of an append if it is already known, and otherwise returns it as a pending write.
-    fn track_write(&mut self, end_offset: Offset, ticket: AppendTicket) -> Option<PendingWrite> {
-        let id = WriteId { load_count: self.load_count, end_offset };
-        let replica = self.replica()?;
-        let result = replica.poll_committed(ticket);
-        // An injected bug for tests. Its argument tells the group coordinator from the transaction coordinator.
-        if mutants::coordinator_commits_early(M::SKIPS_CORRUPT_RECORDS) {
-            self.on_committed(end_offset);
-            return None;
+    /// Sends the replies that are committed. Unloads the shard if a write has failed.
+    fn complete_writes(&mut self) {
+        let Some(active) = &mut self.active else { return };
+        let result = active.poll_commits();
+        while let Some((responder, reply)) = active.runner.next_reply() {
+            responder.complete(reply);
         }
-        match result {
-            Some(Ok(())) => self.on_committed(end_offset),
-            Some(Err(error)) => self.fail(&error),
-            None => {
-                // A standalone log needs no background flush, because the thread that waits for the reply syncs the
-                // partition itself.
-                if !replica.is_standalone() {
-                    replica.partition().flusher().request_flush();
-                }
-                return Some(PendingWrite { id, ticket });
-            }
-        }
-        None
-    }
-
-    fn on_committed(&mut self, end_offset: Offset) {
-        if let Some(active) = &mut self.active {
-            active.runner.on_committed(end_offset);
+        if let Err(error) = result {
+            self.fail(&error);
         }
     }
 
@@ -474,6 +443,9 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         for responder in active.runner.drain_responders() {
             responder.complete(Err(error.clone()));
         }
+        for responder in active.marker_responders {
+            responder.complete(Err(error.clone()));
+        }
         for request in active.queue {
             match request {
                 QueuedRequest::Command(_, responder) => responder.complete(Err(error.clone())),
@@ -482,64 +454,44 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         }
     }
 
-    /// Appends the batches and markers that are ready, and sends committed replies. Adds the new pending writes to
-    /// `writes`.
-    fn drain(&mut self, now: ClockReading, writes: &mut Vec<PendingWrite>) {
-        while let Some(active) = &mut self.active {
-            match active.next_outcome(now, &*self.clock) {
-                Ok(Some(outcome)) => {
-                    let write = self.finish_append(outcome);
-                    writes.extend(write);
-                }
-                Ok(None) => break,
-                Err(error) => self.fail(&error),
-            }
-        }
-        if let Some(active) = &mut self.active {
-            while let Some((responder, reply)) = active.runner.next_reply() {
-                responder.complete(reply);
-            }
+    fn finish_append(&mut self, outcome: AppendOutcome) {
+        let Some(active) = &mut self.active else { return };
+        let result = active.apply_outcome(outcome, &self.cleaner);
+        if let Err(error) = result {
+            self.fail_append(&error);
         }
     }
 
-    fn finish_append(&mut self, outcome: AppendOutcome) -> Option<PendingWrite> {
-        let active = self.active.as_mut()?;
-        let ticket = match outcome {
-            AppendOutcome::Batch { builder, result: Ok(ticket) } => {
-                self.cleaner.on_internal_append(builder.size_bytes() as u64);
-                active.builder = Some(builder);
-                ticket
+    /// Unloads the shard after an append has failed with `error`. Only the requests that were not appended get `error`.
+    fn fail_append(&mut self, error: &Error) {
+        self.complete_writes();
+        let unknown_outcome = self.unavailable_error();
+        if let Some(active) = &mut self.active
+            && let Some(last_write) = active.pending_writes.back()
+        {
+            for responder in active.runner.drain_responders_below(last_write.end_offset) {
+                responder.complete(Err(unknown_outcome.clone()));
             }
-            AppendOutcome::Batch { result: Err(error), .. } => {
-                self.fail(&error);
-                return None;
-            }
-            AppendOutcome::Marker { appended, result } => {
-                let QueuedRequest::Marker(entry, responder) = active.queue.pop_front()? else {
-                    unreachable!("a marker stays first in the queue until it is appended");
-                };
-                for marker in &appended {
-                    active.runner.on_marker_appended(marker.offsets.clone(), entry.producer, marker.result);
-                }
-                responder.complete(result);
-                appended.last()?.ticket
-            }
-        };
-        self.track_write(ticket.end(), ticket)
+        }
+        self.fail(error);
     }
 }
 
 impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
+    fn has_waiting_marker(&self) -> bool {
+        !self.queue.is_empty() || !self.marker_responders.is_empty()
+    }
+
     /// Starts the next append unless one is running. Returns the outcome of an append that has finished.
-    fn next_outcome(&mut self, now: ClockReading, clock: &dyn Clock) -> Result<Option<AppendOutcome>> {
+    fn next_outcome(&mut self, now: ClockReading) -> Option<AppendOutcome> {
         if self.running_append.is_some() {
-            return Ok(self.take_worker_outcome());
+            return self.take_worker_outcome();
         }
-        let Some(append) = self.next_append(now, clock)? else { return Ok(None) };
+        let append = self.next_append(now)?;
         let epoch = self.epoch;
         let partition = self.replica.partition().clone();
         // Without a partition worker, the append runs on this thread.
-        let Some(queue) = self.replica.write_queue() else { return Ok(Some(append.run(&partition, epoch))) };
+        let Some(queue) = self.replica.write_queue() else { return Some(append.run(&partition, epoch)) };
         let outcome = Arc::new(Completion::new());
         let sender = Arc::clone(&outcome);
         let changed = self.replica.changed().clone();
@@ -548,7 +500,7 @@ impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
             changed.notify();
         });
         self.running_append = Some(RunningAppend { _job: job, outcome });
-        Ok(self.take_worker_outcome())
+        self.take_worker_outcome()
     }
 
     /// Returns the outcome of the running append once it has finished.
@@ -558,39 +510,87 @@ impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
         Some(outcome)
     }
 
-    /// Submits queued commands up to the next marker. Returns that marker if all earlier writes are committed, and
-    /// otherwise the next batch, if one is ready.
-    fn next_append(&mut self, now: ClockReading, clock: &dyn Clock) -> Result<Option<ShardAppend>> {
-        let is_command = |request: &mut _| matches!(request, &mut QueuedRequest::Command(..));
-        while let Some(QueuedRequest::Command(command, responder)) = self.queue.pop_front_if(is_command) {
-            self.submit(now, command, responder);
-        }
-        if let Some(QueuedRequest::Marker(marker, _)) = self.queue.front()
-            && self.runner.is_fully_committed()
-        {
-            return Ok(Some(ShardAppend::Marker(*marker, now)));
-        }
+    /// Takes the batches and markers that are ready. Returns `None` if there are none.
+    fn next_append(&mut self, now: ClockReading) -> Option<ShardAppend> {
+        let markers = self.drain_queue(now);
         let max_bytes = BatchLimits::of(self.replica.partition()).max_batch_bytes();
-        let Some(batch) = self.runner.next_batch(max_bytes) else { return Ok(None) };
-        self.encode(&batch, clock.wall()).map(Some)
+        let mut batches = Vec::new();
+        while let Some(batch) = self.runner.next_batch(max_bytes) {
+            batches.push(batch);
+        }
+        if batches.is_empty() && markers.is_empty() {
+            return None;
+        }
+        let builder = self.builder.take().unwrap_or_default();
+        Some(ShardAppend { batches, markers, builder, now })
     }
 
-    fn encode(&mut self, batch: &EventBatch, timestamp: Timestamp) -> Result<ShardAppend> {
-        let mut builder = self.builder.take().unwrap_or_default();
-        builder.clear();
-        builder.default_timestamp(timestamp);
-        if let Some(producer) = batch.producer {
-            builder.producer(producer.id, producer.epoch, Sequence(0));
-            builder.transactional(true);
+    /// Submits the queued commands, and returns the queued markers. Stops at a command that must follow one of those.
+    fn drain_queue(&mut self, now: ClockReading) -> Vec<TxnMarkerEntry> {
+        let mut markers = Vec::new();
+        let mut marker_producers = SortedSet::new();
+        while let Some(request) = self.queue.pop_front() {
+            match request {
+                QueuedRequest::Marker(marker, responder) => {
+                    markers.push(marker);
+                    marker_producers.insert(marker.producer.id);
+                    self.marker_responders.push(responder);
+                }
+                QueuedRequest::Command(command, responder) => {
+                    if M::transactional_producer(&command).is_some_and(|id| marker_producers.contains(&id)) {
+                        self.queue.push_front(QueuedRequest::Command(command, responder));
+                        break;
+                    }
+                    self.submit(now, command, responder);
+                }
+            }
         }
-        for CoordinatorRecord { key, value } in &batch.records {
-            let record = match value {
-                Some(value) => Record::new(value).key(key),
-                None => Record::tombstone(key),
-            };
-            builder.push(&record)?;
+        markers
+    }
+
+    /// Tracks the batches that an append has written, applies its markers, and replies to their senders.
+    fn apply_outcome(&mut self, outcome: AppendOutcome, cleaner: &LogCleaner) -> Result<()> {
+        self.builder = Some(outcome.builder);
+        for WrittenBatch { offsets, ticket, content } in outcome.written {
+            let end_offset = offsets.end;
+            match content {
+                BatchContent::Events { size_bytes } => cleaner.on_internal_append(size_bytes),
+                BatchContent::Marker { producer, result } => {
+                    self.runner.on_marker_appended(offsets, producer, result)?;
+                }
+            }
+            self.track_write(PendingWrite { end_offset, ticket });
         }
-        Ok(ShardAppend::Batch { builder, base_offset: batch.base_offset })
+        let marker_results = outcome.result?;
+        for (responder, result) in self.marker_responders.drain(..).zip(marker_results) {
+            responder.complete(result);
+        }
+        Ok(())
+    }
+
+    fn track_write(&mut self, write: PendingWrite) {
+        self.pending_writes.push_back(write);
+        // A standalone log needs no background flush, because the thread that waits for the reply syncs the partition
+        // itself.
+        if !self.replica.is_standalone() {
+            self.replica.partition().flusher().request_flush();
+        }
+    }
+
+    /// Tells the runner which writes are committed. Fails if the oldest of the others has failed.
+    fn poll_commits(&mut self) -> Result<()> {
+        while let Some(&write) = self.pending_writes.front() {
+            let mut result = self.replica.poll_committed(write.ticket);
+            // An injected bug for tests. Its argument tells the group coordinator from the transaction coordinator.
+            if mutants::coordinator_commits_early(M::SKIPS_CORRUPT_RECORDS) {
+                result = Some(Ok(()));
+            }
+            let Some(result) = result else { break };
+            result?;
+            self.pending_writes.pop_front();
+            self.runner.on_committed(write.end_offset);
+        }
+        Ok(())
     }
 
     /// Returns whether the shard was loaded without records that the object store has.

@@ -5,21 +5,22 @@
 //!                └── the reply is deferred ───────────────────────────────────────────────────┘
 //! ```
 //!
-//! Commands that arrive while a batch is in flight share the next batch. Replies without events are also deferred,
-//! because they may reflect uncommitted state. After a failed append or a loss of leadership, the runner's owner must
-//! fail the callers returned by [`StateMachineRunner::drain_responders`] and rebuild the runner from the log.
+//! Any number of batches can be in flight. After a failed append or a loss of leadership, the runner's owner must fail
+//! the callers returned by [`StateMachineRunner::drain_responders`] and rebuild the runner from the log.
 //!
 //! A *responder* identifies the caller that waits for a reply.
 //!
 //! Invariants:
 //!
-//! - At most one batch is in flight.
+//! - A reply is released only when every event and marker that was applied before it is committed. This includes
+//!   replies without events of their own, because they may reflect uncommitted state.
 //! - Replies are released in command order.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
 use crate::clock::{ClockReading, MonotonicTime};
+use crate::error::{Error, Result};
 use crate::log::state_machine::{
     CoordinatorRecord, CoordinatorShard, Decision, EventContext, ProducerIdentity, StateMachine,
 };
@@ -38,8 +39,6 @@ pub(crate) struct StateMachineRunner<M: StateMachine, A> {
     next_batch_offset: Offset,
     /// Events that are applied but not yet in a batch.
     pending_events: VecDeque<PendingEvent<M::Event>>,
-    /// Whether a batch has been taken for appending and is not committed yet.
-    in_flight: bool,
     /// Replies waiting for `committed_end` to reach their required offset.
     deferred: VecDeque<DeferredReply<M::Reply, A>>,
     committed_end: Offset,
@@ -80,7 +79,6 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
             state_machine,
             next_batch_offset: end_offset,
             pending_events: VecDeque::new(),
-            in_flight: true,
             deferred: VecDeque::new(),
             committed_end: Offset::ZERO,
         }
@@ -98,7 +96,7 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
 
     /// Returns `true` if every applied event is committed.
     pub(crate) fn is_fully_committed(&self) -> bool {
-        self.pending_events.is_empty() && !self.in_flight
+        self.committed_end >= self.next_event_offset()
     }
 
     /// Passes a command to the state machine, applies the resulting events and defers the reply.
@@ -126,13 +124,7 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
             self.pending_events.push_back(PendingEvent { producer, event, starts_command: index == 0 });
         }
         // The reply may reflect any event that has been applied, so it waits until the latest one is committed.
-        let required_offset = if !self.pending_events.is_empty() {
-            self.next_event_offset()
-        } else if self.in_flight {
-            self.next_batch_offset
-        } else {
-            self.committed_end
-        };
+        let required_offset = self.next_event_offset();
         self.deferred.push_back(DeferredReply { required_offset, responder, reply });
     }
 
@@ -140,15 +132,11 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
         self.next_batch_offset.plus(self.pending_events.len() as u64)
     }
 
-    /// Takes the next batch to append, unless one is already in flight. `max_bytes` is the partition's limit on a batch.
+    /// Takes the next batch to append. `max_bytes` is the partition's limit on a batch.
     pub(crate) fn next_batch(&mut self, max_bytes: u64) -> Option<EventBatch>
     where
         M: CoordinatorShard,
     {
-        if self.in_flight {
-            return None;
-        }
-        debug_invariant!(self.committed_end >= self.next_batch_offset, "at most one batch is in flight");
         // A record batch has one producer, so take only the leading events that share it.
         let producer = self.pending_events.front()?.producer;
         let mut records = Vec::new();
@@ -165,41 +153,34 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
         }
         self.pending_events.drain(..records.len());
         let base_offset = self.next_batch_offset;
-        self.in_flight = true;
         self.next_batch_offset = base_offset.plus(records.len() as u64);
         Some(EventBatch { base_offset, producer, records })
     }
 
-    /// Applies a transaction marker that was appended at `offsets`, and treats it as the batch in flight. All earlier
-    /// events must be committed.
+    /// Applies a transaction marker that was appended at `offsets`. Fails unless it directly follows the last batch.
     pub(crate) fn on_marker_appended(
         &mut self,
         offsets: Range<Offset>,
         producer: ProducerIdentity,
         result: TransactionResult,
-    ) {
+    ) -> Result<()> {
         debug_invariant!(self.pending_events.is_empty(), "no event is applied while a marker is being appended");
+        if offsets.start != self.next_batch_offset {
+            return Err(Error::LogEndOffsetMismatch { expected: self.next_batch_offset, actual: offsets.start });
+        }
         self.next_batch_offset = offsets.end;
-        self.in_flight = true;
-        mutants::inject!(GROUP_IGNORES_TXN_MARKER, return);
+        mutants::inject!(GROUP_IGNORES_TXN_MARKER, return Ok(()));
         self.state_machine.end_transaction(offsets.start, producer, result);
+        Ok(())
     }
 
     pub(crate) fn deferred_count(&self) -> usize {
         self.deferred.len()
     }
 
-    /// Returns the responders of the deferred replies, in command order.
-    pub(crate) fn responders(&self) -> impl Iterator<Item = &A> {
-        self.deferred.iter().map(|deferred| &deferred.responder)
-    }
-
     /// Records that all offsets below `end` are committed.
     pub(crate) fn on_committed(&mut self, end: Offset) {
         self.committed_end = self.committed_end.max(end);
-        if self.committed_end >= self.next_batch_offset {
-            self.in_flight = false;
-        }
     }
 
     /// Takes the oldest reply and its responder if the events that it depends on are committed.
@@ -215,6 +196,12 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
     /// Discards all deferred replies and returns their responders.
     pub(crate) fn drain_responders(&mut self) -> Vec<A> {
         self.deferred.drain(..).map(|deferred| deferred.responder).collect()
+    }
+
+    /// Like [`Self::drain_responders`], but only for the replies that depend on no event at or after `end`.
+    pub(crate) fn drain_responders_below(&mut self, end: Offset) -> Vec<A> {
+        let count = self.deferred.partition_point(|deferred| deferred.required_offset <= end);
+        self.deferred.drain(..count).map(|deferred| deferred.responder).collect()
     }
 
     pub(crate) const fn committed_end(&self) -> Offset {

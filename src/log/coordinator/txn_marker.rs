@@ -29,8 +29,8 @@ pub(crate) struct TxnMarkerEntry {
     pub(crate) coordinator_epoch: LeaderEpoch,
 }
 
-/// Delivers the result of a marker write by the group coordinator. `None` means that no marker was needed.
-pub(crate) type MarkerResponder = Arc<Completion<Result<Option<AppendTicket>>>>;
+/// Delivers the result of a marker write by the group coordinator. The marker counts once the ticket is committed.
+pub(crate) type MarkerResponder = Arc<Completion<Result<AppendTicket>>>;
 
 impl TxnMarkerEntry {
     /// Appends the marker, after aborting any earlier hanging transaction of the producer. Calls `on_append` for each

@@ -35,7 +35,7 @@ impl<T> Completion<T> {
             if let Some(value) = self.try_take() {
                 return value;
             }
-            self.park();
+            self.waiter.signal.wait(Duration::MAX);
         }
     }
 
@@ -61,26 +61,6 @@ impl<T> Completion<T> {
         }
     }
 
-    /// Records that a thread is about to wait, which enables [`Self::wake`].
-    pub(crate) fn mark_awaited(&self) {
-        self.waiter.awaited.store(true, Ordering::Release);
-    }
-
-    /// Wakes the waiting thread without a value, so that it can do other work. Returns `false`, and does nothing,
-    /// unless [`Self::mark_awaited`] has been called.
-    pub(crate) fn wake(&self) -> bool {
-        let is_awaited = self.waiter.awaited.load(Ordering::Acquire);
-        if is_awaited {
-            self.waiter.signal.raise();
-        }
-        is_awaited
-    }
-
-    /// Blocks until [`Self::complete`] or [`Self::wake`] is called. May return spuriously.
-    pub(crate) fn park(&self) {
-        self.waiter.signal.wait(Duration::MAX);
-    }
-
     /// Returns `true` if the value has been set, even if it was already taken.
     pub(crate) fn is_complete(&self) -> bool {
         self.waiter.completed.load(Ordering::Acquire)
@@ -94,8 +74,6 @@ struct Waiter {
     signal: Signal,
     waker: Mutex<Option<Waker>>,
     completed: AtomicBool,
-    /// Set by `mark_awaited`.
-    awaited: AtomicBool,
 }
 
 impl Waiter {

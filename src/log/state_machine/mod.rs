@@ -79,6 +79,11 @@ pub(crate) trait CoordinatorShard: StateMachine {
     /// for one key is less harmful than making all keys unavailable.
     const SKIPS_CORRUPT_RECORDS: bool = false;
 
+    /// Returns the producer to whose transaction `command` would add events, if any.
+    fn transactional_producer(_command: &Self::Command) -> Option<ProducerId> {
+        None
+    }
+
     /// Encodes an event as a record.
     fn encode(event: &Self::Event) -> CoordinatorRecord;
 

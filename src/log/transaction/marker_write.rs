@@ -62,7 +62,7 @@ impl MarkerWrite {
     pub(super) fn poll_delegated(&mut self) -> Result<()> {
         let WriteState::Delegated(responder) = &self.state else { return Ok(()) };
         if let Some(result) = responder.try_take() {
-            self.state = WriteState::after_append(result?);
+            self.state = WriteState::Appended(result?);
         }
         Ok(())
     }

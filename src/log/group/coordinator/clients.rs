@@ -41,7 +41,7 @@ impl ClientRequests<'_> {
     }
 
     /// Submits a non-transactional commit whose offsets belong to the topics `topic_ids`. The returned future waits for
-    /// the result. Commits that are submitted before it is polled share their writes.
+    /// the result. Commits that are submitted before it is polled share a sync or a round trip.
     pub(crate) fn commit(
         self,
         command: Command,

@@ -333,7 +333,8 @@ impl GroupCoordinator {
         }
     }
 
-    /// Submits a marker to the group shard that owns the partition. Returns `None` if no group shard owns it.
+    /// Submits a marker to the group shard that owns the partition. Returns `None` if no group shard owns it. In a
+    /// standalone log, the responder already has its result.
     pub(crate) fn submit_marker(
         &self,
         name: &TopicPartition,
@@ -350,13 +351,6 @@ impl GroupCoordinator {
         context.lock().step(&self.shard_metadata, now, Input::Marker(marker, Arc::clone(&responder)));
         self.runtime.schedule_context(context);
         Some(responder)
-    }
-
-    /// Waits for the result of [`Self::submit_marker`].
-    pub(crate) fn wait_for_marker(&self, name: &TopicPartition, responder: &MarkerResponder) {
-        if let Some(context) = self.runtime.contexts_if_initialized().get(name.partition as usize) {
-            self.runtime.drive_and_schedule(context, responder);
-        }
     }
 
     /// Returns `true` if the shards must be given newer topic metadata.

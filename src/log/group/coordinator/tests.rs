@@ -17,11 +17,11 @@ use crate::log::node::Node;
 use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::log::state_machine::ProducerIdentity;
 use crate::log::state_machine::partition_for::partition_for;
-use crate::partition::{AppendOrigin, AppendPreconditions};
+use crate::partition::{AppendOrigin, AppendPreconditions, TruncateMode};
 use crate::record::builder::{BatchBuilder, Record};
-use crate::record::control::TransactionResult;
+use crate::record::control::{TransactionResult, TransactionVersion};
 use crate::storage::{Fault, MemoryStorage, Operation, OperationKind};
-use crate::types::{LeaderEpoch, Timestamp};
+use crate::types::{LeaderEpoch, ProducerEpoch, Timestamp};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::{self, Signal};
 
@@ -390,7 +390,7 @@ fn transactional_offsets_apply_on_commit() {
     assert_eq!(stable.len(), 1, "no offset commit should be pending");
 }
 
-/// The marker arrives while one offset commit is being written and a second commit is waiting for that write.
+/// The marker arrives while two offset commits wait for a sync.
 #[test]
 fn commit_acknowledged_during_marker_write_is_durable() {
     for seed in (0..20).step_by(crate::util::fault_stride()) {
@@ -640,49 +640,138 @@ fn offsets_topic_durability_is_configurable() {
     assert!(matches!(pending.try_take(), Some(Ok(()))), "the commit should complete without a sync");
 }
 
-/// Two threads commit offsets, and the second waits for the first one's sync. There are no background threads, so a
-/// missed wake-up would block the second thread forever.
+/// There are no background threads, so a caller that relied on another to sync its commit would block forever.
 #[test]
-fn finished_caller_wakes_next_waiter() {
-    let fixture = Fixture::new();
-    fixture.create_topic("orders", 2);
-    fixture.node.groups().ensure_offsets_topic().unwrap();
-    fixture
-        .node
-        .groups()
-        .commit_offsets("g", None, (vec![(topic_partition("orders", 0), offset_entry(1))], &[]), None)
-        .unwrap();
-    let path = fixture.offsets_partition("g").path().to_owned();
-    let node = Arc::clone(&fixture.node);
-    let is_first = std::sync::atomic::AtomicBool::new(true);
-    // Block the first sync until the second commit is waiting.
-    fixture.storage.fail_when(move |operation| {
-        let is_target = operation.kind == OperationKind::Sync && operation.path.starts_with(&path);
-        while is_target && is_first.load(std::sync::atomic::Ordering::SeqCst) {
-            let context = node.groups().local_coordinator().runtime.context_for("g").unwrap().lock();
-            if context.inner.driver.deferred_count() == 2 {
-                is_first.store(false, std::sync::atomic::Ordering::SeqCst);
-            }
-            drop(context);
-            std::thread::yield_now();
-        }
-        None
-    });
+fn concurrent_callers_sync_their_own_commits() {
+    let fixture = Arc::new(with_committed_offset(4));
     let (sender, receiver) = std::sync::mpsc::channel();
-    for index in 0..2 {
-        let node = Arc::clone(&fixture.node);
+    for index in 0..4 {
+        let fixture = Arc::clone(&fixture);
         let sender = sender.clone();
         std::thread::spawn(move || {
-            node.groups()
-                .commit_offsets("g", None, (vec![(topic_partition("orders", index), offset_entry(2))], &[]), None)
-                .unwrap();
+            for offset in 0..20 {
+                wait_for_reply(&fixture, &submit_commit(&fixture, index, offset, None)).unwrap();
+            }
             sender.send(()).unwrap();
         });
     }
-    for _ in 0..2 {
-        receiver.recv_timeout(Duration::from_secs(60)).expect("both commits should complete");
+    for _ in 0..4 {
+        receiver.recv_timeout(Duration::from_secs(60)).expect("all commits should complete");
     }
+}
+
+/// Submits a commit for one partition of `orders`, without waiting for it.
+fn submit_commit(fixture: &Fixture, index: u32, offset: u64, producer: Option<ProducerIdentity>) -> Responder<Reply> {
+    let offsets = vec![(topic_partition("orders", index), offset_entry(offset))];
+    let commit = Command::CommitOffsets { group: "g".to_owned(), member: None, offsets, producer };
+    fixture.node.groups().local_coordinator().submit(commit.into()).unwrap()
+}
+
+/// Submits the marker that commits the transaction of `producer`, without waiting for it.
+fn submit_marker(fixture: &Fixture, producer: ProducerIdentity) -> MarkerResponder {
+    let marker = TxnMarkerEntry {
+        producer: ProducerIdentity { epoch: ProducerEpoch(producer.epoch.0 + 1), ..producer },
+        result: TransactionResult::Committed,
+        version: TransactionVersion::V2,
+        coordinator_epoch: LeaderEpoch(0),
+    };
+    let partition = fixture.offsets_partition("g");
+    let coordinator = fixture.node.groups().local_coordinator();
+    coordinator.submit_marker(partition.name(), marker, fixture.node.env().now()).unwrap()
+}
+
+fn wait_for_reply(fixture: &Fixture, responder: &Responder<Reply>) -> Result<Reply> {
+    fixture.node.groups().local_coordinator().wait_for_reply("g", responder);
+    responder.wait()
+}
+
+/// Returns a fixture in which the group `g` has committed offset 1 for partition 0 of `orders`.
+fn with_committed_offset(partitions: u32) -> Fixture {
+    let fixture = Fixture::new();
+    fixture.create_topic("orders", partitions);
+    fixture.node.groups().ensure_offsets_topic().unwrap();
+    wait_for_reply(&fixture, &submit_commit(&fixture, 0, 1, None)).unwrap();
+    fixture
+}
+
+#[test]
+fn offsets_and_markers_of_many_transactions_share_one_sync() {
+    let fixture = with_committed_offset(20);
+    let partition = fixture.offsets_partition("g");
+    let syncs_before = partition.flusher().sync_count();
+    let mut commits = Vec::new();
+    for index in 0..20 {
+        let producer = ProducerIdentity { id: ProducerId(index.into()), epoch: ProducerEpoch(0) };
+        commits.push(submit_commit(&fixture, index, 7, Some(producer)));
+        submit_marker(&fixture, producer);
+    }
+    assert!(commits.iter().all(|commit| !commit.is_complete()), "no commit may complete before the sync");
+    for commit in &commits {
+        wait_for_reply(&fixture, commit).unwrap();
+    }
+    assert_eq!(committed_offset(&fixture, "g"), Some(7));
+    assert_eq!(partition.flusher().sync_count() - syncs_before, 1);
+}
+
+#[test]
+fn sync_releases_only_the_replies_that_it_covers() {
+    let fixture = with_committed_offset(1);
+    let synced = submit_commit(&fixture, 0, 2, None);
+    fixture.offsets_partition("g").sync().unwrap();
+    let unsynced = submit_commit(&fixture, 0, 3, None);
+    let fetch = Command::FetchOffsets { group: "g".to_owned(), partitions: None, require_stable: false };
+    let fetch = fixture.node.groups().local_coordinator().submit(fetch.into()).unwrap();
+    wait_for_reply(&fixture, &synced).unwrap();
+    assert!(!unsynced.is_complete());
+    assert!(!fetch.is_complete(), "the fetch would reveal an offset that is not durable");
+}
+
+/// The first commit takes effect, so it must not get the error of a write that has failed.
+#[test]
+fn failed_append_leaves_the_outcome_of_earlier_appends_unknown() {
+    let fixture = with_committed_offset(1);
+    let appended = submit_commit(&fixture, 0, 2, None);
+    let path = fixture.offsets_partition("g").path().to_owned();
+    fixture.storage.fail_when(move |operation| {
+        let is_target = operation.kind == OperationKind::Write && operation.path.starts_with(&path);
+        is_target.then_some(Fault::Io)
+    });
+    let rejected = submit_commit(&fixture, 0, 3, None);
     fixture.storage.clear_faults();
+    let rejected = wait_for_reply(&fixture, &rejected);
+    assert!(matches!(rejected, Err(Error::Io { .. })), "{rejected:?}");
+    let appended = wait_for_reply(&fixture, &appended);
+    assert!(matches!(appended, Err(Error::LogChanged { .. })), "{appended:?}");
+    assert_eq!(committed_offset(&fixture, "g"), Some(2));
+}
+
+/// Submits a commit, and removes its batch from the partition, as a recovery after a failed write can.
+fn submit_lost_commit(fixture: &Fixture) -> Responder<Reply> {
+    let partition = fixture.offsets_partition("g");
+    let end = partition.log_end_offset();
+    let commit = submit_commit(fixture, 0, 2, None);
+    partition.truncate_to(end, TruncateMode::UncommittedOnly).unwrap();
+    commit
+}
+
+#[test]
+fn batch_is_not_appended_after_an_earlier_one_was_lost() {
+    let fixture = with_committed_offset(1);
+    let lost = submit_lost_commit(&fixture);
+    let later = submit_commit(&fixture, 0, 3, None);
+    wait_for_reply(&fixture, &lost).unwrap_err();
+    wait_for_reply(&fixture, &later).unwrap_err();
+    assert_eq!(committed_offset(&fixture, "g"), Some(1));
+}
+
+#[test]
+fn marker_at_the_offset_of_a_lost_batch_does_not_commit_that_batch() {
+    let fixture = with_committed_offset(1);
+    let lost = submit_lost_commit(&fixture);
+    submit_marker(&fixture, ProducerIdentity { id: ProducerId(9), epoch: ProducerEpoch(0) });
+    fixture.offsets_partition("g").sync().unwrap();
+    wait_for_reply(&fixture, &lost).unwrap_err();
+    assert_eq!(committed_offset(&fixture, "g"), Some(1));
 }
 
 /// A clock that advances on every read.

@@ -114,7 +114,7 @@ use crate::log::state_machine::{
     CoordinatorRecord, CoordinatorShard, Decision, EventContext, ProducerIdentity, StateMachine,
 };
 use crate::record::control::TransactionResult;
-use crate::types::{Offset, TopicPartition};
+use crate::types::{Offset, ProducerId, TopicPartition};
 
 pub(crate) use self::{commits::check_offsets, protocol::Incarnation};
 pub(crate) use self::{protocol::PatternScope, topics::compile_pattern_within};
@@ -342,6 +342,13 @@ impl StateMachine for GroupCoordinatorShard {
 impl CoordinatorShard for GroupCoordinatorShard {
     /// Corrupt records can be skipped, because losing an offset commit only makes the group resume from an earlier one.
     const SKIPS_CORRUPT_RECORDS: bool = true;
+
+    fn transactional_producer(command: &Command) -> Option<ProducerId> {
+        match command {
+            Command::CommitOffsets { producer: Some(producer), .. } => Some(producer.id),
+            _ => None,
+        }
+    }
 
     fn encode(event: &Event) -> CoordinatorRecord {
         codec::encode(event)

@@ -77,19 +77,8 @@ impl StandaloneTransactions {
     /// This does not record in `__transaction_state` that the transaction is complete. The next request for `id` does
     /// that, in the same append as its own changes.
     fn sync_markers(&self, coordinator: &Arc<TransactionCoordinator>, context: &Mutex<TransactionContext>, id: &str) {
-        // Start to write the markers. The decision to commit or abort is already durable, because the caller has
-        // received a reply that depends on it.
-        coordinator.advance(context);
-
-        // Wait until the group coordinator has appended the markers for `__consumer_offsets`.
-        let writes = context.lock().unsynced_writes(id);
-        for write in &writes {
-            if let WriteState::Delegated(responder) = &write.state {
-                self.targets.groups.wait_for_marker(write.replica.partition().name(), responder);
-            }
-        }
-
-        // Collect the results of those appends, and sync all markers.
+        // Append the markers. The decision to commit or abort is already durable, because the caller has received a
+        // reply that depends on it.
         coordinator.advance(context);
         let writes = context.lock().unsynced_writes(id);
         self.parallelism.sync_each(writes.len(), &|index| {
