@@ -6,3 +6,6 @@
 mod hanging;
 pub(crate) mod marker_channel;
 pub(crate) mod routing;
+
+#[cfg(all(test, not(loom)))]
+mod tests;
