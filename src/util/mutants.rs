@@ -86,6 +86,13 @@ pub(crate) const CLUSTER_RELEASES_RUNNING_MEMBER: &str = "cluster-releases-runni
 /// A coordinator responds before its records are replicated.
 pub(crate) const CLUSTER_COORDINATOR_ACKS_EARLY: &str = "cluster-coordinator-acks-early";
 
+/// A pending record releases its key as soon as it is lost, although its handler is still running.
+pub(crate) const LOST_RECORD_RELEASES_KEY: &str = "lost-record-releases-key";
+/// A partition moves to its next owner while a record is unfinished and a later one is done.
+pub(crate) const HANDOVER_IGNORES_GAPS: &str = "handover-ignores-gaps";
+/// A seek discards the unfinished records before its target, so that a commit passes them.
+pub(crate) const SEEK_FORGETS_UNFINISHED: &str = "seek-forgets-unfinished";
+
 /// A reassignment removes the old replicas before the new ones are in sync.
 pub(crate) const CLUSTER_REPLICA_DROPPED_EARLY: &str = "cluster-replica-dropped-early";
 /// The controller accepts an ISR change whose leader epoch or partition epoch is stale.
@@ -185,6 +192,9 @@ const ALL: &[&str] = &[
     GROUP_IGNORES_TXN_MARKER,
     FENCED_MEMBER_COMMITS,
     OFFSETS_OUTLIVE_TOPIC,
+    LOST_RECORD_RELEASES_KEY,
+    HANDOVER_IGNORES_GAPS,
+    SEEK_FORGETS_UNFINISHED,
     UNUSED_DISK_RESERVE,
     JOURNAL_RELEASED_EARLY,
     CLUSTER_JOURNAL_REPLAYS_TRUNCATED,

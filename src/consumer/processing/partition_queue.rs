@@ -29,6 +29,7 @@ use crate::consumer::position::Position;
 use crate::types::Offset;
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::invariant::debug_invariant;
+use crate::util::mutants;
 
 /// A partition is not fetched while this many records after its first unfinished one are done. This limits the work
 /// that a crash repeats.
@@ -172,6 +173,7 @@ impl PartitionQueue {
 
     /// Returns the offset of the first record that is unfinished although a later one is done.
     pub(super) fn first_gap(&self) -> Option<Offset> {
+        mutants::inject!(HANDOVER_IGNORES_GAPS, return None);
         self.first_offset().filter(|offset| *offset < self.done_end)
     }
 
@@ -266,6 +268,7 @@ impl PartitionQueue {
     /// Like [`Self::truncate`]. If the seek skips offsets, the records before them become gaps, because the next owner
     /// would otherwise read the skipped ones.
     pub(super) fn seek(&mut self, offset: Offset) {
+        mutants::inject!(SEEK_FORGETS_UNFINISHED, self.truncate(Offset::ZERO));
         self.truncate(offset);
         self.done_end = offset;
         if self.unfinished.is_empty() {
@@ -278,6 +281,7 @@ impl PartitionQueue {
         self.fetched_count = entry.fetched_before;
         if entry.phase == Phase::Pending {
             self.pending.remove(&number);
+            mutants::inject!(LOST_RECORD_RELEASES_KEY, self.release_key(&entry.record));
             self.lost.insert(number, entry);
             return;
         }
