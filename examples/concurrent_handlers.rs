@@ -96,7 +96,7 @@ async fn run() -> AppResult<()> {
         println!("a second instance starts");
         serve(&log, &database, wait_until_caught_up(&log)).await
     };
-    timeout(Duration::from_secs(120), async { tokio::try_join!(first, second) }).await??;
+    timeout(Duration::from_secs(35), async { tokio::try_join!(first, second) }).await??;
     let dead_letters = usize::try_from(log.end_offset(("dead-letters", 0))?.0)?;
     log.close()?;
 

@@ -372,7 +372,7 @@ struct ConcurrentPoll<'a> {
     goal: Goal,
 }
 
-/// What ends a [`ConcurrentPoll`], apart from a record that is ready.
+/// The condition that ends a [`ConcurrentPoll`], apart from a record that is ready.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Goal {
     Records,
@@ -470,9 +470,9 @@ impl Consumer {
     /// If the commit fails, the next commit includes its partitions again. A partition is revoked only after the
     /// commits that contain it have finished.
     ///
-    /// One commit is in flight at a time. Commits made meanwhile are merged, and the log's background threads send them,
-    /// even if the consumer is idle or dropped. [`Log::close`](crate::Log::close) waits for them. This call blocks only
-    /// if 100,000 commits are waiting.
+    /// One commit is in flight at a time. Commits made meanwhile are merged, and the log's background threads send
+    /// them, even if the consumer is idle or dropped. [`Log::close`](crate::Log::close) waits for them. This call
+    /// blocks only if 100,000 commits are waiting.
     #[doc(alias = "commitAsync")]
     pub fn commit_async(&mut self, callback: impl FnOnce(Result<()>) + Send + 'static) {
         let core = &mut *self.core;

@@ -93,8 +93,9 @@ pub trait RebalanceListener: Send {
 
     /// Handles partitions that are about to be released. This is the last chance to commit their offsets.
     ///
-    /// Their [`PendingRecord`](super::PendingRecord)s have been waited for, and any automatic commit has already run. If the callback exceeds the maximum poll interval, these partitions are
-    /// lost without a further notification. The default implementation does nothing.
+    /// Their [`PendingRecord`](super::PendingRecord)s have been waited for, and any automatic commit has already run.
+    /// If the callback exceeds the maximum poll interval, these partitions are lost without a further notification. The
+    /// default implementation does nothing.
     ///
     /// # Errors
     ///

@@ -210,7 +210,7 @@ pub(super) enum PollScope {
     OneFetch,
 }
 
-/// How the application processes the records of the current poll.
+/// The way in which the application processes the records of the current poll.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Handling {
     Sequential,

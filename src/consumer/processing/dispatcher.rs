@@ -73,7 +73,7 @@ struct RecordId {
     number: u64,
 }
 
-/// How an attempt has ended.
+/// The result of an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     Done,
@@ -117,7 +117,7 @@ struct Slot {
 }
 
 struct SlowHandover {
-    /// How many more handlers of other partitions may end before the handover counts as stuck. A handover that is stuck
+    /// The number of handlers of other partitions that may end before the handover counts as stuck. A stuck handover
     /// gains nothing from slowing them down.
     patience: usize,
 }

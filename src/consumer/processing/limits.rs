@@ -8,8 +8,9 @@
 //! With a limit of 1,000 records, a sole partition can have them all, and twelve busy partitions have 83 each. The only
 //! busy one of 200 partitions has 302. If it is stuck, the next busy one has 152, and none ever has fewer than 2.
 //!
-//! When the consumer gains partitions, the shares of the others shrink, but a stuck partition cannot give anything back.
-//! What it has beyond its new share then does not count towards the limit, or the new partitions would never be read.
+//! When the consumer gains partitions, the shares of the others shrink, but a stuck partition cannot give anything
+//! back. What it has beyond its new share then does not count towards the limit, or the new partitions would never be
+//! read.
 
 /// A number of records, and a number of bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

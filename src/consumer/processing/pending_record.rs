@@ -58,10 +58,10 @@ use crate::record::Record;
 /// [attempts](Self::attempt), send the record to another topic, and then mark it as done.
 ///
 /// A record that stays unfinished stops its partition once the partition has used up its share of the limits, or once
-/// 10,000 later records are done. The other partitions continue, unless so many are stuck that one or two records of each
-/// use up the limits. The consumer reports such a record as a `tracing`
-/// warning, and as an [`Error::UnfinishedRecord`] in [`Log::background_errors`](crate::Log::background_errors). It does
-/// so once the record has failed ten times, or has been the oldest pending record for
+/// 10,000 later records are done. The other partitions continue, unless so many are stuck that one or two records of
+/// each use up the limits. The consumer reports such a record as a `tracing` warning, and as an
+/// [`Error::UnfinishedRecord`] in [`Log::background_errors`](crate::Log::background_errors). It does so once the record
+/// has failed ten times, or has been the oldest pending record for
 /// [`max_poll_interval`](crate::consumer::ConsumerBuilder::max_poll_interval).
 ///
 /// # Rebalances
@@ -73,8 +73,8 @@ use crate::record::Record;
 /// done. If a record is dropped meanwhile, and no later one is pending or done, it goes to the next owner.
 ///
 /// The group allows `max_poll_interval` for a handover. While one partition is stuck, the consumer keeps reading the
-/// others that move with it. Shortly before the time is up, it reports the record that it still waits for, commits up to
-/// the first unfinished one, and releases the partition. That partition's pending records are then
+/// others that move with it. Shortly before the time is up, it reports the record that it still waits for, commits up
+/// to the first unfinished one, and releases the partition. That partition's pending records are then
 /// [lost](Self::is_lost), as they are when the member is removed from its group. As after a crash, the next owner
 /// repeats the records from the last commit, even those that were done.
 ///
@@ -91,7 +91,7 @@ pub struct PendingRecord {
     attempt: u32,
     dispatcher: Dispatcher,
     ticket: Ticket,
-    /// What to tell the dispatcher when this value is dropped.
+    /// The dispatcher receives this when the value is dropped.
     outcome: Outcome,
 }
 

@@ -156,7 +156,7 @@ impl ProcessingManager {
     /// Fetches records into the queues, until these are full or there are no more. Never returns any records.
     ///
     /// A partition whose fetched records did not fit in memory must read them again, which costs a whole batch for a
-    /// few records. Only one such partition is read in a call that has other records to offer.
+    /// few records. Each call therefore reads only one such partition.
     pub(super) fn fill_queues(&self, fetcher: &mut Fetcher) -> Result<FetchOutcome> {
         fetcher.permit_repeated_read();
         while self.dispatcher.has_room() {
