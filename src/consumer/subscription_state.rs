@@ -178,8 +178,8 @@ pub(super) struct Prefetch {
     pub(super) max_fetch_bytes: Option<usize>,
     /// Whether the partition has fetched more than its queue has room for.
     pub(super) is_throttled: bool,
-    /// Whether the remainder has more records than the partition's next turn can return.
-    pub(super) has_long_remainder: bool,
+    /// The least number of turns that it takes to return the remainder, if each offset has a record.
+    pub(super) remainder_turns: u64,
     /// The log start offset that the leader last reported. [`FetchPosition::Earliest`] fetches from here.
     pub(super) log_start_offset: Offset,
     /// Whether the leader had nothing more to return, so that the next fetch can be a long poll.

@@ -1172,7 +1172,7 @@ impl Fetcher {
         self.buffers.observe(&remainder);
         let max_turn_records = self.max_poll_records();
         let prefetch = &mut self.assignment.state_mut(index).prefetch;
-        prefetch.has_long_remainder = remainder.remaining_offsets() > max_turn_records as u64;
+        prefetch.remainder_turns = remainder.remaining_offsets().div_ceil(max_turn_records as u64);
         let later_batches = prefetch.take_ready().and_then(Result::ok);
         prefetch.buffered = Some(Buffered::Remainder(Box::new(remainder), later_batches));
     }

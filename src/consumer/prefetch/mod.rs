@@ -85,7 +85,7 @@ impl AssignedPartition for TopicPartitionState {
                 }
                 // The fetcher limits the memory of remainders, so they need not hold up the other partitions' fetches.
                 Some(Buffered::Remainder(_, later_batches)) => {
-                    let has_more_turns = prefetch.has_long_remainder || later_batches.is_some();
+                    let has_more_turns = prefetch.remainder_turns > 1 || later_batches.is_some();
                     Demand::Buffered { bytes: 0, is_read_ahead: has_more_turns }
                 }
                 Some(_) => Demand::Buffered { bytes: 0, is_read_ahead: false },

@@ -136,13 +136,13 @@ mod tests {
     fn fill_in_order(limit: usize, partitions: usize) -> Vec<usize> {
         let mut shared = SharedLimit::new(limit);
         shared.divide(partitions, std::iter::empty());
-        let mut shares = Vec::new();
+        let mut amounts = Vec::new();
         for _ in 0..partitions {
-            let share = shared.room(0);
-            shared.update(0, share);
-            shares.push(share);
+            let room = shared.room(0);
+            shared.update(0, room);
+            amounts.push(room);
         }
-        shares
+        amounts
     }
 
     #[test]
