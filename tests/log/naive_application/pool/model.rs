@@ -12,7 +12,7 @@ use taffrail::clock::MonotonicTime;
 
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct MemberId(pub(super) u32);
 
 #[derive(Clone, Copy, Debug)]
@@ -30,6 +30,35 @@ pub(super) struct Limits {
 
 impl Limits {
     pub(super) const DEFAULT: Self = Self { records: 1000, bytes: 64 << 20 };
+
+    fn check(self, member: MemberId, jobs: &[Job]) {
+        assert!(jobs.len() <= self.records, "{member:?} has {} records, over {self:?}", jobs.len());
+        // The last record may cross the limit, because otherwise a large one would never fit.
+        let sizes = jobs.iter().map(|job| job.value_bytes);
+        let bytes = sizes.clone().sum::<usize>() - sizes.max().unwrap_or(0);
+        assert!(bytes <= self.bytes, "{member:?} has more than {bytes} bytes, over {self:?}");
+    }
+}
+
+/// A member's partitions, and what it may have in memory for them.
+struct Assignment {
+    partitions: BTreeSet<u32>,
+    memory: Limits,
+}
+
+impl Assignment {
+    /// An added partition gets its part of half of `limits`, even if the earlier partitions have used them up.
+    fn change(&mut self, partitions: &BTreeSet<u32>, limits: Limits) {
+        if self.partitions.is_empty() {
+            self.memory = limits;
+        } else {
+            for _ in partitions.difference(&self.partitions) {
+                self.memory.records += (limits.records / 2).div_ceil(partitions.len());
+                self.memory.bytes += (limits.bytes / 2).div_ceil(partitions.len());
+            }
+        }
+        self.partitions.clone_from(partitions);
+    }
 }
 
 /// Identifies one occasion on which a poll has returned a job.
@@ -289,12 +318,13 @@ impl Partition {
 pub(super) struct Model {
     pub(super) partitions: Vec<Partition>,
     limits: Limits,
+    assignments: BTreeMap<MemberId, Assignment>,
 }
 
 impl Model {
     pub(super) fn new(partitions: u32, is_ordered: bool, limits: Limits) -> Self {
         let partitions = (0..partitions).map(|index| Partition { index, is_ordered, ..Partition::default() });
-        Self { partitions: partitions.collect(), limits }
+        Self { partitions: partitions.collect(), limits, assignments: BTreeMap::new() }
     }
 
     pub(super) fn partition(&mut self, index: u32) -> &mut Partition {
@@ -321,17 +351,18 @@ impl Model {
     /// Checks that `member` has no pending records of the partitions that it no longer has.
     pub(super) fn check_assignment(&mut self, member: MemberId, assigned: &BTreeSet<u32>) {
         self.owned_by(member).filter(|partition| !assigned.contains(&partition.index)).for_each(Partition::release);
+        let empty = Assignment { partitions: BTreeSet::new(), memory: self.limits };
+        self.assignments.entry(member).or_insert(empty).change(assigned, self.limits);
     }
 
     pub(super) fn check_memory(&mut self, member: MemberId) {
-        let limits = self.limits;
-        let mut sizes = Vec::new();
+        let mut pending = Vec::new();
+        let mut in_memory = Vec::new();
         for partition in self.owned_by(member) {
-            sizes.extend(partition.jobs_in_memory().map(|job| job.value_bytes));
+            pending.extend(partition.pending.keys().map(|&offset| partition.job(offset)));
+            in_memory.extend(partition.jobs_in_memory());
         }
-        assert!(sizes.len() <= limits.records, "{member:?} holds {} records, over its limit", sizes.len());
-        // The last record may cross the limit, because otherwise a large one would never fit.
-        let bytes = sizes.iter().sum::<usize>() - sizes.iter().max().unwrap_or(&0);
-        assert!(bytes <= limits.bytes, "{member:?} holds more than {bytes} bytes, over its limit");
+        self.limits.check(member, &pending);
+        self.assignments[&member].memory.check(member, &in_memory);
     }
 }
