@@ -56,8 +56,8 @@ pub(crate) struct Entry {
     /// The producer of a transactional record or a marker.
     transaction: Option<ProducerId>,
     control: Option<ControlRecord>,
-    key: Option<Vec<u8>>,
-    value: Option<Vec<u8>>,
+    pub(crate) key: Option<Vec<u8>>,
+    pub(crate) value: Option<Vec<u8>>,
 }
 
 impl Entry {

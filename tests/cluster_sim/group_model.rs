@@ -64,7 +64,7 @@ impl GroupPartition {
 
     /// Adds a commit of what `member` has processed, and returns its index. Adds none unless the member owns the
     /// partition and has received records from it.
-    pub(crate) fn begin_commit(&mut self, member: u64) -> Option<usize> {
+    pub(crate) fn begin_commit(&mut self, member: u64, first_unfinished: Option<Offset>) -> Option<usize> {
         if self.owner != Some(member) {
             return None;
         }
@@ -75,11 +75,23 @@ impl GroupPartition {
             }
             return None;
         };
-        let commit = Commit::Position(progress.processed_position());
+        let commit = Commit::Position(progress.processed_position(first_unfinished));
         if self.commits.last() != Some(&commit) {
             self.commits.push(commit);
         }
         Some(self.commits.len() - 1)
+    }
+
+    /// Returns the progress of a member. If it has none yet, checks that it can have started at or before `first`.
+    pub(crate) fn start_progress(&mut self, member: u64, first: Offset) -> &mut Progress {
+        let allowed = self.allowed_commits(self.acknowledged_index_at_assignment);
+        self.progress.entry(member).or_insert_with(|| {
+            let start = allowed.iter().map(|commit| commit.offset()).filter(|offset| *offset <= first).max();
+            let start = start.unwrap_or_else(|| {
+                panic!("lost commit: member {member:x} resumes at {first}, not at one of {allowed:?}")
+            });
+            Progress::new(start)
+        })
     }
 
     pub(crate) fn acknowledge(&mut self, index: usize) {
@@ -101,31 +113,18 @@ pub(crate) struct Progress {
     pub(crate) position: Offset,
     /// The offsets of the records that the next poll or commit confirms.
     pub(crate) unconfirmed: Vec<Offset>,
-    /// The pending records that are not done, by their id. Ids increase in the order of delivery.
-    pub(crate) unfinished: BTreeMap<u64, UnfinishedRecord>,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct UnfinishedRecord {
-    pub(crate) offset: Offset,
-    pub(crate) is_dropped: bool,
+    /// Whether a revocation shows that the member has committed its progress. A seek can follow the final commit, and
+    /// a poll before the one that revokes can report that this commit has failed.
+    pub(crate) is_final_commit_certain: bool,
 }
 
 impl Progress {
     pub(crate) const fn new(position: Offset) -> Self {
-        Self { position, unconfirmed: Vec::new(), unfinished: BTreeMap::new() }
-    }
-
-    pub(crate) fn first_unfinished(&self) -> Option<Offset> {
-        self.unfinished.values().next().map(|record| record.offset)
-    }
-
-    pub(crate) fn has_dropped_record(&self) -> bool {
-        self.unfinished.values().any(|record| record.is_dropped)
+        Self { position, unconfirmed: Vec::new(), is_final_commit_certain: false }
     }
 
     /// Returns the offset of the first unprocessed record, or the fetch position if there is none.
-    pub(crate) fn processed_position(&self) -> Offset {
-        self.first_unfinished().or(self.unconfirmed.first().copied()).unwrap_or(self.position)
+    pub(crate) fn processed_position(&self, first_unfinished: Option<Offset>) -> Offset {
+        first_unfinished.or(self.unconfirmed.first().copied()).unwrap_or(self.position)
     }
 }

@@ -5,14 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use taffrail::clock::MonotonicTime;
+use taffrail::clock::{Clock, ManualClock, MonotonicTime};
 use taffrail::consumer::{ListenerResult, PendingRecord, RebalanceContext, RebalanceListener};
 use taffrail::record::RecordView;
 use taffrail::types::IsolationLevel::ReadCommitted;
 use taffrail::{Consumer, ConsumerRecords, Error, Log, Offset, Result, TopicPartition};
 
 use crate::end_offsets::EndOffsets;
-use crate::group_model::{Commit, GroupPartition, Progress, UnfinishedRecord};
+use crate::group_model::{Commit, GroupPartition, Progress};
+use crate::handlers::{Content, HandlerSettings, Handlers, Outcome};
 use crate::model::{Process, SharedModel, partition_of};
 use crate::plan::{EVENT_PARTITIONS, EVENTS, MEMBER_SESSION_TIMEOUT, PartitionId, millis};
 use crate::rng::Rng;
@@ -33,6 +34,66 @@ struct Group {
     processes: BTreeMap<u64, Process>,
     /// The time since which the cluster has been healthy, and a partition has had no running owner.
     unowned_since: Option<MonotonicTime>,
+    /// The handlers of each member, by member id. They identify a partition by its index.
+    handlers: BTreeMap<u64, Handlers<u32>>,
+    /// The partitions that each member has revoked during its current call, by member id.
+    handovers: BTreeMap<u64, Vec<Handover>>,
+}
+
+/// The state in which a member has revoked a partition from which it had received pending records.
+#[derive(Debug)]
+struct Handover {
+    partition: u32,
+    has_running_handler: bool,
+    /// The offset of a record that is done although an earlier one is not.
+    done_after_gap: Option<u64>,
+    /// The index of the final commit, if the call's success shows that the commit has succeeded.
+    final_commit: Option<usize>,
+}
+
+impl Group {
+    fn handlers(&mut self, member: u64) -> &mut Handlers<u32> {
+        self.handlers.get_mut(&member).unwrap()
+    }
+
+    fn progress(&mut self, member: u64, index: u32) -> Option<&mut Progress> {
+        self.partitions[index as usize].progress.get_mut(&member)
+    }
+
+    fn first_unfinished(&self, member: u64, index: u32) -> Option<Offset> {
+        self.handlers.get(&member)?.first_unfinished(index).map(Offset)
+    }
+
+    fn begin_commit(&mut self, member: u64, index: u32) -> Option<usize> {
+        let first_unfinished = self.first_unfinished(member, index);
+        self.partitions[index as usize].begin_commit(member, first_unfinished)
+    }
+
+    fn record_handover(&mut self, member: u64, index: u32) {
+        if !self.handlers[&member].has_returned_records(index) {
+            return;
+        }
+        let is_certain = self.progress(member, index).is_some_and(|progress| progress.is_final_commit_certain);
+        let handover = Handover {
+            partition: index,
+            has_running_handler: self.handlers[&member].has_running(index),
+            done_after_gap: self.handlers[&member].done_after_gap(index),
+            final_commit: self.begin_commit(member, index).filter(|_| is_certain),
+        };
+        self.handovers.entry(member).or_default().push(handover);
+    }
+
+    /// Checks that a member that has received a record owns its partition, and that the handlers of the other members
+    /// can tell that their records are lost.
+    fn check_reader_is_owner(&self, member: u64, index: u32) {
+        let owner = self.partitions[index as usize].owner;
+        assert!(owner == Some(member), "ownership: member {member:x} reads partition {index}, owned by {owner:x?}");
+        for (other, handlers) in &self.handlers {
+            if *other != member && self.processes.get(other).is_some_and(Process::is_alive) {
+                handlers.check_all_are_lost(index);
+            }
+        }
+    }
 }
 
 #[derive(Clone, Default)]
@@ -102,6 +163,7 @@ impl Listener {
             if let Some(ends) = group.end_offsets.get_mut(&self.member).filter(|_| is_assigned) {
                 ends.on_assigned((EVENTS, name.partition));
             }
+            group.handlers(self.member).unassign(name.partition);
             let partition = &mut group.partitions[name.partition as usize];
             partition.progress.remove(&self.member);
             if partition.owner == Some(self.member) {
@@ -118,14 +180,32 @@ impl Listener {
 impl RebalanceListener for Listener {
     fn on_partitions_assigned(
         &mut self,
-        _: &mut RebalanceContext<'_>,
+        context: &mut RebalanceContext<'_>,
         partitions: &[TopicPartition],
     ) -> ListenerResult {
         self.record("partitions assigned", partitions, /* is assigned */ true);
+        self.group.0.lock().handlers(self.member).gain_partition();
+        for name in partitions {
+            // A lost record can hold back the first records, so those that a poll returns do not show where it began.
+            if !self.group.0.lock().handlers(self.member).has_running(name.partition) {
+                continue;
+            }
+            let position = context.position(name);
+            let mut group = self.group.0.lock();
+            match position {
+                Ok(position) => {
+                    group.partitions[name.partition as usize].start_progress(self.member, position.offset);
+                }
+                Err(_) => group.handlers(self.member).drop_lost(name.partition),
+            }
+        }
         Ok(())
     }
 
     fn on_partitions_revoked(&mut self, _: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> ListenerResult {
+        for name in partitions {
+            self.group.0.lock().record_handover(self.member, name.partition);
+        }
         self.record("partitions revoked", partitions, /* is assigned */ false);
         Ok(())
     }
@@ -144,16 +224,24 @@ pub(crate) struct Member {
 /// One consumer of a [`Member`], from when it opens until it is closed or dropped.
 struct Session {
     id: u64,
-    consumer: Consumer,
+    /// `None` while it is being closed.
+    consumer: Option<Consumer>,
     process: Process,
+    /// How far the process's clock is ahead of the cluster's.
+    clock_skew: Arc<ManualClock>,
     group: SharedGroup,
     commit_mode: CommitMode,
     /// Whether the member usually calls `poll_pending`.
     has_handlers: bool,
-    /// The pending records whose handlers are still running, each with its id.
-    held_records: Vec<(u64, PendingRecord)>,
-    /// The number of pending records that the member has received.
-    pending_record_count: u64,
+    /// Whether the member has called `poll_pending`, after which it commits whenever it releases partitions.
+    has_polled_pending: bool,
+}
+
+/// How the records of a call are processed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Handling {
+    Sequential,
+    Concurrent,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -179,17 +267,14 @@ impl Actor for Member {
             None => false,
         };
         if should_end && let Some(ended) = self.session.take() {
-            self.group.0.lock().processes.remove(&ended.id);
-            // Half of the sessions are closed explicitly. The others are only dropped.
-            if rng.one_in(2) {
-                ended.close(world);
-            } else {
-                drop(ended);
-            }
+            ended.end(world, rng);
         }
         match &mut self.session {
             Some(session) => {
                 session.step_handlers(world, rng);
+                if session.has_handlers && world.is_fault_phase() && rng.one_in(25) {
+                    session.seek_back(world, rng);
+                }
                 if rng.one_in(if session.commit_mode == CommitMode::Automatic { 20 } else { 4 }) {
                     session.commit(world);
                 } else if world.is_fault_phase() && rng.one_in(3) {
@@ -215,9 +300,11 @@ impl Actor for Member {
         let model = world.model.lock();
         EVENT_PARTITIONS.iter().zip(&group.partitions).all(|(id, partition)| {
             let log = &model.partitions[id].log;
+            let partition_index = id.1;
             let offset = partition.commits.last().map_or(Offset::ZERO, |commit| commit.offset());
             let mut unconsumed = log.required_entries(offset..log.end(), ReadCommitted, /* is compacted */ false);
-            unconsumed.next().is_none()
+            let has_unfinished = |id: &u64| group.first_unfinished(*id, partition_index).is_some();
+            unconsumed.next().is_none() && !partition.owner.as_ref().is_some_and(has_unfinished)
         })
     }
 }
@@ -226,100 +313,233 @@ impl Session {
     fn open(world: &World, rng: &mut Rng, group: &SharedGroup) -> Option<Self> {
         let process = world.random_process(rng)?;
         let id = rng.next_seed();
+        let clock_skew = process.is_alive().then(|| world.cluster.clock_skew(process.node))?;
         let listener = Listener { member: id, group: group.clone(), model: world.model.clone() };
         let commit_mode = rng.pick(&[CommitMode::Explicit, CommitMode::Positions, CommitMode::Automatic]);
         let mut builder = process.log.consumer(GROUP).subscribe([EVENTS]).rebalance_listener(listener);
-        builder = builder.session_timeout(MEMBER_SESSION_TIMEOUT);
+        let settings = HandlerSettings::random(&mut Rng::seeded(id));
+        builder = settings.apply(builder).session_timeout(MEMBER_SESSION_TIMEOUT);
         if commit_mode == CommitMode::Automatic {
             builder = builder.auto_commit(millis(rng.pick(&[20, 200, 5_000])));
         }
-        let consumer = world.success(&process, format_args!("member {id:x} opens, {commit_mode:?}"), builder.open())?;
+        let call = format_args!("member {id:x} opens, {commit_mode:?}, {settings:?}");
+        let consumer = world.success(&process, call, builder.open())?;
         group.0.lock().processes.insert(id, process.clone());
+        group.0.lock().handlers.insert(id, Handlers::new(settings));
         Some(Self {
             id,
-            consumer,
+            consumer: Some(consumer),
             process,
+            clock_skew,
             group: group.clone(),
             commit_mode,
             has_handlers: rng.one_in(2),
-            held_records: Vec::new(),
-            pending_record_count: 0,
+            has_polled_pending: false,
         })
     }
 
-    /// Closes the consumer. That confirms no records, so an automatic commit must leave out those of the last poll.
-    fn close(self, world: &World) {
-        let mut commits = Vec::new();
-        if self.commit_mode == CommitMode::Automatic {
-            commits = self.begin_commit();
-            let group = self.group.0.lock();
-            let mut progress = group.partitions.iter().filter_map(|partition| partition.progress.get(&self.id));
-            if progress.any(|progress| progress.processed_position() < progress.position) {
-                world.count("closes with unprocessed records");
-            }
+    fn consumer(&mut self) -> &mut Consumer {
+        self.consumer.as_mut().unwrap()
+    }
+
+    /// Returns the time that the consumer sees.
+    fn now(&self, world: &World) -> MonotonicTime {
+        MonotonicTime(world.cluster.now().0 + self.clock_skew.monotonic().0)
+    }
+
+    /// Closes half of the sessions explicitly, and only drops the others.
+    fn end(mut self, world: &World, rng: &mut Rng) {
+        self.group.0.lock().processes.remove(&self.id);
+        let consumer = self.consumer.take().unwrap();
+        if !rng.one_in(2) {
+            drop(consumer);
+        } else if self.has_polled_pending && self.process.is_alive() && !rng.one_in(3) {
+            self.close_gracefully(world, rng, consumer);
+        } else {
+            self.close(world, consumer);
         }
-        let result = self.consumer.close();
-        if world.success(&self.process, format_args!("member {:x} closes", self.id), result).is_some() {
+        let handlers = self.group.0.lock().handlers.remove(&self.id).unwrap();
+        for (_, index) in EVENT_PARTITIONS {
+            handlers.check_all_are_lost(index);
+        }
+    }
+
+    /// Closes the consumer. That confirms no records, so an automatic commit must leave out those of the last poll.
+    fn close(&self, world: &World, consumer: Consumer) {
+        let commits = self.begin_automatic_commit();
+        let group = self.group.0.lock();
+        let has_received_pending = |(_, index): &PartitionId| group.handlers[&self.id].has_returned_records(*index);
+        let must_commit =
+            self.commit_mode == CommitMode::Automatic || EVENT_PARTITIONS.iter().any(has_received_pending);
+        let has_unprocessed = |(_, index): &PartitionId| {
+            let progress = group.partitions[*index as usize].progress.get(&self.id);
+            let first_unfinished = group.first_unfinished(self.id, *index);
+            progress.is_some_and(|progress| progress.processed_position(first_unfinished) < progress.position)
+        };
+        if must_commit && EVENT_PARTITIONS.iter().any(has_unprocessed) {
+            world.count("closes with unprocessed records");
+        }
+        drop(group);
+        let result = consumer.close();
+        let has_closed = world.success(&self.process, format_args!("member {:x} closes", self.id), result).is_some();
+        if has_closed && must_commit {
             self.group.acknowledge(&commits);
+        }
+    }
+
+    /// The member's handlers cannot run while this call blocks, so each one ends as soon as it is dispatched.
+    fn close_gracefully(&self, world: &World, rng: &mut Rng, consumer: Consumer) {
+        if !rng.one_in(6) {
+            self.finish_all_records(world);
+        }
+        self.begin_automatic_commit();
+        let timeout = millis(rng.pick(&[50, 500]));
+        let started_at = self.now(world);
+        let result = consumer.close_gracefully(timeout, |record| {
+            if !self.process.is_alive() {
+                return;
+            }
+            let mut group = self.group.0.lock();
+            let is_in_gap = group.handlers(self.id).is_in_gap(record.partition(), record.offset().0);
+            assert!(is_in_gap, "member {:x} closes, but starts {record:?}, which precedes no begun record", self.id);
+            let index = group.handlers(self.id).running_count();
+            drop(group);
+            self.start_handler(world, record);
+            self.end_handler(world, index, if rng.one_in(10) { Outcome::Dropped } else { Outcome::Done });
+            self.begin_automatic_commit();
+            world.count("records dispatched by a graceful close");
+        });
+        match world.outcome(&self.process, format_args!("member {:x} closes gracefully", self.id), result) {
+            Some(Ok(())) => self.check_handovers(world, Handling::Concurrent, /* has succeeded */ true),
+            Some(Err(Error::UnfinishedRecord { .. })) => {
+                let has_timed_out = self.now(world).since(started_at) >= timeout;
+                assert!(has_timed_out, "member {:x} gave up its records before its timeout", self.id);
+                world.count("graceful closes that timed out");
+            }
+            Some(Err(_)) | None => {}
+        }
+    }
+
+    /// Checks that the last call has waited for the work of the partitions that it has revoked. The members have the
+    /// default `max_poll_interval`, so no handover runs out of time.
+    fn check_handovers(&self, world: &World, handling: Handling, has_succeeded: bool) {
+        let mut group = self.group.0.lock();
+        for handover in group.handovers.remove(&self.id).unwrap_or_default() {
+            // An ordinary poll cannot return the records in the gaps.
+            let has_gap = handling == Handling::Concurrent && handover.done_after_gap.is_some();
+            assert!(!handover.has_running_handler && !has_gap, "handover: member {:x} left {handover:?}", self.id);
+            if has_succeeded && let Some(index) = handover.final_commit {
+                group.partitions[handover.partition as usize].acknowledge(index);
+                world.count("clean handovers");
+            }
         }
     }
 
     /// Polls in a random way. Returns `None` if the poll made no progress.
     fn poll(&mut self, world: &World, rng: &mut Rng) -> Option<()> {
         self.confirm_records();
-        // An automatic commit starts only in a poll, or when the consumer closes.
-        if self.commit_mode == CommitMode::Automatic {
-            self.begin_commit();
-        }
+        self.begin_automatic_commit();
         let is_in_loop = self.group.0.lock().end_offsets.contains_key(&self.id);
-        if world.is_fault_phase() && (if is_in_loop { !rng.one_in(6) } else { rng.one_in(20) }) {
-            return self.poll_to_end(world, rng);
+        let mean_loop_len = if self.has_handlers { 2 } else { 6 };
+        if world.is_fault_phase() && (if is_in_loop { !rng.one_in(mean_loop_len) } else { rng.one_in(20) }) {
+            return self.poll_to_end(world);
         }
         self.group.0.lock().end_offsets.remove(&self.id);
-        if self.has_handlers && !rng.one_in(10) {
-            return self.poll_pending(world, rng);
+        if self.has_handlers && (!world.is_fault_phase() || !rng.one_in(10)) {
+            return self.poll_pending(world);
         }
-        let records = match self.consumer.try_poll() {
-            Ok(records) if records.is_empty() => return None,
-            result => self.check_poll_result(world, rng, result)?,
-        };
+        let result = self.consumer().try_poll();
+        self.observe_switch_to_ordinary_polls(world, result.is_ok());
+        let is_empty = result.as_ref().is_ok_and(ConsumerRecords::is_empty);
+        let records = self.check_poll_result(world, Handling::Sequential, result, is_empty)?;
         self.on_records(world, &records);
         Some(())
     }
 
-    fn poll_pending(&mut self, world: &World, rng: &mut Rng) -> Option<()> {
-        let records = match self.consumer.poll_pending(Duration::ZERO) {
-            Ok(records) if records.is_empty() => return None,
-            result => self.check_poll_result(world, rng, result)?,
-        };
-        for records in records.chunk_by(|first, second| first.partition() == second.partition()) {
-            let views: Vec<_> = records.iter().map(|record| record.view()).collect();
-            let next_offset = Offset(views.last().unwrap().offset().0 + 1);
-            self.check_records(world, (EVENTS, records[0].partition()), &views, next_offset);
+    fn poll_pending(&mut self, world: &World) -> Option<()> {
+        self.has_polled_pending = true;
+        let result = self.consumer().poll_pending(Duration::ZERO);
+        if !self.process.is_alive() {
+            return None;
         }
-        let mut group = self.group.0.lock();
-        for record in records {
-            self.pending_record_count += 1;
-            let progress = group.partitions[record.partition() as usize].progress.get_mut(&self.id).unwrap();
-            let unfinished = UnfinishedRecord { offset: record.offset(), is_dropped: false };
-            progress.unfinished.insert(self.pending_record_count, unfinished);
-            self.held_records.push((self.pending_record_count, record));
+        for id in EVENT_PARTITIONS {
+            let returned = result.iter().flatten().filter(|record| record.partition() == id.1);
+            self.observe_fetch(world, id, returned.map(|record| record.offset()).min());
+        }
+        self.group.0.lock().handlers(self.id).check_limits();
+        let is_empty = result.as_ref().is_ok_and(Vec::is_empty);
+        for record in self.check_poll_result(world, Handling::Concurrent, result, is_empty)? {
+            self.start_handler(world, record);
+        }
+        if !world.is_fault_phase() {
+            self.finish_all_records(world);
         }
         Some(())
     }
 
-    fn poll_to_end(&mut self, world: &World, rng: &mut Rng) -> Option<()> {
+    /// Adds the records that a poll has fetched to the model. Even a poll that fails may have fetched some.
+    fn observe_fetch(&mut self, world: &World, id: PartitionId, first_returned: Option<Offset>) {
+        if let Some(first) = first_returned {
+            self.group.0.lock().partitions[id.1 as usize].start_progress(self.id, first);
+        }
+        let Some((from, next)) = self.expected_and_actual_position(id).filter(|(from, next)| from < next) else {
+            return;
+        };
+        world.log(format_args!("member {:x} fetches {id:?} from {from} to {next}", self.id));
+        let mut model = world.model.lock();
+        model.check();
+        let partition = &model.partitions[&id];
+        let entries: Vec<_> =
+            partition.log.required_entries(from..next, ReadCommitted, /* is compacted */ false).collect();
+        let offsets: Vec<_> = entries.iter().map(|entry| entry.offset).collect();
+        partition.check_read(from..next, &offsets, ReadCommitted);
+        let mut group = self.group.0.lock();
+        for entry in entries {
+            let content = Content { key: entry.key.clone(), value_len: entry.value.as_ref().map_or(0, Vec::len) };
+            group.handlers(self.id).add_fetched(id.1, entry.offset.0, entry.offset.0, Some(content));
+        }
+        group.progress(self.id, id.1).unwrap().position = next;
+    }
+
+    /// Returns the fetch position of the model and that of the consumer. Returns `None` if the model has none, because
+    /// the consumer could then block to look it up.
+    fn expected_and_actual_position(&mut self, id: PartitionId) -> Option<(Offset, Offset)> {
+        let expected = self.group.0.lock().progress(self.id, id.1)?.position;
+        let actual = self.consumer().position(id).ok()?;
+        Some((expected, actual.offset))
+    }
+
+    /// Moves the positions back to the first unfinished records, where an ordinary poll has done that. If the poll
+    /// has failed, it may not have got that far.
+    fn observe_switch_to_ordinary_polls(&mut self, world: &World, has_succeeded: bool) {
+        for id in EVENT_PARTITIONS {
+            let Some(first) = self.group.0.lock().first_unfinished(self.id, id.1) else { continue };
+            let has_moved_back =
+                self.expected_and_actual_position(id).is_some_and(|(expected, actual)| actual < expected);
+            let mut group = self.group.0.lock();
+            if !group.handlers(self.id).has_pending(id.1) && (has_succeeded || has_moved_back) {
+                group.handlers(self.id).discard_all(id.1, first.0);
+                group.progress(self.id, id.1).unwrap().position = first;
+                world.log(format_args!("member {:x} returns to {first} of {id:?}", self.id));
+                world.count("switches to ordinary polls");
+            }
+        }
+    }
+
+    fn poll_to_end(&mut self, world: &World) -> Option<()> {
         let new_ends = || EndOffsets::new(world, &EVENT_PARTITIONS, ReadCommitted);
         self.group.0.lock().end_offsets.entry(self.id).or_insert_with(new_ends);
-        let result = self.consumer.poll_to_end(millis(20));
-        if let Some(records) = self.check_poll_result(world, rng, result)? {
+        let result = self.consumer().poll_to_end(millis(20));
+        self.observe_switch_to_ordinary_polls(world, result.is_ok());
+        if let Some(records) = self.check_poll_result(world, Handling::Sequential, result, /* is empty */ false)? {
             self.group.0.lock().end_offsets.get_mut(&self.id).unwrap().check_records(world, &records);
             self.on_records(world, &records);
             return Some(());
         }
+        let assignment = self.consumer().assignment();
         let mut group = self.group.0.lock();
         let ends = group.end_offsets.remove(&self.id).unwrap();
-        for name in self.consumer.assignment() {
+        for name in assignment {
             let partition = &group.partitions[name.partition as usize];
             let position = match partition.progress.get(&self.id) {
                 Some(progress) => progress.position,
@@ -332,37 +552,51 @@ impl Session {
         None
     }
 
-    /// Like [`World::success`], but also checks and handles [`Error::UnfinishedRecord`].
-    fn check_poll_result<T>(&mut self, world: &World, rng: &mut Rng, result: Result<T>) -> Option<T> {
-        let result = world.outcome(&self.process, format_args!("member {:x} polls", self.id), result)?;
-        let Err(Error::UnfinishedRecord { partition, offset, .. }) = result else { return result.ok() };
-        let group = self.group.0.lock();
-        let progress = group.partitions[partition.partition as usize].progress.get(&self.id);
-        assert!(
-            progress
-                .is_some_and(|progress| progress.first_unfinished() == Some(offset) && progress.has_dropped_record()),
-            "member {:x} reports the unfinished record {offset} of {partition}, but has {progress:?}",
-            self.id
-        );
-        drop(group);
-        world.count("unfinished record errors");
-        // Retry the record, skip it, or ignore the error.
-        match rng.below(3) {
-            0 => self.seek(world, partition.partition, offset),
-            1 => {
-                self.group.0.lock().partitions[partition.partition as usize].processed.insert(offset);
-                self.seek(world, partition.partition, Offset(offset.0 + 1));
-            }
-            _ => {}
+    /// Like [`World::success`], but also checks the poll's handovers. Returns `None` for an empty result.
+    fn check_poll_result<T>(&self, world: &World, handling: Handling, result: Result<T>, is_empty: bool) -> Option<T> {
+        if !self.process.is_alive() {
+            return None;
         }
-        None
+        self.check_handovers(world, handling, result.is_ok());
+        if let Err(error) = &result {
+            assert!(
+                !matches!(error, Error::UnfinishedRecord { .. }),
+                "a poll has failed because of a handler: {error}"
+            );
+            let mut group = self.group.0.lock();
+            for progress in group.partitions.iter_mut().filter_map(|partition| partition.progress.get_mut(&self.id)) {
+                progress.is_final_commit_certain = false;
+            }
+        }
+        if is_empty {
+            return None;
+        }
+        world.success(&self.process, format_args!("member {:x} polls", self.id), result)
     }
 
-    fn seek(&mut self, world: &World, index: u32, offset: Offset) {
-        let result = self.consumer.seek((EVENTS, index), offset);
+    /// Seeks to one of the last few offsets that the member has fetched from a partition.
+    fn seek_back(&mut self, world: &World, rng: &mut Rng) {
+        let (_, index) = rng.pick(&EVENT_PARTITIONS);
+        // A seek forgets the unconfirmed records before its target.
+        let position = self
+            .group
+            .0
+            .lock()
+            .progress(self.id, index)
+            .filter(|progress| progress.unconfirmed.is_empty())
+            .map(|progress| progress.position);
+        let Some(position) = position else { return };
+        let offset = Offset(position.0.saturating_sub(rng.below(6)));
+        let result = self.consumer().seek((EVENTS, index), offset);
         let call = format_args!("member {:x} seeks to {offset} in {index}", self.id);
-        if world.success(&self.process, call, result).is_some() {
-            self.group.0.lock().partitions[index as usize].progress.insert(self.id, Progress::new(offset));
+        if world.success(&self.process, call, result).is_none() {
+            return;
+        }
+        let mut group = self.group.0.lock();
+        group.partitions[index as usize].progress.insert(self.id, Progress::new(offset));
+        group.handlers(self.id).seek(index, offset.0);
+        if group.first_unfinished(self.id, index).is_some() {
+            world.count("seeks past an unfinished record");
         }
     }
 
@@ -371,34 +605,15 @@ impl Session {
         for partition in records.partitions() {
             let id = partition_of(partition);
             let views: Vec<_> = partition.iter().map(|record| *record).collect();
-            self.check_records(world, id, &views, partition.next_offset());
             let mut group = self.group.0.lock();
-            let progress = group.partitions[id.1 as usize].progress.get_mut(&self.id).unwrap();
+            group.check_reader_is_owner(self.id, id.1);
+            let is_overtaking = group.handlers(self.id).has_running(id.1);
+            assert!(!is_overtaking, "an ordinary poll of member {:x} reads {id:?} while a handler is running", self.id);
+            let progress = group.partitions[id.1 as usize].start_progress(self.id, views[0].offset());
+            world.model.lock().check_records(id, progress.position..partition.next_offset(), &views, ReadCommitted);
+            progress.position = partition.next_offset();
             progress.unconfirmed.extend(views.iter().map(RecordView::offset));
         }
-    }
-
-    fn check_records(&self, world: &World, id: PartitionId, records: &[RecordView<'_>], next_offset: Offset) {
-        let mut group = self.group.0.lock();
-        let partition = &mut group.partitions[id.1 as usize];
-        assert!(
-            partition.owner == Some(self.id),
-            "ownership: member {:x} reads {id:?}, owned by {:x?}",
-            self.id,
-            partition.owner
-        );
-        if !partition.progress.contains_key(&self.id) {
-            let first = records[0].offset();
-            let allowed = partition.allowed_commits(partition.acknowledged_index_at_assignment);
-            let start = allowed.iter().map(|commit| commit.offset()).filter(|offset| *offset <= first).max();
-            let start =
-                start.unwrap_or_else(|| panic!("lost commit: {id:?} resumes at {first}, not at one of {allowed:?}"));
-            partition.progress.insert(self.id, Progress::new(start));
-        }
-        let progress = partition.progress.get_mut(&self.id).unwrap();
-        assert!(!progress.has_dropped_record(), "member {:x} reads {id:?} after it dropped a record", self.id);
-        world.model.lock().check_records(id, progress.position..next_offset, records, ReadCommitted);
-        progress.position = next_offset;
     }
 
     /// Records that the member polls or commits, which shows that it has processed the records of ordinary polls.
@@ -410,53 +625,59 @@ impl Session {
         }
     }
 
+    fn start_handler(&self, world: &World, record: PendingRecord) {
+        let id = (EVENTS, record.partition());
+        let offset = record.offset();
+        world.log(format_args!("member {:x} starts {offset} of {}, attempt {}", self.id, id.1, record.attempt()));
+        world.model.lock().check_records(id, offset..Offset(offset.0 + 1), &[record.view()], ReadCommitted);
+        let mut group = self.group.0.lock();
+        group.check_reader_is_owner(self.id, id.1);
+        let event = group.handlers(self.id).start(id.1, record, self.now(world));
+        group.progress(self.id, id.1).unwrap().is_final_commit_certain = true;
+        world.count(event);
+    }
+
     /// Lets a random number of handlers end, in random order. After the faults, all of them finish.
-    fn step_handlers(&mut self, world: &World, rng: &mut Rng) {
-        let held_count = self.held_records.len();
-        if held_count == 0 {
-            return;
+    fn step_handlers(&self, world: &World, rng: &mut Rng) {
+        let running = self.group.0.lock().handlers(self.id).running_count();
+        if running == 0 || !world.is_fault_phase() {
+            return self.finish_all_records(world);
         }
-        let is_fault_phase = world.is_fault_phase();
-        let count =
-            if is_fault_phase { rng.pick(&[0, held_count / 2, held_count - 1, held_count]) } else { held_count };
-        let dropped_turn = if is_fault_phase && rng.one_in(10) { Some(rng.index(count)) } else { None };
+        let count = rng.pick(&[0, running / 2, running - 1, running]);
+        let dropped_turn = if rng.one_in(4) { Some(rng.index(count)) } else { None };
         for turn in 0..count {
-            let (id, record) = self.held_records.swap_remove(rng.index(self.held_records.len()));
-            if dropped_turn == Some(turn) {
-                self.drop_record(world, id, record);
-            } else {
-                self.finish_record(world, id, record);
-            }
+            let outcome = if dropped_turn == Some(turn) { Outcome::Dropped } else { Outcome::Done };
+            self.end_handler(world, rng.index(running - turn), outcome);
         }
     }
 
-    fn finish_record(&self, world: &World, id: u64, record: PendingRecord) {
-        world.log(format_args!("member {:x} finishes {} of {}", self.id, record.offset(), record.partition()));
-        let mut group = self.group.0.lock();
-        let partition = &mut group.partitions[record.partition() as usize];
-        partition.processed.insert(record.offset());
-        record.done();
-        let progress = partition.progress.get_mut(&self.id).filter(|progress| progress.unfinished.contains_key(&id));
-        let Some(progress) = progress else { return world.count("records finished after a seek or rebalance") };
-        progress.unfinished.remove(&id);
-        if progress.unfinished.range(..id).next().is_some() {
-            world.count("records finished out of order");
+    fn finish_all_records(&self, world: &World) {
+        let running = self.group.0.lock().handlers(self.id).running_count();
+        for index in (0..running).rev() {
+            self.end_handler(world, index, Outcome::Done);
         }
     }
 
-    fn drop_record(&self, world: &World, id: u64, record: PendingRecord) {
-        world.log(format_args!("member {:x} drops {} of {}", self.id, record.offset(), record.partition()));
+    fn end_handler(&self, world: &World, index: usize, outcome: Outcome) {
         let mut group = self.group.0.lock();
-        let progress = group.partitions[record.partition() as usize].progress.get_mut(&self.id);
-        drop(record);
-        if let Some(unfinished) = progress.and_then(|progress| progress.unfinished.get_mut(&id)) {
-            unfinished.is_dropped = true;
+        let ended = group.handlers(self.id).end(index, outcome, self.now(world));
+        world.log(format_args!("member {:x} ends {} of {}: {outcome:?}", self.id, ended.offset, ended.partition));
+        world.count(ended.event);
+        if outcome == Outcome::Done {
+            group.partitions[ended.partition as usize].processed.insert(Offset(ended.offset));
         }
     }
 
     /// Adds a commit of what the member has processed to the model. Returns the commit's index for each partition.
     fn begin_commit(&self) -> Vec<Option<usize>> {
-        self.group.0.lock().partitions.iter_mut().map(|partition| partition.begin_commit(self.id)).collect()
+        let mut group = self.group.0.lock();
+        EVENT_PARTITIONS.iter().map(|(_, index)| group.begin_commit(self.id, *index)).collect()
+    }
+
+    /// Like [`Self::begin_commit`], if the consumer may commit by itself. It does so only in a poll, or when it closes.
+    fn begin_automatic_commit(&self) -> Vec<Option<usize>> {
+        let may_commit = self.commit_mode == CommitMode::Automatic || self.has_polled_pending;
+        if may_commit { self.begin_commit() } else { Vec::new() }
     }
 
     fn commit(&mut self, world: &World) {
@@ -465,7 +686,7 @@ impl Session {
         }
         self.confirm_records();
         let commits = self.begin_commit();
-        let result = self.consumer.commit();
+        let result = self.consumer().commit();
         if world.success(&self.process, format_args!("member {:x} commits", self.id), result).is_none() {
             return;
         }
@@ -475,8 +696,8 @@ impl Session {
         }
     }
 
-    fn check_committed_offsets(&self, world: &World) {
-        let result = self.consumer.committed(EVENT_PARTITIONS);
+    fn check_committed_offsets(&mut self, world: &World) {
+        let result = self.consumer().committed(EVENT_PARTITIONS);
         let offsets = world.success(&self.process, format_args!("member {:x} reads the offsets", self.id), result);
         for (name, committed) in offsets.into_iter().flatten() {
             let log = &world.model.lock().partitions[&(EVENTS, name.partition)].log;
@@ -489,8 +710,10 @@ impl Session {
         self.confirm_records();
         for id in EVENT_PARTITIONS {
             let mut group = self.group.0.lock();
+            let first_unfinished = group.first_unfinished(self.id, id.1);
             let partition = &mut group.partitions[id.1 as usize];
-            let Some(offset) = partition.progress.get(&self.id).map(Progress::processed_position) else { continue };
+            let Some(progress) = partition.progress.get(&self.id) else { continue };
+            let offset = progress.processed_position(first_unfinished);
             let index = partition.commits.len();
             let is_owner = partition.owner == Some(self.id);
             if is_owner {
@@ -500,7 +723,7 @@ impl Session {
                 partition.commits.push(Commit::Explicit(offset));
             }
             drop(group);
-            let result = self.consumer.commit_offsets([(id, offset)]);
+            let result = self.consumer().commit_offsets([(id, offset)]);
             assert!(
                 !matches!(result, Err(Error::UnfinishedRecord { .. })),
                 "{offset} of {id:?} is finished: {result:?}"

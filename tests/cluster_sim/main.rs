@@ -23,7 +23,7 @@
 //! - Checks: `observer` and `replicas` build one `committed_log` per partition and compare all replicas with it.
 //!   `history` compares the committed logs with the clients' results, like Jepsen's Kafka workload. `quorum_observer`
 //!   and `metadata` check the metadata quorum. `model` holds all this state. `group_model` checks committed offsets,
-//!   and `end_offsets` checks `poll_to_end`.
+//!   `handlers` checks pending records, and `end_offsets` checks `poll_to_end`.
 //!
 //! `lasting_faults` replaces the random faults with one disk that stays broken, for a quarter as many seeds.
 //!
@@ -55,6 +55,9 @@ mod episodes;
 mod faults;
 mod group_model;
 mod groups;
+#[path = "../sim/handlers.rs"]
+#[expect(dead_code, reason = "only the other simulator can tell which records a poll must return")]
+mod handlers;
 mod hints;
 mod history;
 mod idle;
@@ -173,7 +176,13 @@ const RARE_EVENTS: &[&str] = &[
     "deletions from any node",
     "partitions lost",
     "records finished after a seek or rebalance",
-    "unfinished record errors",
+    "records held back for their keys",
+    "dropped records returned again",
+    "switches to ordinary polls",
+    "seeks past an unfinished record",
+    "clean handovers",
+    "records dispatched by a graceful close",
+    "graceful closes that timed out",
     "closes with unprocessed records",
     "transactions with several polls",
     "reader out-of-range errors",

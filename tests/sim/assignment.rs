@@ -8,8 +8,9 @@ use taffrail::types::IsolationLevel;
 
 use super::group_model::{CommitOutcome, OffsetValue};
 use super::listener::{MemberEvent, Positions};
-use super::members::{AssignedPartition, CommitMode, ExpectedPosition};
+use super::members::{AssignedPartition, ExpectedPosition};
 use super::model::PartitionId;
+use super::pending::Handover;
 use super::progress::OffsetSpan;
 use super::world::World;
 
@@ -81,12 +82,23 @@ impl World {
 
     /// Applies the member's queued callback events to the model.
     pub(super) fn process_member_events(&mut self, group_index: usize, member_index: usize) {
+        self.process_events_of_call(group_index, member_index, Handover::NO_PROMISE);
+    }
+
+    /// Like [`Self::process_member_events`], after a call that waits for the work of the partitions that it revokes.
+    pub(super) fn process_events_of_call(&mut self, group_index: usize, member_index: usize, handover: Handover) {
         for event in self.groups[group_index].members[member_index].listener.take_events() {
-            self.process_member_event(group_index, member_index, event);
+            self.process_member_event(group_index, member_index, event, handover);
         }
     }
 
-    pub(super) fn process_member_event(&mut self, group_index: usize, member_index: usize, event: MemberEvent) {
+    pub(super) fn process_member_event(
+        &mut self,
+        group_index: usize,
+        member_index: usize,
+        event: MemberEvent,
+        handover: Handover,
+    ) {
         match event {
             MemberEvent::Committed(commit_id, result) => {
                 self.on_async_commit_result(group_index, member_index, commit_id, &result);
@@ -94,7 +106,8 @@ impl World {
             MemberEvent::Revoked(partitions, positions, commit_result) => {
                 self.trace_rebalance(group_index, member_index, "revokes", &partitions);
                 self.advance_before_revocation(group_index, member_index, &positions);
-                self.record_auto_commit_on_revoke(group_index, member_index);
+                self.check_handover(group_index, member_index, &partitions, handover.awaited);
+                self.record_final_commit(group_index, member_index, handover.commit);
                 if self.groups[group_index].members[member_index].transaction.is_some() {
                     // The listener's commit stores nothing during a transaction.
                     self.trace.count("rebalances during a transaction");
@@ -142,15 +155,6 @@ impl World {
         }
     }
 
-    /// If the member uses auto-commit, records the commit that precedes a revocation. The outcome of that commit is
-    /// unknown.
-    pub(super) fn record_auto_commit_on_revoke(&mut self, group_index: usize, member_index: usize) {
-        if let CommitMode::Auto(..) = self.groups[group_index].members[member_index].commit_mode {
-            let commit = self.begin_commit(group_index, member_index, /* include unchanged */ true);
-            self.end_commit(group_index, &commit, CommitOutcome::Unknown);
-        }
-    }
-
     fn trace_rebalance(
         &mut self,
         group_index: usize,
@@ -189,6 +193,7 @@ impl World {
             }
             let member = &mut self.groups[group_index].members[member_index];
             member.progress.remove(topic_partition);
+            member.handlers.unassign(partition_id);
         }
     }
 
@@ -207,6 +212,7 @@ impl World {
         self.check_no_active_owner(group_index, member_index, partition_id);
         let member = &mut self.groups[group_index].members[member_index];
         member.assignment.insert((topic_partition.topic.clone(), topic_partition.partition), assigned);
+        member.handlers.gain_partition();
         let id = member.id;
         self.model.groups[group_index].owners.insert(partition_id, id);
         if offset.is_some() {

@@ -6,6 +6,7 @@ use taffrail::{Error, Offset, TopicPartition};
 use super::group_model::{CommitOutcome, CommitRequest, OffsetValue};
 use super::listener::MemberEvent;
 use super::members::{Commit, CommitMode, ExpectedPosition, InstanceFenced};
+use super::pending::Handover;
 use super::progress::OffsetSpan;
 use super::world::World;
 
@@ -113,6 +114,29 @@ impl World {
         }
     }
 
+    /// Records the commit that precedes a revocation, if the member uses auto-commit or has polled for pending records.
+    /// `outcome` applies if the member has received such records. Otherwise, the outcome is unknown.
+    pub(super) fn record_final_commit(&mut self, group_index: usize, member_index: usize, outcome: CommitOutcome) {
+        let member = &self.groups[group_index].members[member_index];
+        if !matches!(member.commit_mode, CommitMode::Auto(..)) && !member.has_polled_pending {
+            return;
+        }
+        let outcome = if member.has_received_pending_records() { outcome } else { CommitOutcome::Unknown };
+        let has_polled_pending = member.has_polled_pending;
+        let commit = self.begin_commit(group_index, member_index, /* include unchanged */ true);
+        self.end_commit(group_index, &commit, outcome);
+        if !has_polled_pending {
+            return;
+        }
+        // The member's next commit may leave out these offsets.
+        let member = &mut self.groups[group_index].members[member_index];
+        for (name, value) in commit.definite.offsets.iter().chain(&commit.optional.offsets) {
+            let assigned = member.assignment.get_mut(&(name.topic.clone(), name.partition)).unwrap();
+            assigned.committed = None;
+            assigned.possibly_committed = value.and_then(|value| value.span.exact());
+        }
+    }
+
     pub(super) fn commit_member(&mut self, group_index: usize, member_index: usize) {
         self.check_member_positions(group_index, member_index);
         if self.rng.one_in(10) {
@@ -209,7 +233,7 @@ impl World {
         // Handle the results of earlier commits first.
         let earlier_events = self.groups[group_index].members[member_index].listener.take_events();
         for event in earlier_events {
-            self.process_member_event(group_index, member_index, event);
+            self.process_member_event(group_index, member_index, event, Handover::NO_PROMISE);
         }
         self.update_cached_commits(group_index, member_index, &commit, /* is committed */ true);
         self.groups[group_index].members[member_index].pending_commits.push(commit);

@@ -8,7 +8,6 @@ use taffrail::TopicPartition;
 use taffrail::consumer::PartitionSelector;
 
 use super::members::{CommitMode, ExpectedPosition, InstanceFenced};
-use super::progress::Progress;
 use super::txn_model::TxnState;
 use super::world::World;
 
@@ -103,7 +102,7 @@ impl World {
         has_more || has_downloaded
     }
 
-    /// Returns the subscribed partitions that no active member has read to the high watermark.
+    /// Returns the subscribed partitions that no active member has processed up to the high watermark.
     fn lagging_partitions(&mut self, group_index: usize) -> BTreeSet<String> {
         let mut lagging = BTreeSet::new();
         for name in self.topic_names() {
@@ -114,10 +113,8 @@ impl World {
             for index in (0..).take(topic.partitions.len()) {
                 let Some(partition) = self.partition(name, topic.id, index) else { continue };
                 let end = partition.high_watermark().0;
-                let topic_partition = TopicPartition::from((*name, index));
                 let members = self.groups[group_index].members.iter().filter(|member| {
-                    let progress = member.progress.get(&topic_partition);
-                    !member.is_stalled && !progress.is_some_and(Progress::has_dropped_record)
+                    !member.is_stalled && member.handlers.first_unfinished((topic.id, index)).is_none()
                 });
                 let mut assigned = members.filter_map(|member| member.assignment.get(&((*name).to_owned(), index)));
                 let is_caught_up = assigned.any(|assigned| {

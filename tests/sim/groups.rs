@@ -98,6 +98,10 @@ impl World {
         if self.rng.one_in(2) {
             self.step_handlers(group_index, member_index);
         }
+        let was_interrupted = self.maybe_interrupt_handlers(group_index, member_index);
+        if was_interrupted {
+            return;
+        }
         match self.rng.below(32) {
             0..=2 if count < self.groups[group_index].max_consumers => self.open_member(group_index),
             3 => self.close_member(group_index, member_index),
@@ -148,6 +152,12 @@ impl World {
         for _ in 0..self.rng.between(1, 5) {
             self.advance_clock(Duration::from_millis(millis));
             self.log().tick();
+            for member_index in 0..self.groups[group_index].members.len() {
+                let has_running = self.groups[group_index].members[member_index].handlers.running_count() > 0;
+                if has_running && self.rng.one_in(2) {
+                    self.step_handlers(group_index, member_index);
+                }
+            }
             self.poll_all_members(group_index);
             if self.has_crashed() {
                 return;

@@ -20,7 +20,7 @@
 //! - Group members: `members`, `polls`, `pending`, `commits`, `consumer_txns`, `assignment` and `listener`.
 //! - Faults: `faults` and `restart`.
 //! - Days and months without any calls: `idle` and `idle_clients`.
-//! - Models: `model`, `topic_model`, `txn_model`, `group_model`, `progress` and `end_offsets`.
+//! - Models: `model`, `topic_model`, `txn_model`, `group_model`, `progress`, `handlers` and `end_offsets`.
 //! - Checks: `invariants` after every step, `scan` on whole partitions, and `liveness` and `group_liveness` after
 //!   faults stop. `disk_full` then fills the disk and recovers from that.
 //! - Tiered storage has its own steps, faults and checks in `tiering`.
@@ -43,6 +43,7 @@ mod faults;
 mod group_liveness;
 mod group_model;
 mod groups;
+mod handlers;
 mod idle;
 mod idle_clients;
 mod invariants;

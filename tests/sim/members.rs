@@ -6,18 +6,21 @@ use std::time::Duration;
 
 use taffrail::clock::{Clock, MonotonicTime};
 use taffrail::types::TopicId;
-use taffrail::{Consumer, TopicPartition};
+use taffrail::{Consumer, Error, TopicPartition};
 
 use super::consumer_txns::MemberTxn;
 use super::end_offsets::EndOffsets;
 use super::group_model::{CommitOutcome, CommitRequest};
 use super::groups::Subscription;
+use super::handlers::{HandlerSettings, Handlers};
 use super::listener::RecordingListener;
-use super::pending::HeldRecord;
+use super::model::PartitionId;
+use super::pending::{AwaitedWork, Handover};
 use super::progress::{OffsetSpan, Progress};
 use super::world::World;
 
 /// A consumer in a group, with the state that the model expects it to have.
+#[expect(clippy::struct_excessive_bools, reason = "independent facts about the member")]
 pub(super) struct MemberActor {
     /// Unique within a run.
     pub(super) id: u64,
@@ -50,9 +53,13 @@ pub(super) struct MemberActor {
     pub(super) auto_commits: Vec<Commit>,
     /// Whether the member usually calls `poll_pending`.
     pub(super) has_handlers: bool,
-    pub(super) held_records: Vec<HeldRecord>,
-    /// The number of pending records that the member has received.
-    pub(super) pending_record_count: u64,
+    pub(super) handlers: Handlers<PartitionId>,
+    /// Whether the member has called `poll_pending`, after which it commits whenever it releases partitions.
+    pub(super) has_polled_pending: bool,
+    /// The serial number of each pending record that the member has received, by its partition and offset.
+    pub(super) serials: BTreeMap<(PartitionId, u64), u64>,
+    /// No handover that is in progress has begun before this time.
+    pub(super) last_time_without_revocation: MonotonicTime,
     pub(super) end_offsets: EndOffsets,
     pub(super) transaction: Option<MemberTxn>,
 }
@@ -142,6 +149,15 @@ pub(super) enum ExpectedPosition {
     Offset(u64),
 }
 
+impl ExpectedPosition {
+    pub(super) const fn offset(self) -> Option<u64> {
+        match self {
+            Self::Unknown => None,
+            Self::LogStart(offset) | Self::Offset(offset) => Some(offset),
+        }
+    }
+}
+
 impl fmt::Display for MemberActor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.group, self.id)
@@ -152,6 +168,11 @@ impl MemberActor {
     /// Returns whether the member has exceeded its poll interval and may have been removed from the group.
     pub(super) fn may_have_timed_out(&self, now: MonotonicTime) -> bool {
         now.since(self.last_poll_time) > self.max_poll_interval
+    }
+
+    /// Returns whether a handover may have run out of time. The consumer reserves up to a fifth of its poll interval.
+    pub(super) fn may_have_given_up_handover(&self, now: MonotonicTime) -> bool {
+        now.since(self.last_time_without_revocation) >= self.max_poll_interval * 4 / 5
     }
 
     pub(super) fn may_be_fenced(&self) -> bool {
@@ -174,9 +195,34 @@ impl MemberActor {
         self.progress.entry(topic_partition.clone()).or_default()
     }
 
-    /// Returns the position before the first record that the member has received but not processed.
-    pub(super) fn unprocessed_start(&self, topic_partition: &TopicPartition) -> Option<OffsetSpan> {
-        self.progress.get(topic_partition)?.unprocessed_start()
+    /// Returns the assigned partitions.
+    pub(super) fn partitions(&self) -> Vec<(TopicPartition, PartitionId)> {
+        let assignment = self.assignment.iter();
+        assignment.map(|((topic, index), assigned)| ((topic, *index).into(), (assigned.topic, *index))).collect()
+    }
+
+    pub(super) fn partition_id(&self, name: &TopicPartition) -> Option<PartitionId> {
+        let assigned = self.assignment.get(&(name.topic.clone(), name.partition))?;
+        Some((assigned.topic, name.partition))
+    }
+
+    /// Returns the position before the first record that the member has fetched but not processed.
+    pub(super) fn unprocessed_start(&self, name: &TopicPartition) -> Option<OffsetSpan> {
+        self.unfinished_start(name).or_else(|| self.progress.get(name)?.unconfirmed)
+    }
+
+    /// Returns the position before the first record that the member has fetched for its handlers, and that is not done.
+    pub(super) fn unfinished_start(&self, name: &TopicPartition) -> Option<OffsetSpan> {
+        let assigned = self.assignment.get(&(name.topic.clone(), name.partition))?;
+        let partition_id = (assigned.topic, name.partition);
+        let min = self.handlers.lowest_commit(partition_id)?;
+        let max = self.handlers.first_unfinished(partition_id).or(assigned.position.offset())?;
+        Some(OffsetSpan { min, max })
+    }
+
+    /// Returns `true` if the member has received pending records from a partition that it still has.
+    pub(super) fn has_received_pending_records(&self) -> bool {
+        self.partitions().iter().any(|(_, partition_id)| self.handlers.has_returned_records(*partition_id))
     }
 
     /// Records that the member polls or commits, which shows that it has processed the records of ordinary polls.
@@ -238,10 +284,12 @@ impl World {
         commit_on_revoke: bool,
     ) {
         let start = self.begin_group_start(group_index);
+        let settings = HandlerSettings::random(&mut self.handler_rng);
         let group = &self.groups[group_index];
         let listener = RecordingListener::new(commit_on_revoke);
         let builder = self.log().consumer(group.name).isolation_level(group.isolation).start_offset(group.start_offset);
-        let builder = builder
+        let builder = settings
+            .apply(builder)
             .offset_reset_policy(group.reset_policy)
             .max_bytes(group.max_bytes)
             .max_poll_interval(max_poll_interval);
@@ -292,8 +340,10 @@ impl World {
             pending_commits: Vec::new(),
             auto_commits: Vec::new(),
             has_handlers: commit_mode != CommitMode::Transactional && self.rng.one_in(2),
-            held_records: Vec::new(),
-            pending_record_count: 0,
+            handlers: Handlers::new(settings),
+            has_polled_pending: false,
+            serials: BTreeMap::new(),
+            last_time_without_revocation: self.clock.monotonic(),
             end_offsets: EndOffsets::default(),
             transaction: None,
         };
@@ -301,6 +351,9 @@ impl World {
         self.trace.log(format_args!(
             "{member} opens with instance id {instance_id:?}, {commit_mode:?}, {max_poll_interval:?}, {reset_policy:?}"
         ));
+        if member.has_handlers {
+            self.trace.log(format_args!("{member} has {settings:?}"));
+        }
         self.groups[group_index].members.push(member);
         let member_index = self.groups[group_index].members.len() - 1;
         self.poll_member(group_index, member_index);
@@ -367,8 +420,12 @@ impl World {
 
     /// Removes a member, releases its partitions, and marks the outcome of its pending commits as unknown.
     fn remove_member(&mut self, group_index: usize, member_index: usize) {
+        let partitions = self.groups[group_index].members[member_index].partitions();
         self.process_member_events(group_index, member_index);
         let member = self.groups[group_index].members.remove(member_index);
+        for (_, partition_id) in partitions {
+            member.handlers.check_all_are_lost(partition_id);
+        }
         for commit in member.pending_commits.into_iter().chain(member.auto_commits) {
             self.model.end_offset_commit(group_index, &commit.definite, CommitOutcome::Unknown);
             self.model.end_offset_commit(group_index, &commit.optional, CommitOutcome::Unknown);
@@ -387,27 +444,43 @@ impl World {
     pub(super) fn close_member(&mut self, group_index: usize, member_index: usize) {
         self.end_member_txn(group_index, member_index);
         self.check_member_positions(group_index, member_index);
-        // Closing confirms no records.
-        let commit = self.begin_commit(group_index, member_index, /* include unchanged */ true);
         let member = &mut self.groups[group_index].members[member_index];
         let consumer = member.consumer.take().unwrap();
-        let result = consumer.close();
-        let line = format!("{member} closes: {result:?}");
-        let is_automatic = matches!(member.commit_mode, CommitMode::Auto(..));
-        self.trace.log(line);
-        if is_automatic && member.progress.values().any(|progress| progress.unprocessed_start().is_some()) {
+        let is_graceful = member.has_polled_pending && !self.rng.one_in(3);
+        let result =
+            if is_graceful { self.close_gracefully(group_index, member_index, consumer) } else { consumer.close() };
+        // Closing confirms no records.
+        let commit = self.begin_commit(group_index, member_index, /* include unchanged */ true);
+        let member = &self.groups[group_index].members[member_index];
+        self.trace.log(format_args!("{member} closes{}: {result:?}", if is_graceful { " gracefully" } else { "" }));
+        let must_commit = matches!(member.commit_mode, CommitMode::Auto(..)) || member.has_received_pending_records();
+        if must_commit && member.partitions().iter().any(|(name, _)| member.unprocessed_start(name).is_some()) {
             self.trace.count("closes with unprocessed records");
         }
-        let outcome = match &result {
-            _ if !is_automatic => CommitOutcome::Rejected,
-            Ok(()) if !self.storage.has_lost_power() && !self.has_lost_partitions(group_index, member_index) => {
-                CommitOutcome::Committed
-            }
-            _ => CommitOutcome::Unknown,
+        let has_succeeded =
+            result.is_ok() && !self.storage.has_lost_power() && !self.has_lost_partitions(group_index, member_index);
+        let outcome = if must_commit && has_succeeded {
+            CommitOutcome::Committed
+        } else if must_commit || member.has_polled_pending {
+            CommitOutcome::Unknown
+        } else {
+            CommitOutcome::Rejected
         };
         self.end_commit(group_index, &commit, outcome);
-        if let Err(error) = &result {
-            self.check_commit_error(group_index, member_index, error);
+        match &result {
+            Ok(()) if is_graceful => {
+                let handover = Handover { awaited: AwaitedWork::HandlersAndGaps, commit: CommitOutcome::Unknown };
+                self.process_events_of_call(group_index, member_index, handover);
+            }
+            Ok(()) => {}
+            // `close_gracefully` has checked this error.
+            Err(Error::UnfinishedRecord { .. }) if is_graceful => {}
+            Err(error @ (Error::FencedInstanceId { .. } | Error::Other(_))) if is_graceful => {
+                self.on_member_poll_error(group_index, member_index, &[], error);
+            }
+            Err(error) => {
+                self.check_commit_error(group_index, member_index, error);
+            }
         }
         self.remove_member(group_index, member_index);
         self.trace.count("consumers closed");

@@ -222,12 +222,24 @@ impl Model {
         may_use_append_time: bool,
     ) -> u64 {
         let offset = record.offset().0;
+        let partition = self.partition(partition_id);
+        let reappeared = partition.compacted_offsets.contains(&offset) && !partition.may_be_downloaded;
+        assert!(!reappeared, "offset {offset} of {partition_id:?} reappeared after compaction");
+        self.observe_buffered_read(partition_id, record, durable, may_use_append_time)
+    }
+
+    /// Like [`Self::observe_read`], for a record that compaction may have removed since it was read.
+    pub(super) fn observe_buffered_read(
+        &mut self,
+        partition_id: PartitionId,
+        record: &RecordView<'_>,
+        durable: bool,
+        may_use_append_time: bool,
+    ) -> u64 {
+        let offset = record.offset().0;
         let serial = parse_serial(record)
             .unwrap_or_else(|| panic!("offset {offset} of {partition_id:?} has no serial number: {record:?}"));
         let timestamp = record.timestamp().unwrap_or_default();
-        let partition = self.partition(partition_id);
-        let reappeared = partition.compacted_offsets.contains(&offset) && !partition.may_be_downloaded;
-        assert!(!reappeared, "record {serial} at offset {offset} of {partition_id:?} reappeared after compaction");
         self.observe_record(partition_id, offset, serial, timestamp, durable);
         let sent = &self.sent[usize::try_from(serial).unwrap()];
         if let Some(difference) = sent.find_mismatch(serial, record) {

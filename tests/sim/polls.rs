@@ -1,6 +1,7 @@
 //! Simulated polls, seeks and pauses of group members. A poll must return exactly the visible records, in order, and
 //! only from partitions that the member owns.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::Path;
 use std::time::Duration;
@@ -8,13 +9,13 @@ use std::time::Duration;
 use taffrail::clock::{Clock, MonotonicTime};
 use taffrail::consumer::{OffsetResetPolicy, PartitionSelector, PendingRecord};
 use taffrail::testkit::OtherError;
-use taffrail::{Consumer, ConsumerRecord, ConsumerRecords, Error, Offset, Result, TopicPartition};
+use taffrail::{ConsumerRecord, ConsumerRecords, Error, Offset, Result, TopicPartition};
 
 use super::end_offsets::PollToEnd;
 use super::group_model::CommitOutcome;
 use super::members::{AssignedPartition, CommitMode, ExpectedPosition, ReturnedRecords};
 use super::model::PartitionId;
-use super::pending::partition_of;
+use super::pending::{AwaitedWork, Handover};
 use super::progress::OffsetSpan;
 use super::world::World;
 
@@ -48,12 +49,10 @@ enum PollCall {
     InTransaction,
 }
 
-/// The records that one poll returned from one partition.
+/// The records that one ordinary poll returned from one partition.
 pub(super) struct PolledRecords {
-    topic_partition: TopicPartition,
-    records: Vec<ConsumerRecord>,
-    /// The handles of the same records, if they are pending.
-    pending: Vec<PendingRecord>,
+    pub(super) topic_partition: TopicPartition,
+    pub(super) records: Vec<ConsumerRecord>,
     /// The fetch position after the poll.
     next_offset: u64,
 }
@@ -65,24 +64,8 @@ impl PolledRecords {
             partitions.push(Self {
                 topic_partition: (partition.topic(), partition.partition()).into(),
                 records: partition.clone().into_iter().collect(),
-                pending: Vec::new(),
                 next_offset: partition.next_offset().0,
             });
-        }
-        partitions
-    }
-
-    fn from_pending(records: Vec<PendingRecord>, consumer: &mut Consumer) -> Vec<Self> {
-        let mut partitions: Vec<Self> = Vec::new();
-        for record in records {
-            let topic_partition = partition_of(&record);
-            if partitions.last().is_none_or(|last| last.topic_partition != topic_partition) {
-                let next_offset = consumer.position(&topic_partition).unwrap().offset.0;
-                partitions.push(Self { topic_partition, records: Vec::new(), pending: Vec::new(), next_offset });
-            }
-            let partition = partitions.last_mut().unwrap();
-            partition.records.push(ConsumerRecord::clone(&record));
-            partition.pending.push(record);
         }
         partitions
     }
@@ -101,11 +84,11 @@ impl World {
             let is_in_txn = self.prepare_txn_poll(group_index, member_index);
             return if is_in_txn { PollCall::InTransaction } else { PollCall::Ordinary };
         }
-        let has_handlers = member.has_handlers;
-        if self.should_poll_to_end(member.end_offsets.is_in_loop()) {
-            PollCall::ToEnd
-        } else if has_handlers && !self.is_final_phase() && !self.rng.one_in(10) {
+        let is_in_loop = member.end_offsets.is_in_loop();
+        if member.has_handlers && (self.is_final_phase() || !self.rng.one_in(if is_in_loop { 2 } else { 6 })) {
             PollCall::Pending
+        } else if self.should_poll_to_end(is_in_loop) {
+            PollCall::ToEnd
         } else {
             PollCall::Ordinary
         }
@@ -137,7 +120,8 @@ impl World {
             }
             _ => None,
         };
-        let result = self.call_poll(group_index, member_index, call);
+        let mut pending = Vec::new();
+        let result = self.call_poll(group_index, member_index, call, &mut pending);
         let member = &mut self.groups[group_index].members[member_index];
         member.last_poll_was_late = member.may_have_timed_out(now);
         // A transaction can fail before it polls.
@@ -146,7 +130,8 @@ impl World {
         }
         self.track_membership(group_index, member_index);
         let lost_partitions = self.groups[group_index].members[member_index].listener.has_lost_partitions();
-        self.process_member_events(group_index, member_index);
+        let handover = self.promised_handover(group_index, member_index, call, result.is_ok());
+        self.process_events_of_call(group_index, member_index, handover);
         if let Some((commit, interval, deadline, is_awaited)) = auto_commit {
             // The commit may also include the initial positions of partitions assigned during this poll.
             let new_commit = self.begin_commit(group_index, member_index, /* include unchanged */ true);
@@ -181,8 +166,26 @@ impl World {
                 self.check_initial_position(group_index, member_index, partition, Some(requested.0));
             }
         }
+        if call != PollCall::Pending {
+            self.observe_switch_to_ordinary_polls(group_index, member_index, &result);
+        }
+        self.observe_abandoned_records(group_index, member_index);
+        if call == PollCall::Pending {
+            self.observe_fetches(group_index, member_index, &pending);
+        }
         let states = self.member_fetch_states(group_index, member_index);
         match result {
+            Ok(_) if call == PollCall::Pending => {
+                let has_records = !pending.is_empty();
+                self.trace.log(format_args!(
+                    "{} polls {} pending records",
+                    self.groups[group_index].members[member_index],
+                    pending.len()
+                ));
+                self.on_pending_records(group_index, member_index, pending);
+                self.check_start_commits(group_index, member_index);
+                has_records
+            }
             Ok(partitions) => {
                 self.check_member_skips(group_index, member_index, &states, &partitions);
                 self.on_successful_poll(group_index, member_index, partitions)
@@ -196,13 +199,32 @@ impl World {
         }
     }
 
-    fn call_poll(&mut self, group_index: usize, member_index: usize, call: PollCall) -> Result<Vec<PolledRecords>> {
+    fn promised_handover(&self, group_index: usize, member_index: usize, call: PollCall, is_ok: bool) -> Handover {
+        let member = &self.groups[group_index].members[member_index];
+        let may_be_replaced = member.last_poll_was_late || member.may_be_fenced();
+        let is_committed = is_ok && !may_be_replaced && !self.storage.has_lost_power();
+        Handover {
+            // An ordinary poll cannot return the records in the gaps.
+            awaited: if call == PollCall::Pending { AwaitedWork::HandlersAndGaps } else { AwaitedWork::Handlers },
+            commit: if is_committed { CommitOutcome::Committed } else { CommitOutcome::Unknown },
+        }
+    }
+
+    /// Returns the records of an ordinary poll. Pending records are added to `pending` instead.
+    fn call_poll(
+        &mut self,
+        group_index: usize,
+        member_index: usize,
+        call: PollCall,
+        pending: &mut Vec<PendingRecord>,
+    ) -> Result<Vec<PolledRecords>> {
         let records = match call {
             PollCall::Ordinary => self.groups[group_index].members[member_index].consumer().try_poll()?,
             PollCall::Pending => {
+                self.prepare_pending_poll(group_index, member_index);
                 let consumer = self.groups[group_index].members[member_index].consumer();
-                let records = consumer.poll_pending(Duration::ZERO)?;
-                return Ok(PolledRecords::from_pending(records, consumer));
+                pending.extend(consumer.poll_pending(Duration::ZERO)?);
+                ConsumerRecords::default()
             }
             PollCall::ToEnd => self.poll_member_to_end(group_index, member_index)?,
             PollCall::InTransaction => self.poll_in_txn(group_index, member_index)?,
@@ -261,7 +283,7 @@ impl World {
             self.trace.log(format_args!("{} polls no records", self.groups[group_index].members[member_index]));
         }
         for partition in partitions {
-            self.on_member_records(group_index, member_index, partition);
+            self.on_member_records(group_index, member_index, &partition);
         }
         self.check_start_commits(group_index, member_index);
         has_records
@@ -291,30 +313,56 @@ impl World {
         states
     }
 
-    fn on_member_records(&mut self, group_index: usize, member_index: usize, records: PolledRecords) {
-        let topic_partition = records.topic_partition.clone();
-        let member = &mut self.groups[group_index].members[member_index];
-        let is_stopped = member.progress(&topic_partition).has_dropped_record();
-        assert!(!is_stopped, "{member} read {topic_partition} after it dropped a pending record");
-        let assigned = self.assigned_partition(group_index, member_index, &topic_partition);
-        let partition_id = (assigned.topic, topic_partition.partition);
-        let id = self.groups[group_index].members[member_index].id;
+    /// Checks that a member that has received a record owns its partition, and that the handlers of the other members
+    /// can tell that their records are lost. Returns the partition's id.
+    pub(super) fn check_reader_is_owner(
+        &self,
+        group_index: usize,
+        member_index: usize,
+        name: &TopicPartition,
+    ) -> PartitionId {
+        let partition_id = (self.assigned_partition(group_index, member_index, name).topic, name.partition);
+        if self.model.groups[group_index].is_corrupt {
+            return partition_id;
+        }
+        let members = &self.groups[group_index].members;
+        let id = members[member_index].id;
         let owner = self.model.groups[group_index].owners.get(&partition_id).copied();
-        let is_corrupt = self.model.groups[group_index].is_corrupt;
-        assert!(
-            owner == Some(id) || is_corrupt,
-            "{topic_partition} was read by member {id}, but is owned by {owner:?}"
-        );
+        assert!(owner == Some(id), "{name} was read by member {id}, but is owned by {owner:?}");
+        for other in members.iter().filter(|other| other.id != id) {
+            other.handlers.check_all_are_lost(partition_id);
+        }
+        partition_id
+    }
+
+    fn on_member_records(&mut self, group_index: usize, member_index: usize, records: &PolledRecords) {
+        let topic_partition = records.topic_partition.clone();
+        let assigned = self.assigned_partition(group_index, member_index, &topic_partition);
+        let partition_id = self.check_reader_is_owner(group_index, member_index, &topic_partition);
+        let member = &self.groups[group_index].members[member_index];
+        let is_overtaking = member.handlers.has_running(partition_id);
+        assert!(!is_overtaking, "an ordinary poll of {member} read {topic_partition} while a handler is running");
         let PolledOffsets { from, delivered, serials } =
-            self.check_member_records(group_index, member_index, &topic_partition, assigned, &records);
+            self.check_member_records(group_index, member_index, &topic_partition, assigned, records);
         if matches!(assigned.position, ExpectedPosition::Offset(offset) if offset != from) {
             // The poll has reset the position. Before it fetched again, it may have revoked a deleted topic, of which
             // the listener does not hear.
             self.set_expected_position(group_index, member_index, &topic_partition, ExpectedPosition::Offset(from));
-            self.record_auto_commit_on_revoke(group_index, member_index);
+            self.record_final_commit(group_index, member_index, CommitOutcome::Unknown);
         }
         let next = records.next_offset;
-        self.check_member_visibility(group_index, member_index, &topic_partition, partition_id, from..next, &delivered);
+        let in_log =
+            self.without_compacted_read_ahead(group_index, member_index, &topic_partition, from..next, &delivered);
+        if let Some(in_log) = in_log {
+            self.check_member_visibility(
+                group_index,
+                member_index,
+                &topic_partition,
+                partition_id,
+                from..next,
+                &in_log,
+            );
+        }
         self.trace.log(format_args!(
             "{} reads {topic_partition} from {from} to {next}",
             self.groups[group_index].members[member_index]
@@ -325,26 +373,41 @@ impl World {
         }
         let is_start_uncertain =
             assigned.position == ExpectedPosition::Unknown || self.may_reset_after_truncation(group_index, assigned);
-        let mut start = OffsetSpan { min: if is_start_uncertain { 0 } else { from }, max: delivered[0] };
         let member = &mut self.groups[group_index].members[member_index];
+        let earliest_start = member.progress(&topic_partition).earliest_start.take().unwrap_or(from).min(from);
+        let start = OffsetSpan { min: if is_start_uncertain { 0 } else { earliest_start }, max: delivered[0] };
         if let Some(assigned) = member.assignment.get_mut(&(topic_partition.topic.clone(), topic_partition.partition)) {
             assigned.returned = ReturnedRecords::SinceCommit;
         }
-        if records.pending.is_empty() {
-            member.progress(&topic_partition).unconfirmed.get_or_insert(start);
-            if member.transaction.is_some() {
-                self.on_txn_input(group_index, member_index, &topic_partition, serials);
-            } else {
-                self.model.groups[group_index].processed.extend(serials);
+        member.progress(&topic_partition).unconfirmed.get_or_insert(start);
+        if member.transaction.is_some() {
+            self.on_txn_input(group_index, member_index, &topic_partition, serials);
+        } else {
+            self.model.groups[group_index].processed.extend(serials);
+        }
+    }
+
+    /// Returns the `delivered` offsets, except for those that were read ahead and have been compacted since.
+    /// Returns `None` if a fault keeps the log from being read.
+    fn without_compacted_read_ahead(
+        &mut self,
+        group_index: usize,
+        member_index: usize,
+        name: &TopicPartition,
+        range: Range<u64>,
+        delivered: &[u64],
+    ) -> Option<Vec<u64>> {
+        let member = &mut self.groups[group_index].members[member_index];
+        let partition_id = member.partition_id(name).unwrap();
+        let mut compacted: BTreeSet<_> = member.progress(name).read_ahead.range(range.clone()).copied().collect();
+        if !compacted.is_empty()
+            && let Some(partition) = self.partition(&name.topic, partition_id.0, partition_id.1)
+        {
+            for (offset, _) in self.records_in_range(partition_id, &partition, range)? {
+                compacted.remove(&offset);
             }
-            return;
         }
-        for (record, serial) in records.pending.into_iter().zip(serials) {
-            let offset = record.offset().0;
-            start.max = offset;
-            self.hold_record(group_index, member_index, record, serial, start);
-            start.min = offset + 1;
-        }
+        Some(delivered.iter().copied().filter(|offset| !compacted.contains(offset)).collect())
     }
 
     /// Checks the order and contents of polled records, and returns their offsets.
@@ -383,9 +446,13 @@ impl World {
             let offset = record.offset().0;
             let is_duplicate_or_earlier = delivered.last().is_some_and(|last| *last >= offset);
             let is_ordered = (from..next).contains(&offset) && !is_duplicate_or_earlier;
-            let member = &self.groups[group_index].members[member_index];
+            let member = &mut self.groups[group_index].members[member_index];
             assert!(is_ordered, "{member} got offset {offset} of {topic_partition} out of order, fetching from {from}");
-            let serial = self.model.observe_read(partition_id, &record.view(), durable, may_use_append_time);
+            let serial = if member.progress(topic_partition).read_ahead.contains(&offset) {
+                self.model.observe_buffered_read(partition_id, &record.view(), durable, may_use_append_time)
+            } else {
+                self.model.observe_read(partition_id, &record.view(), durable, may_use_append_time)
+            };
             serials.push(serial);
             delivered.push(offset);
             self.trace.count("records read in groups");
@@ -502,10 +569,7 @@ impl World {
             Error::Corrupt { path, offsets, .. } => {
                 self.on_member_corruption(group_index, member_index, path, offsets.start.0..offsets.end.0);
             }
-            Error::UnfinishedRecord { partition, offset, .. } => {
-                self.member_error_state(group_index, member_index, states, partition);
-                self.on_unfinished_record_error(group_index, member_index, partition, offset.0);
-            }
+            Error::UnfinishedRecord { .. } => panic!("a poll has failed because of a handler: {error}"),
             Error::FencedInstanceId { .. } => {
                 let member = &self.groups[group_index].members[member_index];
                 assert!(member.may_be_fenced() || self.model.groups[group_index].is_corrupt, "{member}: {error}");
@@ -621,9 +685,12 @@ impl World {
             group.rewound.insert(topic_partition.clone());
         }
         let member = &mut self.groups[group_index].members[member_index];
-        let forgotten = member.progress.remove(topic_partition).unwrap_or_default();
-        let skipped = forgotten.unfinished.values().filter(|record| record.offset < target);
-        group.processed.extend(skipped.map(|record| record.serial));
+        member.progress.remove(topic_partition);
+        let partition_id = member.partition_id(topic_partition).unwrap();
+        member.handlers.seek(partition_id, target);
+        if member.handlers.first_unfinished(partition_id).is_some() {
+            self.trace.count("seeks past an unfinished record");
+        }
         let key = (topic_partition.topic.clone(), topic_partition.partition);
         if let Some(assigned) = member.assignment.get_mut(&key) {
             assigned.position = ExpectedPosition::Offset(target);

@@ -1,6 +1,6 @@
 //! The model of what a group member's application has processed, and so of the offsets that a commit may store.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 /// The offsets from `min` to `max`, which all stand for the same progress.
 ///
@@ -27,35 +27,14 @@ impl OffsetSpan {
     }
 }
 
-/// The records of one partition that a member has received since its last seek or assignment, and has not processed.
+/// What a member has fetched from one partition since its last seek or assignment. See `handlers` for pending records.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Progress {
     /// The position before the records that the next poll or commit confirms. In a transaction, only the commit does.
     pub(super) unconfirmed: Option<OffsetSpan>,
-    /// The pending records that are not done, by their id. Ids increase in the order of delivery.
-    pub(super) unfinished: BTreeMap<u64, UnfinishedRecord>,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(super) struct UnfinishedRecord {
-    pub(super) serial: u64,
-    pub(super) offset: u64,
-    /// The position before the record.
-    pub(super) start: OffsetSpan,
-    pub(super) is_dropped: bool,
-}
-
-impl Progress {
-    /// Returns the position before the first unprocessed record, or `None` if all records are processed.
-    pub(super) fn unprocessed_start(&self) -> Option<OffsetSpan> {
-        self.first_unfinished().map(|record| record.start).or(self.unconfirmed)
-    }
-
-    pub(super) fn first_unfinished(&self) -> Option<UnfinishedRecord> {
-        self.unfinished.values().next().copied()
-    }
-
-    pub(super) fn has_dropped_record(&self) -> bool {
-        self.unfinished.values().any(|record| record.is_dropped)
-    }
+    /// Set during a poll that has moved back to an unfinished record. It is the lowest offset that it may have chosen.
+    pub(super) earliest_start: Option<u64>,
+    /// The offsets that the consumer may have read when it had no room for their records. It keeps such records in
+    /// memory, and so can return them after compaction has removed them.
+    pub(super) read_ahead: BTreeSet<u64>,
 }

@@ -43,6 +43,8 @@ pub(super) struct World {
     pub(super) appenders: Option<Appenders>,
     /// `None` unless the seed has idle periods.
     pub(super) idle_rng: Option<Rng>,
+    /// Chooses the consumers' settings for concurrent handlers.
+    pub(super) handler_rng: Rng,
     pub(super) readers: Vec<ReaderActor>,
     pub(super) groups: Vec<GroupActor>,
     /// The number of group consumers opened so far.
@@ -109,6 +111,7 @@ impl World {
             txn_producers,
             appenders: has_appenders(seed).then(|| Appenders::new(seed)),
             idle_rng: super::idle::rng_for_seed(seed),
+            handler_rng: Rng::seeded(!seed),
             readers,
             groups,
             consumer_count: 0,
