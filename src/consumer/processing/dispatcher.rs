@@ -278,6 +278,8 @@ impl State {
         }
         if slot.queue.gate == Gate::Unassigned && new.records == 0 {
             self.partitions.remove(&partition);
+            // The queue of a later assignment numbers its records from zero again.
+            self.backoffs.retain(|(_, id)| id.partition != partition);
         }
     }
 

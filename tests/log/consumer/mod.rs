@@ -1,6 +1,7 @@
 //! Consumer groups, committed offsets and lag.
 
 mod background_commits;
+mod backoffs;
 mod commit_order;
 mod commit_ownership;
 mod committed_offsets;
