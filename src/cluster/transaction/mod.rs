@@ -6,6 +6,3 @@
 mod hanging;
 pub(crate) mod marker_channel;
 pub(crate) mod routing;
-
-#[cfg(all(test, not(loom)))]
-mod tests;

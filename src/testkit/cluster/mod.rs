@@ -2,6 +2,8 @@
 
 pub(super) mod network;
 pub(super) mod nodes;
+#[cfg(all(test, not(loom)))]
+mod tests;
 pub(super) mod world;
 
 use std::fmt;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::TestCluster;
 use crate::clock::MonotonicTime;
 use crate::config::TopicConfig;
 use crate::error::{Error, OtherError};
@@ -14,7 +15,6 @@ use crate::log::state_machine::ProducerIdentity;
 use crate::log::transaction::client::expect_identity;
 use crate::log::transaction::request::TxnRequest;
 use crate::record::control::{TransactionResult, TransactionVersion};
-use crate::testkit::TestCluster;
 use crate::types::{LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, TopicPartition};
 
 const TOPIC: &str = "orders";
