@@ -99,6 +99,9 @@ fn check_clients(log: &Log) {
     let pending = consumer.poll_pending(TIMEOUT).unwrap();
     assert_summaries(&[&reader, &consumer, &consumer.waker(), &pending[0]]);
     assert_summaries(&[&records, &records.partitions()[0], &records.iter(), &records.clone().into_iter()]);
+    for record in pending {
+        record.done();
+    }
 
     let mut transactional = log.transactional_producer("checkout").open().unwrap();
     consumer.seek_to_end("orders").unwrap();
