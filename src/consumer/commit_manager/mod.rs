@@ -203,6 +203,11 @@ impl CommitManager {
         session: &GroupSession,
         partitions: &[TopicPartition],
     ) -> Poll<Result<()>> {
+        // The group also revokes partitions that the consumer has never opened, such as those of a deleted topic.
+        if partitions.is_empty() {
+            self.end_revocation();
+            return Poll::Ready(Ok(()));
+        }
         // Wait first, so that the final commit includes the offsets of any earlier commits that fail.
         ready!(self.poll_commits_of(fetcher, partitions));
         let has_final_commit = self.final_commit.as_ref().is_some_and(|commit| commit.partitions == partitions);
