@@ -258,9 +258,9 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         }
     }
 
-    /// Returns the write that must be committed next.
-    pub(crate) fn oldest_pending_write(&self) -> Option<PendingWrite> {
-        self.active.as_ref()?.pending_writes.front().copied()
+    /// Returns the last write, unless it is known to be committed.
+    pub(crate) fn newest_pending_write(&self) -> Option<PendingWrite> {
+        self.active.as_ref()?.pending_writes.back().copied()
     }
 
     /// Returns the number of requests that wait for an append or a commit.
@@ -324,9 +324,8 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
                     report_error!(self.env, &error, partition = name, "failed to load coordinator state");
                 }
             }
-            Input::SyncFailed(write, error) if self.oldest_pending_write() == Some(write) => self.fail(&error),
-            // Any other write has been committed or has failed since its sync began.
-            Input::SyncFailed(..) | Input::Poll => {}
+            Input::SyncFailed(write, error) => self.fail_sync(write, &error),
+            Input::Poll => {}
             Input::Marker(marker, responder) => match self.ensure_loaded(now) {
                 Ok(()) => self.submit_marker(marker, responder),
                 Err(error) => responder.complete(Err(error)),
@@ -451,6 +450,15 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
                 QueuedRequest::Command(_, responder) => responder.complete(Err(error.clone())),
                 QueuedRequest::Marker(_, responder) => responder.complete(Err(error.clone())),
             }
+        }
+    }
+
+    /// Unloads the shard after the sync of `write` has failed, unless that write has been committed or has failed since.
+    fn fail_sync(&mut self, write: PendingWrite, error: &Error) {
+        // An earlier sync may have covered some of the writes before it.
+        self.complete_writes();
+        if self.active.as_ref().is_some_and(|active| active.pending_writes.contains(&write)) {
+            self.fail(error);
         }
     }
 

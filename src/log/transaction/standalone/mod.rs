@@ -190,8 +190,5 @@ impl TransactionMode for StandaloneTransactions {
 /// Loads the shard if necessary, and syncs its pending writes.
 fn sync_shard(coordinator: &Arc<TransactionCoordinator>, context: &Mutex<TransactionContext>) {
     coordinator.advance(context);
-    let mut had_write = true;
-    while had_write {
-        had_write = coordinator.runtime().drive_one_write(context);
-    }
+    coordinator.runtime().sync_pending_writes(context);
 }
