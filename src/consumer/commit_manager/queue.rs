@@ -3,13 +3,14 @@
 //! A *commit* is split into one or more *requests*, each of which fits the coordinator's size limit. Concurrent
 //! requests could be reordered, so only one is in flight. The commits that are made meanwhile are merged into one.
 //!
-//! The scheduler sends the next request when a reply arrives. A thread that waits for the queue does so too, and in a
-//! standalone log it also syncs the coordinator's writes.
+//! The scheduler sends the next request when a reply arrives. A thread that waits for the queue does so instead, and in
+//! a standalone log it also syncs the coordinator's writes.
 //!
 //! A request with a stale member epoch waits until the member has learned its new epoch, and is then sent again. It is
 //! never sent under another member id, because the partitions of the old id may have new owners.
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Poll, ready};
 
@@ -92,6 +93,7 @@ impl CommitQueue {
                 scheduler: Arc::clone(node.scheduler()),
                 task: Weak::clone(this) as _,
                 next_run: NextDeadline::never(),
+                has_waiter: AtomicBool::new(false),
                 changed: Notify::default(),
             }),
             state: Mutex::default(),
@@ -188,6 +190,7 @@ impl CommitQueue {
 
     /// Blocks until the commits made so far have finished. They fail if `close_timer` expires or the log closes first.
     pub(super) fn wait(&self, close_timer: Option<&CloseTimer>) {
+        let _waiter = Waiter::new(&self.waker);
         let result = self.node.scheduler().block_on(self.finish(close_timer));
         if let Err(error) = result.flatten() {
             self.fail_all(&error);
@@ -379,13 +382,17 @@ struct QueueWaker {
     scheduler: Arc<Scheduler>,
     task: Weak<dyn ScheduledTask>,
     next_run: NextDeadline,
+    /// Set while a [`Waiter`] exists.
+    has_waiter: AtomicBool,
     /// Fires when a reply arrives or a commit finishes.
     changed: Notify,
 }
 
 impl QueueWaker {
     fn on_reply(&self) {
-        self.schedule(MonotonicTime::default());
+        if !self.has_waiter.load(Ordering::SeqCst) {
+            self.schedule(MonotonicTime::default());
+        }
         self.changed.notify();
     }
 
@@ -393,6 +400,29 @@ impl QueueWaker {
         let is_earliest = self.next_run.schedule(time);
         if is_earliest {
             self.scheduler.activate(&self.task);
+        }
+    }
+}
+
+/// Leaves the replies to the consumer's thread while it waits for all commits. Waking the scheduler for each of them
+/// would cost a synchronous commit another context switch.
+struct Waiter<'a> {
+    waker: &'a QueueWaker,
+}
+
+impl<'a> Waiter<'a> {
+    fn new(waker: &'a QueueWaker) -> Self {
+        waker.has_waiter.store(true, Ordering::SeqCst);
+        Self { waker }
+    }
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.waker.has_waiter.store(false, Ordering::SeqCst);
+        // Only a panic can end the wait before every reply is processed.
+        if std::thread::panicking() {
+            self.waker.on_reply();
         }
     }
 }
