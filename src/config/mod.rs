@@ -374,6 +374,8 @@ impl PartitionConfig {
     }
 
     /// Sets how often maintenance checkpoints the recovery point and the high watermark. Default: 5 s.
+    ///
+    /// A longer interval also makes maintenance sync the active segment less often, and so lengthens recovery.
     pub const fn checkpoint_interval(mut self, interval: Duration) -> Self {
         self.checkpoint_interval = interval;
         self

@@ -462,6 +462,8 @@ partition_setters! {
     /// readers see the batch only after that sync. Default: 5 ms. Kafka leaves flushing to the operating system.
     flush_interval: Duration;
     /// Sets how often maintenance checkpoints the recovery point and the high watermark. Default: 5 s.
+    ///
+    /// A longer interval also makes maintenance sync the active segment less often, and so lengthens recovery.
     checkpoint_interval: Duration;
     /// Sets how long a partition must go without appends before its in-memory indexes are released. Default: 10 s.
     ///

@@ -71,7 +71,8 @@ impl Partition {
     /// Calling this every few hundred milliseconds is enough.
     ///
     /// 1. Syncs records that have been unsynced for `flush_interval`.
-    /// 2. Syncs sealed segments and writes checkpoints, every `checkpoint_interval`.
+    /// 2. Syncs sealed segments and writes checkpoints, every `checkpoint_interval`. Less often, also syncs the active
+    ///    segment and its indexes if it has grown, so that recovery can skip that part of it.
     /// 3. Expires producers that have been inactive for `producer_id_expiration`.
     /// 4. Unloads the active segment's indexes after `index_idle_timeout` without an append, and closes the sealed
     ///    segments that have not been read for that long.
@@ -295,16 +296,18 @@ impl PartitionMaintenance<'_> {
         if inner.flusher.deadline().is_some_and(|deadline| deadline <= now.monotonic) {
             report.synced = skip_if_disk_full(inner.flusher.flush())?;
         }
+        let has_index_checkpoint = self.checkpoint_active_segment(now.monotonic)?;
         let mut writer = inner.writer.lock();
         inner.health.check_writable()?;
         writer.log.retry_failed_deletes();
-        if writer.is_checkpoint_due(now.monotonic) {
+        if has_index_checkpoint || writer.is_checkpoint_due(now.monotonic) {
             drop(writer);
             match inner.flusher.sync_sealed() {
                 Ok(count) => report.segments_synced = count,
                 Err(error) if lacked_space(&error) => {}
                 Err(error) => return Err(error),
             }
+            self.sync_sealed_indexes()?;
             report.checkpointed = skip_if_disk_full(self.write_checkpoints(now.monotonic))?;
             if !report.checkpointed {
                 // The disk was too full for the checkpoint, so give back the preallocated space.
@@ -338,6 +341,24 @@ impl PartitionMaintenance<'_> {
         }
         report.compaction = inner.cleaner.compact_unmanaged(now);
         Ok(report)
+    }
+
+    /// Stores an index checkpoint if one is due, and syncs the active segment. Returns whether it did.
+    fn checkpoint_active_segment(&self, now: MonotonicTime) -> Result<bool> {
+        let inner = self.inner;
+        let interval = inner.lock_writer()?.config().checkpoint_interval;
+        let turn = inner.index_checkpoints.lock().take_turn(now, interval);
+        let Some(growth) = turn else { return Ok(false) };
+        match inner.index_checkpointer().store_and_sync(growth) {
+            Err(error) if lacked_space(&error) => Ok(false),
+            result => result,
+        }
+    }
+
+    fn sync_sealed_indexes(&self) -> Result<()> {
+        // This lock keeps the segments from being replaced or closed meanwhile.
+        let _removal = self.inner.lock_removals()?;
+        self.inner.index_checkpointer().sync_sealed_indexes()
     }
 
     /// Releases the descriptors, maps and indexes of the synced sealed segments that were not used since the last call.

@@ -74,6 +74,7 @@ use retention::manager::PartitionRetention;
 use settings::AtomicSettings;
 use tier::{download::CopyDownloader, remote_read::RemoteReader, state::TierTracker, tiered_log::TieredLog};
 use write::flusher::Flusher;
+use write::index_checkpointer::{Growth, IndexCheckpointState, IndexCheckpointer};
 use write::writer::Writer;
 
 pub use compaction::{CompactionReport, CompactionStatus, CompactionStopReason};
@@ -450,6 +451,7 @@ struct Components {
     recovery: Mutex<Arc<RecoveryReport>>,
     append_counter: Mutex<AppendCounter>,
     user_metadata: Mutex<UserMetadata>,
+    index_checkpoints: Mutex<IndexCheckpointState>,
     /// Set if the partition belongs to a log.
     disk_full_handler: OnceLock<Weak<dyn DiskFullHandler>>,
     remote_reads: tier::remote_read::RemoteReads,
@@ -467,6 +469,8 @@ impl Components {
             handles;
         let recovery = Mutex::new(Arc::new(report));
         let append_counter = Mutex::new(AppendCounter::new(&published.view(), published.log_end()));
+        let active_base = writer.lock().log.active().base_offset();
+        let index_checkpoints = Mutex::new(IndexCheckpointState::new(&dir, active_base, clock.monotonic()));
         Self {
             dir,
             clock,
@@ -486,6 +490,7 @@ impl Components {
             recovery,
             append_counter,
             user_metadata: Mutex::new(UserMetadata::Unknown),
+            index_checkpoints,
             disk_full_handler: OnceLock::new(),
             downloads: tier::download::Downloads::default(),
             remote_reads: tier::remote_read::RemoteReads::default(),
@@ -527,6 +532,10 @@ impl Components {
     fn lock_removals(&self) -> Result<MutexGuard<'_, ()>> {
         self.health.check_writable()?;
         Ok(self.removal_lock.lock())
+    }
+
+    const fn index_checkpointer(&self) -> IndexCheckpointer<'_> {
+        IndexCheckpointer { inner: self }
     }
 
     /// Recovers the partition from disk if `is_needed`, which is called under the locks.
@@ -573,6 +582,10 @@ impl Components {
             self.cleaner.finish_round(&mut cleaner, &CloseBudget::start(&*self.clock));
         }
         let _removal = self.removal_lock.lock();
+        if reason != CloseReason::TopicDeleted {
+            // The next process may crash before its first checkpoint.
+            self.index_checkpointer().try_store(Growth::Small);
+        }
         let mut writer = self.writer.lock();
         // Delete unfinished compaction output while the directory is still locked.
         cleaner.reset();

@@ -12,6 +12,7 @@ use super::reconfigure::check_no_group_hold;
 use super::recovery::loader::LogLoader;
 use super::settings::AtomicSettings;
 use super::write::flush_scheduler::FlushListener;
+use super::write::index_checkpointer::Growth;
 use super::write::writer::Writer;
 use super::{ClockMonitor, Components, Partition};
 use crate::clock::{Clock, SystemClock};
@@ -201,6 +202,11 @@ impl PartitionBuilder {
         let writer = Writer::new(&handles, self.config, loaded.segment_files, loaded.metadata, loaded.producer_files);
         handles.high_watermark.refresh_last_stable();
         let inner = Components::new(handles, writer, self.cleaner, loaded.report);
+        if !clean_shutdown {
+            // A process that crashes again and again may never reach its periodic checkpoint.
+            let _removal = inner.lock_removals()?;
+            inner.index_checkpointer().try_store(Growth::Large);
+        }
         Ok(Partition { inner: Arc::new(ProcessLocal::new(inner)) })
     }
 }

@@ -62,6 +62,7 @@ pub(crate) use config::SegmentConfig;
 pub use file_name::SegmentFileName;
 pub use file_scan::{FileScan, Region};
 pub(crate) use files::{Deletion, PENDING_LOG_SUFFIX};
+pub(crate) use index::checkpoint::{IndexCheckpoint, IndexedPrefix};
 pub use index::offset_index::{IndexEntry, OffsetIndex};
 pub(crate) use index::source::IndexSource;
 pub use index::time_index::{TimeIndex, TimeIndexEntry};

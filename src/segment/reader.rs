@@ -10,6 +10,7 @@ use super::bounds::{Decoding, ReadBounds, SegmentBatches};
 use super::file_scan::{FileScan, Region};
 use super::files::Deletion;
 use super::index::cache::{IndexCache, LoadedIndexes};
+use super::index::checkpoint::{IndexCheckpoint, IndexedPrefix, sync_sparse_indexes};
 use super::index::offset_index::OffsetIndex;
 use super::index::source::IndexSource;
 use super::index::sparse_index::relative_offset;
@@ -276,6 +277,22 @@ impl SegmentReader {
     pub(crate) fn sync(&self) -> Result<()> {
         self.log.files.sync_txn_index()?;
         self.log.files.sync_log()
+    }
+
+    /// Returns a checkpoint for the first `log_bytes`, which end at offset `end`, if one is possible. The segment may
+    /// grow meanwhile, but must not be truncated.
+    pub(crate) fn index_checkpoint(&self, end: Offset, log_bytes: u64) -> Result<Option<IndexCheckpoint>> {
+        IndexCheckpoint::compute(&self.log, &self.indexes, &*self.txn_index()?, end, log_bytes)
+    }
+
+    /// Returns the part of the segment that `checkpoint` describes, or `None` if the files differ from it.
+    pub(crate) fn confirmed_prefix(&self, checkpoint: &IndexCheckpoint) -> Result<Option<IndexedPrefix>> {
+        checkpoint.confirm(&self.log)
+    }
+
+    /// Syncs the entries that were written to the offset index and the time index.
+    pub(crate) fn sync_sparse_indexes(&self) -> Result<()> {
+        sync_sparse_indexes(&self.log)
     }
 
     /// Returns whether the transaction index has changes that [`Self::sync`] has yet to cover.

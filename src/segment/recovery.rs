@@ -1,11 +1,11 @@
-//! Segment recovery: verifies every batch and rebuilds the indexes in one pass.
+//! Segment recovery: verifies the batches and rebuilds the indexes in one pass. It can skip an [`IndexedPrefix`].
 //!
 //! Recovery does not modify the `.log`. It reports where the valid data ends and why, and the partition decides what to
 //! truncate. It checks the CRC, the header fields, and the order and range of offsets, then runs the caller's
 //! [`RecoveryChecks`]. It does not decompress records.
 //!
 //! The offset and time indexes are rebuilt and written here. An index that cannot be written stays in memory. The
-//! transaction index entries are returned for `Segment::recover` to write.
+//! transaction index entries are returned for `Segment::recover_after` to write.
 //!
 //! ```text
 //!  Active   | valid ............ | first invalid batch ... |         stops, and describes the tail
@@ -19,6 +19,7 @@ use std::ops::Range;
 use super::bounds::ReadBounds;
 use super::file_scan::FileScan;
 use super::index::cache::{LoadedIndexes, spill_indexes};
+use super::index::checkpoint::IndexedPrefix;
 use super::index::indexer::IndexBuilder;
 use super::index::source::IndexSource;
 use super::index::txn_index::AbortedTransaction;
@@ -69,7 +70,7 @@ pub(crate) enum RecoveryMode {
     Sealed,
 }
 
-/// Options for [`Segment::recover`](super::Segment::recover).
+/// Options for [`Segment::recover_after`](super::Segment::recover_after).
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RecoveryOptions {
     /// Whether to stop or continue at a corrupt batch.
@@ -146,7 +147,7 @@ pub(crate) struct SegmentCorruption {
     pub(crate) reason: Corruption,
 }
 
-/// The result of [`Segment::recover`](super::Segment::recover).
+/// The result of [`Segment::recover_after`](super::Segment::recover_after).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SegmentRecovery {
     /// The position at which `invalid_tail` starts, or the file size if there is none. The bytes before it may include
@@ -168,13 +169,15 @@ pub(crate) struct SegmentRecovery {
 pub(super) struct RecoveryOutput {
     pub(super) report: SegmentRecovery,
     pub(super) indexes: LoadedIndexes,
-    /// The transaction index entries for the verified batches.
+    /// The transaction index entries for the prefix and the verified batches.
     pub(super) aborted: Vec<AbortedTransaction>,
 }
 
-/// Verifies the batches in `log`, and writes a new offset index and time index.
+/// Verifies the batches in `log`, and writes the offset index and the time index. Keeps the entries of `prefix`, and
+/// starts at its last indexed batch.
 pub(super) fn recover_log(
     log: &LogFile,
+    prefix: Option<&IndexedPrefix>,
     options: &RecoveryOptions,
     checks: &mut dyn RecoveryChecks,
 ) -> Result<RecoveryOutput> {
@@ -197,6 +200,11 @@ pub(super) fn recover_log(
         aborted: Vec::new(),
         report: SegmentRecovery::default(),
     };
+    if let Some(prefix) = prefix {
+        prefix.skip(&mut scan.batches);
+        scan.indexes = prefix.index_builder(log);
+        scan.aborted.clone_from(&prefix.aborted);
+    }
     scan.run(checks).map_err(|e| log.read_error(e))?;
     let RecoveryScan { indexes, aborted, mut report, .. } = scan;
     if !report.corrupt_ranges.is_empty() {

@@ -28,6 +28,7 @@ use super::data_end::find_data_end;
 use super::files::{FileKind, FileState, SegmentFiles};
 use super::index::active_indexes::ActiveIndexes;
 use super::index::cache::{IndexState, LoadedIndexes};
+use super::index::checkpoint::IndexedPrefix;
 use super::index::offset_index::OffsetIndex;
 use super::index::time_index::TimeIndex;
 use super::index::txn_index::AbortedTransaction;
@@ -682,6 +683,21 @@ impl Segment {
         Ok(true)
     }
 
+    /// Writes the index entries that are only in memory, without syncing. A failed write is only logged.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Io`] if the `.log` file cannot be read.
+    pub(crate) fn write_index_entries(&mut self) -> Result<()> {
+        if self.was_truncated {
+            self.prepare_for_append()?;
+        }
+        if let Some(indexes) = &self.active_indexes {
+            indexes.write_pending();
+        }
+        Ok(())
+    }
+
     /// Writes the indexes to disk and releases their memory. Later lookups search the files.
     ///
     /// An index that cannot be written stays in memory.
@@ -779,7 +795,25 @@ impl Segment {
         self.reader.log.rewrite(from)
     }
 
-    /// Verifies every batch, and rebuilds all three indexes.
+    /// Makes lookups use the entries of `prefix` until the segment is recovered. After a crash, the index files are
+    /// incomplete or torn, so loading them would rebuild them from all batches.
+    pub(crate) fn use_indexes_of(&self, prefix: &IndexedPrefix) {
+        self.reader.indexes.replace(prefix.loaded_indexes(&self.reader.log), IndexState::Rebuilt);
+        self.reader.txn_cache.replace(Arc::new(prefix.txn_index()));
+    }
+
+    /// Like [`Self::recover_after`], for the whole segment.
+    #[cfg(any(test, feature = "internals"))]
+    pub(crate) fn recover(
+        &mut self,
+        options: &RecoveryOptions,
+        checks: &mut dyn RecoveryChecks,
+    ) -> Result<SegmentRecovery> {
+        self.recover_after(None, options, checks)
+    }
+
+    /// Verifies the batches, and rebuilds all three indexes. Keeps the entries of `prefix`, and starts at its last
+    /// indexed batch. `checks` must return no aborted transaction below the end of `prefix`.
     ///
     /// The `.log` is not modified. In [`RecoveryMode::Active`](super::RecoveryMode::Active), pass
     /// [`SegmentRecovery::valid_bytes`] to [`Segment::truncate_bytes`] before appending.
@@ -787,12 +821,13 @@ impl Segment {
     /// # Errors
     ///
     /// Returns [`Error::Io`] if the log cannot be read or the transaction index cannot be updated.
-    pub(crate) fn recover(
+    pub(crate) fn recover_after(
         &mut self,
+        prefix: Option<&IndexedPrefix>,
         options: &RecoveryOptions,
         checks: &mut dyn RecoveryChecks,
     ) -> Result<SegmentRecovery> {
-        let RecoveryOutput { report, indexes, aborted } = recover_log(&self.reader.log, options, checks)?;
+        let RecoveryOutput { report, indexes, aborted } = recover_log(&self.reader.log, prefix, options, checks)?;
         self.active_indexes = None;
         self.reader.indexes.replace(indexes, IndexState::Rebuilt);
         self.rebuild_txn_index(&aborted)?;

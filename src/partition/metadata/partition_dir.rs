@@ -18,6 +18,7 @@
 //!     aborted.taffrail            transaction index checksums
 //!     inventory.taffrail          segment sizes and the synced offset
 //!     timestamps.taffrail         largest timestamp of each sealed segment
+//!     indexed-<offset>-*.taffrail   checksum of the indexes up to that offset
 //!     findings.taffrail           present until corruption is repaired or acknowledged
 //!     user-metadata.taffrail      the application's own value
 //!     journaled-<id>.taffrail     present while entries in the log's journal apply
@@ -275,7 +276,7 @@ pub(crate) struct PartitionDir {
     pub(crate) name: TopicPartition,
     pub(crate) kind: PartitionKind,
     /// The cluster node that has this replica, for events.
-    node_id: Option<NodeId>,
+    pub(crate) node_id: Option<NodeId>,
     store: CheckpointStore,
     /// Released on close or drop.
     locks: Mutex<Vec<Box<dyn StorageLock>>>,

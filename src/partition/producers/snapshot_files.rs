@@ -4,12 +4,14 @@
 //!   the first batch with a producer id arrives, an empty snapshot is written so that those records are never replayed.
 //!   Recovery and retention write missing snapshots at segment boundaries. If a snapshot cannot be written or synced,
 //!   the partition's periodic maintenance writes one at the log end offset instead.
+//! - A snapshot is also written with each [`IndexCheckpoint`], because recovery needs both in order to skip batches.
+//!   The checkpoints are therefore tracked and deleted here too.
 //! - To rebuild the producer state at an offset, the newest valid snapshot at or below that offset is **read**, and the
 //!   log is replayed from there.
 //! - A snapshot that lists a transaction as open is **rewritten** before compaction removes that transaction's marker.
 //!   Otherwise replay would never end the transaction.
 //! - A snapshot is **deleted** when the log is truncated below it or its segment is deleted. One that is not at a
-//!   segment boundary is deleted once a newer one is synced.
+//!   segment boundary or at a checkpoint is deleted once a newer one is synced.
 //!
 //! A missing or corrupt snapshot only causes a longer replay. Snapshots are therefore synced lazily: with sealed
 //! segments, on close, and before the segments they summarize are deleted.
@@ -27,7 +29,7 @@ use super::state::ProducerState;
 use crate::error::{Error, Result, is_out_of_descriptors};
 use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::partition::segment_list::SegmentList;
-use crate::segment::SegmentFileName;
+use crate::segment::{IndexCheckpoint, SegmentFileName};
 use crate::storage::{DirEntry, checkpoint};
 use crate::types::{Offset, ProducerId};
 use crate::util::collections::SortedSet;
@@ -35,8 +37,10 @@ use crate::util::trace;
 
 /// The maximum size of a snapshot file that can be read. It is enough for about 46 million producers.
 pub(crate) const MAX_SNAPSHOT_BYTES: u64 = i32::MAX.unsigned_abs() as u64;
+/// The previous index checkpoint is needed until the stored recovery point and high watermark have passed the newest.
+const KEPT_CHECKPOINTS: usize = 2;
 
-/// The offsets of the snapshot files on disk.
+/// The offsets of the snapshot files on disk, and the index checkpoints.
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotFiles {
     offsets: SortedSet<Offset>,
@@ -45,6 +49,7 @@ pub(crate) struct SnapshotFiles {
     /// The subset of `offsets` that `prune` must examine. The others are known to be at the base offset of a sealed
     /// segment, and so are kept.
     unchecked: SortedSet<Offset>,
+    checkpoints: SortedSet<IndexCheckpoint>,
 }
 
 /// A transaction marker that is removed, usually by compaction. Its transaction has no records left.
@@ -67,17 +72,31 @@ impl RemovedMarker {
 }
 
 impl SnapshotFiles {
-    /// Collects the snapshots in a directory listing.
+    /// Collects the snapshots and the index checkpoints in a directory listing.
     pub(crate) fn from_entries(entries: &[DirEntry]) -> Self {
         let mut offsets = SortedSet::new();
-        for entry in entries {
-            if !entry.is_directory
-                && let Some(offset) = SegmentFileName::parse_offset(&entry.name, ".snapshot")
-            {
-                offsets.insert(offset);
-            }
+        let mut checkpoints = SortedSet::new();
+        for entry in entries.iter().filter(|entry| !entry.is_directory) {
+            offsets.extend(SegmentFileName::parse_offset(&entry.name, ".snapshot"));
+            checkpoints.extend(IndexCheckpoint::parse(&entry.name));
         }
-        Self { unchecked: offsets.clone(), offsets, unsynced: SortedSet::new() }
+        Self { unchecked: offsets.clone(), offsets, unsynced: SortedSet::new(), checkpoints }
+    }
+
+    pub(crate) const fn checkpoints(&self) -> &SortedSet<IndexCheckpoint> {
+        &self.checkpoints
+    }
+
+    /// Tracks a checkpoint whose file the caller has created.
+    pub(crate) fn add_checkpoint(&mut self, checkpoint: IndexCheckpoint) {
+        self.checkpoints.insert(checkpoint);
+    }
+
+    /// Tracks a snapshot that the caller has written and synced.
+    pub(crate) fn add_synced(&mut self, offset: Offset) {
+        self.offsets.insert(offset);
+        self.unsynced.remove(&offset);
+        self.unchecked.insert(offset);
     }
 
     pub(crate) fn newest(&self) -> Option<Offset> {
@@ -171,8 +190,7 @@ impl SnapshotFiles {
                 for id in &ended {
                     stored.forget_transaction(*id);
                 }
-                let bytes = snapshot_codec::encode(&stored);
-                checkpoint::write_and_rename(&*dir.storage, &file_path(dir, offset), &bytes)?;
+                write_synced(dir, offset, &stored)?;
                 self.unsynced.remove(&offset);
                 changed = true;
             }
@@ -207,14 +225,23 @@ impl SnapshotFiles {
     /// Atomically and durably writes a snapshot at `offset`, even if one exists.
     pub(crate) fn replace(&mut self, dir: &PartitionDir, offset: Offset, producers: &ProducerState) -> Result<()> {
         dir.write_file(&file_name(offset), &snapshot_codec::encode(producers))?;
-        self.offsets.insert(offset);
-        self.unsynced.remove(&offset);
-        self.unchecked.insert(offset);
+        self.add_synced(offset);
         Ok(())
     }
 
-    /// Deletes the snapshots above `end`, which would not match future appends.
+    pub(crate) fn remove_checkpoints_above(&mut self, dir: &PartitionDir, end: Offset) -> Result<()> {
+        while let Some(checkpoint) = self.checkpoints.last().copied()
+            && checkpoint.end > end
+        {
+            dir.remove(&checkpoint.file_name())?;
+            self.checkpoints.remove(&checkpoint);
+        }
+        Ok(())
+    }
+
+    /// Deletes the snapshots and the checkpoints above `end`, which would not match future appends.
     pub(crate) fn remove_above(&mut self, dir: &PartitionDir, end: Offset) -> Result<()> {
+        self.remove_checkpoints_above(dir, end)?;
         while let Some(offset) = self.newest()
             && offset > end
         {
@@ -225,6 +252,7 @@ impl SnapshotFiles {
     }
 
     pub(crate) fn remove_all(&mut self, dir: &PartitionDir) -> Result<()> {
+        self.remove_checkpoints_above(dir, Offset::ZERO)?;
         while let Some(offset) = self.newest() {
             dir.remove(&file_name(offset))?;
             self.untrack(offset);
@@ -232,9 +260,42 @@ impl SnapshotFiles {
         Ok(())
     }
 
-    /// Deletes snapshots that are not at a segment's base offset. Keeps the newest, and also the newest synced one in
-    /// case of a power loss. The next call retries failed deletions.
+    /// Deletes old checkpoints, and snapshots that are neither at a segment's base offset nor at a checkpoint. Keeps
+    /// the newest snapshot, and also the newest synced one in case of a power loss. The next call retries failed
+    /// deletions.
     pub(crate) fn prune(&mut self, dir: &PartitionDir, segments: &SegmentList) {
+        for offset in self.obsolete_snapshots(segments) {
+            match dir.remove(&file_name(offset)) {
+                Ok(()) => self.untrack(offset),
+                Err(error) => trace::warn!(dir, error = &error, "failed to delete producer snapshot"),
+            }
+        }
+        for checkpoint in self.obsolete_checkpoints(segments) {
+            match dir.remove(&checkpoint.file_name()) {
+                Ok(()) => _ = self.checkpoints.remove(&checkpoint),
+                Err(error) => trace::warn!(dir, error = &error, "failed to delete index checkpoint"),
+            }
+        }
+    }
+
+    /// Returns the names of the files that [`Self::prune`] would delete.
+    pub(crate) fn obsolete_files(&mut self, segments: &SegmentList) -> Vec<String> {
+        let mut names: Vec<_> = self.obsolete_snapshots(segments).into_iter().map(file_name).collect();
+        names.extend(self.obsolete_checkpoints(segments).iter().map(IndexCheckpoint::file_name));
+        names
+    }
+
+    fn obsolete_checkpoints(&self, segments: &SegmentList) -> Vec<IndexCheckpoint> {
+        let is_obsolete = |checkpoint: &IndexCheckpoint| self.kept_checkpoints(segments).all(|kept| kept != checkpoint);
+        self.checkpoints.iter().copied().filter(is_obsolete).collect()
+    }
+
+    fn kept_checkpoints(&self, segments: &SegmentList) -> impl Iterator<Item = &IndexCheckpoint> {
+        let first = segments.first().map_or(Offset::MAX, |segment| segment.base_offset());
+        self.checkpoints.iter().rev().take(KEPT_CHECKPOINTS).filter(move |checkpoint| checkpoint.end > first)
+    }
+
+    fn obsolete_snapshots(&mut self, segments: &SegmentList) -> Vec<Offset> {
         let first = segments.first().map_or(Offset::MAX, |segment| segment.base_offset());
         // The snapshots below the first segment must be examined again, because their segments have been deleted.
         self.unchecked.extend(self.offsets.range(..first));
@@ -245,14 +306,13 @@ impl SnapshotFiles {
                 obsolete.push(offset);
             }
         }
-        for offset in obsolete {
-            self.remove(dir, offset);
-        }
+        obsolete
     }
 
     /// Returns whether [`Self::prune`] keeps the snapshot at `offset`.
     fn must_keep(&self, offset: Offset, segments: &SegmentList) -> bool {
-        if segments.find(offset).is_some() || self.newest() == Some(offset) {
+        let is_at_checkpoint = self.kept_checkpoints(segments).any(|checkpoint| checkpoint.end == offset);
+        if is_at_checkpoint || segments.find(offset).is_some() || self.newest() == Some(offset) {
             return true;
         }
         let is_synced = !self.unsynced.contains(&offset);
@@ -270,15 +330,6 @@ impl SnapshotFiles {
         }
     }
 
-    fn remove(&mut self, dir: &PartitionDir, offset: Offset) {
-        match dir.remove(&file_name(offset)) {
-            Ok(()) => self.untrack(offset),
-            Err(error) => {
-                trace::warn!(dir, path = &file_path(dir, offset), error = &error, "failed to delete producer snapshot");
-            }
-        }
-    }
-
     /// Forgets a snapshot whose file no longer exists.
     pub(crate) fn untrack(&mut self, offset: Offset) {
         self.offsets.remove(&offset);
@@ -290,6 +341,11 @@ impl SnapshotFiles {
 /// Returns whether a sealed segment starts at `offset`.
 fn is_sealed_base_offset(segments: &SegmentList, offset: Offset) -> bool {
     segments.find(offset).is_some_and(|index| index + 1 < segments.len())
+}
+
+/// Atomically writes a snapshot and syncs its contents. Pass `offset` to [`SnapshotFiles::add_synced`] afterwards.
+pub(crate) fn write_synced(dir: &PartitionDir, offset: Offset, producers: &ProducerState) -> Result<()> {
+    checkpoint::write_and_rename(&*dir.storage, &file_path(dir, offset), &snapshot_codec::encode(producers))
 }
 
 /// Logs a failure to write or sync a snapshot, and keeps it for maintenance, which reports it and writes another one.

@@ -52,7 +52,8 @@ pub(crate) struct ProducerStateManager {
 /// The files from which recovery restores the producer state and validates the transaction indexes.
 pub(crate) struct ProducerFiles {
     pub(crate) snapshots: SnapshotFiles,
-    pub(crate) txn_checksums: TxnIndexChecksums,
+    /// An index checkpoint writes these without the writer lock. The writer lock is never acquired while holding this.
+    pub(crate) txn_checksums: Arc<Mutex<TxnIndexChecksums>>,
 }
 
 /// The producer validation to apply to a fully encoded batch.
@@ -325,6 +326,14 @@ impl ProducerStateManager {
         Ok(())
     }
 
+    pub(crate) const fn snapshot_files(&mut self) -> &mut SnapshotFiles {
+        &mut self.files.snapshots
+    }
+
+    pub(crate) fn txn_checksums(&self) -> Arc<Mutex<TxnIndexChecksums>> {
+        Arc::clone(&self.files.txn_checksums)
+    }
+
     pub(crate) fn has_snapshot(&self, offset: Offset) -> bool {
         self.files.snapshots.contains(offset)
     }
@@ -349,7 +358,7 @@ impl ProducerStateManager {
     /// Records the checksum of the active segment's transaction index.
     pub(crate) fn record_txn_index_checksum(&mut self, flags: PartitionFlags) {
         if flags.has_transactions {
-            self.files.txn_checksums.record_active(&self.dir, &self.published.view().segments);
+            self.files.txn_checksums.lock().record_active(&self.dir, &self.published.view().segments);
         }
     }
 
@@ -360,7 +369,7 @@ impl ProducerStateManager {
 
     /// Drops the transaction index checksums of `old`, which do not apply to the segments that replace them.
     pub(crate) fn prepare_swap(&mut self, old: &[Arc<SegmentReader>]) {
-        self.files.txn_checksums.remove(&self.dir, old);
+        self.files.txn_checksums.lock().remove(&self.dir, old);
         for segment in old {
             self.files.snapshots.recheck(segment.base_offset());
         }
@@ -368,7 +377,7 @@ impl ProducerStateManager {
 
     /// Updates the checksums and snapshots once `new` has been swapped in.
     pub(crate) fn complete_swap(&mut self, new: &[Segment]) {
-        self.files.txn_checksums.record_cleaned(&self.dir, new);
+        self.files.txn_checksums.lock().record_cleaned(&self.dir, new);
         self.prune_snapshots();
     }
 }

@@ -11,7 +11,8 @@
 //!
 //! Kafka's transaction index has no checksum, and a lost index looks like a segment without aborts. Either problem
 //! would expose aborted records, because opening a partition does not scan every batch. The checksums are therefore
-//! recorded on each roll and on close. If an index does not match on open, it is rebuilt from the batches.
+//! recorded with each producer snapshot: on a roll, on close and with an index checkpoint. If an index does not match
+//! on open, it is rebuilt from the batches.
 //!
 //! The file is only created once a transaction has aborted. If it is missing, the indexes are trusted, as in Kafka, and
 //! their checksums are recorded again. It is therefore replaced atomically, so that a power loss cannot remove it.
@@ -184,6 +185,18 @@ impl TxnIndexChecksums {
         self.write_if_dirty(dir);
     }
 
+    /// Makes the checksum of `segment` cover at least the transactions that were aborted below `end`. The segment may
+    /// grow meanwhile.
+    pub(crate) fn record_below(&mut self, dir: &PartitionDir, segment: &SegmentReader, end: Offset) -> Result<()> {
+        let entries = segment.aborted_transactions()?;
+        let count = entries.partition_point(|entry| entry.last_offset < end);
+        let recorded_count = self.by_segment.get(&segment.base_offset()).map_or(0, |checksum| checksum.count);
+        if count > recorded_count as usize {
+            self.set(segment.base_offset(), &entries[..count]);
+        }
+        self.try_write_if_dirty(dir)
+    }
+
     /// Records a checksum for each segment that has none, covering the transactions that were aborted below `end`.
     pub(crate) fn record_missing(&mut self, dir: &PartitionDir, segments: &SegmentList, end: Offset) {
         for segment in segments.iter() {
@@ -214,15 +227,18 @@ impl TxnIndexChecksums {
     /// Writes the file if there are unwritten changes. On failure, logs a warning and leaves the write to the next
     /// call.
     fn write_if_dirty(&mut self, dir: &PartitionDir) {
-        if !self.is_dirty {
-            return;
+        if let Err(error) = self.try_write_if_dirty(dir) {
+            let path = dir.join(TXN_CHECKSUMS_FILE);
+            trace::warn!(dir, path = &path, error = &error, "failed to write transaction index checksums");
         }
-        let path = dir.join(TXN_CHECKSUMS_FILE);
-        match checkpoint::write_and_rename(&*dir.storage, &path, &framed::frame(VERSION, &self.encode())) {
-            Ok(()) => self.is_dirty = false,
-            Err(error) => {
-                trace::warn!(dir, path = &path, error = &error, "failed to write transaction index checksums");
-            }
+    }
+
+    fn try_write_if_dirty(&mut self, dir: &PartitionDir) -> Result<()> {
+        if self.is_dirty {
+            let bytes = framed::frame(VERSION, &self.encode());
+            checkpoint::write_and_rename(&*dir.storage, &dir.join(TXN_CHECKSUMS_FILE), &bytes)?;
+            self.is_dirty = false;
         }
+        Ok(())
     }
 }

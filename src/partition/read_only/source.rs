@@ -349,7 +349,7 @@ impl PartitionSource {
         {
             return Ok(last.torn);
         }
-        let torn = find_torn_segment(&*self.log.storage, &self.directory(), &files, expected, epochs)?;
+        let torn = find_torn_segment(&*self.log.storage, &self.directory(), &files, expected, epochs, None)?;
         let search = TornSegmentSearch { files, expected: expected.clone(), torn };
         self.log.torn_segments.lock().insert(self.name.clone(), search);
         Ok(torn)

@@ -36,6 +36,7 @@ use crate::partition::write::local_log::LocalLogFiles;
 use crate::segment::{InvalidTail, SegmentConfig, SegmentReader};
 use crate::types::Offset;
 use crate::util::collections::SortedSet;
+use crate::util::sync::Mutex;
 use crate::util::{mutants, trace};
 
 /// The partition state that recovery produces, grouped by the component that takes it over. All records are synced.
@@ -128,6 +129,11 @@ fn verify_segments(planner: &mut Planner<'_>, applier: &mut Applier<'_>, has_act
             end_scan(planner, applier, tail)?;
             applier.log.trust_up_to_recovery_point()
         }
+        Verification::After(prefix) => {
+            let tail = log.scan_after(prefix)?;
+            end_scan(planner, applier, tail)?;
+            applier.log.trust_up_to_recovery_point()
+        }
         Verification::WholeLog => {
             let tail = log.scan_from(Offset::ZERO)?;
             end_scan(planner, applier, tail)
@@ -185,7 +191,10 @@ impl LoadedLog {
             segment_files: LocalLogFiles::new(active, log.saved_tails),
             metadata: LogMetadata { epochs, epoch, flags, cleaned_offset: log.cleaned_offset },
             producers,
-            producer_files: ProducerFiles { snapshots: log.snapshots, txn_checksums: log.txn_checksums },
+            producer_files: ProducerFiles {
+                snapshots: log.snapshots,
+                txn_checksums: Arc::new(Mutex::new(log.txn_checksums)),
+            },
             report,
         })
     }

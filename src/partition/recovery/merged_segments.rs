@@ -360,9 +360,14 @@ impl<'a> ScannedFile<'a> {
             Ok(Some(bytes)) => bytes,
             Ok(None) | Err(_) => Bytes::new(),
         };
-        if let Ok(index) = OffsetIndex::from_bytes(self.base_offset, &bytes) {
-            let entry = index.lookup(Offset(offset.0.saturating_sub(1)));
-            scan.seek(entry).map_err(|error| Error::io("read", &self.path, error))?;
+        let index = OffsetIndex::from_valid_start(self.base_offset, &bytes);
+        let entry = index.lookup(Offset(offset.0.saturating_sub(1)));
+        let read_error = |error| Error::io("read", &self.path, error);
+        let is_confirmed = scan.seek(entry).map_err(read_error)?;
+        if !is_confirmed {
+            // An entry that a power loss has torn can still be in order.
+            let previous = index.lookup(Offset(entry.offset.0.saturating_sub(1)));
+            scan.seek(previous).map_err(read_error)?;
         }
         BatchReader::new(scan, &self.path)
     }

@@ -3,7 +3,7 @@
 //! There are two kinds of scan:
 //!
 //! - *Verifying* a segment also rebuilds its indexes, and finds where the log ends. This covers the segments that may
-//!   have unsynced data.
+//!   have unsynced data, except for the start of the first one if an index checkpoint confirms it.
 //! - *Replaying* only applies batches to the producer state. This covers the data between the newest producer snapshot
 //!   and the first of those segments. See [`ProducerReplay`].
 //!
@@ -34,8 +34,8 @@ use crate::partition::segment_list::SegmentList;
 use crate::partition::tier::recovery::tier_progress;
 use crate::record::header::BatchHeader;
 use crate::segment::{
-    AbortedTransaction, InvalidTail, RecoveryChecks, RecoveryMode, RecoveryOptions, Segment, SegmentReader,
-    SegmentRecovery,
+    AbortedTransaction, IndexedPrefix, InvalidTail, RecoveryChecks, RecoveryMode, RecoveryOptions, Segment,
+    SegmentReader, SegmentRecovery,
 };
 use crate::types::{Offset, Timestamp};
 use crate::util::invariant::debug_invariant;
@@ -88,13 +88,15 @@ pub(super) struct ScanSettings {
 
 /// The batches that recovery verifies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verification {
+pub(super) enum Verification<'a> {
     /// The log is unchanged since its clean shutdown, and ends at `end`.
     None {
         end: Offset,
     },
     /// The segment that contains this offset, and all later ones.
     From(Offset),
+    /// The batches from the last index entry of this prefix onwards.
+    After(&'a IndexedPrefix),
     WholeLog,
 }
 
@@ -266,25 +268,48 @@ impl<'a> RecoveringLog<'a> {
     /// Verifies the segment that contains `offset`, and all later ones. Returns the invalid tail of the last segment.
     pub(super) fn scan_from(&mut self, offset: Offset) -> Result<Option<InvalidTail>> {
         let first = self.segment_index(offset);
-        let last = self.segments.len() - 1;
+        // Any checkpoint there describes the indexes that are about to be replaced.
+        self.snapshots.remove_checkpoints_above(self.dir, self.segments[first].base_offset())?;
         let apply_from = self.first_offset_to_apply(first)?;
+        self.scan_segments(first, apply_from, None)
+    }
+
+    /// Like [`Self::scan_from`], but keeps the index entries of `prefix`, and verifies only its last batches.
+    pub(super) fn scan_after(&mut self, prefix: &IndexedPrefix) -> Result<Option<InvalidTail>> {
+        let first = self.segment_index(prefix.base_offset);
+        let segment = &self.segments[first];
+        segment.use_indexes_of(prefix);
+        // The stored checksum can cover later entries too, and the confirmed ones would then seem to be incomplete.
+        self.txn_checksums.record_rebuilt(self.dir, &[Arc::clone(segment.reader())]);
+        self.scan_segments(first, prefix.end, Some(prefix))
+    }
+
+    /// Verifies the segment at index `first`, which starts with `prefix`, and all later ones.
+    fn scan_segments(
+        &mut self,
+        first: usize,
+        apply_from: Offset,
+        mut prefix: Option<&IndexedPrefix>,
+    ) -> Result<Option<InvalidTail>> {
+        let last = self.segments.len() - 1;
         self.rewind_producers(apply_from)?;
         for index in first..last {
-            let scan = self.verify_segment(index, apply_from)?;
+            let scan = self.verify_segment(index, apply_from, prefix)?;
+            prefix = None;
             // A sealed segment has a tail only if a power loss has undone the removal of its preallocated zeros.
             if let Some(zeros) = scan.invalid_tail {
                 self.segments[index].truncate_zeros(zeros.position)?;
             }
             self.write_snapshot(index + 1);
         }
-        Ok(self.verify_segment(last, apply_from)?.invalid_tail)
+        Ok(self.verify_segment(last, apply_from, prefix)?.invalid_tail)
     }
 
     /// Verifies the last segment, which was added after the others had been verified. Returns its invalid tail.
     pub(super) fn scan_added_segment(&mut self) -> Result<Option<InvalidTail>> {
         let index = self.segments.len() - 1;
         self.write_snapshot(index);
-        Ok(self.verify_segment(index, self.active().base_offset())?.invalid_tail)
+        Ok(self.verify_segment(index, self.active().base_offset(), None)?.invalid_tail)
     }
 
     /// Stores the checksums of the transaction indexes that a scan has rebuilt. In a compacted log, their entries can
@@ -348,8 +373,14 @@ impl<'a> RecoveringLog<'a> {
         Ok(())
     }
 
-    /// Verifies one segment. The producer state must already cover its batches below `apply_from`.
-    fn verify_segment(&mut self, index: usize, apply_from: Offset) -> Result<SegmentRecovery> {
+    /// Verifies one segment, except for its `prefix`. The producer state must already cover the batches below
+    /// `apply_from`.
+    fn verify_segment(
+        &mut self,
+        index: usize,
+        apply_from: Offset,
+        prefix: Option<&IndexedPrefix>,
+    ) -> Result<SegmentRecovery> {
         let is_last = index + 1 == self.segments.len();
         let next_base_offset = self.segments.get(index + 1).map(Segment::base_offset);
         let mode = if is_last { RecoveryMode::Active } else { RecoveryMode::Sealed };
@@ -373,7 +404,7 @@ impl<'a> RecoveringLog<'a> {
         };
         let segment = &mut self.segments[index];
         let base = segment.base_offset();
-        let scan = segment.recover(&options, &mut replayer)?;
+        let scan = segment.recover_after(prefix, &options, &mut replayer)?;
         self.end = scan.next_offset.unwrap_or(base);
         let mut lacked_epochs = false;
         if !self.rebuilds_epochs && has_epoch_mismatch(&scan) {
@@ -382,10 +413,10 @@ impl<'a> RecoveringLog<'a> {
         if lacked_epochs || self.end < apply_from {
             // The scan has skipped valid batches, or the snapshot describes batches that the segment has lost.
             self.rewind_producers(base)?;
-            return self.verify_segment(index, base);
+            return self.verify_segment(index, base, None);
         }
         self.segments_verified += 1;
-        self.bytes_verified += scan.valid_bytes;
+        self.bytes_verified += scan.valid_bytes - prefix.map_or(0, |prefix| prefix.last_indexed_position);
         report_corruption(self.dir, self.segments[index].reader(), &scan.corrupt_ranges, self.log_start);
         Ok(scan)
     }

@@ -1,7 +1,8 @@
 //! Describes a partition's directory as a plain value, from which the planner decides.
 //!
-//! The survey reads the metadata files and the last batch of the log. It scans a sealed segment only if a crash may
-//! have torn it. It writes nothing, although any read of a segment rebuilds an invalid index.
+//! The survey reads the metadata files and the last batch of the log. After a crash, it also compares an index
+//! checkpoint with its segment. It scans a sealed segment only if a crash may have torn it. It writes nothing, although
+//! any read of a segment rebuilds an invalid index.
 
 use std::path::PathBuf;
 
@@ -17,7 +18,7 @@ use crate::partition::metadata::inventory::Inventory;
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::metadata::partition_dir::{CheckpointedOffsets, FlagsFile, PartitionDir, PartitionFlags};
-use crate::segment::Segment;
+use crate::segment::{IndexedPrefix, Segment};
 use crate::types::Offset;
 use crate::util::trace;
 
@@ -40,6 +41,9 @@ pub(super) struct Survey {
     pub(super) inventory: Inventory,
     pub(super) expected: ExpectedLog,
     pub(super) segments: SegmentLayout,
+    /// After a crash, the start of the segment that contains the recovery point, as far as it is below that point and
+    /// an index checkpoint confirms it.
+    pub(super) synced_prefix: Option<IndexedPrefix>,
     /// The base offset of the first sealed segment that has lost unsynced writes.
     pub(super) torn_segment: Option<Offset>,
     /// The stored leader epochs. Empty if their file is missing or invalid.
@@ -141,6 +145,7 @@ impl Survey {
             inventory,
             segments: SegmentLayout::new(&contents.segment_files, &expected),
             expected,
+            synced_prefix: None,
             torn_segment: None,
             epochs: read_valid_epochs(dir)?,
             completed_epochs: None,
@@ -151,9 +156,13 @@ impl Survey {
         if survey.has_newer_last_epoch(&segments)? {
             survey.completed_epochs = complete_epochs(dir, &segments, &survey.epochs)?;
         }
+        if !was_closed {
+            survey.synced_prefix = survey.find_synced_prefix(dir, contents, &segments)?;
+        }
         let epochs = survey.current_epochs().entries();
+        let prefix = survey.synced_prefix.as_ref();
         survey.torn_segment =
-            find_torn_segment(storage, &dir.path, &survey.segments.current, &survey.expected, epochs)?;
+            find_torn_segment(storage, &dir.path, &survey.segments.current, &survey.expected, epochs, prefix)?;
         Ok((survey, segments))
     }
 
@@ -165,6 +174,33 @@ impl Survey {
 
     pub(super) fn current_epochs(&self) -> &LeaderEpochCache {
         self.completed_epochs.as_ref().unwrap_or(&self.epochs)
+    }
+
+    fn find_synced_prefix(
+        &self,
+        dir: &PartitionDir,
+        contents: &DirectoryContents,
+        segments: &[Segment],
+    ) -> Result<Option<IndexedPrefix>> {
+        let Some(synced_end) = self.checkpoints.recovery_point else { return Ok(None) };
+        let Some(segment) = segments.iter().rfind(|segment| segment.base_offset() <= self.recovery_point()) else {
+            return Ok(None);
+        };
+        let base = segment.base_offset();
+        // The scan must see known corruption again, so that the indexes and the reads allow for it.
+        let has_findings = dir.corruption.findings().ranges.iter().any(|range| range.segment() == Some(base));
+        if has_findings || segment.reader().is_corrupt() {
+            return Ok(None);
+        }
+        for checkpoint in contents.snapshots.checkpoints().iter().rev() {
+            if base < checkpoint.end
+                && checkpoint.end <= synced_end
+                && let Some(prefix) = segment.reader().confirmed_prefix(checkpoint)?
+            {
+                return Ok(Some(prefix));
+            }
+        }
+        Ok(None)
     }
 
     /// Returns whether the last batch has a later epoch than the stored ones. Returns `false` without reading it if the

@@ -9,20 +9,21 @@ use std::path::Path;
 
 use super::expected_log::{CrashDamage, ExpectedLog};
 use crate::error::{Corruption, Error, Result};
-use crate::segment::{FileScan, IndexSource, ReadBounds, Region, SegmentFileName};
+use crate::segment::{FileScan, IndexSource, IndexedPrefix, ReadBounds, Region, SegmentFileName};
 use crate::storage::{Storage, StorageFile};
 use crate::types::{LeaderEpoch, Offset};
 
 /// Returns the base offset of the first sealed segment that has lost unsynced writes. That segment is the last one of
 /// the log. Reads only the sealed segments that can have lost some.
 ///
-/// `files` holds the base offset and size of each segment, in ascending order.
+/// `files` holds the base offset and size of each segment, in ascending order. `synced_prefix` is not read.
 pub(crate) fn find_torn_segment(
     storage: &dyn Storage,
     directory: &Path,
     files: &[(Offset, u64)],
     expected: &ExpectedLog,
     leader_epochs: &[(LeaderEpoch, Offset)],
+    synced_prefix: Option<&IndexedPrefix>,
 ) -> Result<Option<Offset>> {
     for (&(base, _), &(next_base, _)) in files.iter().zip(files.iter().skip(1)) {
         if next_base <= expected.holes_possible_from {
@@ -36,7 +37,8 @@ pub(crate) fn find_torn_segment(
             result => result.map_err(read_error)?,
         };
         let index = IndexSource::NextTo(storage, &path);
-        if is_torn(&*file, index, base..next_base, expected, leader_epochs).map_err(read_error)? {
+        let prefix = synced_prefix.filter(|prefix| prefix.base_offset == base);
+        if is_torn(&*file, index, base..next_base, expected, leader_epochs, prefix).map_err(read_error)? {
             return Ok(Some(base));
         }
     }
@@ -50,6 +52,7 @@ fn is_torn(
     offsets: Range<Offset>,
     expected: &ExpectedLog,
     leader_epochs: &[(LeaderEpoch, Offset)],
+    synced_prefix: Option<&IndexedPrefix>,
 ) -> io::Result<bool> {
     let bounds = ReadBounds {
         next_base_offset: Some(offsets.end),
@@ -59,7 +62,10 @@ fn is_torn(
     };
     let mut scan = FileScan::new(file, offsets.start, &bounds)?;
     scan.set_index_source(index);
-    let mut valid_end = offsets.start;
+    if let Some(prefix) = synced_prefix {
+        prefix.skip(&mut scan);
+    }
+    let mut valid_end = scan.next_offset();
     let mut corrupt_tail = None;
     while let Some((bytes, region)) = scan.next_region()? {
         match region {

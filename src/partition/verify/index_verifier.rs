@@ -65,7 +65,7 @@ impl IndexVerifier {
     /// Reads the indexes of the segment at `log`. An offset or time index that is missing, or lacks its last entries
     /// because the disk was full, is valid: it is built on first use.
     ///
-    /// A power loss can damage the files that are never synced: the offset index, the time index, and the checksums of
+    /// A power loss can damage the files that need no sync: the offset index, the time index, and the checksums of
     /// the transaction indexes. Such damage is not reported, because the log validates these files before it uses them.
     pub(crate) fn read(storage: &dyn Storage, log: &Path, base: Offset, state: &StoredState) -> Result<Self> {
         let may_be_torn = base < state.boot_start;

@@ -215,7 +215,7 @@ impl StoredState {
             state.expected.allow_all_gaps();
         }
         state.list_segments(&entries, &inventory);
-        if let Some(torn) = find_torn_segment(storage, path, &logs, &state.expected, state.epochs.entries())? {
+        if let Some(torn) = find_torn_segment(storage, path, &logs, &state.expected, state.epochs.entries(), None)? {
             state.segments.retain(|base, _| *base <= torn);
         }
 

@@ -10,6 +10,7 @@ pub(super) mod durability_api;
 pub(super) mod flush_scheduler;
 pub(super) mod flush_state;
 pub(super) mod flusher;
+pub(super) mod index_checkpointer;
 pub(super) mod journal_state;
 pub(super) mod local_log;
 pub(super) mod log_validator;

@@ -98,6 +98,12 @@ impl ActiveIndexes {
         }
     }
 
+    /// Writes the entries that do not fill a block yet.
+    pub(crate) fn write_pending(&self) {
+        self.offset_index.0.write_pending();
+        self.time_index.0.write_pending();
+    }
+
     /// Adds the final time index entry, and moves the indexes from memory to disk.
     pub(crate) fn seal(self, cache: &IndexCache) {
         self.indexer.append_time_entry(&self.time_index);

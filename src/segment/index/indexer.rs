@@ -90,6 +90,11 @@ impl IndexBuilder {
         }
     }
 
+    /// Creates a builder that adds to existing indexes. `indexer` has the state after their last entries.
+    pub(super) const fn continuing(offset_index: OffsetIndex, time_index: TimeIndex, indexer: Indexer) -> Self {
+        Self { offset_index, time_index, indexer }
+    }
+
     /// Processes the next batch of `scan`. A batch after corruption always gets an entry, because later scans may have
     /// no other way to find it.
     pub(crate) fn add_batch(&mut self, scan: &FileScan<'_>, header: &BatchHeader) {

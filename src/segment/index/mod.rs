@@ -4,6 +4,7 @@ pub(super) mod active_indexes;
 pub(super) mod append_only_vec;
 pub(super) mod cache;
 pub(super) mod check;
+pub(super) mod checkpoint;
 mod file;
 pub(super) mod indexer;
 pub(super) mod offset_index;

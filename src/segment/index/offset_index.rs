@@ -175,6 +175,11 @@ impl OffsetIndex {
         SparseIndex::from_bytes(base_offset, bytes).map(Self)
     }
 
+    /// Like [`Self::from_bytes`], but ignores the end of a file that a power loss has torn.
+    pub(crate) fn from_valid_start(base_offset: Offset, bytes: &[u8]) -> Self {
+        Self(SparseIndex::from_valid_start(base_offset, bytes))
+    }
+
     /// Encodes the index in the `.index` file format.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {

@@ -58,6 +58,11 @@ impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
         Self { base_offset, table: IndexTable::new(Some((Arc::clone(files), E::KIND))), first_checked: None }
     }
 
+    /// Creates an index from the first `len` bytes of the index file, which the caller has checked.
+    pub(crate) fn from_checked_file(base_offset: Offset, files: &Arc<SegmentFiles>, len: usize) -> Self {
+        Self { base_offset, table: IndexTable::from_file(files, E::KIND, len / E::BYTES), first_checked: None }
+    }
+
     /// Loads the index file, or returns `None` if it is missing or malformed.
     ///
     /// The *warm end* is the last `WARM_BYTES` of the file, where most lookups end. If that part is enough to search
@@ -119,6 +124,20 @@ impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
         Ok(index)
     }
 
+    /// Like [`Self::from_bytes`], but stops at the first entry that is incomplete or out of order.
+    pub(crate) fn from_valid_start(base_offset: Offset, bytes: &[u8]) -> Self {
+        let index = Self::new(base_offset);
+        let mut last = E::LOWER_BOUND;
+        for entry in bytes.chunks_exact(E::BYTES).map(E::parse) {
+            if !entry.can_follow(&last) {
+                break;
+            }
+            index.table.push(entry);
+            last = entry;
+        }
+        index
+    }
+
     /// Returns a copy whose lookups cannot fail, or `None` if all entries are in memory already.
     pub(crate) fn copy_to_memory(&self, files: &SegmentFiles) -> Result<Option<Self>, Error> {
         let table = self.table.copy_to_memory().map_err(|error| files.io_error("read", E::KIND, error))?;
@@ -141,6 +160,16 @@ impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
             entry.write(&mut bytes);
         }
         bytes
+    }
+
+    /// Encodes the leading entries that satisfy `keep`. Some may be read from the file again, so this checks their
+    /// order as a load does, and returns `None` if it is wrong.
+    pub(crate) fn encode_while(&self, keep: impl Fn(&E::Absolute) -> bool) -> Option<Vec<u8>> {
+        let mut bytes = self.to_bytes();
+        let entries = parse_entries::<E>(&bytes).ok()?;
+        let count = entries.take_while(|entry| keep(&entry.to_absolute(self.base_offset))).count();
+        bytes.truncate(count * E::BYTES);
+        Some(bytes)
     }
 
     pub(crate) fn base_offset(&self) -> Offset {
@@ -207,6 +236,13 @@ impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
         }
     }
 
+    /// Writes all unwritten entries, and keeps them in memory too. A failure is only logged.
+    pub(crate) fn write_pending(&self) {
+        if let Err(error) = self.table.write_pending() {
+            self.warn_write_failed(&error);
+        }
+    }
+
     /// Writes all entries to the file and returns an equivalent index that holds none in memory, or `None` on failure.
     pub(crate) fn spill(&self) -> Option<Self> {
         if let Err(error) = self.table.write_all() {
@@ -236,6 +272,12 @@ pub(crate) fn relative_offset(offset: Offset, base_offset: Offset) -> Option<i32
 
 pub(crate) fn absolute_offset(relative: i32, base_offset: Offset) -> Offset {
     base_offset.plus(u64::from(relative.cast_unsigned()))
+}
+
+/// Returns the last whole entry in the `bytes` of an index file, without checking it.
+pub(super) fn last_entry<E: RelativeEntry>(bytes: &[u8], base_offset: Offset) -> Option<E::Absolute> {
+    let entry = bytes.chunks_exact(E::BYTES).next_back()?;
+    Some(E::parse(entry).to_absolute(base_offset))
 }
 
 /// Parses an index file, checking that its entries are complete and in order.

@@ -186,13 +186,18 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
         }
     }
 
+    /// Writes all unwritten entries.
+    pub(crate) fn write_pending(&self) -> io::Result<()> {
+        self.write_entries(self.len() - self.written.load(Ordering::Relaxed))
+    }
+
     /// Writes all unwritten entries, truncates the file after the last one, and closes it until it is next used.
     pub(crate) fn write_all(&self) -> io::Result<()> {
         let Some((files, kind)) = &self.file else { return Ok(()) };
-        self.write_entries(self.len() - self.written.load(Ordering::Relaxed))?;
+        self.write_pending()?;
         let file = files.open_or_create_index(*kind)?;
         truncate_file(files, &*file, *kind, (self.len() * E::BYTES) as u64)?;
-        // Nothing syncs an index, so the storage would otherwise keep it open in preference to the files in use.
+        // The index may never be synced, so the storage would otherwise keep it open in preference to the files in use.
         file.release();
         Ok(())
     }

@@ -6,6 +6,7 @@ mod deleted_files;
 mod embedded_batches;
 mod failed_sync;
 mod header_flips;
+mod index_checkpoints;
 mod invalid_log_start;
 mod missing_files;
 mod path_conflicts;
@@ -39,6 +40,8 @@ mod mixed_files;
 mod observers;
 #[cfg(feature = "slow-tests")]
 mod page_cache;
+#[cfg(feature = "slow-tests")]
+mod restart_work;
 #[cfg(feature = "slow-tests")]
 mod restored_tail;
 #[cfg(feature = "slow-tests")]

@@ -43,7 +43,8 @@
 //! |---|---|---|
 //! | Clean shutdown; the last file ends with a batch, at the expected end | Unchanged | Scan nothing |
 //! | Clean shutdown; the last file ends in any other way | Changed since | Scan from the recovery point |
-//! | No clean shutdown | Possibly torn | Scan from the recovery point |
+//! | No clean shutdown | Possibly torn | Scan the segment of the recovery point, and all later ones |
+//! | No clean shutdown; an index checkpoint is synced and confirmed | Intact up to there | Scan from the checkpoint |
 //! | A corrupt range is readable again | Derived state is provisional | Scan from its segment |
 //! | No valid leader epochs | They must be rebuilt | Scan the whole log |
 //!
@@ -319,14 +320,14 @@ impl Planner<'_> {
 }
 
 /// The second question.
-impl Planner<'_> {
+impl<'a> Planner<'a> {
     /// Decides which batches to verify. `closed` describes the last segment unless the log [needs a
     /// sync](Self::needs_sync). The producer state must be derived again from `replay_from` on.
     pub(super) fn choose_verification(
         &mut self,
         closed: Option<ClosedSegment>,
         replay_from: Option<Offset>,
-    ) -> Verification {
+    ) -> Verification<'a> {
         let confirmed_end = closed.and_then(|segment| self.confirmed_end(segment));
         let has_batches = closed.is_some_and(|segment| segment.size > 0);
         if self.survey.epochs.latest().is_none() {
@@ -340,6 +341,13 @@ impl Planner<'_> {
             return Verification::None { end };
         }
         self.has_later_writes = has_batches;
+        // Without valid flags, the files may come from a broker, and nothing is known about the skipped batches.
+        if let Some(prefix) = &self.survey.synced_prefix
+            && replay_from.is_none()
+            && matches!(self.survey.flags, StoredFlags::Valid(_))
+        {
+            return Verification::After(prefix);
+        }
         Verification::From(self.survey.recovery_point().min(replay_from.unwrap_or(Offset::MAX)))
     }
 

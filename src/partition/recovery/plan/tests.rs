@@ -21,7 +21,7 @@ use crate::partition::recovery::finish::StaleFiles;
 use crate::partition::recovery::report::PossibleLoss;
 use crate::partition::recovery::scan::{ClosedSegment, LastSegment, ScannedLog, Verification};
 use crate::partition::recovery::survey::{JournalStatus, RecoveryCause, SegmentLayout, StoredFlags, Survey};
-use crate::segment::{InvalidTail, SegmentFileName, TailCause};
+use crate::segment::{IndexedPrefix, InvalidTail, SegmentFileName, TailCause};
 use crate::types::{LeaderEpoch, Offset};
 
 const DIRECTORY: &str = "orders-0";
@@ -106,6 +106,7 @@ impl Directory {
             inventory: self.inventory,
             segments: SegmentLayout::new(&self.files, &expected),
             expected,
+            synced_prefix: None,
             torn_segment: None,
             epochs: epochs_from(0),
             completed_epochs: None,
@@ -304,6 +305,18 @@ mod verification {
     #[test]
     fn crashed_log_is_scanned_from_the_recovery_point() {
         let survey = after(Stop::Kill);
+        assert_eq!(Planner::new(STANDALONE, &survey).choose_verification(None, None), Verification::From(Offset(120)));
+    }
+
+    #[test]
+    fn crashed_log_is_scanned_from_its_index_checkpoint() {
+        let prefix = IndexedPrefix::default();
+        let mut survey = Survey { synced_prefix: Some(prefix.clone()), ..after(Stop::Kill) };
+        assert_eq!(Planner::new(STANDALONE, &survey).choose_verification(None, None), Verification::After(&prefix));
+
+        let with_replay = Planner::new(STANDALONE, &survey).choose_verification(None, Some(Offset(100)));
+        assert_eq!(with_replay, Verification::From(Offset(100)));
+        survey.flags = StoredFlags::Missing;
         assert_eq!(Planner::new(STANDALONE, &survey).choose_verification(None, None), Verification::From(Offset(120)));
     }
 

@@ -1,0 +1,261 @@
+//! An *index checkpoint* lets recovery keep the first entries of a segment's indexes, instead of rebuilding them from
+//! the batches. It is an empty file with this name, in which all numbers are decimal:
+//!
+//! ```text
+//! indexed-<end offset>-<.log bytes>-<.index bytes>-<.timeindex bytes>-<.txnindex bytes>-<checksum>.taffrail
+//! ```
+//!
+//! The sizes are those that the four files had when the log ended at that offset. The checksum is a CRC-32 (IEEE) of
+//! those bytes of the indexes, and of the headers of the batches from the last offset index entry to the end offset.
+//! The headers tie the indexes to one version of the `.log` file.
+//!
+//! A checkpoint is only a claim, and recovery [confirms](IndexCheckpoint::confirm) it before using it. A checkpoint
+//! that is missing, outdated or ahead of the files therefore costs only time. It says nothing about what is synced.
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::cache::{IndexCache, LoadedIndexes};
+use super::indexer::{IndexBuilder, Indexer};
+use super::offset_index::{self, OffsetIndex};
+use super::sparse_index::{SparseIndex, last_entry};
+use super::time_index::{self, TimeIndex, TimeIndexEntry};
+use super::txn_index::{self, AbortedTransaction, TxnIndex};
+use crate::error::{Error, Result};
+use crate::record::header::HEADER_BYTES;
+use crate::segment::file_scan::FileScan;
+use crate::segment::files::FileKind;
+use crate::segment::log_file::LogFile;
+use crate::segment::validator::{BatchValidator, ExpectedOffset};
+use crate::types::Offset;
+
+/// Describes a segment as it was when the log ended at `end`. Checkpoints are ordered by that offset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct IndexCheckpoint {
+    pub(crate) end: Offset,
+    pub(crate) log_bytes: u64,
+    offset_index_bytes: u64,
+    time_index_bytes: u64,
+    txn_index_bytes: u64,
+    checksum: u32,
+}
+
+impl IndexCheckpoint {
+    /// Describes the first `log_bytes` of `log`, which end at offset `end`. Returns `None` if they have no index entry,
+    /// or if an entry or a last batch is invalid.
+    pub(in crate::segment) fn compute(
+        log: &LogFile,
+        cache: &IndexCache,
+        txn_index: &TxnIndex,
+        end: Offset,
+        log_bytes: u64,
+    ) -> Result<Option<Self>> {
+        let Some(indexes) = EncodedIndexes::below(end, log, cache, txn_index)? else { return Ok(None) };
+        let Some(last_batches) = LastBatches::read(log, &indexes, log_bytes).map_err(|e| log.read_error(e))? else {
+            return Ok(None);
+        };
+        if last_batches.end != end {
+            return Ok(None);
+        }
+        Ok(Some(Self {
+            end,
+            log_bytes,
+            offset_index_bytes: indexes.offsets.len() as u64,
+            time_index_bytes: indexes.times.len() as u64,
+            txn_index_bytes: indexes.aborts.len() as u64,
+            checksum: checksum(&indexes, &last_batches),
+        }))
+    }
+
+    /// Compares the checkpoint with the files of a segment. Returns `None` if they differ.
+    pub(in crate::segment) fn confirm(&self, log: &LogFile) -> Result<Option<IndexedPrefix>> {
+        if self.log_bytes > log.size() {
+            return Ok(None);
+        }
+        // Like an invalid index, one that cannot be read is rebuilt.
+        let Ok(indexes) = EncodedIndexes::read(log, self) else { return Ok(None) };
+        let last_batches = LastBatches::read(log, &indexes, self.log_bytes).map_err(|e| log.read_error(e))?;
+        let Some(last_batches) = last_batches else { return Ok(None) };
+        if last_batches.end != self.end || checksum(&indexes, &last_batches) != self.checksum {
+            return Ok(None);
+        }
+        let Ok(txn_index) = TxnIndex::from_bytes(log.base_offset, &indexes.aborts) else { return Ok(None) };
+        Ok(Some(IndexedPrefix {
+            base_offset: log.base_offset,
+            end: self.end,
+            last_indexed_position: last_batches.position,
+            last_indexed_base: last_batches.base_offset,
+            offset_index_bytes: indexes.offsets.len(),
+            time_index_bytes: indexes.times.len(),
+            last_time_entry: last_entry::<time_index::RawEntry>(&indexes.times, log.base_offset),
+            aborted: txn_index.entries(),
+        }))
+    }
+
+    pub(crate) fn file_name(&self) -> String {
+        let Self { end, log_bytes, offset_index_bytes, time_index_bytes, txn_index_bytes, checksum } = self;
+        let sizes = format!("{log_bytes}-{offset_index_bytes}-{time_index_bytes}-{txn_index_bytes}");
+        format!("indexed-{end}-{sizes}-{checksum}.taffrail")
+    }
+
+    pub(crate) fn parse(file_name: &str) -> Option<Self> {
+        let mut fields = file_name.strip_prefix("indexed-")?.strip_suffix(".taffrail")?.split('-');
+        let checkpoint = Self {
+            end: Offset(fields.next()?.parse().ok()?),
+            log_bytes: fields.next()?.parse().ok()?,
+            offset_index_bytes: fields.next()?.parse().ok()?,
+            time_index_bytes: fields.next()?.parse().ok()?,
+            txn_index_bytes: fields.next()?.parse().ok()?,
+            checksum: fields.next()?.parse().ok()?,
+        };
+        // The file is removed under the name that is derived from the fields.
+        (checkpoint.file_name() == file_name).then_some(checkpoint)
+    }
+}
+
+/// The start of a segment, up to offset `end`, whose index entries a checkpoint has confirmed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct IndexedPrefix {
+    pub(crate) base_offset: Offset,
+    pub(crate) end: Offset,
+    /// The byte position of the last batch in the offset index. A scan continues there, because the time index lacks
+    /// the timestamps of the later batches.
+    pub(crate) last_indexed_position: u64,
+    /// The base offset of that batch.
+    last_indexed_base: Offset,
+    offset_index_bytes: usize,
+    time_index_bytes: usize,
+    last_time_entry: Option<TimeIndexEntry>,
+    pub(crate) aborted: Vec<AbortedTransaction>,
+}
+
+impl IndexedPrefix {
+    /// Moves a new `scan` of the segment to the last indexed batch of the prefix.
+    pub(crate) const fn skip(&self, scan: &mut FileScan<'_>) {
+        scan.move_to(self.last_indexed_position, ExpectedOffset::exactly(self.last_indexed_base));
+    }
+
+    /// Returns a builder in the state that it would have after the last indexed batch.
+    pub(in crate::segment) fn index_builder(&self, log: &LogFile) -> IndexBuilder {
+        let mut indexer = Indexer::new(log.config.index_interval_bytes);
+        indexer.last_position = self.last_indexed_position;
+        indexer.max_time_entry = self.last_time_entry;
+        IndexBuilder::continuing(self.offset_index(log), self.time_index(log), indexer)
+    }
+
+    pub(in crate::segment) fn loaded_indexes(&self, log: &LogFile) -> LoadedIndexes {
+        LoadedIndexes::new(Arc::new(self.offset_index(log)), Arc::new(self.time_index(log)))
+    }
+
+    pub(in crate::segment) fn txn_index(&self) -> TxnIndex {
+        let index = TxnIndex::new(self.base_offset);
+        for entry in &self.aborted {
+            index.push(*entry);
+        }
+        index
+    }
+
+    fn offset_index(&self, log: &LogFile) -> OffsetIndex {
+        OffsetIndex(SparseIndex::from_checked_file(log.base_offset, &log.files, self.offset_index_bytes))
+    }
+
+    fn time_index(&self, log: &LogFile) -> TimeIndex {
+        TimeIndex(SparseIndex::from_checked_file(log.base_offset, &log.files, self.time_index_bytes))
+    }
+}
+
+/// The first entries of the three indexes, as their files store them.
+struct EncodedIndexes {
+    offsets: Bytes,
+    times: Bytes,
+    aborts: Bytes,
+}
+
+impl EncodedIndexes {
+    /// Encodes the entries that the indexes had when the log ended at `end`. Returns `None` if the offset index had
+    /// none, or if they are out of order.
+    fn below(end: Offset, log: &LogFile, cache: &IndexCache, txn_index: &TxnIndex) -> Result<Option<Self>> {
+        let base_offset = log.base_offset;
+        let validator = BatchValidator::new(base_offset);
+        let time_index = cache.time_index(log, &validator)?;
+        let offset_index = cache.offset_index(log, &validator)?;
+        let Some(offsets) = offset_index.0.encode_while(|entry| entry.offset < end) else { return Ok(None) };
+        let Some(last) = last_entry::<offset_index::RawEntry>(&offsets, base_offset) else { return Ok(None) };
+        // This leaves out the entry that sealing adds, because the next append removes it again.
+        let Some(times) = time_index.0.encode_while(|entry| entry.offset <= last.offset) else { return Ok(None) };
+        let aborts = txn_index.truncated(end).to_bytes();
+        Ok(Some(Self { offsets: offsets.into(), times: times.into(), aborts: aborts.into() }))
+    }
+
+    fn read(log: &LogFile, checkpoint: &IndexCheckpoint) -> io::Result<Self> {
+        Ok(Self {
+            offsets: read_start(log, FileKind::OffsetIndex, checkpoint.offset_index_bytes)?,
+            times: read_start(log, FileKind::TimeIndex, checkpoint.time_index_bytes)?,
+            aborts: read_start(log, FileKind::TxnIndex, checkpoint.txn_index_bytes)?,
+        })
+    }
+}
+
+/// Reads the first `len` bytes of an index file. Fails if it has fewer.
+fn read_start(log: &LogFile, kind: FileKind, len: u64) -> io::Result<Bytes> {
+    if len == 0 {
+        return Ok(Bytes::new());
+    }
+    // The length comes from a file name, so check it before allocating. No index has larger entries than this one.
+    if len > log.files.max_index_entries()? * txn_index::ENTRY_BYTES as u64 {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    let Some(file) = log.files.open_index(kind)? else { return Err(io::ErrorKind::NotFound.into()) };
+    let bytes = file.read(0..len)?;
+    if bytes.len() as u64 == len { Ok(bytes) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+}
+
+/// The batches from the last offset index entry onwards.
+struct LastBatches {
+    /// The byte position of the first one.
+    position: u64,
+    base_offset: Offset,
+    end: Offset,
+    /// The CRC-32 of their headers.
+    checksum: u32,
+}
+
+impl LastBatches {
+    /// Verifies the batches up to byte `log_bytes`. Returns `None` if there are none, or if one is invalid.
+    fn read(log: &LogFile, indexes: &EncodedIndexes, log_bytes: u64) -> io::Result<Option<Self>> {
+        let last = last_entry::<offset_index::RawEntry>(&indexes.offsets, log.base_offset);
+        let Some(position) = last.map(|entry| entry.position) else { return Ok(None) };
+        let mut scan = log.scan(position..log_bytes, &BatchValidator::new(log.base_offset));
+        let Ok(first) = scan.verify()? else { return Ok(None) };
+        let mut hasher = crc32fast::Hasher::new();
+        while !scan.is_at_end() {
+            let Ok(header) = scan.verify()? else { return Ok(None) };
+            hasher.update(scan.peek_bytes(HEADER_BYTES as u64)?);
+            scan.advance(&header);
+        }
+        let checksum = hasher.finalize();
+        Ok(Some(Self { position, base_offset: first.base_offset(), end: scan.next_offset(), checksum }))
+    }
+}
+
+fn checksum(indexes: &EncodedIndexes, last_batches: &LastBatches) -> u32 {
+    let mut hasher = crc32fast::Hasher::new();
+    hasher.update(&indexes.offsets);
+    hasher.update(&indexes.times);
+    hasher.update(&indexes.aborts);
+    hasher.update(&last_batches.checksum.to_be_bytes());
+    hasher.finalize()
+}
+
+/// Syncs the offset index and the time index. A failure does not affect the syncs of the `.log` file.
+pub(in crate::segment) fn sync_sparse_indexes(log: &LogFile) -> Result<()> {
+    for kind in [FileKind::OffsetIndex, FileKind::TimeIndex] {
+        let file = log.files.open_index(kind).map_err(|error| log.files.io_error("open", kind, error))?;
+        if let Some(file) = file {
+            file.sync().map_err(|error| log.files.io_error(Error::SYNC, kind, error))?;
+        }
+    }
+    Ok(())
+}
