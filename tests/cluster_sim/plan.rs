@@ -263,9 +263,11 @@ impl Plan {
     }
 
     pub(crate) fn with_small_segments(&self, config: TopicConfig) -> TopicConfig {
+        // Only a dense index lets such small segments get index checkpoints. The medium size keeps a sparse one.
+        let index_interval_bytes = if self.segment_bytes == 2_000 { 200 } else { 1 };
         config
             .segment_bytes(self.segment_bytes)
-            .index_interval_bytes(200)
+            .index_interval_bytes(index_interval_bytes)
             .min_cleanable_dirty_ratio(Ratio::new(0.1))
             .delete_retention(millis(300))
     }
