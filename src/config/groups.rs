@@ -75,12 +75,12 @@ impl GroupConfig {
     /// in [`Retention::hold_for_groups`](crate::Retention::hold_for_groups).
     ///
     /// For an empty group, the period starts when the last member leaves, or at most ten minutes before the last
-    /// [`Consumer`](crate::Consumer) is closed if that is later. For a topic that no member subscribes to, it starts at
-    /// the commit.
+    /// [`Consumer`](crate::Consumer) is closed if that is later. For a topic that no member subscribes to any more, it
+    /// starts at the commit, or at most an eighth of the period before the subscription ended if that is later.
     ///
-    /// Unlike in Kafka, downtime never expires offsets: the period starts again when the log is opened or the group's
-    /// coordinator moves. If either happens at least once per period, offsets never expire. In that case, remove
-    /// abandoned groups with [`Log::delete_group`](crate::Log::delete_group).
+    /// Restarts do not affect the period, and downtime counts towards it. If the period ends while the log is down,
+    /// consumers have ten minutes after the start to return. That time adds up over runs that are shorter, provided
+    /// that they last for at least 30 seconds.
     #[doc(alias = "offsets.retention.minutes")]
     pub const fn offsets_retention(mut self, retention: Duration) -> Self {
         self.offsets_retention = Some(retention);

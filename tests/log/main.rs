@@ -28,6 +28,8 @@ mod histories;
 #[cfg(feature = "slow-tests")]
 mod large_records;
 #[cfg(feature = "slow-tests")]
+mod offset_expiry;
+#[cfg(feature = "slow-tests")]
 mod reading_writes_nothing;
 #[cfg(feature = "slow-tests")]
 mod short_runs;

@@ -85,17 +85,15 @@ impl Fixture {
 }
 
 #[test]
-fn downtime_does_not_expire_offsets() {
-    let mut fixture = Fixture::new(TopicConfig::new());
+fn offsets_outlast_downtime_by_a_grace_period() {
+    let fixture = Fixture::new(TopicConfig::new());
     commit(&fixture.log);
-    for downtime in [8 * DAY, SECOND] {
-        fixture = fixture.reopen_after(downtime);
-        for uptime in [Duration::ZERO, 3 * DAY] {
-            fixture.advance(uptime);
-            assert!(has_offsets(&fixture.log));
-        }
+    let fixture = fixture.reopen_after(8 * DAY);
+    for uptime in [Duration::ZERO, 9 * MINUTE] {
+        fixture.advance(uptime);
+        assert!(has_offsets(&fixture.log));
     }
-    fixture.advance(5 * DAY);
+    fixture.advance(MINUTE);
     assert!(!has_offsets(&fixture.log));
 }
 
@@ -137,10 +135,6 @@ fn only_a_lasting_jump_expires_records_offsets_and_transactional_ids() {
     for (duration, expires) in [(2 * SECOND, false), (2 * HOUR, true)] {
         let fixture = Fixture::new(TopicConfig::new());
         let producer_id = || fixture.log.transactional_producer("tx").open().unwrap().producer_id();
-        // Committed offsets cannot expire until the group coordinator has run for a whole retention period (a week).
-        // The first commit starts the coordinator, and then more than a week passes.
-        commit(&fixture.log);
-        fixture.advance(8 * DAY);
         fixture.append(fixture.clock.wall()).unwrap();
         commit(&fixture.log);
         let first_id = producer_id();

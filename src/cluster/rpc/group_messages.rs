@@ -186,8 +186,7 @@ pub(crate) fn decode_committed_offsets(topics: Vec<OffsetFetchResponseTopic>) ->
             let metadata = partition.metadata.unwrap_or_default();
             let value =
                 OffsetAndMetadata::from_kafka(partition.committed_offset, partition.committed_leader_epoch, metadata);
-            let committed =
-                OffsetCommit { value, commit_timestamp: partition.commit_timestamp, expire_timestamp: None, topic_id };
+            let committed = OffsetCommit::new(value, partition.commit_timestamp, topic_id);
             offsets.push(((&*name, partition.partition_index).into(), committed));
         }
     }

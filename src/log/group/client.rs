@@ -19,11 +19,11 @@ use std::time::Duration;
 use super::coordinator::{GroupCoordinator, GroupRequest, LocalMembers};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, OtherError, Result};
-use crate::log::coordinator::keep_alive::{KEEP_ALIVE_INTERVAL, KeepAlive, KeepAlives};
+use crate::log::coordinator::keep_alive::{KeepAlive, KeepAlives};
 use crate::log::coordinator::shard_driver::Responder;
 use crate::log::group::state_machine::{
     Command, CommittedOffsets, Contact, GroupSnapshot, GroupSummary, HeartbeatIntent, HeartbeatRequest,
-    HeartbeatResponse, MemberIdentity, MemberReport, OffsetAndMetadata, Reply,
+    HeartbeatResponse, MAX_GRACE_PERIOD, MemberIdentity, MemberReport, OffsetAndMetadata, Reply,
 };
 use crate::log::manager::local_topics::{LocalTopics, Topic};
 use crate::log::runtime::environment::Environment;
@@ -59,11 +59,10 @@ impl GroupClient {
         route: Box<dyn CoordinatorRoute>,
         coordinator: Arc<GroupCoordinator>,
     ) -> Arc<Self> {
-        let interval = match coordinator.offsets_retention() {
-            Some(retention) => (retention / 4).clamp(MIN_KEEP_ALIVE_INTERVAL, KEEP_ALIVE_INTERVAL),
-            // The coordinator may be on a node with another configuration.
-            None => KEEP_ALIVE_INTERVAL,
-        };
+        // Several keep-alives fit in a grace period. They are sent even without a retention period, because the
+        // coordinator may be on a node with another configuration.
+        let grace_period = coordinator.offsets_retention().unwrap_or(Duration::MAX).min(MAX_GRACE_PERIOD);
+        let interval = (grace_period / 5).max(MIN_KEEP_ALIVE_INTERVAL);
         Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             env: Arc::clone(&base.env),
@@ -158,6 +157,8 @@ impl GroupClient {
 impl GroupClient {
     /// Keeps the offsets of `group` from expiring while it has no members.
     pub(crate) fn keep_alive(&self, group: &str) -> KeepAlive {
+        // The consumer may be closed before the first periodic keep-alive is due.
+        self.send_keep_alive(group.to_owned());
         self.keep_alives.add(group, &self.scheduler)
     }
 

@@ -133,8 +133,7 @@ impl Coordinators {
                     maxima.include_leader_epoch(value.leader_epoch);
                     // Kafka expires the offsets of a group without members by their commit time. Use the current time,
                     // so that the group gets a whole retention period.
-                    let commit =
-                        OffsetCommit { value, commit_timestamp: now.wall, expire_timestamp: None, topic_id: None };
+                    let commit = OffsetCommit::new(value, now.wall, None);
                     let event = GroupEvent::OffsetCommit { group: group.clone(), partition, committed: Some(commit) };
                     partitions[partition_for(&group, count) as usize].push(GroupCoordinatorShard::encode(&event));
                 }

@@ -24,7 +24,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::offsets::{OffsetAndMetadata, OffsetCommit};
+use super::offsets::{Grace, OffsetAndMetadata, OffsetCommit, OffsetUsage};
 use super::partition_set::PartitionSet;
 use super::protocol::{Assignor, Epoch, MemberDetails, PatternScope, ReconciliationPhase, Subscription};
 use super::reconcile::{CurrentAssignment, Presence};
@@ -80,6 +80,17 @@ structs! {
         commit_timestamp: Timestamp,
         expire_timestamp: i64 [versions 1..=1] = -1,
         topic_id: Option<TopicId> [tag 0],
+        renewal: Option<RenewalValue> [tag 10000],
+        grace: Option<GraceValue> [tag 10001],
+    }
+
+    struct RenewalValue {
+        renewed_at: Timestamp,
+    }
+
+    struct GraceValue {
+        as_of: Timestamp,
+        elapsed: Duration,
     }
 
     struct EpochValue {
@@ -214,7 +225,7 @@ fn encode_member_key(key_type: i16, group: &str, member_id: &str) -> Vec<u8> {
 }
 
 fn encode_offset_commit(committed: &OffsetCommit) -> Vec<u8> {
-    let version = if committed.topic_id.is_some() {
+    let version = if committed.topic_id.is_some() || committed.usage != OffsetUsage::default() {
         FLEXIBLE_OFFSET_VERSION
     } else if committed.expire_timestamp.is_some() {
         EXPIRING_OFFSET_VERSION
@@ -232,6 +243,8 @@ fn encode_offset_commit(committed: &OffsetCommit) -> Vec<u8> {
         commit_timestamp: committed.commit_timestamp,
         expire_timestamp: Timestamp::to_i64(committed.expire_timestamp),
         topic_id: committed.topic_id,
+        renewal: committed.usage.renewed_at.map(|renewed_at| RenewalValue { renewed_at }),
+        grace: committed.usage.grace.map(|Grace { as_of, elapsed }| GraceValue { as_of, elapsed }),
     };
     OFFSET_FORMAT.encode_record(&stored, version)
 }
@@ -244,6 +257,10 @@ fn decode_offset_commit(value: &[u8]) -> DecodeResult<OffsetCommit> {
         commit_timestamp: stored.commit_timestamp,
         expire_timestamp: Timestamp::from_i64(stored.expire_timestamp),
         topic_id: stored.topic_id,
+        usage: OffsetUsage {
+            renewed_at: stored.renewal.map(|renewal| renewal.renewed_at),
+            grace: stored.grace.map(|GraceValue { as_of, elapsed }| Grace { as_of, elapsed }),
+        },
     })
 }
 

@@ -201,7 +201,7 @@ fn commit_events(
         let leader_epoch = offset.leader_epoch.filter(|epoch| epoch.0 >= 0);
         let offset = OffsetAndMetadata { leader_epoch, ..offset };
         let topic_id = state.stored_topic_id(&partition.topic);
-        let committed = OffsetCommit { value: offset, commit_timestamp: now.wall, expire_timestamp: None, topic_id };
+        let committed = OffsetCommit::new(offset, now.wall, topic_id);
         events.push(Event::OffsetCommit { group: group.to_owned(), partition, committed: Some(committed) });
     }
     events

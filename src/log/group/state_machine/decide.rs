@@ -26,10 +26,10 @@ pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, comma
         Command::CommitOffsets { group, member, offsets, producer } => {
             commits::commit(state, now, &group, member.as_ref(), producer.is_some(), offsets)
         }
+        Command::FetchOffsets { group, partitions: Some(partitions), .. } if partitions.is_empty() => {
+            Ok((expire::keep_alive(state, now, &group), Reply::Offsets(Vec::new())))
+        }
         Command::FetchOffsets { group, partitions, require_stable } => {
-            if partitions.as_ref().is_some_and(Vec::is_empty) {
-                expire::keep_alive(state, now, &group);
-            }
             commits::fetch(state, &group, partitions, require_stable)
         }
         Command::CheckFetcher { group, member } => commits::check_fetcher(state, &group, &member),

@@ -1,64 +1,142 @@
 //! Expires committed offsets, and deletes groups that have neither members nor offsets.
 //!
-//! Nothing expires unless a retention period is configured. A group for which a topic holds records never expires.
+//! Nothing expires unless a retention period is configured. A group for which a topic holds records never expires, and
+//! nothing expires while a group is rebalancing or has pending transactional offsets.
 //!
-//! The start of the retention period depends on the group:
+//! # The retention period
 //!
-//! - If it never had members: the commit time.
-//! - If it is empty: the later of the commit time and the time it became empty.
-//! - If it is stable: the commit time, but offsets of subscribed topics never expire. In a classic group that does not
-//!   consist of consumers, every topic counts as subscribed.
+//! An offset's period starts at its last stored use, so a restart does not affect it. That is the latest of its commit,
+//! the time at which its group became empty, and its *renewal*. A renewal writes the offset again with the current
+//! time, and has two causes:
 //!
-//! In all three cases an explicit expire timestamp, set by an old client, overrides the retention period. Nothing
-//! expires while the group is rebalancing or has pending transactional offsets.
+//! - A member subscribes to the offset's topic. In a classic group that does not consist of consumers, the
+//!   subscriptions are unknown, and no offset expires until the group is empty.
+//! - The group is empty, but has an open consumer, which sends keep-alives. Such a consumer assigns its partitions
+//!   manually, or has stopped polling.
 //!
-//! Downtime must not count towards the retention period, because no consumer can join during it. The log does not
-//! record downtime, so an offset expires only if the coordinator has been running for a whole retention period since it
-//! was loaded.
+//! An explicit expire timestamp, set by an old client, overrides the period until the offset is written again.
 //!
-//! An empty group can still have open consumers: those that assign their partitions manually, and those that have
-//! stopped polling. Each of their keep-alives starts the period again.
+//! # The grace period
+//!
+//! The retention period can end while the log is down, when no consumer can show that it is alive. An offset whose
+//! period has ended is therefore only *overdue*. It expires once the coordinator has run for the grace period.
+//!
+//! A process may never run for that long, so an overdue offset stores how much of the grace period it has had. If each
+//! run stores four minutes, for example, the offset expires in the third run.
 
-use super::classic::ClassicGroup;
+use std::time::Duration;
+
 use super::commits::offset_tombstone;
-use super::offsets::OffsetCommit;
+use super::offsets::{Grace, OffsetCommit, OffsetUsage};
 use super::protocol::GroupState;
 use super::state::{GroupCoordinatorShard, GroupEntry};
 use super::topics::TopicResolver;
 use super::{EXPIRY_CHECK_INTERVAL, Event, MAX_RECORDS_PER_COMMAND};
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::types::Timestamp;
+use crate::protocol::round_down_to_millis;
+use crate::types::{Timestamp, TopicPartition};
+
+/// The grace period, unless the retention period is shorter. Kafka's first check comes as long after its start.
+pub(crate) const MAX_GRACE_PERIOD: Duration = Duration::from_secs(600);
+
+/// The time from a load until the second check. The intervals then double until the grace period has ended.
+const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+/// A smaller part of the grace period is not worth a write.
+const MIN_STORED_GRACE: Duration = Duration::from_secs(15);
+
+/// A keep-alive renews the offsets whose last use is this old, or an eighth of the retention period if that is less.
+const MAX_KEEP_ALIVE_AGE: Duration = Duration::from_secs(480);
+
+/// What a check does with an offset.
+enum Verdict {
+    Keep,
+    Rewrite(OffsetUsage),
+    Delete,
+}
 
 /// Decides which offsets have expired at one point in time.
 struct ExpiryCheck {
     now: Timestamp,
-    /// The time since the coordinator was loaded, or since the latest keep-alive of an empty group.
-    unused_ms: i64,
-    retention_ms: i64,
+    /// The time since the coordinator was loaded.
+    uptime: Duration,
+    retention: Duration,
 }
 
 impl ExpiryCheck {
-    /// `empty_since` is the time at which the group became empty, if it has had members.
-    fn is_expired(&self, committed: &OffsetCommit, empty_since: Option<Timestamp>) -> bool {
-        let retention_start = match empty_since {
-            Some(empty_since) => committed.commit_timestamp.max(empty_since),
-            None => committed.commit_timestamp,
-        };
-        let expires_at = match committed.expire_timestamp {
-            Some(expire_timestamp) => expire_timestamp.0,
-            None => retention_start.0.saturating_add(self.retention_ms),
-        };
-        let period_ms = expires_at.saturating_sub(retention_start.0);
-        let has_run_for_whole_period = period_ms <= self.unused_ms;
-        expires_at <= self.now.0 && has_run_for_whole_period
+    fn judge_subscribed(&self, committed: &OffsetCommit) -> Verdict {
+        if committed.last_use() + renewal_age(self.retention) <= self.now {
+            Verdict::Rewrite(OffsetUsage::renewed_at(self.now))
+        } else {
+            Verdict::Keep
+        }
+    }
+
+    /// `empty_since` is the time at which the group became empty, if it is empty and has had members.
+    fn judge_unsubscribed(&self, committed: &OffsetCommit, empty_since: Option<Timestamp>) -> Verdict {
+        let last_use = committed.last_use().max(empty_since.unwrap_or(committed.commit_timestamp));
+        let due_at = committed.expire_timestamp.unwrap_or(last_use + self.retention);
+        if self.now < due_at {
+            return Verdict::Keep;
+        }
+        // A stored grace does not count if the group was used afterwards, or if the clock was ahead at the time.
+        let stored = committed.usage.grace.filter(|grace| (due_at..=self.now).contains(&grace.as_of));
+        let stored = stored.unwrap_or(Grace { as_of: due_at, elapsed: Duration::ZERO });
+        let unstored = Duration::from_millis(self.now.0.abs_diff(stored.as_of.0)).min(self.uptime);
+        let elapsed = stored.elapsed.saturating_add(unstored);
+        if elapsed.max(self.uptime) >= grace_period(self.retention) {
+            return Verdict::Delete;
+        }
+        if unstored < MIN_STORED_GRACE {
+            return Verdict::Keep;
+        }
+        // The record stores whole milliseconds.
+        let grace = Grace { as_of: self.now, elapsed: round_down_to_millis(elapsed) };
+        Verdict::Rewrite(OffsetUsage { grace: Some(grace), ..committed.usage })
     }
 }
 
-/// Notes that `group` has an open consumer.
-pub(super) fn keep_alive(state: &mut GroupCoordinatorShard, now: ClockReading, group: &str) {
-    if state.transient.config.offsets_retention.is_some() && state.group(group).is_some() {
-        state.transient.keep_alives.insert(group.to_owned(), now.monotonic);
+fn grace_period(retention: Duration) -> Duration {
+    retention.min(MAX_GRACE_PERIOD)
+}
+
+/// Returns the time after which an offset that is still in use is renewed.
+fn renewal_age(retention: Duration) -> Duration {
+    (retention / 8).max(Duration::from_millis(1))
+}
+
+/// Returns the event that writes an offset again with another `usage`.
+fn rewrite(group: &str, partition: &TopicPartition, committed: &OffsetCommit, usage: OffsetUsage) -> Event {
+    // The record version that stores the usage has no expire timestamp.
+    let committed = OffsetCommit { usage, expire_timestamp: None, ..committed.clone() };
+    Event::OffsetCommit { group: group.to_owned(), partition: partition.clone(), committed: Some(committed) }
+}
+
+/// Renews the offsets of `group`, which has an open consumer, unless the group has members.
+pub(super) fn keep_alive(state: &mut GroupCoordinatorShard, now: ClockReading, group: &str) -> Vec<Event> {
+    let Some(retention) = state.transient.config.offsets_retention else { return Vec::new() };
+    let Some(entry) = state.group(group) else { return Vec::new() };
+    if state.has_members(group) {
+        return Vec::new();
     }
+    let max_age = renewal_age(retention).min(MAX_KEEP_ALIVE_AGE);
+    let mut events = Vec::new();
+    for (partition, committed) in entry.offsets.iter() {
+        // A new record would supersede the offset that an open transaction is about to commit.
+        if now.wall < committed.last_use() + max_age || entry.offsets.is_pending(partition) {
+            continue;
+        }
+        events.push(rewrite(group, partition, committed, OffsetUsage::renewed_at(now.wall)));
+        if events.len() == MAX_RECORDS_PER_COMMAND {
+            break;
+        }
+    }
+    if events.len() == MAX_RECORDS_PER_COMMAND {
+        let schedule = &mut state.transient.expiry;
+        schedule.unfinished_keep_alives.insert(group.to_owned(), now.wall);
+        schedule.next_check = schedule.next_check.min(now.monotonic);
+    }
+    events
 }
 
 /// Returns the time as of which offsets expire. In a cluster, a late check uses the time at which it was due, because
@@ -67,62 +145,70 @@ fn check_time(state: &GroupCoordinatorShard, now: ClockReading) -> ClockReading 
     if !state.transient.is_in_cluster {
         return now;
     }
-    let due = state.transient.next_expiry.min(now.monotonic);
+    let due = state.transient.expiry.next_check.min(now.monotonic);
     ClockReading { monotonic: due, wall: now.wall - now.monotonic.since(due) }
 }
 
-/// Returns the time since which the coordinator has seen no sign of an open consumer outside the group.
-fn unused_since(state: &GroupCoordinatorShard, group: &str) -> MonotonicTime {
-    match state.transient.keep_alives.get(group) {
-        Some(received_at) if !state.has_members(group) => *received_at,
-        // The incarnation holds the time at which this coordinator was loaded.
-        _ => state.transient.incarnation.0.monotonic,
-    }
+fn uptime(state: &GroupCoordinatorShard, now: MonotonicTime) -> Duration {
+    // The incarnation holds the time at which this coordinator was loaded.
+    now.since(state.transient.incarnation.0.monotonic)
+}
+
+fn check_interval(uptime: Duration, retention: Duration) -> Duration {
+    let remaining_grace = grace_period(retention).saturating_sub(uptime);
+    if remaining_grace.is_zero() { EXPIRY_CHECK_INTERVAL } else { uptime.min(remaining_grace).max(MIN_CHECK_INTERVAL) }
 }
 
 pub(super) fn expire(state: &mut GroupCoordinatorShard, now: ClockReading) -> Vec<Event> {
     let Some(retention) = state.transient.config.offsets_retention else {
-        state.transient.next_expiry = now.monotonic.after(EXPIRY_CHECK_INTERVAL);
+        state.transient.expiry.next_check = now.monotonic.after(EXPIRY_CHECK_INTERVAL);
         return Vec::new();
     };
+    if let Some((group, wall)) = state.transient.expiry.unfinished_keep_alives.pop_first() {
+        return keep_alive(state, ClockReading { wall, ..now }, &group);
+    }
+    let as_of = check_time(state, now);
+    let check = ExpiryCheck { now: as_of.wall, uptime: uptime(state, as_of.monotonic), retention };
+    let first_group = std::mem::take(&mut state.transient.expiry.next_group);
     // The resolver maps subscriptions to topics. Take it out, because it updates its cache while the loop borrows
     // `state`.
     let mut resolver = state.transient.resolver.take();
-    let retention_ms = i64::try_from(retention.as_millis()).unwrap_or(i64::MAX);
-    let as_of = check_time(state, now);
-    let mut events = Vec::new();
     let held_groups = resolver.as_ref().map(|resolver| resolver.topics().held_groups()).unwrap_or_default();
-    for (name, group) in state.groups() {
+    let mut events = Vec::new();
+    let mut unfinished_group = None;
+    for (name, group) in state.groups_from(&first_group) {
         if held_groups.contains(name) {
             continue;
         }
-        let unused = as_of.monotonic.since(unused_since(state, name));
-        let unused_ms = i64::try_from(unused.as_millis()).unwrap_or(i64::MAX);
-        let check = ExpiryCheck { now: as_of.wall, unused_ms, retention_ms };
-        let classic = state.classic_group(name);
-        events.extend(expire_group(name, group, classic.as_deref(), &check, resolver.as_mut()));
+        events.extend(check_group(state, name, group, &check, resolver.as_mut()));
         if events.len() > MAX_RECORDS_PER_COMMAND {
+            unfinished_group = Some(name.clone());
             break;
         }
     }
     state.transient.resolver = resolver;
-    state.transient.keep_alives.retain(|_, received_at| as_of.monotonic.since(*received_at) < retention);
-    let is_done = events.len() <= MAX_RECORDS_PER_COMMAND;
-    state.transient.next_expiry = if is_done { now.monotonic.after(EXPIRY_CHECK_INTERVAL) } else { as_of.monotonic };
-    events.truncate(MAX_RECORDS_PER_COMMAND);
+    if let Some(group) = unfinished_group {
+        events.truncate(MAX_RECORDS_PER_COMMAND);
+        state.transient.expiry.next_group = group;
+        state.transient.expiry.next_check = as_of.monotonic;
+    } else {
+        let interval = check_interval(uptime(state, now.monotonic), retention);
+        state.transient.expiry.next_check = now.monotonic.after(interval);
+    }
     events
 }
 
-/// Returns the tombstones for a group's expired offsets, and for the group itself if nothing else is left of it.
-fn expire_group(
+/// Returns the events that rewrite or delete a group's offsets, and delete the group if nothing else is left of it.
+fn check_group(
+    shard: &GroupCoordinatorShard,
     name: &str,
     group: &GroupEntry,
-    classic: Option<&ClassicGroup>,
     check: &ExpiryCheck,
     resolver: Option<&mut TopicResolver>,
 ) -> Vec<Event> {
     let GroupEntry { consumer_group, offsets, .. } = group;
-    let state = match classic {
+    let classic = shard.classic_group(name);
+    let state = match &classic {
         Some(classic) => classic.state(),
         None => consumer_group.state(),
     };
@@ -138,19 +224,30 @@ fn expire_group(
         // The group is rebalancing, or its patterns cannot be resolved because there is no topic metadata yet.
         _ => return Vec::new(),
     };
-    let subscribed = match classic {
+    let subscribed = match &classic {
         Some(classic) => classic.subscribed_topics(),
         None => Some(consumer_group.subscribed_topics(resolver)),
     };
-    // If the subscriptions are unknown, every topic counts as subscribed.
+    // If the subscriptions are unknown, any offset may be in use.
     let Some(subscribed) = subscribed else { return Vec::new() };
     let mut events = Vec::new();
+    let mut deleted_count = 0;
     for (partition, committed) in offsets.iter() {
-        if !subscribed.contains(&partition.topic) && check.is_expired(committed, empty_since) {
-            events.push(offset_tombstone(name, partition));
+        let verdict = if subscribed.contains(&partition.topic) {
+            check.judge_subscribed(committed)
+        } else {
+            check.judge_unsubscribed(committed, empty_since)
+        };
+        match verdict {
+            Verdict::Keep => {}
+            Verdict::Rewrite(usage) => events.push(rewrite(name, partition, committed, usage)),
+            Verdict::Delete => {
+                events.push(offset_tombstone(name, partition));
+                deleted_count += 1;
+            }
         }
     }
-    if state == GroupState::Empty && events.len() == offsets.iter().count() {
+    if state == GroupState::Empty && deleted_count == offsets.iter().count() {
         events.extend(group.tombstones(name));
     }
     events

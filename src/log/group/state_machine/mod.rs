@@ -123,6 +123,7 @@ pub(crate) use classic::{
     Protocol, SyncRequest,
 };
 pub(crate) use codec::{decode_partitions, encode_partitions};
+pub(crate) use expire::MAX_GRACE_PERIOD;
 pub(crate) use member::{AssignmentChanges, Contact, DEFAULT_MAX_POLL_INTERVAL, MemberConfig, MemberStateMachine};
 pub(crate) use offsets::{CommittedOffsets, OffsetAndMetadata, OffsetCommit};
 pub(crate) use partition_set::PartitionSet;
@@ -144,7 +145,7 @@ pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
 /// Maximum size of a committed offset's metadata (Kafka's `offset.metadata.max.bytes`).
 pub(crate) const MAX_OFFSET_METADATA_BYTES: usize = 4096;
 
-/// Interval between checks for expired offsets (Kafka's `offsets.retention.check.interval.ms`).
+/// Interval between checks for expired offsets (Kafka's `offsets.retention.check.interval.ms`), except after a load.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Limits the records written by one [`Command::Tick`], [`Command::UpdateTopics`] or [`Command::Expire`]. Any remaining

@@ -3,6 +3,8 @@
 //! A transactional offset takes effect when its transaction commits, unless the partition already has a committed
 //! offset whose record comes later in the log. If the transaction aborts, its offsets are discarded.
 
+use std::time::Duration;
+
 use crate::log::state_machine::EventContext;
 use crate::record::control::TransactionResult;
 use crate::types::{LeaderEpoch, Offset, ProducerId, Timestamp, TopicId, TopicPartition};
@@ -51,13 +53,43 @@ pub(crate) struct OffsetCommit {
     /// The id of the topic at the time of the commit. Only clusters and tiered logs use this field, to recognize
     /// offsets of a topic that was deleted and recreated.
     pub(crate) topic_id: Option<TopicId>,
+    pub(crate) usage: OffsetUsage,
 }
 
 impl OffsetCommit {
+    pub(crate) fn new(value: OffsetAndMetadata, commit_timestamp: Timestamp, topic_id: Option<TopicId>) -> Self {
+        Self { value, commit_timestamp, expire_timestamp: None, topic_id, usage: OffsetUsage::default() }
+    }
+
+    /// Returns the time of the commit, or of the latest renewal.
+    pub(super) fn last_use(&self) -> Timestamp {
+        self.usage.renewed_at.unwrap_or(self.commit_timestamp)
+    }
+
     /// Returns `false` if the offset was committed for another topic with the same name.
     pub(crate) fn applies_to(&self, topic: TopicId) -> bool {
         self.topic_id.is_none_or(|id| id == topic)
     }
+}
+
+/// What expiry has stored about an offset since its commit. See [`expire`](super::expire).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct OffsetUsage {
+    pub(super) renewed_at: Option<Timestamp>,
+    pub(super) grace: Option<Grace>,
+}
+
+impl OffsetUsage {
+    pub(super) const fn renewed_at(time: Timestamp) -> Self {
+        Self { renewed_at: Some(time), grace: None }
+    }
+}
+
+/// The part of its grace period that an overdue offset has had.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Grace {
+    pub(super) as_of: Timestamp,
+    pub(super) elapsed: Duration,
 }
 
 pub(crate) type CommittedOffsets = Vec<(TopicPartition, OffsetCommit)>;

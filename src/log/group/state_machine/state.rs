@@ -6,6 +6,7 @@
 
 use std::borrow::Cow;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ use crate::clock::{ClockReading, JumpDetector, MonotonicTime, SteppedClock};
 use crate::config::GroupConfig;
 use crate::log::state_machine::{EventContext, ProducerIdentity};
 use crate::record::control::TransactionResult;
-use crate::types::{Offset, ProducerId, TopicId, TopicPartition};
+use crate::types::{Offset, ProducerId, Timestamp, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 
 /// Maximum number of departed members that the coordinator remembers so that it can reject their delayed joins.
@@ -100,11 +101,18 @@ pub(super) struct TransientState {
     changed_groups: SortedSet<String>,
     /// Time of the next check for expired members.
     pub(super) next_tick: MonotonicTime,
-    /// Time of the next check for expired offsets.
-    pub(super) next_expiry: MonotonicTime,
-    /// The time of each group's latest keep-alive, by group id.
-    pub(super) keep_alives: SortedMap<String, MonotonicTime>,
+    pub(super) expiry: ExpirySchedule,
     pub(super) is_in_cluster: bool,
+}
+
+/// The work that is left for the next [`Command::Expire`](super::Command::Expire).
+#[derive(Debug, Default)]
+pub(super) struct ExpirySchedule {
+    pub(super) next_check: MonotonicTime,
+    /// The group at which an unfinished check continues. Empty if the next check starts at the first group.
+    pub(super) next_group: String,
+    /// The time of each keep-alive that had more offsets to renew than one command can write, by group id.
+    pub(super) unfinished_keep_alives: SortedMap<String, Timestamp>,
 }
 
 /// What the coordinator does with the topic ids of committed offsets.
@@ -218,6 +226,11 @@ impl GroupCoordinatorShard {
 
     pub(super) fn groups(&self) -> impl Iterator<Item = (&String, &GroupEntry)> {
         self.groups.iter()
+    }
+
+    /// Iterates over `first` and the groups whose ids sort after it.
+    pub(super) fn groups_from(&self, first: &str) -> impl Iterator<Item = (&String, &GroupEntry)> {
+        self.groups.range::<str, _>((Bound::Included(first), Bound::Unbounded))
     }
 
     /// Returns the group if it uses the classic protocol. Before `start_sessions` has run, the result is built from the
@@ -352,7 +365,7 @@ impl GroupCoordinatorShard {
     }
 
     /// Returns the events that remove every member from every group, and keep the committed offsets.
-    pub(crate) fn member_removals(&self, now: crate::types::Timestamp) -> Vec<Event> {
+    pub(crate) fn member_removals(&self, now: Timestamp) -> Vec<Event> {
         let mut events = Vec::new();
         for (group_id, group) in &self.groups {
             events.extend(group.classic_tombstone(group_id));
@@ -440,7 +453,7 @@ impl GroupCoordinatorShard {
         transient.jump_detector.observe(now);
         transient.incarnation = Incarnation(now);
         transient.next_tick = now.monotonic;
-        transient.next_expiry = now.monotonic;
+        transient.expiry.next_check = now.monotonic;
         transient.timers.clear();
         let records = self.groups.iter().filter_map(|(id, group)| Some((id, group.current_classic()?)));
         transient.classic = ClassicGroups::load(records);

@@ -341,6 +341,6 @@ impl GroupCoordinatorShard {
 
     /// Returns the time of the next check for expired offsets, or `None` if there are no groups.
     fn expiry_time(&self) -> Option<MonotonicTime> {
-        if self.group_count() > 0 { Some(self.transient.next_expiry) } else { None }
+        if self.group_count() > 0 { Some(self.transient.expiry.next_check) } else { None }
     }
 }

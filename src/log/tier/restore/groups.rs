@@ -48,7 +48,7 @@ pub(super) fn prepare_groups(
                 lowered: value.offset,
             });
         }
-        let lowered = OffsetCommit { value, commit_timestamp: now, expire_timestamp: None, topic_id: commit.topic_id };
+        let lowered = OffsetCommit::new(value, now, commit.topic_id);
         events.push(replace(Some(lowered)));
     }
     for event in &events {

@@ -459,6 +459,24 @@ fn a_stale_classic_record_does_not_take_over_a_group() {
 }
 
 #[test]
+fn abandoned_group_expires_although_its_coordinator_restarts_daily() {
+    let mut harness = new_harness();
+    let mut a = Client::new("a");
+    rebalance(&mut harness, &mut [&mut a]);
+    harness.commit(Some(a.identity()), "orders", 1).unwrap();
+    let mut days = 0;
+    while !compact(&harness.log).is_empty() && days < 30 {
+        harness.advance_clock(86_400 * SECOND);
+        harness.restart();
+        harness.run_for(300 * SECOND);
+        days += 1;
+    }
+    // The member's session ends on the first day, and the retention period on the eighth. Two more runs complete the
+    // grace period.
+    assert_eq!(days, 10);
+}
+
+#[test]
 fn offsets_expire_unless_a_member_may_use_them() {
     for (protocol_type, unsubscribed) in [("consumer", None), ("connect", Some(2))] {
         let mut harness = new_harness();

@@ -46,7 +46,7 @@ fn offset_records_match_kafka() {
         metadata: "m".to_owned(),
         negative_offset: None,
     };
-    let expected = OffsetCommit { value, topic_id: None, commit_timestamp: time, expire_timestamp: None };
+    let expected = OffsetCommit::new(value, time, None);
     let plain = "0003 000000000000002a 00000007 00016d 0000018bcfe56800";
     assert_eq!(decode_offset_commit(plain), expected);
     round_trip(OFFSET_KEY, Some(plain));
@@ -54,12 +54,8 @@ fn offset_records_match_kafka() {
     let expiring = "0001 000000000000002a 0000 0000018bcfe56800 0000018bcfee8fc0";
     let value =
         OffsetAndMetadata { offset: Offset(42), leader_epoch: None, metadata: String::new(), negative_offset: None };
-    let expected = OffsetCommit {
-        value,
-        topic_id: None,
-        commit_timestamp: time,
-        expire_timestamp: Some(Timestamp(time.0 + 600_000)),
-    };
+    let expected =
+        OffsetCommit { expire_timestamp: Some(Timestamp(time.0 + 600_000)), ..OffsetCommit::new(value, time, None) };
     assert_eq!(decode_offset_commit(expiring), expected);
     round_trip(OFFSET_KEY, Some(expiring));
     // Versions without a leader epoch or an expire timestamp.
@@ -253,6 +249,7 @@ fn any_offset_commit() -> impl Strategy<Value = OffsetCommit> {
             topic_id: None,
             commit_timestamp: Timestamp(time),
             expire_timestamp: expires.map(Timestamp),
+            usage: offsets::OffsetUsage::default(),
         },
     )
 }

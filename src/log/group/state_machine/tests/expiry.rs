@@ -7,7 +7,18 @@ const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Runs expiry regardless of its schedule and returns the number of tombstones.
 fn expire(harness: &mut Harness) -> usize {
-    harness.run_counting_records(Command::Expire)
+    let count = harness.run_counting_records(Command::Expire);
+    let entries = harness.log.iter().rev().take(count);
+    entries.filter(|entry| matches!(entry, LogEntry::Record(record, _) if record.value.is_none())).count()
+}
+
+fn keep_alive() -> Command {
+    Command::FetchOffsets { group: GROUP.to_owned(), partitions: Some(Vec::new()), require_stable: false }
+}
+
+fn commit_partitions(harness: &mut Harness, count: u32) {
+    let offsets = (0..count).map(|index| (TopicPartition::from(("orders", index)), offset_and_metadata(1))).collect();
+    harness.run(Command::CommitOffsets { group: GROUP.to_owned(), member: None, offsets, producer: None }).unwrap();
 }
 
 #[test]
@@ -51,14 +62,73 @@ fn retention_starts_when_group_becomes_empty() {
 }
 
 #[test]
-fn retention_restarts_when_coordinator_is_loaded() {
+fn overdue_offset_expires_after_the_grace_period() {
     let mut harness = Harness::new(&[("orders", 4)]);
     harness.commit(None, "orders", 1).unwrap();
     harness.advance_clock(2 * WEEK);
     harness.restart();
+    let records = harness.log.len();
+    harness.run_for(MAX_GRACE_PERIOD.saturating_sub(SECOND));
+    assert_eq!((harness.committed_offset("orders"), harness.log.len() - records), (Some(1), 5));
+    harness.run_for(2 * SECOND);
+    assert!(compact(&harness.log).is_empty());
+}
+
+#[test]
+fn grace_period_continues_after_a_restart_unless_the_group_was_used() {
+    let mut harness = Harness::new(&[("orders", 4)]);
+    let expire_after_downtime = |harness: &mut Harness| {
+        harness.advance_clock(2 * WEEK);
+        harness.restart();
+        harness.advance_clock(6 * MINUTE);
+        expire(harness)
+    };
+    harness.commit(None, "orders", 1).unwrap();
+    assert_eq!(expire_after_downtime(&mut harness), 0);
+    harness.run(keep_alive()).unwrap();
+    assert_eq!(expire_after_downtime(&mut harness), 0);
+    TestMember::join(&mut harness, "a", details(&["orders"])).leave(&mut harness, HeartbeatIntent::Leave);
+    assert_eq!(expire_after_downtime(&mut harness), 0);
+    assert_eq!(expire_after_downtime(&mut harness), 4);
+}
+
+#[test]
+fn keep_alive_renews_any_number_of_offsets_in_bounded_batches() {
+    let mut harness = Harness::new(&[("orders", 2500)]);
+    commit_partitions(&mut harness, 2500);
+    assert_eq!(harness.run_counting_records(keep_alive()), 0, "recent offsets need no renewal");
+    harness.advance_clock(WEEK);
+    assert_eq!(harness.run_counting_records(keep_alive()), 1000);
+    assert_eq!([(); 3].map(|()| harness.run_counting_records(Command::Expire)), [1000, 500, 0]);
+    harness.restart();
     harness.advance_clock(WEEK.saturating_sub(SECOND));
     assert_eq!(expire(&mut harness), 0);
-    harness.advance_clock(SECOND);
+}
+
+#[test]
+fn keep_alive_does_not_supersede_a_pending_offset() {
+    let mut harness = Harness::new(&[("orders", 4)]);
+    harness.commit(None, "orders", 1).unwrap();
+    harness.advance_clock(WEEK / 2);
+    harness.run(commit_command(None, "orders", 7, Some(producer(1)))).unwrap();
+    harness.run(keep_alive()).unwrap();
+    harness.end_transaction(producer(1), TransactionResult::Committed);
+    assert_eq!(harness.committed_offset("orders"), Some(7));
+}
+
+#[test]
+fn idle_offset_outlasts_the_restart_of_its_only_subscriber() {
+    let mut harness = Harness::new(&[("orders", 4), ("bills", 1)]);
+    harness.commit(None, "bills", 1).unwrap();
+    let mut a = TestMember::join(&mut harness, "a", details(&["orders"]));
+    let mut b = TestMember::join(&mut harness, "b", details(&["bills"]));
+    reconcile_all(&mut harness, &mut [&mut a, &mut b]);
+    harness.advance_clock(2 * WEEK);
+    assert_eq!(expire(&mut harness), 0);
+    b.leave(&mut harness, HeartbeatIntent::Leave);
+    reconcile_all(&mut harness, &mut [&mut a]);
+    assert_eq!(expire(&mut harness), 0);
+    harness.advance_clock(WEEK);
     assert_eq!(expire(&mut harness), 1);
 }
 
@@ -106,9 +176,10 @@ fn nothing_expires_during_rebalance_or_transaction() {
 #[test]
 fn expire_timestamp_overrides_retention() {
     let mut harness = Harness::new(&[]);
+    harness.advance_clock(MAX_GRACE_PERIOD);
     let expire_timestamp = Some(Timestamp(harness.now.wall.0 + 60_000));
     let value = OffsetAndMetadata { leader_epoch: None, ..offset_and_metadata(1) };
-    let committed = Some(OffsetCommit { value, topic_id: None, commit_timestamp: harness.now.wall, expire_timestamp });
+    let committed = Some(OffsetCommit { expire_timestamp, ..OffsetCommit::new(value, harness.now.wall, None) });
     let event = Event::OffsetCommit { group: GROUP.to_owned(), partition: partition("orders"), committed };
     harness.coordinator.apply(EventContext { offset: Offset(0), timestamp: None, producer: None }, &event);
     harness.advance_clock(MINUTE.saturating_sub(SECOND));
@@ -121,9 +192,8 @@ fn expire_timestamp_overrides_retention() {
 fn expiry_runs_periodically_in_bounded_batches() {
     let mut harness = Harness::new(&[]);
     harness.run(Command::Configure(GroupConfig::new().offsets_retention(MINUTE))).unwrap();
-    let offset_for = |index| (TopicPartition { topic: "orders".to_owned(), partition: index }, offset_and_metadata(1));
-    let offsets = (0..2500).map(offset_for).collect();
-    harness.run(Command::CommitOffsets { group: GROUP.to_owned(), member: None, offsets, producer: None }).unwrap();
+    harness.advance_clock(MINUTE);
+    commit_partitions(&mut harness, 2500);
     harness.run_due_actions();
     assert_eq!(harness.coordinator.deadline(), Some(harness.now.monotonic.after(10 * MINUTE)));
     harness.advance_clock((10 * MINUTE).saturating_sub(SECOND));

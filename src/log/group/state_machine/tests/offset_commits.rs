@@ -34,12 +34,7 @@ fn committed_offset_survives_restart() {
         "a commit may rewind the offset"
     );
     let fetch_all = Command::FetchOffsets { group: GROUP.to_owned(), partitions: None, require_stable: false };
-    let committed = OffsetCommit {
-        value: offset_and_metadata(3),
-        topic_id: None,
-        commit_timestamp: harness.now.wall,
-        expire_timestamp: None,
-    };
+    let committed = OffsetCommit::new(offset_and_metadata(3), harness.now.wall, None);
     let Ok(Reply::Offsets(fetched)) = harness.run(fetch_all) else { panic!() };
     assert_eq!(fetched[0].1.value, committed.value);
     let listed = harness.run(Command::List).unwrap();
@@ -291,7 +286,7 @@ fn unfinished_offset_deletion_keeps_offsets_of_recreated_topic() {
 fn topic_id_is_tagged_field_zero_of_version_four() {
     let value = offset_and_metadata(5);
     let topic_id = Some(TopicId([9; 16]));
-    let committed = Some(OffsetCommit { value, commit_timestamp: Timestamp(6), expire_timestamp: None, topic_id });
+    let committed = Some(OffsetCommit::new(value, Timestamp(6), topic_id));
     let event = Event::OffsetCommit { group: GROUP.to_owned(), partition: partition("orders"), committed };
     let record = codec::encode(&event);
     let fields: [&[u8]; 7] =

@@ -102,6 +102,7 @@ fn decode_offset_commit(mut value: Bytes) -> OffsetCommit {
         topic_id,
         commit_timestamp: Timestamp(committed),
         expire_timestamp: (expires >= 0).then_some(Timestamp(expires)),
+        usage: offsets::OffsetUsage::default(),
     }
 }
 
