@@ -11,12 +11,10 @@
 //! margin repeatedly. To avoid flapping, the alert clears only when the headroom exceeds the margin by 25%.
 
 use super::{LagAlert, PartitionLag};
-use crate::types::TopicPartition;
-use crate::util::collections::{SortedMap, SortedSet};
 
 /// The active alert for one group and partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum AlertState {
+pub(super) enum AlertState {
     NearLimit,
     UnreadDeleted,
     InvalidOffset,
@@ -50,27 +48,26 @@ impl AlertState {
     }
 }
 
-type GroupPartition = (String, TopicPartition);
-
-/// The active alerts. Healthy partitions have no entry.
-#[derive(Debug, Default)]
+/// The alert state of one group in one partition.
+#[derive(Clone, Copy, Debug, Default)]
 pub(super) struct AlertTracker {
-    states: SortedMap<GroupPartition, AlertState>,
+    state: Option<AlertState>,
 }
 
 impl AlertTracker {
+    /// Returns the active alert, or `None` if the partition is healthy.
+    pub(super) const fn state(self) -> Option<AlertState> {
+        self.state
+    }
+
     /// Updates the partition's state and returns an alert if the change calls for one.
     ///
     /// A partition without a committed offset never alerts, because the monitor cannot know where the consumer will
     /// start reading.
     pub(super) fn update(&mut self, group: &str, lag: &PartitionLag, zone: MarginZone) -> Option<LagAlert> {
-        let key = (group.to_owned(), lag.partition.clone());
-        let previous = self.states.get(&key).copied();
-        let Some(state) = AlertState::next(previous, lag, zone) else {
-            self.states.remove(&key);
-            return None;
-        };
-        self.states.insert(key, state);
+        let previous = self.state;
+        self.state = AlertState::next(previous, lag, zone);
+        let state = self.state?;
         if previous == Some(state) {
             return None;
         }
@@ -94,15 +91,5 @@ impl AlertTracker {
                 Some(LagAlert::InvalidOffset { group, partition, committed, reason })
             }
         }
-    }
-
-    /// Drops the state of `group` for all partitions not in `partitions`.
-    pub(super) fn retain_partitions(&mut self, group: &str, partitions: &SortedSet<TopicPartition>) {
-        self.states.retain(|(entry_group, partition), _| entry_group != group || partitions.contains(partition));
-    }
-
-    /// Drops the state of all groups not in `groups`.
-    pub(super) fn retain_groups(&mut self, groups: &SortedSet<String>) {
-        self.states.retain(|(group, _), _| groups.contains(group));
     }
 }

@@ -1,7 +1,7 @@
 //! One check by a lag monitor. The monitor calls the methods of [`LagCheck`] in this order:
 //!
-//! 1. `collect` fetches the committed offsets from the coordinators. It then asks the partitions' leaders how much was
-//!    appended, and to *locate* each offset, which means to report how much of the log follows it.
+//! 1. `collect` selects the committed offsets to examine. It then asks the partitions' leaders how much was appended,
+//!    and to *locate* each selected offset, which means to report how much of the log follows it.
 //! 2. `queue_losses` notes the unread records that retention has deleted.
 //! 3. `sample` updates the produce and consume rates, and computes the lag.
 //! 4. `evaluate_alerts` returns the alerts that are new since the previous check.
@@ -10,18 +10,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::alert_tracker::AlertTracker;
-use super::collector::{LagTarget, TimestampCache, fetch_holds, fetch_offsets};
+use super::collector::{LagTarget, TimestampCache, fetch_holds};
 use super::compute::{LagInputs, RetentionHeadroom, compute_partition_lag};
-use super::gauges::LagGauges;
 use super::hot_partition::HotPartitionDetector;
 use super::sampler::RateSampler;
 use super::settings::MonitorSettings;
-use super::{LagAlert, PartitionLag, Rate};
+use super::watched_groups::{Purpose, SelectedOffset, WatchedGroups};
+use super::{LagAlert, PartitionLag, Rate, gauges};
 use crate::clock::ClockReading;
 use crate::log::fetch::partition_client::RetryPolicy;
 use crate::log::fetch::read_service::{LeaderStats, PartitionQuery};
-use crate::log::group::state_machine::OffsetAndMetadata;
 use crate::log::manager::local_topics::{Topic, Topics};
 use crate::log::manager::retention_loss::{RetentionLoss, RetentionLossQueue};
 use crate::log::metadata::state_machine::is_internal;
@@ -30,12 +28,9 @@ use crate::types::{Offset, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::{metrics, sync};
 
-type OffsetsByPartition = SortedMap<TopicPartition, OffsetAndMetadata>;
-
 /// State carried from one check to the next.
 #[derive(Debug, Default)]
 pub(super) struct MonitorState {
-    alerts: AlertTracker,
     hot_partitions: HotPartitionDetector,
     #[cfg(feature = "tiering")]
     uploads: super::upload_alerts::UploadAlerts,
@@ -44,24 +39,13 @@ pub(super) struct MonitorState {
     /// unread records that was deleted anyway, for example because the hold exceeded its byte limit.
     seen_losses: SortedMap<(TopicId, u32, String), Offset>,
     pub(super) cache: CheckCache,
-    pub(super) gauges: LagGauges,
 }
 
 /// Data that one check caches for the next.
 #[derive(Debug, Default)]
 pub(super) struct CheckCache {
-    /// The last successfully listed groups. Listing fails while any coordinator is down, and checks then use this list.
-    groups: SortedSet<String>,
+    groups: WatchedGroups,
     timestamps: TimestampCache,
-}
-
-/// One group's committed offsets.
-struct GroupOffsets {
-    committed: OffsetsByPartition,
-    /// One for each offset that its partition's leader could locate.
-    inputs: Vec<LagInputs>,
-    /// Computed from `inputs` by [`LagCheck::sample`].
-    results: Vec<(PartitionLag, RetentionHeadroom)>,
 }
 
 /// The data gathered during one check.
@@ -73,47 +57,27 @@ pub(super) struct LagCheck {
     partitions: SortedMap<TopicPartition, LeaderStats>,
     /// Produce rates of each topic, indexed by partition.
     rates: SortedMap<Arc<str>, Vec<Option<Rate>>>,
-    /// The offsets of each group. Omits groups whose offsets could not be fetched.
-    offsets: SortedMap<String, GroupOffsets>,
-    /// The monitored groups, or `None` if they could not be listed.
-    groups: Option<SortedSet<String>>,
+    /// The selected offsets that their partitions' leaders could locate, until [`Self::sample`] takes them.
+    located: Vec<(SelectedOffset, LagInputs)>,
+    /// Computed from `located`.
+    results: Vec<(SelectedOffset, PartitionLag, RetentionHeadroom)>,
+    deleted_offsets: Vec<(Arc<str>, TopicPartition)>,
+    deleted_groups: Vec<String>,
+    /// The number of groups, or `None` if they could not be listed.
+    group_count: Option<usize>,
 }
 
 fn user_topics(topics: &Topics) -> impl Iterator<Item = &Arc<Topic>> {
     topics.values().filter(|topic| !is_internal(&topic.name))
 }
 
-/// Returns the configured groups, or else all groups. Returns `None` if they cannot be listed.
-async fn monitored_groups(node: &Node, settings: &MonitorSettings) -> Option<SortedSet<String>> {
-    if let Some(groups) = &settings.groups {
-        return Some(groups.clone());
+/// Returns `None` if the partition does not exist.
+fn lag_target<'a>(topics: &'a Topics, offset: &'a SelectedOffset) -> Option<LagTarget<'a>> {
+    let topic = topics.get(offset.partition.topic.as_str())?;
+    if topic.id != offset.topic_id {
+        return None;
     }
-    let deadline = node.partitions().deadline(RetryPolicy::BestEffort);
-    let listings = node.groups().list_async(deadline).await.ok()?;
-    Some(listings.into_iter().map(|listing| listing.group).collect())
-}
-
-/// Fetches the committed offsets of each group, omitting the groups that are unavailable.
-async fn fetch_committed(node: &Node, groups: &SortedSet<String>) -> SortedMap<String, OffsetsByPartition> {
-    let mut committed = SortedMap::new();
-    for (group, offsets) in fetch_offsets(node, groups).await {
-        let offsets = offsets.into_iter().map(|(partition, commit)| (partition, commit.value)).collect();
-        committed.insert(group, offsets);
-    }
-    committed
-}
-
-/// Returns the groups and partitions for which to compute lag: one target per committed offset whose partition exists.
-fn lag_targets<'a>(topics: &'a Topics, committed: &'a SortedMap<String, OffsetsByPartition>) -> Vec<LagTarget<'a>> {
-    let mut targets = Vec::new();
-    for (group, offsets) in committed {
-        for (partition, commit) in offsets {
-            if let Some(target) = LagTarget::new(topics, group, partition, Some(commit)) {
-                targets.push(target);
-            }
-        }
-    }
-    targets
+    LagTarget::new(topics, &offset.group, &offset.partition, Some(&offset.committed))
 }
 
 impl LagCheck {
@@ -124,18 +88,18 @@ impl LagCheck {
         settings: Arc<MonitorSettings>,
         cache: CheckCache,
     ) -> (Self, CheckCache) {
+        let CheckCache { mut groups, timestamps } = cache;
+        let mut selection = groups.select(&node, &settings).await;
         let topics = node.local_topics().snapshot();
-        let groups = monitored_groups(&node, &settings).await;
-        let mut next_cache = CheckCache { groups: groups.clone().unwrap_or(cache.groups), ..CheckCache::default() };
-        let committed = fetch_committed(&node, &next_cache.groups).await;
-        let targets = lag_targets(&topics, &committed);
+        selection.offsets.retain(|offset| lag_target(&topics, offset).is_some());
+        let targets: Vec<_> = selection.offsets.iter().filter_map(|offset| lag_target(&topics, offset)).collect();
         // Some topics keep records until certain groups have read them, so the offsets of those groups are needed too.
         let holds = fetch_holds(&node, &targets).await;
 
         // There is one query for each target, followed by one for each partition. The responses have the same order.
         let mut queries = Vec::new();
         for target in &targets {
-            queries.push(target.query(&cache.timestamps));
+            queries.push(target.query(&timestamps));
         }
         let mut user_partitions = Vec::new();
         for topic in user_topics(&topics) {
@@ -147,12 +111,21 @@ impl LagCheck {
         let now = node.clock().now();
         let mut responses = node.partitions().stats(&queries, RetryPolicy::BestEffort).await.into_iter();
 
-        let mut inputs_by_group: SortedMap<String, Vec<_>> = SortedMap::new();
+        let mut next_timestamps = TimestampCache::new();
+        let mut all_inputs = Vec::with_capacity(targets.len());
         for (target, response) in targets.iter().zip(&mut responses) {
-            let Ok(response) = response else { continue };
-            let inputs = target.inputs(&response, &holds, &cache.timestamps);
-            target.cache_timestamp(&inputs, &mut next_cache.timestamps);
-            inputs_by_group.entry(target.group.to_owned()).or_default().push(inputs);
+            let inputs = response.ok().map(|response| target.inputs(&response, &holds, &timestamps));
+            if let Some(inputs) = &inputs {
+                target.cache_timestamp(inputs, &mut next_timestamps);
+            }
+            all_inputs.push(inputs);
+        }
+        let mut located = Vec::with_capacity(all_inputs.len());
+        for (offset, inputs) in selection.offsets.into_iter().zip(all_inputs) {
+            match inputs {
+                Some(inputs) => located.push((offset, inputs)),
+                None => groups.refresh_again(&offset),
+            }
         }
         let mut partitions = SortedMap::new();
         for (partition, response) in user_partitions.into_iter().zip(responses) {
@@ -160,13 +133,19 @@ impl LagCheck {
                 partitions.insert(partition, stats);
             }
         }
-        let mut offsets = SortedMap::new();
-        for (group, committed) in committed {
-            let inputs = inputs_by_group.remove(&group).unwrap_or_default();
-            offsets.insert(group, GroupOffsets { committed, inputs, results: Vec::new() });
-        }
-        let check = Self { settings, now, topics, partitions, rates: SortedMap::new(), offsets, groups };
-        (check, next_cache)
+        let check = Self {
+            settings,
+            now,
+            topics,
+            partitions,
+            rates: SortedMap::new(),
+            located,
+            results: Vec::new(),
+            deleted_offsets: selection.deleted_offsets,
+            deleted_groups: selection.deleted_groups,
+            group_count: groups.total(),
+        };
+        (check, CheckCache { groups, timestamps: next_timestamps })
     }
 
     /// Adds the [retention losses](MonitorState::seen_losses) that the partition leaders reported to `queue`, from
@@ -197,14 +176,29 @@ impl LagCheck {
             }
             samples.record_produced(now, partition, stats.appended);
         }
-        for (group, offsets) in &mut self.offsets {
-            for inputs in &offsets.inputs {
-                let appended = self.partitions.get(&inputs.partition).map(|stats| stats.appended).unwrap_or_default();
-                let committed = inputs.committed.unwrap_or(Offset::ZERO);
-                samples.record_consumed(now, group, &inputs.partition, committed, inputs.location.lag_bytes, appended);
-                let throughput = samples.throughput(group, &inputs.partition, now);
-                offsets.results.push(compute_partition_lag(inputs, throughput, self.now.wall));
+        for group in &self.deleted_groups {
+            samples.forget(group);
+        }
+        for (offset, inputs) in std::mem::take(&mut self.located) {
+            let SelectedOffset { group, partition, committed, .. } = &offset;
+            let appended = self.partitions.get(partition).map(|stats| stats.appended).unwrap_or_default();
+            let lag_bytes = inputs.location.lag_bytes;
+            samples.watch(group);
+            match offset.purpose {
+                Purpose::Baseline { from, until } => {
+                    for time in samples.sample_times(from, until) {
+                        samples.record_consumed(time, group, partition, committed.offset, lag_bytes, appended);
+                    }
+                    continue;
+                }
+                Purpose::Sample => {
+                    samples.record_consumed(now, group, partition, committed.offset, lag_bytes, appended);
+                }
+                Purpose::Refresh | Purpose::Probe => {}
             }
+            let throughput = samples.throughput(group, partition, now);
+            let (lag, headroom) = compute_partition_lag(&inputs, throughput, self.now.wall);
+            self.results.push((offset, lag, headroom));
         }
         for topic in user_topics(&self.topics) {
             let mut rates = Vec::new();
@@ -223,7 +217,7 @@ impl LagCheck {
         state: &mut MonitorState,
         losses: SortedMap<(TopicPartition, String), RetentionLoss>,
     ) -> Vec<LagAlert> {
-        let mut alerts = self.lag_alerts(&mut state.alerts);
+        let mut alerts = self.lag_alerts(&mut state.cache.groups);
         alerts.extend(self.hot_partition_alerts(&mut state.hot_partitions));
         #[cfg(feature = "tiering")]
         alerts.extend(state.uploads.update(&self.topics, &self.partitions, self.settings.window, self.now.monotonic));
@@ -235,22 +229,16 @@ impl LagCheck {
         alerts
     }
 
-    /// Updates `tracker` with the lag of each group, and returns the new alerts.
-    fn lag_alerts(&self, tracker: &mut AlertTracker) -> Vec<LagAlert> {
+    /// Updates the alert state of each examined offset, and returns the new alerts.
+    fn lag_alerts(&self, groups: &mut WatchedGroups) -> Vec<LagAlert> {
         let mut alerts = Vec::new();
-        for (group, offsets) in &self.offsets {
-            let partitions = offsets.committed.keys().cloned().collect();
-            tracker.retain_partitions(group, &partitions);
-            for (lag, headroom) in &offsets.results {
-                let zone = headroom.zone(self.settings.margin);
-                if let Some(alert) = tracker.update(group, lag, zone) {
-                    alerts.push(alert);
-                }
+        for (offset, lag, headroom) in &self.results {
+            let zone = headroom.zone(self.settings.margin);
+            if let Some(alert) = groups.update_alert(offset, lag, zone) {
+                alerts.push(alert);
             }
         }
-        if let Some(groups) = &self.groups {
-            tracker.retain_groups(groups);
-        }
+        alerts.sort_by(|left, right| (left.group(), left.partition()).cmp(&(right.group(), right.partition())));
         alerts
     }
 
@@ -268,33 +256,22 @@ impl LagCheck {
         alerts
     }
 
-    pub(super) fn publish_metrics(&self, gauges: &mut LagGauges) {
+    pub(super) fn publish_metrics(&self) {
         if !metrics::ENABLED {
             return;
         }
         let monitors_all_groups = self.settings.groups.is_none();
-        if monitors_all_groups && let Some(groups) = &self.groups {
-            metrics::GROUPS.set(&[], metrics::to_f64(groups.len() as u64));
+        if monitors_all_groups && let Some(count) = self.group_count {
+            metrics::GROUPS.set(&[], metrics::to_f64(count as u64));
         }
-        for (group, offsets) in &self.offsets {
-            for (lag, _) in &offsets.results {
-                gauges.publish(group, lag);
+        // A recreated topic has the gauges of the deleted one, so the resets come first.
+        for (group, partition) in &self.deleted_offsets {
+            gauges::reset(group, partition);
+        }
+        for (offset, lag, _) in &self.results {
+            if offset.purpose != Purpose::Probe {
+                gauges::publish(&offset.group, lag);
             }
         }
-        gauges.reset_deleted(|group, partition| self.is_deleted(group, partition));
-    }
-
-    /// Returns whether the partition or the group's committed offset was deleted. An unreadable group does not count as
-    /// deleted.
-    fn is_deleted(&self, group: &str, partition: &TopicPartition) -> bool {
-        let partition_exists =
-            self.topics.get(partition.topic.as_str()).is_some_and(|topic| topic.route(partition.partition).is_ok());
-        if !partition_exists {
-            return true;
-        }
-        if let Some(offsets) = self.offsets.get(group) {
-            return !offsets.committed.contains_key(partition);
-        }
-        self.groups.as_ref().is_some_and(|groups| !groups.contains(group))
     }
 }

@@ -9,11 +9,11 @@ use crate::clock::MonotonicTime;
 use crate::error::{Error, OtherError, Result};
 use crate::log::fetch::partition_client::RetryPolicy;
 use crate::log::fetch::read_service::{LeaderStats, LocateSpec, PartitionQuery};
-use crate::log::group::state_machine::{CommittedOffsets, OffsetAndMetadata};
+use crate::log::group::state_machine::{Command, CommittedOffsets, OffsetAndMetadata, Reply};
 use crate::log::manager::local_topics::{Topic, Topics};
 use crate::log::manager::retention_holds::HeldGroupOffsets;
 use crate::log::node::Node;
-use crate::log::runtime::executor::{BoxFuture, join_all};
+use crate::log::runtime::executor::join_all;
 use crate::types::{Offset, Timestamp, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 
@@ -29,7 +29,7 @@ pub(super) struct CachedTimestamp {
 
 /// A group and a partition for which to compute lag.
 pub(super) struct LagTarget<'a> {
-    pub(super) group: &'a str,
+    group: &'a str,
     topic: &'a Topic,
     partition: &'a TopicPartition,
     committed: Option<&'a OffsetAndMetadata>,
@@ -124,18 +124,19 @@ pub(super) async fn fetch_holds(node: &Node, targets: &[LagTarget<'_>]) -> HeldG
     fetch_offsets(node, &groups).await.into_iter().collect()
 }
 
-/// Fetches the committed offsets of several groups at once, omitting the groups that are unavailable.
+/// Fetches the committed offsets of several groups at once, omitting the groups that are unavailable. An
+/// offset can belong to another topic of the same name, so the caller must check the topic ids.
 pub(super) async fn fetch_offsets(node: &Node, groups: &SortedSet<String>) -> Vec<(String, CommittedOffsets)> {
     let deadline = node.partitions().deadline(RetryPolicy::BestEffort);
-    let mut fetches: Vec<BoxFuture<'_, _>> = Vec::new();
+    let mut fetches = Vec::new();
     for group in groups {
-        let fetch = node.groups().fetch_offsets_async(group, None, /* require_stable */ false, deadline);
-        fetches.push(Box::pin(fetch));
+        let fetch = Command::FetchOffsets { group: group.clone(), partitions: None, require_stable: false };
+        fetches.push(node.groups().send(fetch.into(), deadline));
     }
     let results = join_all(fetches).await;
     let mut available = Vec::new();
     for (group, result) in groups.iter().zip(results) {
-        if let Ok(offsets) = result {
+        if let Ok(offsets) = result.and_then(Reply::into_offsets) {
             available.push((group.clone(), offsets));
         }
     }

@@ -2,42 +2,25 @@
 
 use super::PartitionLag;
 use crate::types::TopicPartition;
-use crate::util::collections::SortedSet;
 use crate::util::metrics;
 
-/// Tracks the groups and partitions that have published gauges.
-#[derive(Debug, Default)]
-pub(super) struct LagGauges {
-    published: SortedSet<(String, TopicPartition)>,
+pub(super) fn publish(group: &str, lag: &PartitionLag) {
+    let seconds_to_deletion = match lag.time_to_deletion {
+        Some(remaining) => remaining.as_secs_f64(),
+        None => f64::INFINITY,
+    };
+    let values = GaugeValues {
+        lag_records: metrics::to_f64(lag.records),
+        lag_bytes: metrics::to_f64(lag.bytes),
+        lag_seconds: lag.time.unwrap_or_default().as_secs_f64(),
+        seconds_to_deletion,
+    };
+    set_gauges(group, &lag.partition, &values);
 }
 
-impl LagGauges {
-    pub(super) fn publish(&mut self, group: &str, lag: &PartitionLag) {
-        let seconds_to_deletion = match lag.time_to_deletion {
-            Some(remaining) => remaining.as_secs_f64(),
-            None => f64::INFINITY,
-        };
-        let values = GaugeValues {
-            lag_records: metrics::to_f64(lag.records),
-            lag_bytes: metrics::to_f64(lag.bytes),
-            lag_seconds: lag.time.unwrap_or_default().as_secs_f64(),
-            seconds_to_deletion,
-        };
-        set_gauges(group, &lag.partition, &values);
-        self.published.insert((group.to_owned(), lag.partition.clone()));
-    }
-
-    /// Resets the gauges of each group and partition for which `is_deleted` returns `true`, and stops tracking them.
-    /// The lag becomes zero, and the time to deletion infinite.
-    pub(super) fn reset_deleted(&mut self, is_deleted: impl Fn(&str, &TopicPartition) -> bool) {
-        self.published.retain(|(group, partition)| {
-            let is_deleted = is_deleted(group, partition);
-            if is_deleted {
-                set_gauges(group, partition, &GaugeValues::NO_LAG);
-            }
-            !is_deleted
-        });
-    }
+/// Resets the gauges of a deleted offset. The lag becomes zero, and the time to deletion infinite.
+pub(super) fn reset(group: &str, partition: &TopicPartition) {
+    set_gauges(group, partition, &GaugeValues::NO_LAG);
 }
 
 /// The values of the gauges for one group and partition.

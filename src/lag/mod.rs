@@ -16,7 +16,7 @@
 //! from segment sizes. Record data is read only to find the timestamp of the next unread record.
 
 // `collector` fetches the inputs, and `compute` turns them into a `PartitionLag`. `query` does this on
-// demand, and `check` does it for a monitor.
+// demand, and `check` does it for a monitor, with the offsets that `watched_groups` selects.
 
 mod alert;
 mod alert_tracker;
@@ -24,8 +24,10 @@ mod check;
 mod collector;
 pub(crate) mod compute;
 mod gauges;
+mod group_directory;
 mod hot_partition;
 mod monitor;
+mod offset_ranking;
 mod query;
 pub(crate) mod sampler;
 mod series;
@@ -34,6 +36,7 @@ mod settings;
 mod tests;
 #[cfg(feature = "tiering")]
 mod upload_alerts;
+mod watched_groups;
 
 use std::ops::Range;
 use std::time::Duration;

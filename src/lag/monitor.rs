@@ -159,6 +159,10 @@ impl LagMonitorBuilder {
 /// and each partition whose leader, does not respond within two seconds. A partition's rates start over when its leader
 /// changes.
 ///
+/// A group that has no members and commits nothing adds almost no work to a check. Its alerts are still raised on time,
+/// although it can take a few checks to raise them if they concern many such groups at once. Its gauges are updated
+/// [less often](crate::guide::operations#metrics).
+///
 /// ```
 /// use taffrail::lag::LagAlert;
 /// use taffrail::Log;
@@ -278,7 +282,7 @@ impl MonitorTask {
             check.sample(&mut self.samples.lock());
             check.evaluate_alerts(&mut state, self.losses.take())
         };
-        check.publish_metrics(&mut self.state.lock().gauges);
+        check.publish_metrics();
         for alert in &alerts {
             trace::warn!(self.node.env(), group = alert.group(), partition = alert.partition(), "{alert}");
             metrics::ALERTS.increment(&[alert.kind()], 1);

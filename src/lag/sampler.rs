@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use super::Rate;
-use super::series::{Sample, Series};
+use super::series::{SAMPLES_PER_WINDOW, Sample, Series};
 use crate::clock::MonotonicTime;
 use crate::partition::AppendTotals;
 use crate::types::{LeaderEpoch, Offset, TopicPartition};
-use crate::util::collections::SortedMap;
+use crate::util::collections::{SortedMap, SortedSet};
 
 /// A partition's produce rate and one group's consume rate.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -40,11 +40,37 @@ pub(crate) struct RateSampler {
     leader_epochs: SortedMap<TopicPartition, LeaderEpoch>,
     /// The samples of committed offsets, by group id.
     consumed: SortedMap<String, SortedMap<TopicPartition, Series>>,
+    /// The groups that are sampled whenever they commit. Such a group consumes nothing while it has no samples.
+    watched: SortedSet<String>,
 }
 
 impl RateSampler {
     pub(crate) fn new(window: Duration) -> Self {
-        Self { window, produced: SortedMap::new(), leader_epochs: SortedMap::new(), consumed: SortedMap::new() }
+        Self {
+            window,
+            produced: SortedMap::new(),
+            leader_epochs: SortedMap::new(),
+            consumed: SortedMap::new(),
+            watched: SortedSet::new(),
+        }
+    }
+
+    pub(super) fn watch(&mut self, group: &str) {
+        if !self.watched.contains(group) {
+            self.watched.insert(group.to_owned());
+        }
+    }
+
+    pub(super) fn forget(&mut self, group: &str) {
+        self.watched.remove(group);
+        self.consumed.remove(group);
+    }
+
+    /// Returns the times at which to sample a value that was constant from `from` to `until`.
+    pub(super) fn sample_times(&self, from: MonotonicTime, until: MonotonicTime) -> Vec<MonotonicTime> {
+        let span = until.since(from).min(self.window);
+        let start = from.after(until.since(from).saturating_sub(span));
+        (0..=SAMPLES_PER_WINDOW).map(|index| start.after(span / SAMPLES_PER_WINDOW * index)).collect()
     }
 
     /// Discards a partition's samples from other leader epochs, because each leader has its own counters.
@@ -85,8 +111,11 @@ impl RateSampler {
     }
 
     fn consume_rate(&self, group: &str, partition: &TopicPartition, now: MonotonicTime) -> Option<Rate> {
-        let consumed = self.consumed.get(group)?;
-        consumed.get(partition)?.rate(now, self.window)
+        if let Some(consumed) = self.consumed.get(group) {
+            return consumed.get(partition)?.rate(now, self.window);
+        }
+        let is_sampled = self.watched.contains(group) && self.produce_rate(partition, now).is_some();
+        is_sampled.then(Rate::default)
     }
 
     pub(super) fn total_produce_rate(&self, now: MonotonicTime) -> Option<Rate> {

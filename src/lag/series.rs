@@ -11,7 +11,7 @@ use super::Rate;
 use crate::clock::MonotonicTime;
 use crate::util::metrics::to_f64;
 
-const SAMPLES_PER_WINDOW: u32 = 12;
+pub(super) const SAMPLES_PER_WINDOW: u32 = 12;
 
 /// Cumulative record and byte counts at one point in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

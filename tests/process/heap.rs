@@ -18,6 +18,7 @@ thread_local! {
     /// Bytes allocated minus bytes freed by this thread since the last reset.
     static THREAD_BYTES: Cell<isize> = const { Cell::new(0) };
     static THREAD_PEAK_BYTES: Cell<isize> = const { Cell::new(0) };
+    static THREAD_ALLOCATIONS: Cell<usize> = const { Cell::new(0) };
 }
 
 /// Returns the number of bytes in use by all threads.
@@ -30,6 +31,7 @@ pub(crate) fn reset_thread() {
     COUNTS_BY_THREAD.store(true, Ordering::Relaxed);
     THREAD_BYTES.set(0);
     THREAD_PEAK_BYTES.set(0);
+    THREAD_ALLOCATIONS.set(0);
 }
 
 /// Returns the growth of this thread's heap usage since [`reset_thread`].
@@ -44,10 +46,19 @@ pub(crate) fn thread_peak_bytes() -> usize {
     THREAD_PEAK_BYTES.get().try_into().unwrap()
 }
 
+/// Returns the number of allocations that this thread has made since [`reset_thread`].
+pub(crate) fn thread_allocations() -> usize {
+    assert!(COUNTS_BY_THREAD.load(Ordering::Relaxed), "no measurement was started");
+    THREAD_ALLOCATIONS.get()
+}
+
 fn count(change: isize) {
     PROCESS_BYTES.fetch_add(change, Ordering::Relaxed);
     if !COUNTS_BY_THREAD.load(Ordering::Relaxed) {
         return;
+    }
+    if change > 0 {
+        THREAD_ALLOCATIONS.set(THREAD_ALLOCATIONS.get() + 1);
     }
     let bytes = THREAD_BYTES.get().wrapping_add(change);
     THREAD_BYTES.set(bytes);

@@ -16,6 +16,8 @@ mod readme;
 mod working_directory;
 
 #[cfg(feature = "slow-tests")]
+mod abandoned_groups;
+#[cfg(feature = "slow-tests")]
 mod batch_memory;
 #[cfg(feature = "slow-tests")]
 mod beside_writer;

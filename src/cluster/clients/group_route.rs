@@ -13,7 +13,7 @@ use crate::log::coordinator::runtime::shard_index;
 use crate::log::coordinator::shard_driver::Responder;
 use crate::log::group::client::{CoordinatorRoute, GroupClient, OnReply, StartedRequest};
 use crate::log::group::coordinator::{GroupCoordinator, GroupRequest};
-use crate::log::group::state_machine::{Command, Contact, GroupSummary, HeartbeatIntent, HeartbeatRequest, Reply};
+use crate::log::group::state_machine::{Command, Contact, GroupList, HeartbeatIntent, HeartbeatRequest, Reply};
 use crate::log::leader::Leader;
 use crate::log::manager::local_topics::Topic;
 use crate::log::metadata::controller_client::ControllerClient;
@@ -21,6 +21,7 @@ use crate::log::runtime::completion::Completion;
 use crate::log::runtime::environment::mix_seed;
 use crate::log::runtime::executor::BoxFuture;
 use crate::log::runtime::scheduler::Scheduler;
+use crate::types::Offset;
 use crate::util::sync::{Mutex, Notify};
 
 /// A member learns that partitions have become free only from the response to a heartbeat, so it sends them at least
@@ -93,13 +94,14 @@ impl CoordinatorRoute for ClusterRoute {
         &'a self,
         topic: &'a Topic,
         index: u32,
+        since: Offset,
         deadline: MonotonicTime,
-    ) -> BoxFuture<'a, Result<Vec<GroupSummary>>> {
+    ) -> BoxFuture<'a, Result<GroupList>> {
         let attempt = move |leader: Leader| async move {
             match leader.replica {
                 // `replica` is set only if this node is the leader.
-                Some(_) => self.coordinator.list(index).await,
-                None => groups::list(&self.router, leader.node, index, deadline).await,
+                Some(_) => self.coordinator.list(index, since).await,
+                None => groups::list(&self.router, leader.node, index, since, deadline).await,
             }
         };
         Box::pin(self.coordinator.runtime().call_coordinator(topic, index, deadline, attempt))

@@ -5,13 +5,13 @@ use crate::cluster::rpc::group_messages::{self as messages, only_group};
 use crate::cluster::rpc::router::Router;
 use crate::error::{Error, Result};
 use crate::log::group::coordinator::GroupRequest;
-use crate::log::group::state_machine::{Command, GroupSummary, Reply, Restart, check_offsets};
+use crate::log::group::state_machine::{Command, GroupList, Reply, Restart, check_offsets};
 use crate::protocol::{
     ConsumerGroupDescribeRequest, DeleteGroupsRequest, ListGroupsRequest, OffsetCommitRequest, OffsetDeleteRequest,
     OffsetDeleteRequestPartition, OffsetDeleteRequestTopic, OffsetFetchRequest, OffsetFetchRequestGroup,
     ReleaseMembersRequest, RequestedPartitions, TxnOffsetCommitRequest, group_by_topic,
 };
-use crate::types::{NodeId, TopicPartition};
+use crate::types::{NodeId, Offset, TopicPartition};
 
 pub(super) async fn call(router: &Router, to: NodeId, request: GroupRequest, deadline: MonotonicTime) -> Result<Reply> {
     // Validate before sending, because an offset that is out of range would be encoded as a negative one. Start offsets
@@ -105,19 +105,16 @@ pub(super) async fn call(router: &Router, to: NodeId, request: GroupRequest, dea
     }
 }
 
-/// Lists the groups in one partition of the offsets topic.
+/// Runs [`Command::ListSince`] in one partition of the offsets topic.
 pub(super) async fn list(
     router: &Router,
     to: NodeId,
     partition: u32,
+    since: Offset,
     deadline: MonotonicTime,
-) -> Result<Vec<GroupSummary>> {
-    let response = router.call(to, &ListGroupsRequest { partition, ..ListGroupsRequest::default() }, deadline).await?;
-    let mut summaries = Vec::with_capacity(response.groups.len());
-    for group in response.groups {
-        summaries.push(messages::decode_summary(group)?);
-    }
-    Ok(summaries)
+) -> Result<GroupList> {
+    let request = ListGroupsRequest { partition, since, ..ListGroupsRequest::default() };
+    messages::decode_group_list(router.call(to, &request, deadline).await?)
 }
 
 /// Tells the coordinator of one partition of the offsets topic that this node has restarted.

@@ -9,14 +9,14 @@ use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
 use crate::ids::PartitionId;
 use crate::log::group::state_machine::{
-    Assignor, CommittedOffsets, Epoch, GroupProtocol, GroupSnapshot, GroupState, GroupSummary, HeartbeatIntent,
-    HeartbeatRequest, HeartbeatResponse, Incarnation, MemberDescription, MemberDetails, MemberReport,
+    Assignor, CommittedOffsets, Epoch, GroupList, GroupProtocol, GroupSnapshot, GroupState, GroupSummary,
+    HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, Incarnation, MemberDescription, MemberDetails, MemberReport,
     OffsetAndMetadata, OffsetCommit, PartitionSet, ReconciliationPhase, Reply, Subscription, decode_partitions,
     encode_partitions,
 };
 use crate::protocol::{
     Assignment, ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, CoordinatorIncarnation,
-    DescribedAssignment, DescribedGroup, DescribedMember, DescribedTopicPartitions, ListedGroup,
+    DescribedAssignment, DescribedGroup, DescribedMember, DescribedTopicPartitions, ListGroupsResponse, ListedGroup,
     OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetFetchResponsePartition, OffsetFetchResponseTopic,
     TopicPartitions, group_by_topic, round_down_to_millis,
 };
@@ -193,6 +193,25 @@ pub(crate) fn decode_committed_offsets(topics: Vec<OffsetFetchResponseTopic>) ->
     Ok(offsets)
 }
 
+pub(crate) fn encode_group_list(list: GroupList) -> ListGroupsResponse {
+    ListGroupsResponse {
+        groups: list.groups.into_iter().map(encode_summary).collect(),
+        total: list.total,
+        end: list.end,
+        incarnation: Some(encode_incarnation(list.incarnation)),
+        ..ListGroupsResponse::default()
+    }
+}
+
+pub(crate) fn decode_group_list(response: ListGroupsResponse) -> Result<GroupList> {
+    Ok(GroupList {
+        groups: response.groups.into_iter().map(decode_summary).collect::<Result<_>>()?,
+        total: response.total,
+        end: response.end,
+        incarnation: decode_incarnation(&response.incarnation.unwrap_or_default()),
+    })
+}
+
 pub(crate) fn encode_summary(summary: GroupSummary) -> ListedGroup {
     let group_type = if summary.is_classic { CLASSIC_TYPE } else { "consumer" };
     ListedGroup {
@@ -203,7 +222,7 @@ pub(crate) fn encode_summary(summary: GroupSummary) -> ListedGroup {
     }
 }
 
-pub(crate) fn decode_summary(listed: ListedGroup) -> Result<GroupSummary> {
+fn decode_summary(listed: ListedGroup) -> Result<GroupSummary> {
     Ok(GroupSummary {
         group: listed.group_id,
         state: decode_state(&listed.group_state)?,

@@ -10,7 +10,6 @@ use crate::lag::compute::{LagInputs, RetentionLimits, aggregate_group_lag, compu
 use crate::lag::sampler::Throughput;
 use crate::lag::{InvalidOffset, LagAlert, PartitionLag, Rate, RetentionMargin};
 use crate::types::{Offset, OffsetLocation, Timestamp, TopicPartition};
-use crate::util::collections::SortedSet;
 
 const DAY: Duration = Duration::from_secs(86_400);
 const NOW: Timestamp = Timestamp(1_000_000_000);
@@ -397,11 +396,6 @@ fn alert_identifies_group_and_partition() {
     let expected =
         LagAlert::NearRetentionLimit { group, partition: partition(), time_to_deletion, lag: Box::new(near.clone()) };
     assert_eq!(tracker.update("billing", &near, INSIDE), Some(expected));
-    let other = tracker.update("audit", &near, INSIDE);
-    assert!(
-        matches!(other, Some(LagAlert::NearRetentionLimit { group, .. }) if group == "audit"),
-        "groups are tracked separately"
-    );
     let group = "billing".to_owned();
     let lost = Offset(400)..Offset(1_000);
     let expected = LagAlert::UnreadRecordsDeleted { group, partition: partition(), lost };
@@ -413,21 +407,4 @@ fn alert_identifies_group_and_partition() {
         None,
         "expected no alert without a committed offset"
     );
-}
-
-#[test]
-fn tracker_drops_deleted_groups_and_partitions() {
-    let mut tracker = AlertTracker::default();
-    let near = lag_with(Some(5), /* lost */ false);
-    let raises_alert = |tracker: &mut AlertTracker| tracker.update("billing", &near, INSIDE).is_some();
-    assert!(raises_alert(&mut tracker) && !raises_alert(&mut tracker));
-    tracker.retain_partitions("audit", &SortedSet::new());
-    tracker.retain_partitions("billing", &SortedSet::from([partition()]));
-    assert!(!raises_alert(&mut tracker));
-    tracker.retain_partitions("billing", &SortedSet::new());
-    assert!(raises_alert(&mut tracker));
-    tracker.retain_groups(&SortedSet::from(["billing".to_owned()]));
-    assert!(!raises_alert(&mut tracker));
-    tracker.retain_groups(&SortedSet::new());
-    assert!(raises_alert(&mut tracker));
 }

@@ -2,6 +2,7 @@
 
 mod alerts;
 mod compute;
+mod idle_groups;
 #[cfg(feature = "metrics")]
 mod metrics;
 mod queries;

@@ -22,7 +22,7 @@ use crate::error::{Error, OtherError, Result};
 use crate::log::coordinator::keep_alive::{KeepAlive, KeepAlives};
 use crate::log::coordinator::shard_driver::Responder;
 use crate::log::group::state_machine::{
-    Command, CommittedOffsets, Contact, GroupSnapshot, GroupSummary, HeartbeatIntent, HeartbeatRequest,
+    Command, CommittedOffsets, Contact, GroupList, GroupSnapshot, GroupSummary, HeartbeatIntent, HeartbeatRequest,
     HeartbeatResponse, MAX_GRACE_PERIOD, MemberIdentity, MemberReport, OffsetAndMetadata, Reply,
 };
 use crate::log::manager::local_topics::{LocalTopics, Topic};
@@ -299,23 +299,37 @@ impl GroupClient {
         self.scheduler.block_on(self.describe_async(group, deadline))?
     }
 
+    /// Runs [`Command::ListSince`] in one partition of `topic`, which is the offsets topic.
+    pub(crate) fn list_partition<'a>(
+        &'a self,
+        topic: &'a Topic,
+        index: u32,
+        since: Offset,
+        deadline: MonotonicTime,
+    ) -> BoxFuture<'a, Result<GroupList>> {
+        self.route.list_groups(topic, index, since, deadline)
+    }
+
+    /// Runs [`Command::ListSince`] in every partition of the offsets topic.
+    pub(super) fn list_partitions(&self, since: Offset) -> Result<Vec<GroupList>> {
+        let deadline = self.env.api_deadline();
+        self.scheduler.block_on(async {
+            let Some(topic) = self.coordinator.runtime().existing_state_topic(deadline).await? else {
+                return Ok(Vec::new());
+            };
+            let lists = (0..topic.partition_count()).map(|index| self.list_partition(&topic, index, since, deadline));
+            join_all(lists.collect()).await.into_iter().collect()
+        })?
+    }
+
     /// Returns the groups of all coordinators, sorted by name.
-    pub(crate) async fn list_async(&self, deadline: MonotonicTime) -> Result<Vec<GroupSummary>> {
-        let Some(topic) = self.coordinator.runtime().existing_state_topic(deadline).await? else {
-            return Ok(Vec::new());
-        };
-        let shards =
-            (0..topic.partition_count()).map(|index| self.route.list_groups(&topic, index, deadline)).collect();
+    pub(crate) fn list(&self) -> Result<Vec<GroupSummary>> {
         let mut groups = Vec::new();
-        for shard_groups in join_all(shards).await {
-            groups.extend(shard_groups?);
+        for list in self.list_partitions(Offset::ZERO)? {
+            groups.extend(list.groups);
         }
         groups.sort_by(|left, right| left.group.cmp(&right.group));
         Ok(groups)
-    }
-
-    pub(crate) fn list(&self) -> Result<Vec<GroupSummary>> {
-        self.scheduler.block_on(self.list_async(self.env.api_deadline()))?
     }
 
     /// Returns the number of groups that this node coordinates, without waiting for other nodes.
@@ -495,13 +509,14 @@ pub(crate) trait CoordinatorRoute: Send + Sync {
         deadline: MonotonicTime,
     ) -> BoxFuture<'a, Result<Reply>>;
 
-    /// Lists the groups in one partition of the offsets topic.
+    /// Runs [`Command::ListSince`] in one partition of the offsets topic.
     fn list_groups<'a>(
         &'a self,
         topic: &'a Topic,
         index: u32,
+        since: Offset,
         deadline: MonotonicTime,
-    ) -> BoxFuture<'a, Result<Vec<GroupSummary>>>;
+    ) -> BoxFuture<'a, Result<GroupList>>;
 
     /// Returns the number of groups that this node coordinates, without waiting for other nodes.
     fn local_group_count(&self, client: &GroupClient) -> Result<usize>;

@@ -8,7 +8,7 @@ use super::coordinator::{GroupCoordinator, GroupRequest};
 use crate::clock::MonotonicTime;
 use crate::error::Result;
 use crate::log::coordinator::shard_driver::Responder;
-use crate::log::group::state_machine::{Command, GroupSummary, HeartbeatRequest, Reply};
+use crate::log::group::state_machine::{Command, GroupList, HeartbeatRequest, Reply};
 use crate::log::manager::local_topics::Topic;
 use crate::log::runtime::completion::Completion;
 use crate::log::runtime::environment::mix_seed;
@@ -59,13 +59,15 @@ impl CoordinatorRoute for LocalRoute {
         &'a self,
         _topic: &'a Topic,
         index: u32,
+        since: Offset,
         _deadline: MonotonicTime,
-    ) -> BoxFuture<'a, Result<Vec<GroupSummary>>> {
-        Box::pin(self.coordinator.list(index))
+    ) -> BoxFuture<'a, Result<GroupList>> {
+        Box::pin(self.coordinator.list(index, since))
     }
 
     fn local_group_count(&self, client: &GroupClient) -> Result<usize> {
-        Ok(client.list()?.len())
+        let lists = client.list_partitions(Offset::MAX)?;
+        Ok(lists.iter().map(|list| list.total).sum())
     }
 
     fn delete(&self, client: &GroupClient, _group: &str, command: Command) -> Result<()> {

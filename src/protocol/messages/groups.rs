@@ -6,7 +6,7 @@ use super::common::{OffsetCommitRequestTopic, RequestedPartitions, TopicErrors};
 use crate::error::Error;
 use crate::ids::NodeEpoch;
 use crate::protocol::{ProcessDescription, TopicPartitions, structs};
-use crate::types::{LeaderEpoch, Timestamp, TopicId};
+use crate::types::{LeaderEpoch, Offset, Timestamp, TopicId};
 
 structs! {
     struct ConsumerGroupHeartbeatRequest {
@@ -129,12 +129,19 @@ structs! {
         types_filter: Vec<String> [versions 5..=i16::MAX],
         /// The partition of the offsets topic whose groups to list.
         partition: u32 [tag 10000],
+        /// Omits the empty groups that have not changed at or after this offset of that partition.
+        since: Offset [tag 10001],
     }
 
     struct ListGroupsResponse {
         throttle_time: Duration [versions 1..=i16::MAX],
         error: Option<Error>,
         groups: Vec<ListedGroup>,
+        /// The number of groups in the partition, including those that are omitted.
+        total: usize [tag 10000],
+        /// The value of `since` that selects the changes after this response.
+        end: Offset [tag 10001],
+        incarnation: Option<CoordinatorIncarnation> [tag 10002],
     }
 
     struct ListedGroup {

@@ -13,8 +13,10 @@ use metrics::atomics::AtomicU64;
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Label, Metadata, Recorder, SharedString, Unit};
 use parking_lot::Mutex;
 
-/// The series of a partition are updated every 10 seconds, until its replica moves away or their group is deleted.
+/// The series of a partition are updated every 10 seconds, until its replica moves away.
 const PARTITION_SERIES_LIFETIME: Duration = Duration::from_secs(60);
+/// The series of an idle group are updated as rarely as once an hour, until the group is deleted.
+const GROUP_SERIES_LIFETIME: Duration = Duration::from_secs(7200);
 
 /// The metrics by name.
 #[derive(Default)]
@@ -71,7 +73,9 @@ impl Registry {
             topic: find_label(key, "topic").map(Arc::from),
             expires_at: None,
         });
-        if find_label(key, "partition").is_some() {
+        if find_label(key, "group").is_some() {
+            series.expires_at = Some(Instant::now() + GROUP_SERIES_LIFETIME);
+        } else if find_label(key, "partition").is_some() {
             series.expires_at = Some(Instant::now() + PARTITION_SERIES_LIFETIME);
         }
         Arc::clone(&series.value)

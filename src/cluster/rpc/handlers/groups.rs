@@ -110,9 +110,8 @@ async fn describe(groups: Coordinator, request: ConsumerGroupDescribeRequest) ->
 }
 
 async fn list(groups: Coordinator, request: ListGroupsRequest) -> Result<ListGroupsResponse> {
-    let summaries = groups.list(request.partition).await?;
-    let groups = summaries.into_iter().map(messages::encode_summary).collect();
-    Ok(ListGroupsResponse { groups, ..ListGroupsResponse::default() })
+    let list = groups.list(request.partition, request.since).await?;
+    Ok(messages::encode_group_list(list))
 }
 
 async fn delete(groups: Coordinator, request: DeleteGroupsRequest) -> Result<DeleteGroupsResponse> {

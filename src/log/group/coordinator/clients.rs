@@ -11,7 +11,7 @@ use crate::log::group::state_machine::{
     ClassicReply, ClassicRequest, Command, GroupCoordinatorShard, GroupSummary, OFFSETS_TOPIC, Reply,
 };
 use crate::log::manager::local_topics::{LocalTopics, Target};
-use crate::types::{ProducerId, TopicId};
+use crate::types::{Offset, ProducerId, TopicId};
 
 /// The timeout for the controller to confirm an election. After it, the client gets `NOT_COORDINATOR`.
 const METADATA_TIMEOUT: Duration = Duration::from_secs(5);
@@ -149,7 +149,7 @@ impl ClientRequests<'_> {
         let mut groups = Vec::new();
         for (index, route) in (0..).zip(&topic.routes) {
             if matches!(route.target(), Target::Local(_)) {
-                groups.extend(self.coordinator.list(index).await?);
+                groups.extend(self.coordinator.list(index, Offset::ZERO).await?.groups);
             }
         }
         Ok(groups)

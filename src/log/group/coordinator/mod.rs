@@ -26,8 +26,8 @@ use crate::log::coordinator::runtime::{CoordinatorKind, CoordinatorRuntime, shar
 use crate::log::coordinator::shard_driver::{Input, Responder};
 use crate::log::coordinator::txn_marker::{MarkerResponder, TxnMarkerEntry};
 use crate::log::group::state_machine::{
-    Command, Contact, GroupSummary, HeartbeatRequest, HeartbeatResponse, OFFSETS_TOPIC, OffsetAndMetadata, Reply,
-    Restart, TopicsSnapshot,
+    Command, Contact, GroupList, HeartbeatRequest, HeartbeatResponse, OFFSETS_TOPIC, OffsetAndMetadata, Reply, Restart,
+    TopicsSnapshot,
 };
 use crate::log::metadata::controller_client::ControllerClient;
 use crate::log::runtime::completion::Completion;
@@ -207,15 +207,15 @@ impl GroupCoordinator {
         Ok(responder)
     }
 
-    /// Returns the groups in one partition of the offsets topic.
-    pub(crate) async fn list(&self, partition: u32) -> Result<Vec<GroupSummary>> {
+    /// Runs [`Command::ListSince`] in one partition of the offsets topic.
+    pub(crate) async fn list(&self, partition: u32, since: Offset) -> Result<GroupList> {
         let context = self.runtime.context_at(partition)?;
         // A standalone log does not load the shard of an empty partition just to list it.
         if context.lock().inner.driver.is_unused() {
-            return Ok(Vec::new());
+            return Ok(GroupList::default());
         }
-        let (responder, _) = self.submit_to_shard(context, Command::List.into())?;
-        self.runtime.complete(context, &responder).await?.into_groups()
+        let (responder, _) = self.submit_to_shard(context, Command::ListSince(since).into())?;
+        self.runtime.complete(context, &responder).await?.into_group_list()
     }
 
     /// Makes the members whose process `restart` proves to have ended leave their groups, in one partition of the

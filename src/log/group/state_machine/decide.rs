@@ -3,12 +3,14 @@
 
 use super::classic::{CONSUMER_PROTOCOL_TYPE, ClassicRequest, MemberName};
 use super::protocol::{
-    GroupProtocol, GroupSnapshot, GroupState, GroupSummary, HeartbeatIntent, HeartbeatRequest, MemberDescription,
+    GroupList, GroupProtocol, GroupSnapshot, GroupState, GroupSummary, HeartbeatIntent, HeartbeatRequest,
+    MemberDescription,
 };
 use super::state::GroupCoordinatorShard;
 use super::{Command, CommandResult, Reply, classic_commands, client_heartbeat, commits, expire, heartbeat, sweep};
 use crate::clock::ClockReading;
 use crate::error::Error;
+use crate::types::Offset;
 use crate::util::collections::SortedSet;
 
 pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, command: Command) -> CommandResult {
@@ -39,7 +41,8 @@ pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, comma
         Command::DeleteOffsets { group, partitions } => commits::delete_offsets(state, &group, &partitions),
         Command::DeleteGroup { group } => commits::delete_group(state, &group),
         Command::Describe { group } => describe(state, group),
-        Command::List => Ok((Vec::new(), list(state))),
+        Command::List => Ok((Vec::new(), Reply::Groups(list(state, Offset::ZERO).groups))),
+        Command::ListSince(offset) => Ok((Vec::new(), Reply::GroupList(list(state, offset)))),
         Command::UpdateTopics(topics) => Ok((sweep::update_topics(state, now, topics), Reply::Done)),
         Command::DeleteTopicOffsets { topic } => Ok((sweep::delete_topic_offsets(state, now, topic), Reply::Done)),
         Command::Configure(config) => {
@@ -95,10 +98,12 @@ fn describe(state: &GroupCoordinatorShard, group: String) -> CommandResult {
     Ok((Vec::new(), Reply::Description(Box::new(description))))
 }
 
-fn list(state: &GroupCoordinatorShard) -> Reply {
+fn list(state: &GroupCoordinatorShard, since: Offset) -> GroupList {
     let mut ids = SortedSet::new();
-    for (id, _) in state.groups() {
-        ids.insert(id);
+    for (id, group) in state.groups() {
+        if group.last_change >= since || group.consumer_group.has_members() {
+            ids.insert(id);
+        }
     }
     // A classic group has no record until its first rebalance ends.
     ids.extend(state.transient.classic.ids());
@@ -108,7 +113,9 @@ fn list(state: &GroupCoordinatorShard) -> Reply {
             summaries.push(summary);
         }
     }
-    Reply::Groups(summaries)
+    let without_record = summaries.iter().filter(|summary| state.group(&summary.group).is_none()).count();
+    let total = state.group_count() + without_record;
+    GroupList { groups: summaries, total, end: state.changes_end(), incarnation: state.incarnation() }
 }
 
 fn summarize(state: &GroupCoordinatorShard, group: &str) -> Option<GroupSummary> {

@@ -130,9 +130,9 @@ pub(crate) use partition_set::PartitionSet;
 pub(crate) use process::{NodeProcess, Restart};
 pub use protocol::{Assignor, GroupProtocol, GroupState};
 pub(crate) use protocol::{
-    ClientHeartbeat, Epoch, GroupSnapshot, GroupSummary, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse,
-    MemberDescription, MemberDetails, MemberIdentity, MemberReport, OffsetsOwner, ReconciliationPhase, Subscription,
-    TransactionOffsets,
+    ClientHeartbeat, Epoch, GroupList, GroupSnapshot, GroupSummary, HeartbeatIntent, HeartbeatRequest,
+    HeartbeatResponse, MemberDescription, MemberDetails, MemberIdentity, MemberReport, OffsetsOwner,
+    ReconciliationPhase, Subscription, TransactionOffsets,
 };
 pub(crate) use reconcile::{AwaitedAction, AwaitedMember, CurrentAssignment};
 pub(crate) use state::GroupCoordinatorShard;
@@ -198,6 +198,9 @@ pub(crate) enum Command {
     Describe { group: String },
     /// Lists all groups. Returns [`Reply::Groups`].
     List,
+    /// Lists the groups that have members, or have changed at or after this offset of the coordinator's partition.
+    /// Returns [`Reply::GroupList`].
+    ListSince(Offset),
     /// Replaces the topic metadata. It is not persisted, so it must be sent after every load and every change. Members
     /// cannot join or renew their sessions until it has been sent.
     ///
@@ -232,6 +235,7 @@ pub(crate) enum Reply {
     Description(Box<GroupSnapshot>),
     /// All groups, sorted by id.
     Groups(Vec<GroupSummary>),
+    GroupList(GroupList),
     /// The command has no result to return.
     Done,
 }
@@ -256,6 +260,10 @@ impl Reply {
 
     pub(crate) fn into_description(self) -> Result<GroupSnapshot> {
         if let Self::Description(description) = self { Ok(*description) } else { Err(UNEXPECTED_REPLY) }
+    }
+
+    pub(crate) fn into_group_list(self) -> Result<GroupList> {
+        if let Self::GroupList(list) = self { Ok(list) } else { Err(UNEXPECTED_REPLY) }
     }
 
     pub(crate) fn into_groups(self) -> Result<Vec<GroupSummary>> {

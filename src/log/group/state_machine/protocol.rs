@@ -9,7 +9,7 @@ use super::partition_set::PartitionSet;
 use super::process::NodeProcess;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::Error;
-use crate::types::{TopicId, TopicPartition, named_variants};
+use crate::types::{Offset, TopicId, TopicPartition, named_variants};
 use crate::util::collections::SortedSet;
 
 /// A group epoch, a target assignment epoch or a member epoch (KIP-848). The initial value is 0.
@@ -295,6 +295,19 @@ pub(crate) struct GroupSummary {
     /// Empty if the group only has offsets. As in Kafka, such a group counts as classic.
     pub(crate) protocol_type: String,
     pub(crate) is_classic: bool,
+}
+
+/// The result of [`Command::ListSince`](super::Command::ListSince).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct GroupList {
+    /// The groups that have members or have changed, sorted by id.
+    pub(crate) groups: Vec<GroupSummary>,
+    /// The number of groups, including those that are not listed.
+    pub(crate) total: usize,
+    /// The offset from which to list the changes that follow this list.
+    pub(crate) end: Offset,
+    /// Values of `end` are comparable only within one incarnation, because the partition may have been truncated.
+    pub(crate) incarnation: Incarnation,
 }
 
 /// A point-in-time description of a group.

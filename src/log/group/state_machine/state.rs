@@ -34,15 +34,19 @@ pub(crate) struct GroupCoordinatorShard {
     groups: SortedMap<String, GroupEntry>,
     /// The groups in which each producer has pending transactional offsets.
     open_transactions: SortedMap<ProducerId, SortedSet<String>>,
+    /// The offset after the latest record or marker that has changed a group.
+    changes_end: Offset,
     pub(super) transient: TransientState,
 }
 
 /// The persisted membership and offsets of a group.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct GroupEntry {
     pub(super) consumer_group: ConsumerGroup,
     pub(super) classic: Option<Arc<ClassicGroupRecord>>,
     pub(super) offsets: OffsetStore,
+    /// The offset of the latest record or marker that has changed the group.
+    pub(super) last_change: Offset,
 }
 
 impl GroupEntry {
@@ -263,6 +267,10 @@ impl GroupCoordinatorShard {
         self.transient.incarnation
     }
 
+    pub(super) const fn changes_end(&self) -> Offset {
+        self.changes_end
+    }
+
     pub(crate) fn group_count(&self) -> usize {
         self.groups.len()
     }
@@ -397,6 +405,8 @@ impl GroupCoordinatorShard {
     pub(super) fn apply_event(&mut self, context: EventContext, event: &Event) {
         let group_id = event.group_id();
         let group = self.groups.entry(group_id.clone()).or_default();
+        group.last_change = context.offset;
+        self.changes_end = context.offset.plus(1);
         match event {
             Event::OffsetCommit { partition, committed, .. } => {
                 group.offsets.apply(context, partition, committed.as_ref());
@@ -426,6 +436,8 @@ impl GroupCoordinatorShard {
         for group_id in group_ids {
             if let Some(group) = self.groups.get_mut(&group_id) {
                 group.offsets.end_transaction(producer.id, marker_offset, result);
+                group.last_change = marker_offset;
+                self.changes_end = marker_offset.plus(1);
                 if group.offsets.has_pending_from(producer.id) {
                     self.open_transactions.entry(producer.id).or_default().insert(group_id.clone());
                 }
@@ -440,10 +452,15 @@ impl GroupCoordinatorShard {
         }
     }
 
-    /// Compares the replayed state, ignoring transient state.
+    /// Compares the replayed state, ignoring transient state and the offsets of changes, which compaction can remove.
     #[cfg(test)]
     pub(super) fn has_same_groups(&self, other: &Self) -> bool {
-        self.groups == other.groups
+        let is_same = |(left, right): (&GroupEntry, &GroupEntry)| {
+            left.consumer_group == right.consumer_group
+                && left.classic == right.classic
+                && left.offsets == right.offsets
+        };
+        self.groups.keys().eq(other.groups.keys()) && self.groups.values().zip(other.groups.values()).all(is_same)
     }
 
     /// Starts a new incarnation after replay, giving every member the session that its record allows.

@@ -287,7 +287,7 @@ impl GroupCoordinatorShard {
     pub(crate) fn needs_tick_before(&self, command: &Command, now: MonotonicTime) -> bool {
         let elapsed = self.transient.clock.elapsed_at(now);
         let group = match command {
-            Command::List => {
+            Command::List | Command::ListSince(_) => {
                 let mut groups = self.transient.timers.keys().chain(self.transient.classic.ids());
                 return groups.any(|group| self.has_expired_members(group, elapsed));
             }
