@@ -79,8 +79,8 @@ impl GroupConfig {
     /// starts at the commit, or at most an eighth of the period before the subscription ended if that is later.
     ///
     /// Restarts do not affect the period, and downtime counts towards it. If the period ends while the log is down,
-    /// consumers have ten minutes after the start to return. That time adds up over runs that are shorter, provided
-    /// that they last for at least 30 seconds.
+    /// consumers have ten minutes after the start to return. Shorter runs add up: if a run lasts for at least 30
+    /// seconds, half of it or more counts towards those ten minutes.
     #[doc(alias = "offsets.retention.minutes")]
     pub const fn offsets_retention(mut self, retention: Duration) -> Self {
         self.offsets_retention = Some(retention);

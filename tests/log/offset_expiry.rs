@@ -101,8 +101,8 @@ fn has_offsets(log: &Log, group: &str) -> bool {
 
 #[test]
 fn groups_of_daily_deploys_expire() {
-    // A process that runs for two minutes needs five runs to complete the grace period.
-    for (uptime, max_days) in [(DAY, 9), (5 * MINUTE, 11), (2 * MINUTE, 13)] {
+    // Processes that run for only minutes need several runs to complete the grace period.
+    for (uptime, max_days) in [(DAY, 9), (5 * MINUTE, 11), (150 * SECOND, 14)] {
         for ending in [Ending::Close, Ending::Kill] {
             let mut machine = Machine::new();
             for day in 0..20 {
