@@ -158,7 +158,8 @@ pub(crate) fn builder(directory: &Path, store: &Store) -> Result<LogBuilder> {
 
 /// A log that is open for one administrative change.
 ///
-/// Its clock stands still, so retention, compaction and transaction timeouts do not run.
+/// Its clock stands still, so retention, compaction and transaction timeouts do not run. Like any open, it still
+/// aborts the transactions of embedded producers whose process has died.
 pub(crate) struct PausedLog {
     pub(crate) log: Log,
     clock: Arc<ManualClock>,

@@ -23,6 +23,10 @@ impl Consumer {
     ///
     /// This replaces Kafka's `beginTransaction` and `sendOffsetsToTransaction`, and the seek after an abort.
     ///
+    /// The transaction may take as long as this consumer's
+    /// [`max_poll_interval`](super::ConsumerBuilder::max_poll_interval), unless the producer has a
+    /// [timeout](crate::producer::TransactionalProducerBuilder::transaction_timeout) of its own.
+    ///
     /// # Errors
     ///
     /// A call that follows a failed one waits for up to 100 ms before it fails too, so that a loop cannot spin.
@@ -37,7 +41,8 @@ impl Consumer {
         &'a mut self,
         producer: &'a mut TransactionalProducer,
     ) -> Result<ConsumerTransaction<'a>> {
-        let transaction = producer.begin().map_err(|error| poll_waiter::pace_error(self, error))?;
+        let result = producer.begin_with_poll_interval(self.core.processing.max_poll_interval());
+        let transaction = result.map_err(|error| poll_waiter::pace_error(self, error))?;
         self.begin_input()?;
         Ok(ConsumerTransaction { transaction, input: Input { consumer: self }, has_unsent_offsets: false })
     }

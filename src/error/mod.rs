@@ -691,17 +691,17 @@ pub enum Error {
         /// The error of the last attempt.
         cause: Arc<Error>,
     },
-    /// The transaction exceeded its timeout and was aborted (Kafka: `transaction.timeout.ms`).
-    #[error(
-        "the transaction of {id:?} exceeded its `transaction_timeout` of {timeout:?} and was aborted; raise the \
-         timeout, or do less in each transaction, for example with a lower `max_poll_records`"
-    )]
+    /// The transaction was aborted, because it exceeded its timeout (Kafka: `transaction.timeout.ms`), or because the
+    /// coordinator did not hear from its process for the period of its lease.
+    #[error("the transaction of {id:?} timed out after {timeout:?} and was aborted: {reason}")]
     #[non_exhaustive]
     TransactionTimedOut {
         /// The transactional id.
         id: String,
-        /// The transaction timeout.
+        /// The transaction timeout, or the period of the lease.
         timeout: Duration,
+        /// Which of the two has expired, and what to do.
+        reason: &'static str,
     },
     /// The transaction was aborted or had already ended. Its unwritten records are discarded.
     #[error("the transaction was aborted or has already ended; begin a new one")]
@@ -1051,8 +1051,8 @@ impl Clone for Error {
             Self::NotLeader { partition } => Self::NotLeader { partition: partition.clone() },
             Self::TransactionAbortable { cause } => Self::TransactionAbortable { cause: Arc::clone(cause) },
             Self::CommitOutcomeUnknown { cause } => Self::CommitOutcomeUnknown { cause: Arc::clone(cause) },
-            Self::TransactionTimedOut { id, timeout } => {
-                Self::TransactionTimedOut { id: id.clone(), timeout: *timeout }
+            Self::TransactionTimedOut { id, timeout, reason } => {
+                Self::TransactionTimedOut { id: id.clone(), timeout: *timeout, reason }
             }
             Self::TransactionAborted => Self::TransactionAborted,
             Self::InvalidTransactionState { reason } => Self::InvalidTransactionState { reason },

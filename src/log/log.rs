@@ -1240,7 +1240,7 @@ impl Log {
     ///
     /// The first step is to end the transactions of this log's producers, so that they hide no later records. The close
     /// waits for commits in progress, aborts all other transactions, and rejects new transactions and producers. A
-    /// transaction that cannot be aborted, for example in an outage, ends when it times out.
+    /// transaction that cannot be aborted, for example in an outage, ends when its lease expires.
     ///
     /// The same step waits for the asynchronous and automatic commits that consumers have already made, within the
     /// limits of [`Consumer::close`](crate::Consumer::close). It makes no new commits.

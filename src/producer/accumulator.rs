@@ -266,9 +266,11 @@ impl RecordAccumulator {
     pub(super) async fn wait_until_finished(&self, completion: impl Future<Output = ()>) {
         completion.await;
         if let Some(txn_manager) = &self.context.txn_manager {
+            // Nobody can commit a leaked transaction now. Once its lease expires, the coordinator aborts it by itself.
+            txn_manager.end();
             let executor = self.context.node.scheduler().executor();
-            // After its timeout, the coordinator aborts the transaction by itself.
-            executor.timeout_at(executor.now().after(txn_manager.timeout), txn_manager.unregistered()).await;
+            let lease_end = executor.now().after(self.context.node.txn_client().lease_period());
+            executor.timeout_at(lease_end, txn_manager.unregistered()).await;
         }
     }
 

@@ -9,6 +9,7 @@ use std::mem::ManuallyDrop;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use crossbeam_channel::{Receiver, bounded};
 
@@ -22,7 +23,7 @@ use super::transaction_manager::TransactionManager;
 #[cfg(doc)]
 use crate::error::Error;
 use crate::error::Result;
-use crate::log::group::state_machine::TransactionOffsets;
+use crate::log::group::state_machine::{DEFAULT_MAX_POLL_INTERVAL, TransactionOffsets};
 use crate::log::runtime::client_thread::{ClientThread, Reply};
 use crate::record::builder::Record;
 
@@ -98,8 +99,13 @@ impl AsyncTransactionalProducer {
     /// If the future is dropped, no transaction is left open. If the call was retrying a commit whose result was
     /// unknown, that result is not reported.
     pub async fn begin(&mut self) -> Result<AsyncTransaction<'_>> {
-        let begin = |producer: &mut TransactionalProducer| {
-            let transaction = producer.begin()?;
+        self.begin_with_poll_interval(DEFAULT_MAX_POLL_INTERVAL).await
+    }
+
+    /// Like [`Self::begin`], for a consumer with this `max_poll_interval`.
+    pub(crate) async fn begin_with_poll_interval(&mut self, interval: Duration) -> Result<AsyncTransaction<'_>> {
+        let begin = move |producer: &mut TransactionalProducer| {
+            let transaction = producer.begin_with_poll_interval(interval)?;
             // Forget the blocking `Transaction`, because dropping it would abort. If this future is dropped, nothing
             // needs to be aborted, because the coordinator learns of a transaction only through its first write.
             std::mem::forget(transaction);

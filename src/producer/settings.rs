@@ -84,7 +84,7 @@ const UNSUPPORTED: &[Unsupported] = &[
 
 const TRANSACTIONAL_SETTERS: &[Setter<TransactionalProducerBuilder>] = &[
     ("transactional.id", |builder, text| set(&mut builder.id, Ok(text.to_owned()))),
-    ("transaction.timeout.ms", |builder, text| set(&mut builder.timeout, parse_duration(text))),
+    ("transaction.timeout.ms", |builder, text| set(&mut builder.timeout, parse_duration(text).map(Some))),
     ("acks", |_, text| match parse_enum(Acks::NAMES, text)? {
         Acks::All => Ok(()),
         _ => Err("only \"all\" is supported: a commit waits until all records are durable".to_owned()),

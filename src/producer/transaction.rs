@@ -35,9 +35,10 @@ use super::transaction_manager::{TransactionManager, TxnPartition, abortable_err
 use super::{BufferFullPolicy, Producer};
 use crate::error::{Error, Result};
 use crate::log::coordinator::keep_alive::KeepAlive;
-use crate::log::group::state_machine::TransactionOffsets;
+use crate::log::group::state_machine::{DEFAULT_MAX_POLL_INTERVAL, TransactionOffsets};
 use crate::log::node::Node;
 use crate::log::state_machine::ProducerIdentity;
+use crate::log::transaction::state_machine::MAX_LEASED_TIMEOUT;
 use crate::partition::AppendTicket;
 use crate::record::builder::Record;
 use crate::record::control::TransactionResult;
@@ -54,24 +55,29 @@ use crate::util::trace;
 pub struct TransactionalProducerBuilder {
     pub(super) node: Arc<Node>,
     pub(super) id: String,
-    pub(super) timeout: Duration,
+    pub(super) timeout: Option<Duration>,
     pub(super) producer: ProducerBuilder,
 }
 
 impl TransactionalProducerBuilder {
     pub(crate) fn new(node: Arc<Node>, id: String) -> Self {
         let producer = ProducerBuilder::new(Arc::clone(&node)).linger(UNLIMITED_LINGER);
-        Self { node, id, timeout: DEFAULT_TIMEOUT, producer }
+        Self { node, id, timeout: None, producer }
     }
 
     /// Sets the maximum time from a transaction's first write to its end, up to 15 minutes (Kafka:
-    /// `transaction.timeout.ms`). Default: 60 s.
+    /// `transaction.timeout.ms`).
+    ///
+    /// By default, a transaction gets as much time as the handler of a poll, which is 5 minutes. If a consumer with a
+    /// longer [`max_poll_interval`](crate::consumer::ConsumerBuilder::max_poll_interval) begins a transaction, the
+    /// producer uses that interval from then on.
     ///
     /// The coordinator aborts a transaction that takes longer, because an open transaction blocks read-committed
-    /// consumers. A pause of the coordinator's process does not count.
+    /// consumers. A pause of the coordinator's process does not count. If the producer's process dies, its transaction
+    /// ends much sooner: when a standalone log is opened again, or after about 10 s in a cluster.
     #[doc(alias = "transaction.timeout.ms")]
     pub const fn transaction_timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
+        self.timeout = Some(timeout);
         self
     }
 
@@ -142,13 +148,15 @@ impl TransactionalProducerBuilder {
     pub fn open(self) -> Result<TransactionalProducer> {
         let Self { node, id, timeout, producer } = self;
         let (_, config) = producer.into_validated()?;
-        let identity = node.txn_client().init_producer_id(&id, timeout)?;
+        let timeout = timeout.map_or(Timeout::PollInterval(DEFAULT_MAX_POLL_INTERVAL), Timeout::Configured);
+        let identity = node.txn_client().init_producer_id(&id, timeout.duration())?;
         let keep_alive = node.txn_client().keep_alive(&id);
-        let txn_manager = TransactionManager::new(id, timeout, identity);
+        let txn_manager = TransactionManager::new(id, Arc::clone(node.txn_client()), identity);
         let producer = Producer::new(node, config, None, Some(Arc::clone(&txn_manager)))?;
         Ok(TransactionalProducer {
             producer,
             txn_manager,
+            timeout,
             state: SessionState::Ready,
             sole_batch: None,
             _keep_alive: keep_alive,
@@ -198,11 +206,29 @@ impl fmt::Debug for TransactionalProducerBuilder {
 pub struct TransactionalProducer {
     pub(super) producer: Producer,
     pub(super) txn_manager: Arc<TransactionManager>,
+    timeout: Timeout,
     state: SessionState,
     /// The only batch of the transaction that is being committed, if its sync was left until after the coordinator's
     /// decision to commit.
     sole_batch: Option<(Arc<PartitionQueue>, AppendTicket)>,
     _keep_alive: KeepAlive,
+}
+
+/// The transaction timeout that the coordinator has for a producer.
+#[derive(Clone, Copy, Debug)]
+enum Timeout {
+    /// The application has set it.
+    Configured(Duration),
+    /// It is the default `max_poll_interval`, or the longest one of a consumer that has begun a transaction.
+    PollInterval(Duration),
+}
+
+impl Timeout {
+    const fn duration(self) -> Duration {
+        match self {
+            Self::Configured(duration) | Self::PollInterval(duration) => duration,
+        }
+    }
 }
 
 /// The state left by the previous transaction, which `begin` must resolve first.
@@ -244,6 +270,11 @@ impl TransactionalProducer {
     /// producer was fenced, it can never learn the result.
     #[doc(alias = "beginTransaction")]
     pub fn begin(&mut self) -> Result<Transaction<'_>> {
+        self.begin_with_poll_interval(DEFAULT_MAX_POLL_INTERVAL)
+    }
+
+    /// Like [`Self::begin`], for a consumer with this `max_poll_interval`.
+    pub(crate) fn begin_with_poll_interval(&mut self, interval: Duration) -> Result<Transaction<'_>> {
         self.producer.accumulator.check_open()?;
         self.producer.context.node.check_open()?;
         if self.txn_manager.is_open() {
@@ -258,10 +289,29 @@ impl TransactionalProducer {
         };
         self.state = SessionState::Ready;
         self.sole_batch = None;
-        self.txn_manager.begin(identity);
+        self.txn_manager.set_producer(identity);
+        self.raise_timeout(interval)?;
+        self.txn_manager.begin();
         // Check only now, so that a close either finds the transaction open, or prevents it.
         self.node().check_not_closing()?;
         Ok(self.open_transaction())
+    }
+
+    /// Raises the timeout to a consumer's `max_poll_interval`, unless the application has set the timeout.
+    fn raise_timeout(&mut self, poll_interval: Duration) -> Result<()> {
+        let Timeout::PollInterval(current) = self.timeout else { return Ok(()) };
+        let timeout = poll_interval.min(MAX_LEASED_TIMEOUT);
+        if timeout <= current {
+            return Ok(());
+        }
+        let result = self.node().txn_client().set_timeout(&self.txn_manager.id, self.txn_manager.producer(), timeout);
+        match &result {
+            Ok(()) => self.timeout = Timeout::PollInterval(timeout),
+            Err(error) if has_ended_differently(error) => self.state = SessionState::NeedsReinit,
+            Err(error) if has_lost_transactional_id(error) => self.state = SessionState::Fenced(error.clone()),
+            Err(_) => {}
+        }
+        result
     }
 
     /// Returns a handle to the transaction that [`Self::begin`] has started.
@@ -307,7 +357,7 @@ impl TransactionalProducer {
 
     fn reinitialize(&mut self) -> Result<ProducerIdentity> {
         let producer = self.txn_manager.producer();
-        let result = self.node().txn_client().reinitialize(&self.txn_manager.id, self.txn_manager.timeout, producer);
+        let result = self.node().txn_client().reinitialize(&self.txn_manager.id, self.timeout.duration(), producer);
         if let Err(error @ Error::ProducerFenced { .. }) = &result {
             self.state = SessionState::Fenced(error.clone());
         }
@@ -681,14 +731,16 @@ impl Transaction<'_> {
     ///
     /// - [`Error::TransactionAbortable`] if a send failed, if the log was closed before this call, or if the
     ///   transaction is empty and the coordinator is unavailable.
-    /// - [`Error::TransactionTimedOut`] if the transaction exceeded its timeout.
+    /// - [`Error::TransactionTimedOut`] if the transaction exceeded its timeout, or if its lease expired because the
+    ///   process was paused or could not reach the coordinator.
     /// - [`Error::ProducerFenced`] if another producer acquired the transactional id, even if the transaction is empty.
     /// - [`Error::TransactionAborted`] if the coordinator aborted it and no longer knows the reason, or
     ///   if its only batch was lost before it was synced.
     ///
     /// The result is unknown after [`Error::CommitOutcomeUnknown`], which reports a storage failure or an unavailable
     /// coordinator. The next [`begin`](TransactionalProducer::begin) retries the commit. If the failure has poisoned a
-    /// partition, reopen that first.
+    /// partition, reopen that first. If the coordinator has not received the commit, it aborts the transaction after
+    /// about 10 s, so that readers need not wait for the retry.
     #[doc(alias = "commitTransaction")]
     pub fn commit(mut self) -> Result<()> {
         self.producer.txn_manager.start_commit();
@@ -705,7 +757,7 @@ impl Transaction<'_> {
     ///
     /// Returns a storage error, such as [`Error::Io`], if the coordinator cannot write its state, or a retriable error
     /// if it is unavailable. The transaction is then aborted by the next
-    /// [`begin`](TransactionalProducer::begin), by closing the log, or when it times out.
+    /// [`begin`](TransactionalProducer::begin), by closing the log, or when its lease expires.
     #[doc(alias = "abortTransaction")]
     pub fn abort(mut self) -> Result<()> {
         self.is_ended = true;
@@ -769,6 +821,5 @@ const fn rejects_offsets(error: &Error) -> bool {
     )
 }
 
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The linger time of a transactional producer. It is longer than any transaction timeout, so it never expires.
 const UNLIMITED_LINGER: Duration = Duration::from_secs(366 * 24 * 3600);

@@ -5,6 +5,9 @@
 //! the manager to idle, with a new producer epoch. Closing the log waits for a commit in progress, and aborts any other
 //! transaction that the coordinator may know.
 //!
+//! The manager holds the transaction's lease from just before its first request until the manager is idle again. If the
+//! coordinator has missed the commit or abort, it therefore ends the transaction soon afterwards.
+//!
 //! Only in a standalone log does the producer add the partition itself. In a cluster, the partition's leader adds it on
 //! receiving the batch (KIP-890). In both cases, the group coordinator adds its `__consumer_offsets` partition when it
 //! receives offsets.
@@ -19,13 +22,14 @@
 //! Late batches from a fenced or timed-out producer are therefore never appended.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use crate::error::{Error, OtherError, Result};
 use crate::ids::PartitionId;
 use crate::log::node::Node;
 use crate::log::produce::StandaloneLeader;
 use crate::log::state_machine::ProducerIdentity;
+use crate::log::transaction::client::TransactionClient;
+use crate::log::transaction::held_leases::HeldLease;
 use crate::types::{TopicId, TopicPartition};
 use crate::util::collections::SortedSet;
 use crate::util::sync::{Mutex, Notify};
@@ -35,7 +39,7 @@ use crate::util::trace;
 #[derive(Debug)]
 pub(super) struct TransactionManager {
     pub(super) id: String,
-    pub(super) timeout: Duration,
+    client: Arc<TransactionClient>,
     state: Mutex<State>,
     /// Fires when the phase becomes idle, and when the coordinator has ended the transaction.
     ended: Notify,
@@ -48,6 +52,7 @@ struct State {
     /// The partitions that the coordinator has added to the transaction.
     partitions: SortedSet<PartitionId>,
     registration: Registration,
+    lease: Option<HeldLease>,
     /// The error that prevents the open transaction from committing.
     failure: Option<Error>,
 }
@@ -80,9 +85,9 @@ enum Registration {
 }
 
 impl TransactionManager {
-    pub(super) fn new(id: String, timeout: Duration, producer: ProducerIdentity) -> Arc<Self> {
+    pub(super) fn new(id: String, client: Arc<TransactionClient>, producer: ProducerIdentity) -> Arc<Self> {
         let state = Mutex::new(State::new(producer, Phase::Idle));
-        Arc::new(Self { id, timeout, state, ended: Notify::default() })
+        Arc::new(Self { id, client, state, ended: Notify::default() })
     }
 
     pub(super) fn producer(&self) -> ProducerIdentity {
@@ -95,9 +100,10 @@ impl TransactionManager {
         self.state.lock().producer = producer;
     }
 
-    /// Opens a transaction with the given producer id and epoch.
-    pub(super) fn begin(&self, producer: ProducerIdentity) {
-        *self.state.lock() = State::new(producer, Phase::Open);
+    /// Opens a transaction with the current producer id and epoch.
+    pub(super) fn begin(&self) {
+        let mut state = self.state.lock();
+        *state = State::new(state.producer, Phase::Open);
     }
 
     pub(super) fn is_open(&self) -> bool {
@@ -112,9 +118,12 @@ impl TransactionManager {
         }
     }
 
-    /// Rejects further batches.
+    /// Rejects further batches, and releases the lease.
     pub(super) fn end(&self) {
-        self.state.lock().phase = Phase::Idle;
+        let mut state = self.state.lock();
+        state.phase = Phase::Idle;
+        state.lease = None;
+        drop(state);
         self.ended.notify();
     }
 
@@ -171,7 +180,15 @@ impl TransactionManager {
         let mut state = self.state.lock();
         let producer = state.check_open()?;
         state.registration = Registration::HasPartitions;
+        self.hold_lease(&mut state);
         Ok(producer)
+    }
+
+    /// Holds the lease of the open transaction, before a request that may register it with the coordinator.
+    fn hold_lease(&self, state: &mut State) {
+        if state.phase != Phase::Idle && state.lease.is_none() {
+            state.lease = Some(self.client.hold_lease(&self.id, state.producer));
+        }
     }
 
     /// Marks the open transaction as failed. Only the first error is kept.
@@ -229,6 +246,7 @@ impl TransactionManager {
         producer: ProducerIdentity,
         entries: &[TxnPartition],
     ) -> Result<()> {
+        self.hold_lease(&mut self.state.lock());
         let mut leaders = Vec::with_capacity(entries.len());
         for entry in entries {
             leaders.push((entry.topic_id, &entry.leader));
@@ -252,7 +270,14 @@ impl TransactionManager {
 
 impl State {
     fn new(producer: ProducerIdentity, phase: Phase) -> Self {
-        Self { producer, phase, partitions: SortedSet::new(), registration: Registration::None, failure: None }
+        Self {
+            producer,
+            phase,
+            partitions: SortedSet::new(),
+            registration: Registration::None,
+            lease: None,
+            failure: None,
+        }
     }
 
     fn record_failure(&mut self, error: &Error) {

@@ -95,6 +95,8 @@ apis! {
     26: EndTxnRequest => EndTxnResponse, 0..=5, flexible 3;
     27: WriteTxnMarkersRequest => WriteTxnMarkersResponse, 1..=1, flexible 1;
     28: TxnOffsetCommitRequest => TxnOffsetCommitResponse, 0..=5, flexible 3;
+    10700: RenewLeaseRequest => RenewLeaseResponse, 0..=0, flexible 0;
+    10701: SetTransactionTimeoutRequest => SetTransactionTimeoutResponse, 0..=0, flexible 0;
 
     // Elections that compare logs, and lost records
     10310: ReplicaLogInfoRequest => ReplicaLogInfoResponse, 1..=1, flexible 0;

@@ -284,7 +284,7 @@ error_codes! {
         InvalidLeaderEpoch { reason } in Other = 164,
         ReplicationViolation { reason } in Other = 165;
     OUT_OF_ORDER_SEQUENCE_NUMBER = 45: OutOfOrderSequence { producer_id, expected, found } = 166;
-    INVALID_PRODUCER_EPOCH = 47: TransactionTimedOut { id, timeout } = 167;
+    INVALID_PRODUCER_EPOCH = 47: TransactionTimedOut { id, timeout, reason } = 167;
     INVALID_TXN_STATE = 48:
         TransactionAborted = 168,
         InvalidTransactionState { reason } = 169;

@@ -94,7 +94,6 @@ fn converted_log_keeps_its_state_and_gains_nodes() {
 
     let cluster = start_converted(storage.kill());
     assert!(cluster.state("t", 0).leader_epoch > epoch && epoch.0 >= 5);
-    assert_eq!(cluster.log(0).partition(("t", 0)).unwrap().last_stable_offset(), Offset(6));
     (1..=2).for_each(|id| cluster.restart(id));
     let is_replicated = |topic| cluster.isr(topic, 0).len() == 3;
     cluster.run_until("the internal topics grow", || {
@@ -102,10 +101,13 @@ fn converted_log_keeps_its_state_and_gains_nodes() {
     });
     let remote = cluster.log(1);
     assert_eq!(remote.describe_topic("t").unwrap().config.partition_config().get_segment_bytes(), 1 << 20);
-    assert_eq!(send(&remote, "c"), Offset(7));
+    // The open transaction has its record at offset 6, and gets its abort marker at offset 7.
+    let partition = cluster.log(0).partition(("t", 0)).unwrap();
+    cluster.run_until("the transaction is aborted", || partition.last_stable_offset() == Offset(8));
+    assert_eq!(send(&remote, "c"), Offset(8));
     remote.transactional_producer("id").open().unwrap();
     let records = remote.consumer("g").assign([("t", 0)]).open().unwrap().poll(MINUTE).unwrap();
-    assert_eq!(records.iter().map(|record| record.offset()).collect::<Vec<_>>(), [Offset(7)]);
+    assert_eq!(records.iter().map(|record| record.offset()).collect::<Vec<_>>(), [Offset(8)]);
     assert_eq!(remote.cluster().unwrap().describe().unwrap().possible_loss, []);
 }
 

@@ -30,6 +30,7 @@
 //! `idle` keeps clients open for days and months without any calls, on a cluster of its own.
 //!
 //! `deploys` restarts a service with the default settings, and limits the time for which its partitions go unread.
+//! `leases` does the same in the middle of transactions, and limits the time for which they block their readers.
 //!
 //! `episodes` checks that a pause, a hung partition or an isolated node affects nothing else, for as many seeds.
 //! `retries` loses a producer's acknowledgements while records are deleted and replicas move.
@@ -65,6 +66,7 @@ mod idle;
 mod idle_clients;
 #[cfg_attr(not(feature = "raft"), expect(dead_code, reason = "its test needs that feature"))]
 mod lasting_faults;
+mod leases;
 mod liveness;
 mod metadata;
 mod model;

@@ -111,6 +111,7 @@ pub(crate) fn run(plan: Plan, model: &SharedModel) {
     scenarios::run(plan, model);
     crate::idle::run(plan, model);
     crate::deploys::run(plan);
+    crate::leases::run(plan);
     #[cfg(feature = "tiering")]
     if let Some(tier) = plan.tier {
         tier::scenarios::run(plan, tier, model);

@@ -1,7 +1,9 @@
 //! Sending, back-pressure, transactions and shutdown.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use taffrail::clock::ManualClock;
 use taffrail::producer::BufferFullPolicy;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::{Error, Log, Record, TopicConfig};
@@ -386,4 +388,23 @@ fn opening_fails_without_background_threads() {
         let expected = "invalid setting background_threads: must be enabled to use futures or delivery callbacks";
         assert_eq!(error.to_string(), expected);
     }
+}
+
+#[test]
+fn transaction_gets_the_poll_interval_of_its_consumer() {
+    let clock = Arc::new(ManualClock::default());
+    let log = Log::builder("/log").storage(MemoryStorage::new(1).shared()).clock(clock.clone()).open().unwrap();
+    log.create_topic("t", TopicConfig::new()).unwrap();
+    block_on(async {
+        let mut consumer = log.consumer("g").assign([("t", 0)]).max_poll_interval(2 * HOUR).open_async().await.unwrap();
+        let mut producer = log.transactional_producer("id").open_async().await.unwrap();
+        for (handler_time, is_in_time) in [(HOUR, true), (2 * HOUR, false)] {
+            let transaction = consumer.begin_transaction(&mut producer).await.unwrap();
+            transaction.send("t", Record::new("a")).await.unwrap().await.unwrap();
+            clock.advance(handler_time);
+            log.tick();
+            let result = transaction.commit().await;
+            assert_eq!(result.is_ok(), is_in_time, "{result:?}");
+        }
+    });
 }

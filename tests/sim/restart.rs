@@ -36,6 +36,10 @@ impl World {
             ShutdownKind::Kill => self.kill(),
         }
         self.open_log();
+        // The other restarts leave the aborts in progress, so that the next steps can interfere with them.
+        if self.trace.step.is_multiple_of(2) {
+            self.check_txns_end_with_their_process();
+        }
     }
 
     pub(super) fn restart_if_crashed(&mut self) {

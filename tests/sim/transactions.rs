@@ -550,6 +550,19 @@ impl World {
         self.assert_no_open_txns();
     }
 
+    /// Checks that the transactions of the previous process end at once, whatever their timeouts are.
+    pub(super) fn check_txns_end_with_their_process(&mut self) {
+        // After a fault during the open, they may have to wait for their leases.
+        if self.txn_producers.is_empty() || self.errors_allowed {
+            return;
+        }
+        for _ in 0..8 {
+            self.advance_clock(Duration::from_millis(250));
+            self.log().tick();
+        }
+        self.assert_no_open_txns();
+    }
+
     /// Asserts that every partition's last stable offset has reached its high watermark.
     pub(super) fn assert_no_open_txns(&mut self) {
         for name in self.topic_names() {

@@ -4,6 +4,8 @@
 //! - An abort, a drop, a process exit, fencing or a timeout makes it `Aborted`. Those readers see none of its records.
 //! - A commit with an unknown outcome leaves it `InDoubt`, until the next `begin` or a read reveals the outcome.
 //!
+//! The lease of an open transaction never expires, however far the clock jumps. It ends when the log is opened again.
+//!
 //! All partitions must agree on the outcome. The exception is a topic with `Durability::Os`, where a power loss may
 //! drop a committed transaction's records or its marker. Aborted records stay invisible even then.
 //!

@@ -39,7 +39,8 @@ fn assert_writes_resume(config: &TopicConfig, free_space: fn(&Log)) {
         for _ in 0..40 {
             send(&log).unwrap();
         }
-        let mut producer = log.transactional_producer("id").open().unwrap();
+        let mut producer =
+            log.transactional_producer("id").transaction_timeout(Duration::from_secs(60)).open().unwrap();
         let transaction = producer.begin().unwrap();
         let send_small = || transaction.send(TOPIC, Record::new("").key("key"))?.wait();
         send_small().unwrap();
@@ -95,7 +96,7 @@ fn transactions_continue_at_the_disk_quota() {
     let quota = DiskQuota::new(1 << 20, QuotaPolicy::RejectWrites);
     let log = fixture.builder("/log").tiering(TieringConfig::new()).disk_quota(quota).open().unwrap();
     log.create_topic(TOPIC, TopicConfig::new().remote_storage(true)).unwrap();
-    let mut producer = log.transactional_producer("id").open().unwrap();
+    let mut producer = log.transactional_producer("id").transaction_timeout(Duration::from_secs(60)).open().unwrap();
     let transaction = producer.begin().unwrap();
     let send_large = || transaction.send(TOPIC, Record::new(LARGE))?.wait();
     while send_large().is_ok() {}
@@ -115,7 +116,7 @@ fn full_followers_copy_the_rest_of_an_open_transaction() {
     for _ in 0..40 {
         send(&log).unwrap();
     }
-    let mut producer = log.transactional_producer("id").open().unwrap();
+    let mut producer = log.transactional_producer("id").transaction_timeout(Duration::from_secs(60)).open().unwrap();
     let transaction = producer.begin().unwrap();
     transaction.send(TOPIC, Record::new(LARGE)).unwrap().wait().unwrap();
     let leader = cluster.leader(TOPIC, 0);

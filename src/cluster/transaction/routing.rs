@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::marker_channel::MarkerChannel;
+use super::renewals;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::cluster::rpc::handlers::transactions as handlers;
 use crate::error::{Error, OtherError, Result};
@@ -25,7 +26,7 @@ use crate::log::transaction::request::TxnRequest;
 use crate::log::transaction::state_machine::Reply;
 use crate::protocol::{
     AddPartitionsToTxnRequest, AddPartitionsToTxnTopic, AddPartitionsToTxnTransaction, EndTxnRequest,
-    InitProducerIdRequest, check_error_field, group_by_topic,
+    InitProducerIdRequest, SetTransactionTimeoutRequest, check_error_field, group_by_topic,
 };
 use crate::record::control::TransactionResult;
 use crate::types::{ProducerEpoch, ProducerId, TopicPartition};
@@ -50,16 +51,27 @@ impl ClusterTransactions {
     ) -> Result<Reply> {
         let transactional_id = id.to_owned();
         match request {
-            TxnRequest::InitProducerId { timeout, expected } => {
+            TxnRequest::InitProducerId { timeout, lease, expected } => {
                 let request = InitProducerIdRequest {
                     transactional_id: Some(transactional_id),
                     transaction_timeout: timeout,
                     producer_id: expected.map(|producer| producer.id),
                     producer_epoch: expected.map(|producer| producer.epoch),
                     coordinator_epoch: Some(leader.epoch),
+                    lease,
                 };
                 let response = self.markers.router.call(leader.node, &request, deadline).await?;
                 to_identity(response.error, response.producer_id, response.producer_epoch)
+            }
+            TxnRequest::SetTimeout { producer, timeout } => {
+                let request = SetTransactionTimeoutRequest {
+                    transactional_id,
+                    producer_id: producer.id,
+                    producer_epoch: producer.epoch,
+                    transaction_timeout: timeout,
+                };
+                self.markers.router.call(leader.node, &request, deadline).await?;
+                Ok(Reply::Done)
             }
             TxnRequest::AddPartitions { producer, partitions }
             | TxnRequest::VerifyPartitions { producer, partitions } => {
@@ -175,6 +187,17 @@ impl TransactionMode for ClusterTransactions {
                 executor.sleep_until(retry_at).await;
             }
         })
+    }
+
+    fn start_renewals(
+        &self,
+        coordinator: &Arc<TransactionCoordinator>,
+        id: &str,
+        producer: ProducerIdentity,
+    ) -> Option<Task<()>> {
+        let router = &self.markers.router;
+        let renewals = renewals::run(Arc::clone(router), Arc::clone(coordinator), id.to_owned(), producer);
+        Some(router.executor().spawn(renewals))
     }
 
     fn resolve<'a>(

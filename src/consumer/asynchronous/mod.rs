@@ -44,8 +44,9 @@ impl ConsumerBuilder {
     /// be stored.
     pub async fn open_async(self) -> Result<AsyncConsumer> {
         let node = Arc::clone(&self.node);
+        let max_poll_interval = self.max_poll_interval;
         let poller = AsyncPoller::open(node, || self.open()).await?;
-        Ok(AsyncConsumer { poller })
+        Ok(AsyncConsumer { poller, max_poll_interval })
     }
 }
 
@@ -79,6 +80,7 @@ impl ConsumerBuilder {
 /// ```
 pub struct AsyncConsumer {
     poller: AsyncPoller<Consumer>,
+    max_poll_interval: Duration,
 }
 
 impl AsyncConsumer {

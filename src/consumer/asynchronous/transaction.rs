@@ -33,7 +33,7 @@ impl AsyncConsumer {
         &'a mut self,
         producer: &'a mut AsyncTransactionalProducer,
     ) -> Result<AsyncConsumerTransaction<'a>> {
-        let transaction = match producer.begin().await {
+        let transaction = match producer.begin_with_poll_interval(self.max_poll_interval).await {
             Ok(transaction) => transaction,
             Err(error) => {
                 let paced = self.poller.call(|consumer| Ok(poll_waiter::pace_error(consumer, error))).await?;

@@ -59,6 +59,10 @@ impl ProcessingManager {
             next_handover_check: None,
         }
     }
+
+    pub(super) const fn max_poll_interval(&self) -> Duration {
+        self.max_poll_interval
+    }
 }
 
 /// The records of ordinary polls.

@@ -3,15 +3,18 @@
 //! A parameter named `id` is a transactional id. The coordinator's *mode* delivers the requests: by a direct call in a
 //! standalone log, and over the network in a cluster.
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 #[cfg(feature = "wire")]
 use super::admin::TransactionAdmin;
 use super::coordinator::TransactionCoordinator;
+use super::held_leases::HeldLease;
 use super::request::TxnRequest;
 use super::verification::VerificationGuard;
 use crate::clock::{ClockReading, MonotonicTime};
+use crate::config::ClusterConfig;
 #[cfg(doc)]
 use crate::error::OtherError;
 use crate::error::{Error, Result};
@@ -30,6 +33,9 @@ use crate::log::transaction::state_machine::{Reply, validate_id, validate_timeou
 use crate::partition::Partition;
 use crate::record::control::{TransactionResult, TransactionVersion};
 use crate::types::{TopicId, TopicPartition};
+
+/// The period of a lease in a standalone log. It passes only for a transaction that its producer has failed to end.
+const STANDALONE_LEASE: Duration = Duration::from_secs(10);
 
 /// The entry point for transaction requests, and the owner of this node's coordinator.
 ///
@@ -71,8 +77,26 @@ impl TransactionClient {
         // Validate before sending, because some invalid values cannot be encoded in a request.
         validate_id(id)?;
         validate_timeout(timeout)?;
-        let request = TxnRequest::InitProducerId { timeout, expected: None };
+        let request = TxnRequest::InitProducerId { timeout, lease: Some(self.lease_period()), expected: None };
         self.request_identity(id, request, self.env.api_deadline(), /* attempts */ &mut 0)
+    }
+
+    /// Returns the period of a transaction's lease. In a cluster, it is that of a group member, so that the input and
+    /// the output of a dead process are released together.
+    pub(crate) fn lease_period(&self) -> Duration {
+        self.env.cluster().map_or(STANDALONE_LEASE, ClusterConfig::member_session_timeout)
+    }
+
+    /// Holds the lease of the transaction of `producer`. Must be called before the transaction's first request.
+    pub(crate) fn hold_lease(&self, id: &str, producer: ProducerIdentity) -> HeldLease {
+        self.coordinator.hold_lease(id, producer)
+    }
+
+    /// Changes the timeout of the later transactions of `producer`, which must have none open.
+    pub(crate) fn set_timeout(&self, id: &str, producer: ProducerIdentity, timeout: Duration) -> Result<()> {
+        let request = TxnRequest::SetTimeout { producer, timeout };
+        self.scheduler.block_on(self.call(id, request, self.env.api_deadline(), /* attempts */ &mut 0))??;
+        Ok(())
     }
 
     /// Keeps `id` from expiring. A fenced producer needs this too, because it could acquire an expired id again.
@@ -112,7 +136,8 @@ impl TransactionClient {
             Err(error) if is_rejection(&error) => {}
             result => return result,
         }
-        let request = TxnRequest::InitProducerId { timeout, expected: Some(producer) };
+        let request =
+            TxnRequest::InitProducerId { timeout, lease: Some(self.lease_period()), expected: Some(producer) };
         self.request_identity(id, request, self.env.api_deadline(), /* attempts */ &mut 0)
     }
 
@@ -239,6 +264,12 @@ impl TransactionClient {
         attempts: &mut u64,
     ) -> Result<Reply> {
         self.coordinator.mode().call(&self.coordinator, id, request, deadline, attempts).await
+    }
+}
+
+impl fmt::Debug for TransactionClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TransactionClient").finish_non_exhaustive()
     }
 }
 

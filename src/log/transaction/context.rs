@@ -105,7 +105,7 @@ impl TransactionContext {
         let mut actions = shard.actions(now);
         actions.retain(|action| match action {
             Action::WriteMarkers { id, .. } => shard.is_prepared_below(id, driver.committed_end()),
-            Action::AbortTimedOut { .. } | Action::Expire { .. } => true,
+            Action::AbortTimedOut { .. } | Action::CheckLease { .. } | Action::Expire { .. } => true,
         });
         actions
     }
@@ -125,6 +125,9 @@ impl TransactionContext {
                 }
                 Action::AbortTimedOut { id, producer } => {
                     self.inner.submit_detached(now, Command::AbortTimedOut { id, producer });
+                }
+                Action::CheckLease { id } => {
+                    self.inner.submit_detached(now, Command::CheckLease { id });
                 }
                 Action::Expire { ids } => {
                     self.inner.submit_detached(now, Command::Expire { ids });

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::context::{PendingMarkers, TransactionContext};
+use super::held_leases::{HeldLease, HeldLeases};
 use super::request::TxnRequest;
 use super::state_machine::{Command, Reply};
 use crate::clock::{ClockReading, MonotonicTime};
@@ -17,7 +18,7 @@ use crate::log::coordinator::shard_driver::Responder;
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
 use crate::log::metadata::producer_ids::ProducerIdManager;
 use crate::log::runtime::environment::Environment;
-use crate::log::runtime::executor::{BoxFuture, Executor};
+use crate::log::runtime::executor::{BoxFuture, Executor, Task};
 use crate::log::startup::BaseComponents;
 use crate::log::state_machine::ProducerIdentity;
 use crate::record::control::TransactionResult;
@@ -37,6 +38,7 @@ pub(crate) struct TransactionCoordinator {
     producer_ids: Arc<ProducerIdManager>,
     runtime: Arc<CoordinatorRuntime<TransactionContext>>,
     mode: Box<dyn TransactionMode>,
+    held_leases: Arc<HeldLeases>,
 }
 
 impl TransactionCoordinator {
@@ -47,7 +49,14 @@ impl TransactionCoordinator {
         mode: Box<dyn TransactionMode>,
     ) -> Arc<Self> {
         let executor = Arc::clone(base.scheduler.executor());
-        Arc::new(Self { env: Arc::clone(&base.env), executor, producer_ids, runtime, mode })
+        Arc::new(Self {
+            env: Arc::clone(&base.env),
+            executor,
+            producer_ids,
+            runtime,
+            mode,
+            held_leases: Arc::default(),
+        })
     }
 
     pub(crate) const fn runtime(&self) -> &Arc<CoordinatorRuntime<TransactionContext>> {
@@ -168,6 +177,29 @@ impl TransactionCoordinator {
         self.runtime.schedule_context(context);
     }
 
+    /// Holds the lease of the transaction of `producer`, which belongs to this process.
+    pub(super) fn hold_lease(self: &Arc<Self>, id: &str, producer: ProducerIdentity) -> HeldLease {
+        let renewals = self.mode.start_renewals(self, id, producer);
+        self.held_leases.hold(producer, renewals)
+    }
+
+    /// Renews the lease of the transaction of `producer`. Returns [`Error::ProducerFenced`] if it has ended.
+    ///
+    /// Unlike a command, this waits for no commit. A slow follower would otherwise delay the reply, and with it the
+    /// producer's next renewal. The reply promises nothing, and only tells the producer whether to continue.
+    pub(crate) fn renew_lease(self: &Arc<Self>, id: &str, producer: ProducerIdentity) -> Result<()> {
+        let context = self.runtime.local_context(id)?;
+        let mut guard = context.lock();
+        self.exclude_pauses(&mut guard);
+        let driver = &mut guard.inner.driver;
+        let Some(shard) = driver.shard_mut() else { return Err(driver.unavailable_error()) };
+        shard.renew_lease(self.executor.now(), id, producer)?;
+        drop(guard);
+        // If a silence was stored, the shard must now replace it.
+        self.runtime.schedule_context(context);
+        Ok(())
+    }
+
     /// Decides how to end a transaction that `producer` has left open in `partition`, according to shard `index`.
     /// An unknown transaction is aborted.
     pub(crate) async fn resolve(
@@ -218,6 +250,9 @@ impl TransactionCoordinator {
         // Read the clock first, so that `now` includes no pause that the deadlines lack.
         let now = self.env.now();
         self.exclude_pauses(&mut context);
+        if let Some(shard) = context.inner.driver.shard_mut() {
+            shard.renew_due_leases(now.monotonic, |producer| self.held_leases.is_held(producer));
+        }
         context.advance(now, &send_markers);
     }
 
@@ -255,6 +290,14 @@ pub(crate) trait TransactionMode: Send + Sync {
         deadline: MonotonicTime,
         attempts: &'a mut u64,
     ) -> BoxFuture<'a, Result<Reply>>;
+
+    /// Starts a task that renews the lease of the transaction of `producer`, if another node may coordinate it.
+    fn start_renewals(
+        &self,
+        coordinator: &Arc<TransactionCoordinator>,
+        id: &str,
+        producer: ProducerIdentity,
+    ) -> Option<Task<()>>;
 
     /// Asks all shards about the transaction that `producer` has open in `partition`. The state topic must exist.
     fn resolve<'a>(

@@ -13,6 +13,7 @@ pub(crate) mod admin;
 pub(crate) mod client;
 pub(crate) mod context;
 pub(crate) mod coordinator;
+pub(crate) mod held_leases;
 pub(crate) mod marker_write;
 pub(crate) mod request;
 pub(crate) mod standalone;

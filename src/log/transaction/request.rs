@@ -12,7 +12,8 @@ use crate::types::{ProducerId, TopicId, TopicPartition};
 /// A request for one transactional id. See the [`Command`] of the same name.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum TxnRequest<'a> {
-    InitProducerId { timeout: Duration, expected: Option<ProducerIdentity> },
+    InitProducerId { timeout: Duration, lease: Option<Duration>, expected: Option<ProducerIdentity> },
+    SetTimeout { producer: ProducerIdentity, timeout: Duration },
     AddPartitions { producer: ProducerIdentity, partitions: &'a [(TopicId, TopicPartition)] },
     EndTxn { producer: ProducerIdentity, outcome: TransactionResult },
     EndTxnInEpoch { producer: ProducerIdentity, outcome: TransactionResult },
@@ -26,9 +27,10 @@ impl TxnRequest<'_> {
         let names =
             |partitions: &[(TopicId, TopicPartition)]| partitions.iter().map(|(_, name)| name.clone()).collect();
         match self {
-            Self::InitProducerId { timeout, expected } => {
-                Command::InitProducerId { id, timeout, expected, new_producer_id }
+            Self::InitProducerId { timeout, lease, expected } => {
+                Command::InitProducerId { id, timeout, lease, expected, new_producer_id }
             }
+            Self::SetTimeout { producer, timeout } => Command::SetTimeout { id, producer, timeout },
             Self::AddPartitions { producer, partitions } => {
                 Command::AddPartitions { id, producer, partitions: names(partitions) }
             }

@@ -16,6 +16,8 @@ structs! {
         /// The expected coordinator epoch. A mismatch fails the request, so that a request that was delayed across a
         /// failover cannot fence the producer after its retry has succeeded.
         coordinator_epoch: Option<LeaderEpoch> [tag 10000],
+        /// The period of each transaction's lease. It is ignored if a Kafka client sends it.
+        lease: Option<Duration> [tag 10001],
     }
 
     struct InitProducerIdResponse {
@@ -109,6 +111,25 @@ structs! {
         producer_id: Option<ProducerId> [versions 5..=5],
         producer_epoch: Option<ProducerEpoch> [versions 5..=5],
     }
+
+    /// Changes the timeout of a producer's later transactions.
+    struct SetTransactionTimeoutRequest {
+        transactional_id: String,
+        producer_id: ProducerId,
+        producer_epoch: ProducerEpoch,
+        transaction_timeout: Duration,
+    }
+
+    struct SetTransactionTimeoutResponse {}
+
+    /// Renews the lease of a producer's open transaction.
+    struct RenewLeaseRequest {
+        transactional_id: String,
+        producer_id: ProducerId,
+        producer_epoch: ProducerEpoch,
+    }
+
+    struct RenewLeaseResponse {}
 
     struct WriteTxnMarkersRequest {
         markers: Vec<WritableTxnMarker>,

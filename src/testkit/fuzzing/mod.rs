@@ -142,6 +142,7 @@ pub fn transaction_state(mut bytes: &[u8]) {
         let command = match action {
             Action::WriteMarkers { id, producer, .. } => Command::Complete { id, producer },
             Action::AbortTimedOut { id, producer } => Command::AbortTimedOut { id, producer },
+            Action::CheckLease { id } => Command::CheckLease { id },
             Action::Expire { ids } => Command::Expire { ids },
         };
         let decision = coordinator.decide(ClockReading::default(), command);

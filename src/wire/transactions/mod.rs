@@ -62,7 +62,7 @@ async fn init_transactional(
         (None, None) => None,
         _ => return Err(codes::INVALID_REQUEST),
     };
-    call(context, id, TxnRequest::InitProducerId { timeout, expected }).await
+    call(context, id, TxnRequest::InitProducerId { timeout, lease: None, expected }).await
 }
 
 /// Returns a new producer id for a producer without transactions.

@@ -353,7 +353,8 @@ fn flags_from_before_the_first_transaction_expose_none_of_its_records() {
     assert_eq!(count_read_only(Log::builder("/backup").storage(storage.shared())).unwrap(), 0);
     let log = builder(&storage).open().unwrap();
     send_three(&log);
-    assert_eq!(log.partition(("t", 0)).unwrap().last_stable_offset(), Offset(0));
+    let records = log.reader().topics(["t"]).open().unwrap().try_poll().unwrap();
+    assert!(records.iter().all(|record| record.value_str() != Some("open")));
 }
 
 #[test]

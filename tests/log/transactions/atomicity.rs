@@ -48,7 +48,7 @@ fn setup(mode: Mode, durability: Durability) -> ClientFixture {
 }
 
 fn open_producer(fixture: &ClientFixture) -> TransactionalProducer {
-    fixture.log.transactional_producer("billing").open().unwrap()
+    fixture.log.transactional_producer("billing").transaction_timeout(Duration::from_secs(60)).open().unwrap()
 }
 
 /// Returns the values visible at `isolation` in all partitions of `topic`.
@@ -281,7 +281,8 @@ fn open_transaction_times_out_after_crash(mode: Mode) {
     let fixture = fixture.crash_and_reopen(5);
     let partition = fixture.partition("orders", 0);
     tick_for(&fixture, Duration::from_secs(29));
-    assert!(partition.last_stable_offset() < partition.log_end_offset());
+    // A standalone log ends the transaction at once. The fixture's cluster has a lease that outlasts the timeout.
+    assert_eq!(partition.last_stable_offset() < partition.log_end_offset(), fixture.is_remote());
     tick_for(&fixture, Duration::from_secs(2));
     tick_for(&fixture, Duration::from_secs(2));
     assert_eq!(partition.last_stable_offset(), partition.log_end_offset());

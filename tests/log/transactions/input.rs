@@ -192,7 +192,8 @@ fn lost_partition_fails_transaction(mode: Mode) {
 #[test]
 fn send_after_a_timeout_names_the_settings() {
     let (fixture, _, mut consumer) = setup(Mode::Local);
-    let mut producer = fixture.log.transactional_producer("slow").open().unwrap();
+    let mut producer =
+        fixture.log.transactional_producer("slow").transaction_timeout(Duration::from_secs(60)).open().unwrap();
     let transaction = consumer.begin_transaction(&mut producer).unwrap();
     transaction.send("results", Record::new("first")).unwrap().wait().unwrap();
     fixture.poll_for(&mut [], 70);

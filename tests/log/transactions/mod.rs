@@ -5,6 +5,7 @@ mod closing;
 mod concurrency;
 mod empty;
 mod input;
+mod leases;
 mod offset_tracking;
 mod offsets;
 mod rebuilt_state;

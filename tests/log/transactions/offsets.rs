@@ -111,7 +111,8 @@ fn fenced_or_timed_out_producer_commits_no_offsets(mode: Mode) {
     let mut consumer = fixture.member("orders").open().unwrap();
     let mut producer = fixture.log.transactional_producer("t").open().unwrap();
     let transaction = read_input(&fixture, &mut producer, &mut consumer).unwrap();
-    let mut successor = fixture.log.transactional_producer("t").open().unwrap();
+    let mut successor =
+        fixture.log.transactional_producer("t").transaction_timeout(Duration::from_secs(60)).open().unwrap();
     let result = transaction.commit();
     assert!(matches!(result, Err(Error::ProducerFenced { .. })), "{result:?}");
     assert_eq!(committed_offset(&consumer, "orders", 0), Some(0));

@@ -1,7 +1,8 @@
-//! Handles `InitProducerId`, `AddPartitionsToTxn`, `EndTxn`, `WriteTxnMarkers` and `ResolveTransaction`.
+//! Handles `InitProducerId`, `AddPartitionsToTxn`, `EndTxn`, `WriteTxnMarkers`, `RenewLease`, `SetTransactionTimeout`
+//! and `ResolveTransaction`.
 //!
-//! These requests come from other nodes of the cluster. `ResolveTransaction` does not exist in Kafka. It asks a
-//! coordinator whether to commit or abort a transaction that was left open in a partition.
+//! These requests come from other nodes of the cluster. The last three do not exist in Kafka. `ResolveTransaction` asks
+//! a coordinator whether to commit or abort a transaction that was left open in a partition.
 
 use std::sync::Arc;
 
@@ -16,7 +17,8 @@ use crate::log::transaction::request::TxnRequest;
 use crate::log::transaction::state_machine::STATE_TOPIC;
 use crate::protocol::{
     AddPartitionsToTxnRequest, AddPartitionsToTxnResponse, EndTxnRequest, EndTxnResponse, InitProducerIdRequest,
-    InitProducerIdResponse, PartitionError, ResolveTransactionRequest, ResolveTransactionResponse, TopicErrors,
+    InitProducerIdResponse, PartitionError, RenewLeaseRequest, RenewLeaseResponse, ResolveTransactionRequest,
+    ResolveTransactionResponse, SetTransactionTimeoutRequest, SetTransactionTimeoutResponse, TopicErrors,
     WritableTxnMarkerResult, WriteTxnMarkersRequest, WriteTxnMarkersResponse,
 };
 use crate::record::control::{TransactionResult, TransactionVersion};
@@ -37,6 +39,13 @@ pub(crate) fn register(router: &Router, coordinator: &Arc<TransactionCoordinator
     router.register(move |_, request| write_markers(Arc::clone(&channel), request));
     let this = Arc::clone(coordinator);
     router.register(move |_, request| resolve(Arc::clone(&this), request));
+    let this = Arc::clone(coordinator);
+    router.register(move |_, request| {
+        let coordinator = Arc::clone(&this);
+        async move { renew_lease(&coordinator, &request) }
+    });
+    let this = Arc::clone(coordinator);
+    router.register(move |context, request| set_timeout(Arc::clone(&this), context, request));
 }
 
 async fn init_producer_id(
@@ -50,10 +59,27 @@ async fn init_producer_id(
         (None, None) => None,
         _ => return Err(Error::invalid_request("a producer id and epoch must be given together")),
     };
-    let request = TxnRequest::InitProducerId { timeout: message.transaction_timeout, expected };
+    let request = TxnRequest::InitProducerId { timeout: message.transaction_timeout, lease: message.lease, expected };
     let reply = coordinator.handle(&id, request, message.coordinator_epoch, context.deadline).await?;
     let next = expect_identity(reply)?;
     Ok(InitProducerIdResponse { producer_id: Some(next.id), producer_epoch: Some(next.epoch), ..Default::default() })
+}
+
+async fn set_timeout(
+    coordinator: Arc<TransactionCoordinator>,
+    context: RequestContext,
+    message: SetTransactionTimeoutRequest,
+) -> Result<SetTransactionTimeoutResponse> {
+    let producer = ProducerIdentity { id: message.producer_id, epoch: message.producer_epoch };
+    let request = TxnRequest::SetTimeout { producer, timeout: message.transaction_timeout };
+    coordinator.handle(&message.transactional_id, request, None, context.deadline).await?;
+    Ok(SetTransactionTimeoutResponse {})
+}
+
+fn renew_lease(coordinator: &Arc<TransactionCoordinator>, message: &RenewLeaseRequest) -> Result<RenewLeaseResponse> {
+    let producer = ProducerIdentity { id: message.producer_id, epoch: message.producer_epoch };
+    coordinator.renew_lease(&message.transactional_id, producer)?;
+    Ok(RenewLeaseResponse {})
 }
 
 async fn add_partitions(

@@ -19,12 +19,12 @@ use super::context::{PendingMarkers, TransactionContext};
 use super::coordinator::{Resolution, TransactionCoordinator, TransactionMode};
 use super::marker_write::WriteState;
 use super::request::TxnRequest;
-use super::state_machine::Reply;
+use super::state_machine::{Command, Reply};
 use crate::clock::MonotonicTime;
 use crate::error::Result;
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
 use crate::log::group::coordinator::GroupCoordinator;
-use crate::log::runtime::executor::BoxFuture;
+use crate::log::runtime::executor::{BoxFuture, Task};
 use crate::log::runtime::parallelism::Parallelism;
 use crate::log::startup::BaseComponents;
 use crate::log::state_machine::ProducerIdentity;
@@ -71,6 +71,22 @@ impl StandaloneTransactions {
         }
     }
 
+    /// Ends the transactions of the earlier processes' embedded producers, and removes their expired ids. The lock on
+    /// the directory proves that those processes have ended.
+    fn release_earlier_producers(&self, coordinator: &Arc<TransactionCoordinator>) {
+        for context in coordinator.runtime().contexts_if_initialized() {
+            let mut guard = context.lock();
+            if !guard.inner.driver.is_loaded() {
+                continue;
+            }
+            // If the write fails, the leases and the ids expire as they do in a cluster.
+            guard.inner.submit_detached(self.targets.env.now(), Command::ReleaseEmbeddedProducers);
+            drop(guard);
+            coordinator.advance(context);
+            coordinator.runtime().schedule_context(context);
+        }
+    }
+
     /// Writes and syncs the markers for the transactional id `id`, whose transaction the coordinator has decided to
     /// commit or abort. A marker that cannot be written is retried later.
     ///
@@ -105,6 +121,7 @@ impl TransactionMode for StandaloneTransactions {
         }
         self.startup_check.list_open_transactions(contexts);
         self.end_hanging_transactions(coordinator);
+        self.release_earlier_producers(coordinator);
     }
 
     fn waits_for_peers(&self) -> bool {
@@ -121,6 +138,15 @@ impl TransactionMode for StandaloneTransactions {
     ) -> BoxFuture<'a, Result<Reply>> {
         *attempts += 1;
         Box::pin(coordinator.handle(id, request, None, deadline))
+    }
+
+    fn start_renewals(
+        &self,
+        _coordinator: &Arc<TransactionCoordinator>,
+        _id: &str,
+        _producer: ProducerIdentity,
+    ) -> Option<Task<()>> {
+        None
     }
 
     fn resolve<'a>(

@@ -1,11 +1,15 @@
 //! Encodes and decodes `__transaction_state` records in Kafka's format. Keys and values start with their version.
 //!
 //! A tombstone removes the transactional id. Records with an unknown key version are skipped. A tagged field is omitted
-//! if it has its default value: -1 for the producer ids, and 0 for the transaction version.
+//! if it has its default value: -1 for the producer ids, and 0 for the transaction version. The tags from 10000 up are
+//! taffrail's own, and Kafka skips them.
 //!
 //! Decoding rejects negative ids, epochs, timeouts and partition indexes. It merges the partitions of a topic that is
 //! listed twice, and discards partitions in the `Empty` and `Complete` states.
 
+use std::time::Duration;
+
+use super::lease::Lease;
 use super::state::{PartitionsByTopic, TransactionMetadata, TransactionState};
 use super::{BumpReason, Event};
 use crate::log::state_machine::CoordinatorRecord;
@@ -37,6 +41,8 @@ structs! {
         previous_producer_id: Option<ProducerId> [tag 0],
         next_producer_id: Option<ProducerId> [tag 1],
         client_transaction_version: i16 [tag 2],
+        lease_period: Option<Duration> [tag 10000],
+        lease_silence: Option<Duration> [tag 10001],
     }
 
     struct TransactionLogTopic {
@@ -82,6 +88,8 @@ fn encode_value(metadata: &TransactionMetadata) -> Vec<u8> {
         previous_producer_id: metadata.previous_producer_id,
         next_producer_id: metadata.next_producer_id,
         client_transaction_version: metadata.version,
+        lease_period: metadata.lease.map(|lease| lease.period),
+        lease_silence: metadata.lease.map(|lease| lease.silence).filter(|silence| !silence.is_zero()),
     };
     VALUE_FORMAT.encode_record(&stored, VALUE_VERSION)
 }
@@ -101,6 +109,7 @@ fn decode_value(value: &[u8]) -> DecodeResult<TransactionMetadata> {
         previous_producer_id: stored.previous_producer_id,
         next_producer_id: stored.next_producer_id,
         timeout_ms: stored.timeout_ms,
+        lease: stored.lease_period.map(|period| Lease { period, silence: stored.lease_silence.unwrap_or_default() }),
         state,
         partitions,
         updated_at: stored.last_update_timestamp,

@@ -1,5 +1,5 @@
 //! Command handlers of the transaction coordinator. Each returns events and a reply, or an error. The only state that
-//! they modify is deadlines. A string named `id` is a transactional id.
+//! they modify is timers. A string named `id` is a transactional id.
 //!
 //! A *bump* increments the producer epoch, which fences the previous one. It happens when a producer acquires the id,
 //! and when a transaction ends (KIP-890). A request with the previous epoch may thus be a retry, or come from a
@@ -10,16 +10,21 @@
 
 use std::time::Duration;
 
+use super::lease::{Lease, LeaseTimer};
 use super::state::{
     BumpReason, PartitionsByTopic, TRANSACTION_VERSION, TransactionCoordinatorShard, TransactionEntry,
     TransactionMetadata, TransactionState,
 };
-use super::{Action, Command, EXPIRY_INTERVAL, Event, ID_EXPIRATION, MAX_TRANSACTION_TIMEOUT, REFRESH_AGE, Reply};
+use super::{
+    Action, Command, EXPIRY_GRACE_PERIOD, EXPIRY_INTERVAL, Event, ID_EXPIRATION, MAX_LEASED_TIMEOUT,
+    MAX_TRANSACTION_TIMEOUT, REFRESH_AGE, Reply,
+};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, OtherError, Result};
 use crate::log::state_machine::ProducerIdentity;
 use crate::record::control::{TransactionResult, TransactionVersion};
 use crate::types::{ProducerEpoch, ProducerId, Timestamp, TopicPartition};
+use crate::util::collections::SortedMap;
 
 type CommandResult = Result<(Vec<Event>, Reply)>;
 
@@ -28,11 +33,17 @@ const MAX_EXPIRED_PER_BATCH: usize = 1000;
 /// The maximum length of a string in Kafka's non-flexible encoding.
 const MAX_ID_BYTES: usize = i16::MAX as usize;
 
+const TIMEOUT_REASON: &str = "it exceeded its `transaction_timeout`; raise the timeout, or do less in each \
+    transaction, for example with a lower `max_poll_records`";
+const LEASE_REASON: &str = "its lease expired, because its process was paused or could not reach the coordinator; \
+    begin a new transaction";
+
 pub(super) fn decide(shard: &mut TransactionCoordinatorShard, now: ClockReading, command: Command) -> CommandResult {
     match command {
-        Command::InitProducerId { id, timeout, expected, new_producer_id } => {
-            init_producer_id(shard, now, id, timeout, expected, new_producer_id)
+        Command::InitProducerId { id, timeout, lease, expected, new_producer_id } => {
+            init_producer_id(shard, now, id, timeout, lease.map(Lease::new), expected, new_producer_id)
         }
+        Command::SetTimeout { id, producer, timeout } => set_timeout(shard, now, id, producer, timeout),
         Command::AddPartitions { id, producer, partitions } => add_partitions(shard, now, id, producer, &partitions),
         Command::EndTxn { id, producer, outcome, new_producer_id } => {
             end_txn(shard, now, id, producer, outcome, new_producer_id)
@@ -41,6 +52,8 @@ pub(super) fn decide(shard: &mut TransactionCoordinatorShard, now: ClockReading,
         Command::VerifyPartitions { id, producer, partitions } => verify_partitions(shard, &id, producer, &partitions),
         Command::Complete { id, producer } => Ok((complete(shard, now, id, producer), Reply::Done)),
         Command::AbortTimedOut { id, producer } => Ok((abort_timed_out(shard, now, id, producer), Reply::Done)),
+        Command::CheckLease { id } => Ok((check_lease(shard, now, id), Reply::Done)),
+        Command::ReleaseEmbeddedProducers => Ok((release_embedded_producers(shard, now), Reply::Done)),
         Command::Remove { id, producer } => Ok((remove(shard, id, producer), Reply::Done)),
         Command::KeepAlive { id } => Ok((keep_alive(shard, now, id), Reply::Done)),
         Command::Expire { ids } => Ok((expire(shard, now, ids), Reply::Done)),
@@ -54,14 +67,16 @@ fn init_producer_id(
     now: ClockReading,
     id: String,
     timeout: Duration,
+    lease: Option<Lease>,
     expected: Option<ProducerIdentity>,
     new_producer_id: Option<ProducerId>,
 ) -> CommandResult {
     validate_id(&id)?;
-    let timeout_ms = validate_timeout(timeout)?;
+    let timeout_ms = timeout_to_millis(timeout, max_timeout(lease))?;
     let Some(transaction) = shard.transaction(&id) else {
         let Some(producer_id) = new_producer_id else { return Ok(NEEDS_PRODUCER_ID) };
-        let metadata = TransactionMetadata { timeout_ms, ..empty_metadata(producer_id, ProducerEpoch(0), now.wall) };
+        let metadata =
+            TransactionMetadata { timeout_ms, lease, ..empty_metadata(producer_id, ProducerEpoch(0), now.wall) };
         return Ok(reply_with_identity(id, metadata, BumpReason::Unknown));
     };
     let metadata = &transaction.metadata;
@@ -85,7 +100,7 @@ fn init_producer_id(
         return Ok((vec![update_event(id, next, Some(bump_reason))], Reply::Aborting));
     }
     let Some(next) = next_producer_metadata(metadata, now, new_producer_id) else { return Ok(NEEDS_PRODUCER_ID) };
-    Ok(reply_with_identity(id, TransactionMetadata { timeout_ms, ..next }, bump_reason))
+    Ok(reply_with_identity(id, TransactionMetadata { timeout_ms, lease, ..next }, bump_reason))
 }
 
 /// Returns `true` if the current epoch resulted from this producer's last request or from the timeout of its
@@ -94,7 +109,9 @@ fn caused_last_bump(transaction: &TransactionEntry, producer: ProducerIdentity) 
     let TransactionEntry { metadata, bump_reason } = transaction;
     let is_same_id = metadata.producer_id == producer.id || metadata.previous_producer_id == Some(producer.id);
     match bump_reason {
-        BumpReason::OwnerRequest(epoch) | BumpReason::Timeout(epoch) => is_same_id && *epoch == producer.epoch,
+        BumpReason::OwnerRequest(epoch) | BumpReason::Timeout(epoch) | BumpReason::LeaseExpiry(epoch) => {
+            is_same_id && *epoch == producer.epoch
+        }
         BumpReason::Takeover => false,
         BumpReason::Unknown => owns_last_ended_txn(metadata, producer),
     }
@@ -122,6 +139,24 @@ fn next_producer_metadata(
     Some(next)
 }
 
+fn set_timeout(
+    shard: &TransactionCoordinatorShard,
+    now: ClockReading,
+    id: String,
+    producer: ProducerIdentity,
+    timeout: Duration,
+) -> CommandResult {
+    let transaction = find_transaction(shard, &id)?;
+    check_owner(&id, transaction, producer)?;
+    let metadata = &transaction.metadata;
+    let timeout_ms = timeout_to_millis(timeout, max_timeout(metadata.lease))?;
+    if matches!(metadata.state, TransactionState::Ongoing | TransactionState::Prepared(_)) {
+        return Err(Error::Other(OtherError::ConcurrentTransactions));
+    }
+    let next = TransactionMetadata { timeout_ms, updated_at: now.wall, ..metadata.clone() };
+    Ok((vec![update_event(id, next, None)], Reply::Done))
+}
+
 fn add_partitions(
     shard: &mut TransactionCoordinatorShard,
     now: ClockReading,
@@ -145,6 +180,10 @@ fn add_partitions(
         next.partitions = PartitionsByTopic::new();
         next.started_at = Some(now.wall);
         shard.deadlines.insert(id.clone(), now.monotonic.after(next.timeout()));
+        if let Some(lease) = &mut next.lease {
+            lease.silence = Duration::ZERO;
+            shard.lease_timers.insert(id.clone(), LeaseTimer::start(*lease, now.monotonic));
+        }
     }
     for TopicPartition { topic, partition } in partitions {
         next.partitions.entry(topic.clone()).or_default().insert(*partition);
@@ -252,10 +291,10 @@ fn handle_end_retry(
         metadata.state,
         TransactionState::Prepared(TransactionResult::Aborted) | TransactionState::Complete(TransactionResult::Aborted)
     );
-    let has_timed_out = is_timed_out(transaction, producer);
+    let timeout = timed_out_error(id, transaction, producer);
     // Only a commit fails here. A request to abort a timed-out transaction is treated like a retried abort.
-    if wants_commit && has_timed_out {
-        return Err(timed_out_error(id, metadata));
+    if wants_commit && let Some(error) = timeout {
+        return Err(error);
     }
     if wants_commit && was_aborted {
         return Err(Error::TransactionAborted);
@@ -267,8 +306,8 @@ fn handle_end_retry(
         }
         // The maximum epoch is never given to a producer, so the caller must reinitialize.
         TransactionState::Complete(_) if metadata.is_epoch_reserved() => {
-            if has_timed_out {
-                Err(timed_out_error(id, metadata))
+            if let Some(error) = timeout {
+                Err(error)
             } else if transaction.bump_reason == BumpReason::Unknown {
                 Err(Error::TransactionAborted)
             } else {
@@ -328,6 +367,32 @@ fn abort_timed_out(
     vec![update_event(id, next, Some(BumpReason::Timeout(producer.epoch)))]
 }
 
+fn check_lease(shard: &mut TransactionCoordinatorShard, now: ClockReading, id: String) -> Vec<Event> {
+    let Some(&timer) = shard.lease_timers.get(&id) else { return Vec::new() };
+    let Some(TransactionEntry { metadata, .. }) = shard.transaction(&id) else { return Vec::new() };
+    let Some(stored) = metadata.lease else { return Vec::new() };
+    if timer.expires_at <= now.monotonic {
+        let next = prepare_end(metadata, now, TransactionResult::Aborted, None);
+        return vec![update_event(id, next, Some(BumpReason::LeaseExpiry(metadata.producer_epoch)))];
+    }
+    let lease = timer.lease_to_store(stored, now.monotonic);
+    let mut events = Vec::new();
+    if lease != stored {
+        events.push(update_event(id.clone(), TransactionMetadata { lease: Some(lease), ..metadata.clone() }, None));
+    }
+    shard.lease_timers.insert(id, LeaseTimer::expiring_at(timer.expires_at, lease, now.monotonic));
+    events
+}
+
+fn release_embedded_producers(shard: &mut TransactionCoordinatorShard, now: ClockReading) -> Vec<Event> {
+    for timer in shard.lease_timers.values_mut() {
+        *timer = LeaseTimer { expires_at: now.monotonic, check_at: now.monotonic };
+    }
+    let embedded = shard.transactions().filter(|(_, entry)| entry.metadata.lease.is_some());
+    let expired = embedded.filter(|(_, entry)| is_unused_for(&entry.metadata, ID_EXPIRATION, now.wall));
+    expired.take(MAX_EXPIRED_PER_BATCH).map(|(id, _)| Event::Removed { id: id.clone() }).collect()
+}
+
 fn remove(shard: &TransactionCoordinatorShard, id: String, producer: ProducerIdentity) -> Vec<Event> {
     let Some(TransactionEntry { metadata, .. }) = shard.transaction(&id) else { return Vec::new() };
     if metadata.state != TransactionState::Empty || identity(metadata) != producer {
@@ -375,10 +440,46 @@ impl TransactionCoordinatorShard {
                 actions.push(Action::AbortTimedOut { id: id.clone(), producer: identity(&entry.metadata) });
             }
         }
+        actions.extend(self.due_leases(now.monotonic).map(|id| Action::CheckLease { id: id.clone() }));
         if self.has_ids() && self.next_expiry <= now.monotonic {
             actions.push(Action::Expire { ids: self.expired_ids(now) });
         }
         actions
+    }
+
+    /// Returns the transactional ids whose leases must be checked at `now`.
+    fn due_leases(&self, now: MonotonicTime) -> impl Iterator<Item = &String> {
+        self.lease_timers.iter().filter(move |(_, timer)| timer.check_at <= now).map(|(id, _)| id)
+    }
+
+    /// Renews the lease of the ongoing transaction of `producer`. Fails if that transaction has ended. Does nothing if
+    /// the shard does not know of it yet.
+    pub(crate) fn renew_lease(&mut self, now: MonotonicTime, id: &str, producer: ProducerIdentity) -> Result<()> {
+        let Some(TransactionEntry { metadata, .. }) = self.transaction(id) else { return Ok(()) };
+        let has_later_epoch = metadata.producer_id == producer.id && metadata.producer_epoch > producer.epoch;
+        if has_later_epoch || metadata.previous_producer_id == Some(producer.id) {
+            return Err(fenced_error(metadata, producer));
+        }
+        if identity(metadata) == producer
+            && let Some(lease) = metadata.lease
+            && let Some(timer) = self.lease_timers.get_mut(id)
+        {
+            *timer = LeaseTimer::renewed(lease, now);
+        }
+        Ok(())
+    }
+
+    /// Renews the leases that are due for a check, if `is_alive` returns `true` for their producers.
+    pub(crate) fn renew_due_leases(&mut self, now: MonotonicTime, is_alive: impl Fn(ProducerIdentity) -> bool) {
+        let due: Vec<_> = self.due_leases(now).cloned().collect();
+        for id in due {
+            if let Some(TransactionEntry { metadata, .. }) = self.transaction(&id)
+                && let Some(lease) = metadata.lease
+                && is_alive(identity(metadata))
+            {
+                self.lease_timers.insert(id, LeaseTimer::renewed(lease, now));
+            }
+        }
     }
 
     /// Returns the next batch of expired transactional ids.
@@ -393,8 +494,8 @@ impl TransactionCoordinatorShard {
         expired.map(|(id, _)| id.clone()).take(MAX_EXPIRED_PER_BATCH).collect()
     }
 
-    /// Postpones the timeouts by the node's pauses since the previous call, in which no producer could end its
-    /// transaction. `paused_time` is the total length of all pauses.
+    /// Postpones the timeouts and leases by the node's pauses since the previous call, in which no producer could reach
+    /// the coordinator. `paused_time` is the total length of all pauses.
     pub(crate) fn exclude_pauses(&mut self, paused_time: Duration) {
         let pause = paused_time.saturating_sub(self.paused_time.unwrap_or(paused_time));
         self.paused_time = Some(paused_time);
@@ -402,18 +503,28 @@ impl TransactionCoordinatorShard {
             for deadline in self.deadlines.values_mut() {
                 *deadline = deadline.after(pause);
             }
+            for timer in self.lease_timers.values_mut() {
+                timer.postpone(pause);
+            }
         }
     }
 
-    /// Rebuilds the deadlines after loading. Elapsed wall-clock time is deducted from each timeout. A transaction whose
-    /// start time is in the future gets its full timeout.
+    /// Rebuilds the timers after loading. Elapsed wall-clock time is deducted from each timeout. A transaction whose
+    /// start time is in the future gets its full timeout. Only the stored silence is deducted from a lease, because no
+    /// producer could renew it while the shard had no coordinator.
     pub(super) fn restore_deadlines(&mut self, now: ClockReading) {
+        let mut deadlines = SortedMap::new();
+        let mut lease_timers = SortedMap::new();
         let ongoing = self.transactions().filter(|(_, entry)| entry.metadata.state == TransactionState::Ongoing);
-        let deadlines = ongoing.map(|(id, entry)| (id.clone(), timeout_deadline(&entry.metadata, now))).collect();
+        for (id, TransactionEntry { metadata, .. }) in ongoing {
+            deadlines.insert(id.clone(), timeout_deadline(metadata, now));
+            if let Some(lease) = metadata.lease {
+                lease_timers.insert(id.clone(), LeaseTimer::start(lease, now.monotonic));
+            }
+        }
         self.deadlines = deadlines;
-        // Delay the first scan for expired ids. In the meantime, producers can return after downtime, and a wall clock
-        // that was wrong during the load can be corrected.
-        self.next_expiry = now.monotonic.after(EXPIRY_INTERVAL);
+        self.lease_timers = lease_timers;
+        self.next_expiry = now.monotonic.after(EXPIRY_GRACE_PERIOD);
     }
 }
 
@@ -473,6 +584,7 @@ fn empty_metadata(producer_id: ProducerId, producer_epoch: ProducerEpoch, wall: 
         previous_producer_id: None,
         next_producer_id: None,
         timeout_ms: 0,
+        lease: None,
         state: TransactionState::Empty,
         partitions: PartitionsByTopic::new(),
         updated_at: wall,
@@ -507,8 +619,8 @@ fn check_owner(id: &str, transaction: &TransactionEntry, producer: ProducerIdent
     if identity(metadata) == producer {
         return Ok(());
     }
-    if is_timed_out(transaction, producer) {
-        return Err(timed_out_error(id, metadata));
+    if let Some(error) = timed_out_error(id, transaction, producer) {
+        return Err(error);
     }
     // The reason for the bump is not persisted, so it was lost when the coordinator reloaded its state. No other
     // producer has acquired the id since. Assume that the coordinator aborted the transaction.
@@ -525,12 +637,18 @@ fn check_owner(id: &str, transaction: &TransactionEntry, producer: ProducerIdent
     Err(Error::InvalidProducerIdMapping { id: id.to_owned() })
 }
 
-fn is_timed_out(transaction: &TransactionEntry, producer: ProducerIdentity) -> bool {
-    transaction.metadata.producer_id == producer.id && transaction.bump_reason == BumpReason::Timeout(producer.epoch)
-}
-
-fn timed_out_error(id: &str, metadata: &TransactionMetadata) -> Error {
-    Error::TransactionTimedOut { id: id.to_owned(), timeout: metadata.timeout() }
+/// Returns the error for `producer` if its transaction was aborted because its timeout or its lease expired.
+fn timed_out_error(id: &str, transaction: &TransactionEntry, producer: ProducerIdentity) -> Option<Error> {
+    let TransactionEntry { metadata, bump_reason } = transaction;
+    if metadata.producer_id != producer.id {
+        return None;
+    }
+    let (timeout, reason) = match *bump_reason {
+        BumpReason::Timeout(epoch) if epoch == producer.epoch => (metadata.timeout(), TIMEOUT_REASON),
+        BumpReason::LeaseExpiry(epoch) if epoch == producer.epoch => (metadata.lease?.period, LEASE_REASON),
+        _ => return None,
+    };
+    Some(Error::TransactionTimedOut { id: id.to_owned(), timeout, reason })
 }
 
 const fn fenced_error(metadata: &TransactionMetadata, producer: ProducerIdentity) -> Error {
@@ -547,12 +665,20 @@ pub(crate) fn validate_id(id: &str) -> Result<()> {
 }
 
 pub(crate) fn validate_timeout(timeout: Duration) -> Result<u32> {
-    if timeout <= MAX_TRANSACTION_TIMEOUT
+    timeout_to_millis(timeout, MAX_TRANSACTION_TIMEOUT)
+}
+
+const fn max_timeout(lease: Option<Lease>) -> Duration {
+    if lease.is_some() { MAX_LEASED_TIMEOUT } else { MAX_TRANSACTION_TIMEOUT }
+}
+
+fn timeout_to_millis(timeout: Duration, max: Duration) -> Result<u32> {
+    if timeout <= max
         && let Ok(millis) = u32::try_from(timeout.as_millis())
         && millis > 0
     {
         return Ok(millis);
     }
-    let reason = format!("must be between 1 ms and {MAX_TRANSACTION_TIMEOUT:?}, got {timeout:?}");
+    let reason = format!("must be between 1 ms and {max:?}, got {timeout:?}");
     Err(Error::InvalidConfig { setting: "transaction_timeout", reason })
 }

@@ -25,6 +25,9 @@
 //! that the markers are durable. The same steps abort a transaction that times out, or whose id is acquired by a new
 //! producer.
 //!
+//! **Time.** A transaction times out in two ways. Every transaction has a timeout, which counts from its first write.
+//! The transaction of an embedded producer also has a [`lease`], which is much shorter, and which its process renews.
+//!
 //! Transactional offset commits need no special handling. The group's offsets partition is added to the transaction and
 //! receives a marker like any other.
 //!
@@ -36,6 +39,7 @@
 
 mod codec;
 mod decide;
+mod lease;
 mod state;
 
 use std::time::Duration;
@@ -49,6 +53,7 @@ use crate::record::control::{TransactionResult, TransactionVersion};
 use crate::types::{ProducerId, TopicPartition};
 
 pub(crate) use decide::{validate_id, validate_timeout};
+pub(crate) use lease::RENEWAL_INTERVAL;
 #[cfg(test)]
 use state::PartitionsByTopic;
 pub(crate) use state::{BumpReason, TransactionCoordinatorShard, TransactionMetadata, TransactionState};
@@ -62,11 +67,19 @@ pub(crate) const MAX_STATE_BATCH_BYTES: u32 = 16 << 20;
 /// Kafka's default for `transaction.max.timeout.ms`.
 pub(crate) const MAX_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
+/// The longest timeout that a record can store. A transaction with a lease may last this long, because the death of its
+/// producer ends it earlier.
+pub(crate) const MAX_LEASED_TIMEOUT: Duration = Duration::from_millis(i32::MAX as u64);
+
 /// The time after which an unused id is removed (Kafka: `transactional.id.expiration.ms`).
 pub(crate) const ID_EXPIRATION: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// The interval between scans for expired ids (Kafka: `transaction.remove.expired.transaction.cleanup.interval.ms`).
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// The time from a load until the first scan for expired ids. It exceeds the interval between keep-alives, so that
+/// every open producer shows first that it is alive, even after a long outage or with a wrong wall clock.
+const EXPIRY_GRACE_PERIOD: Duration = Duration::from_secs(15 * 60);
 
 /// The age at which a keep-alive rewrites the record of an unused id.
 const REFRESH_AGE: Duration = Duration::from_secs(24 * 3600);
@@ -78,12 +91,16 @@ pub(crate) enum Command {
     InitProducerId {
         id: String,
         timeout: Duration,
+        /// The period of each transaction's lease. Kafka's clients have none.
+        lease: Option<Duration>,
         /// The caller's current identity, if it is reinitializing (KIP-360). The request then fails if another producer
         /// has acquired the id.
         expected: Option<ProducerIdentity>,
         /// An unused producer id, supplied after [`Reply::NeedsProducerId`].
         new_producer_id: Option<ProducerId>,
     },
+    /// Changes the timeout of the producer's later transactions.
+    SetTimeout { id: String, producer: ProducerIdentity, timeout: Duration },
     /// Adds partitions to the transaction before they are written to. The first partition starts the transaction.
     AddPartitions { id: String, producer: ProducerIdentity, partitions: Vec<TopicPartition> },
     /// Commits or aborts the transaction.
@@ -102,6 +119,10 @@ pub(crate) enum Command {
     Complete { id: String, producer: ProducerIdentity },
     /// Aborts the transaction if it has exceeded its timeout.
     AbortTimedOut { id: String, producer: ProducerIdentity },
+    /// Aborts the transaction if its lease has expired. Otherwise, stores for how long its producer has been silent.
+    CheckLease { id: String },
+    /// Reports that no embedded producer is open. Ends their leases, and removes their expired ids at once.
+    ReleaseEmbeddedProducers,
     /// Removes the id if `producer` holds it and has begun no transaction, so that it gets a new producer id.
     Remove { id: String, producer: ProducerIdentity },
     /// Keeps the id from expiring, because a producer that has acquired it is still open.
@@ -150,6 +171,8 @@ pub(crate) enum Action {
     },
     /// Submit [`Command::AbortTimedOut`].
     AbortTimedOut { id: String, producer: ProducerIdentity },
+    /// Submit [`Command::CheckLease`].
+    CheckLease { id: String },
     /// Submit [`Command::Expire`].
     Expire { ids: Vec<String> },
 }
@@ -164,7 +187,8 @@ impl StateMachine for TransactionCoordinatorShard {
         // If the wall clock has jumped, the true time is uncertain. Use the earliest possible time to check for expiry,
         // and the latest possible time as the update timestamp, so that no id expires early.
         let bounds = self.jump_detector.observe(now);
-        let wall = if matches!(command, Command::Expire { .. }) { bounds.earliest } else { bounds.latest };
+        let removes_ids = matches!(command, Command::Expire { .. } | Command::ReleaseEmbeddedProducers);
+        let wall = if removes_ids { bounds.earliest } else { bounds.latest };
         match decide::decide(self, ClockReading { wall, ..now }, command) {
             Ok((events, reply)) => {
                 debug_assert!(events.iter().all(|event| self.is_valid_transition(event)), "{events:?}");
@@ -188,7 +212,8 @@ impl StateMachine for TransactionCoordinatorShard {
     }
 
     fn deadline(&self) -> Option<MonotonicTime> {
-        let next_timeout = self.deadlines.values().copied().min();
+        let lease_checks = self.lease_timers.values().map(|timer| timer.check_at);
+        let next_timeout = self.deadlines.values().copied().chain(lease_checks).min();
         // Schedule an expiration scan only if there are any ids.
         if !self.has_ids() {
             return next_timeout;

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use super::Event;
+use super::lease::{Lease, LeaseTimer};
 use crate::clock::{JumpDetector, MonotonicTime};
 use crate::log::state_machine::ProducerIdentity;
 use crate::record::control::TransactionResult;
@@ -56,6 +57,8 @@ pub(crate) struct TransactionMetadata {
     /// In `Prepared`, the producer id to switch to if the current one's epochs are exhausted.
     pub(crate) next_producer_id: Option<ProducerId>,
     pub(crate) timeout_ms: u32,
+    /// `None` unless the producer is embedded.
+    pub(crate) lease: Option<Lease>,
     pub(crate) state: TransactionState,
     /// Empty unless `Ongoing` or `Prepared`.
     pub(crate) partitions: PartitionsByTopic,
@@ -88,6 +91,8 @@ pub(crate) enum BumpReason {
     Takeover,
     /// The transaction with this epoch timed out.
     Timeout(ProducerEpoch),
+    /// The lease of the transaction with this epoch expired.
+    LeaseExpiry(ProducerEpoch),
 }
 
 /// The state of all transactional ids in one partition of `__transaction_state`.
@@ -98,7 +103,9 @@ pub(crate) struct TransactionCoordinatorShard {
     prepared: SortedMap<String, Offset>,
     /// The time at which each ongoing transaction times out.
     pub(super) deadlines: SortedMap<String, MonotonicTime>,
-    /// The total length of the node's pauses when `deadlines` were last corrected, or `None` if they never were.
+    /// The timer of each ongoing transaction that has a lease.
+    pub(super) lease_timers: SortedMap<String, LeaseTimer>,
+    /// The total length of the node's pauses when the timers were last corrected, or `None` if they never were.
     pub(super) paused_time: Option<Duration>,
     /// The time of the next scan for expired ids.
     pub(super) next_expiry: MonotonicTime,
@@ -140,7 +147,7 @@ impl TransactionCoordinatorShard {
                     Some(entry) => entry.metadata.state,
                     None => TransactionState::Empty,
                 };
-                // A keep-alive rewrites a complete transaction.
+                // A keep-alive or a new timeout rewrites a complete transaction.
                 let is_refresh = matches!(previous, TransactionState::Complete(_)) && previous == metadata.state;
                 is_refresh || previous.can_transition_to(metadata.state)
             }
@@ -158,6 +165,7 @@ impl TransactionCoordinatorShard {
                 }
                 if metadata.state != TransactionState::Ongoing {
                     self.deadlines.remove(id);
+                    self.lease_timers.remove(id);
                 }
                 let previous = match self.transactions.get(id) {
                     Some(entry) => entry.bump_reason,
@@ -170,6 +178,7 @@ impl TransactionCoordinatorShard {
                 self.transactions.remove(id);
                 self.prepared.remove(id);
                 self.deadlines.remove(id);
+                self.lease_timers.remove(id);
             }
         }
     }

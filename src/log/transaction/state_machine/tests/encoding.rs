@@ -37,6 +37,7 @@ fn encoding_matches_kafka() {
         previous_producer_id: None,
         next_producer_id: None,
         timeout_ms: 60_000,
+        lease: None,
         state: TransactionState::Ongoing,
         partitions: partitions(&[0, 3]),
         updated_at: Timestamp(0x018b_cfe5_6864),
@@ -92,6 +93,7 @@ fn previous_and_next_producer_ids_are_tagged_fields() {
         previous_producer_id: Some(ProducerId(5)),
         next_producer_id: Some(ProducerId(9)),
         timeout_ms: 1,
+        lease: None,
         state: TransactionState::Empty,
         partitions: PartitionsByTopic::new(),
         updated_at: Timestamp(2),
@@ -172,6 +174,7 @@ pub(super) fn any_metadata() -> impl Strategy<Value = TransactionMetadata> {
                 previous_producer_id: previous.map(ProducerId),
                 next_producer_id: next.map(ProducerId),
                 timeout_ms,
+                lease: None,
                 state,
                 partitions: match state {
                     TransactionState::Ongoing | TransactionState::Prepared(_) => partitions,

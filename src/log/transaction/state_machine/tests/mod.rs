@@ -6,6 +6,7 @@ use crate::types::{Offset, ProducerEpoch, Timestamp};
 use crate::util::collections::SortedMap;
 
 mod encoding;
+mod leases;
 mod model;
 mod transitions;
 
@@ -16,12 +17,14 @@ struct Fixture {
     coordinator: TransactionCoordinatorShard,
     now: ClockReading,
     last_producer_id: i64,
+    /// The lease that new producers ask for.
+    lease: Option<Duration>,
 }
 
 impl Fixture {
     fn new() -> Self {
         let now = ClockReading { wall: Timestamp(1_000_000), monotonic: MonotonicTime(0) };
-        Self { coordinator: TransactionCoordinatorShard::default(), now, last_producer_id: 0 }
+        Self { coordinator: TransactionCoordinatorShard::default(), now, last_producer_id: 0, lease: None }
     }
 
     /// Runs a command, then validates and applies its events.
@@ -52,9 +55,11 @@ impl Fixture {
     }
 
     fn try_init(&mut self, expected: Option<ProducerIdentity>) -> Result<Reply> {
+        let lease = self.lease;
         self.run_with_producer_id(|new_producer_id| Command::InitProducerId {
             id: "tx".to_owned(),
             timeout: MINUTE,
+            lease,
             expected,
             new_producer_id,
         })
@@ -94,6 +99,7 @@ impl Fixture {
                         Command::Complete { id, producer }
                     }
                     Action::AbortTimedOut { id, producer } => Command::AbortTimedOut { id, producer },
+                    Action::CheckLease { id } => Command::CheckLease { id },
                     Action::Expire { ids } => Command::Expire { ids },
                 };
                 assert_eq!(self.run(command).unwrap(), Reply::Done);
@@ -416,6 +422,7 @@ fn rejects_invalid_id_and_timeout() {
         fixture.run(Command::InitProducerId {
             id: id.to_owned(),
             timeout,
+            lease: None,
             expected: None,
             new_producer_id: Some(ProducerId(1)),
         })

@@ -115,9 +115,11 @@ impl Model {
     fn init(&mut self, id: &'static str) {
         let expected = (self.random_below(3) == 0).then(|| self.pick_identity(id));
         let owner = self.histories[id].owner;
+        let lease = (self.random_below(2) == 0).then_some(MINUTE / 2);
         let reply = self.run_with_producer_id(|new_producer_id| Command::InitProducerId {
             id: id.to_owned(),
             timeout: MINUTE,
+            lease,
             expected,
             new_producer_id,
         });
@@ -218,6 +220,7 @@ impl Model {
                 Command::Complete { id, producer }
             }
             Action::AbortTimedOut { id, producer } => Command::AbortTimedOut { id, producer },
+            Action::CheckLease { id } => Command::CheckLease { id },
             Action::Expire { ids } => Command::Expire { ids },
         };
         assert_eq!(self.run(command).unwrap(), Reply::Done);

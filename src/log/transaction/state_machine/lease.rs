@@ -1,0 +1,96 @@
+//! The coordinator's side of a *lease*, which ends the transaction of an embedded producer soon after its process.
+//!
+//! A transaction's lease starts with its first write. The coordinator aborts the transaction once the producer has
+//! been silent for the lease's period. Unlike a group member's lease, it only limits the wait of readers: the abort
+//! bumps the epoch, which fences the producer even if it still runs.
+//!
+//! A renewal changes only a timer. If the producer misses renewals, the coordinator stores the length of that silence,
+//! so that the next coordinator does not start the period again. Suppose that the period is 10 s, and that the
+//! coordinator changes after 6 s of silence. The new coordinator then waits for 4 s.
+
+use std::time::Duration;
+
+use crate::clock::MonotonicTime;
+
+/// The interval at which a producer renews the lease of its transaction.
+pub(crate) const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The time within which a live producer renews its lease. A shorter silence is not stored, and a new coordinator waits
+/// for at least this long.
+const GRACE_PERIOD: Duration = Duration::from_secs(3);
+
+/// The stored silence is a multiple of this.
+const SILENCE_STEP: Duration = Duration::from_secs(1);
+
+/// The stored part of a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Lease {
+    /// The silence after which a transaction is aborted.
+    pub(super) period: Duration,
+    /// The part of the period that the ongoing transaction is known to have used up.
+    pub(super) silence: Duration,
+}
+
+impl Lease {
+    pub(super) const fn new(period: Duration) -> Self {
+        Self { period, silence: Duration::ZERO }
+    }
+
+    /// Returns the longest silence that is stored.
+    const fn max_silence(self) -> Duration {
+        self.period.saturating_sub(GRACE_PERIOD)
+    }
+}
+
+/// The part of an ongoing transaction's lease that is not stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct LeaseTimer {
+    pub(super) expires_at: MonotonicTime,
+    /// The time at which the lease expires, or its stored silence becomes outdated.
+    pub(super) check_at: MonotonicTime,
+}
+
+impl LeaseTimer {
+    /// Starts the timer with the part of the period that `lease` has left.
+    pub(super) fn start(lease: Lease, now: MonotonicTime) -> Self {
+        let expires_at = now.after(lease.period.saturating_sub(lease.silence));
+        Self::expiring_at(expires_at, lease, now)
+    }
+
+    /// Starts the timer with the whole period.
+    pub(super) fn renewed(lease: Lease, now: MonotonicTime) -> Self {
+        Self::expiring_at(now.after(lease.period), lease, now)
+    }
+
+    pub(super) fn expiring_at(expires_at: MonotonicTime, stored: Lease, now: MonotonicTime) -> Self {
+        let mut timer = Self { expires_at, check_at: now };
+        if timer.lease_to_store(stored, now) != stored {
+            return timer;
+        }
+        let next_silence = GRACE_PERIOD.max(stored.silence + SILENCE_STEP);
+        timer.check_at = if next_silence <= stored.max_silence() {
+            now.after(next_silence.saturating_sub(timer.silence(stored, now)))
+        } else {
+            expires_at
+        };
+        timer
+    }
+
+    /// Returns `stored` with the silence that should be stored at `now`.
+    pub(super) fn lease_to_store(self, stored: Lease, now: MonotonicTime) -> Lease {
+        let silence = self.silence(stored, now).min(stored.max_silence());
+        if silence < GRACE_PERIOD {
+            return Lease::new(stored.period);
+        }
+        Lease { silence: Duration::from_secs(silence.as_secs()), ..stored }
+    }
+
+    fn silence(self, lease: Lease, now: MonotonicTime) -> Duration {
+        lease.period.saturating_sub(self.expires_at.since(now))
+    }
+
+    pub(super) fn postpone(&mut self, pause: Duration) {
+        self.expires_at = self.expires_at.after(pause);
+        self.check_at = self.check_at.after(pause);
+    }
+}
