@@ -7,18 +7,17 @@
 
 mod calls;
 mod loops;
-mod network;
+pub(crate) mod network;
 mod steps;
-mod syncs;
+pub(crate) mod syncs;
 
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use clap::value_parser;
-use network::DelayedTransport;
-use support::nodes::{ClusterKind, Nodes, TIMEOUT, node_builder};
-use taffrail::{InProcessNetwork, Log, NodeId};
+use support::nodes::Nodes;
+use taffrail::Log;
 
 type Part = fn(&Arguments) -> Result<()>;
 
@@ -105,14 +104,7 @@ impl Arguments {
         if self.is_standalone() {
             return Nodes::start(1, std::convert::identity);
         }
-        let mut nodes = Nodes::empty()?;
-        let network = InProcessNetwork::new();
-        for id in (1..=self.nodes).map(NodeId) {
-            let transport = DelayedTransport::new(network.join(id), self.round_trip() / 2);
-            nodes.logs.push(node_builder(nodes.root.path(), id, ClusterKind::ThreeVoters, transport)?.open()?);
-        }
-        nodes.logs[0].cluster()?.wait_for_nodes(nodes.logs.len(), TIMEOUT)?;
-        Ok(nodes)
+        network::start_cluster(self.nodes, self.round_trip())
     }
 
     /// Prints the median time of `call` for each number of callers.
@@ -155,13 +147,13 @@ fn once<T, E>(name: &str, least: Duration, call: impl FnOnce() -> Result<T, E>) 
 }
 
 /// Closes the nodes together, because the last ones would otherwise wait for a controller.
-fn stop_nodes(mut nodes: Nodes) -> Result<()> {
+pub(crate) fn stop_nodes(mut nodes: Nodes) -> Result<()> {
     in_parallel(nodes.logs.drain(..), |log: Log| Ok(log.close()?))?;
     Ok(())
 }
 
 /// Runs `work` on one thread for each input.
-fn in_parallel<I: Send, T: Send>(
+pub(crate) fn in_parallel<I: Send, T: Send>(
     inputs: impl IntoIterator<Item = I>,
     work: impl Fn(I) -> Result<T> + Sync,
 ) -> Result<Vec<T>> {

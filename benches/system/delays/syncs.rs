@@ -3,24 +3,23 @@
 //! The functions here take the place of the C library's. A wrapper around `FileStorage` would miss the syncs that the
 //! storage makes by itself. Syncs on different threads overlap without limit, which a real disk does not allow.
 
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Result, ensure};
 
-static DELAY: OnceLock<Duration> = OnceLock::new();
+static DELAY_NANOS: AtomicU64 = AtomicU64::new(0);
 static COUNT: AtomicU64 = AtomicU64::new(0);
 
-pub(super) fn set_delay(delay: Duration) -> Result<()> {
-    DELAY.set(delay).map_err(|_| anyhow!("the delay is already set"))?;
+pub(crate) fn set_delay(delay: Duration) -> Result<()> {
+    DELAY_NANOS.store(delay.as_nanos().try_into()?, Ordering::Relaxed);
     tempfile::tempfile()?.sync_data()?;
     ensure!(delay.is_zero() || count() > 0, "syncs cannot be delayed on this system; pass --sync-ms 0");
     Ok(())
 }
 
-/// Returns the number of syncs since [`set_delay`].
-pub(super) fn count() -> u64 {
+/// Returns the number of syncs that this process has made.
+pub(crate) fn count() -> u64 {
     COUNT.load(Ordering::Relaxed)
 }
 
@@ -28,7 +27,7 @@ pub(super) fn count() -> u64 {
 mod replacements {
     use libc::{c_int, c_long};
 
-    use super::{COUNT, DELAY, Ordering};
+    use super::{COUNT, DELAY_NANOS, Duration, Ordering};
 
     #[unsafe(no_mangle)]
     extern "C" fn fsync(descriptor: c_int) -> c_int {
@@ -41,10 +40,8 @@ mod replacements {
     }
 
     fn sync(system_call: c_long, descriptor: c_int) -> c_int {
-        if let Some(delay) = DELAY.get() {
-            COUNT.fetch_add(1, Ordering::Relaxed);
-            std::thread::sleep(*delay);
-        }
+        COUNT.fetch_add(1, Ordering::Relaxed);
+        std::thread::sleep(Duration::from_nanos(DELAY_NANOS.load(Ordering::Relaxed)));
         // SAFETY: Both system calls take only a descriptor, and access no memory of the process.
         let result = unsafe { libc::syscall(system_call, descriptor) };
         if result == 0 { 0 } else { -1 }
