@@ -13,6 +13,8 @@ mod handlers;
 mod hooked_storage;
 mod isolation;
 mod page_cache;
+mod resources;
+mod scale;
 mod tiering;
 mod workload;
 
@@ -45,6 +47,8 @@ enum Command {
     Tiering(tiering::Arguments),
     /// How the cost of each operation depends on the size of the log
     Growth(growth::Arguments),
+    /// The work of many nodes, many members, many segments and many deploys
+    Scale(scale::Arguments),
     #[command(hide = true)]
     Node(deployment::TcpNode),
 }
@@ -62,6 +66,7 @@ fn main() -> anyhow::Result<()> {
         Command::Isolation => isolation::run(),
         Command::Tiering(arguments) => tiering::run(&arguments),
         Command::Growth(arguments) => growth::run(&arguments),
+        Command::Scale(arguments) => scale::run(&arguments),
         Command::Node(node) => node.run(),
     }
 }

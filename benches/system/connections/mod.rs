@@ -52,13 +52,7 @@ pub(crate) struct Arguments {
 }
 
 pub(crate) fn run(Arguments { programs }: &Arguments) -> Result<()> {
-    #[cfg(unix)]
-    {
-        use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-
-        let limit = getrlimit(Resource::Nofile);
-        setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })?;
-    }
+    crate::resources::raise_descriptor_limit()?;
     println!("| Build | Busy | Idle | Bytes | Durability | Requests/s | p50, µs | p99, µs | Threads | Memory, MiB |");
     println!("|--:|--:|--:|--:|---|--:|--:|--:|--:|--:|");
     for row in &ROWS {
