@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Result;
 use parking_lot::Mutex;
-use support::nodes::{Nodes, TOPIC, wait_for};
+use support::nodes::{Nodes, TOPIC, send_to_each, wait_for};
 use taffrail::admin::GroupState;
 use taffrail::consumer::PendingRecord;
 use taffrail::{Consumer, ConsumerRecords, Log, Record, StartOffset, TopicConfig, TransactionalProducer};
@@ -79,9 +79,11 @@ pub(super) fn run() -> Result<()> {
 }
 
 fn run_setup(setup: &str, nodes: Nodes) -> Result<()> {
+    let log = &nodes.logs[0];
     for topic in [TOPIC, OUTPUT] {
-        create_topic(&nodes.logs[0], topic)?;
+        log.create_topic(topic, TopicConfig::new().partitions(PARTITIONS))?;
     }
+    write_to_all_partitions(log)?;
     syncs::set_delay(SYNC_TIME)?;
     for style in [Loop::Commit, Loop::Concurrent, Loop::ExactlyOnce] {
         for membership in Membership::ALL {
@@ -101,13 +103,15 @@ fn run_setup(setup: &str, nodes: Nodes) -> Result<()> {
     stop_nodes(nodes)
 }
 
-/// Also writes to each partition, because a partition's first write makes syncs that later writes do not.
-fn create_topic(log: &Log, name: &str) -> Result<()> {
-    log.create_topic(name, TopicConfig::new().partitions(PARTITIONS))?;
-    let producer = log.producer().open()?;
+/// A partition's first write and its first transaction make syncs that later ones do not, so they are not measured.
+fn write_to_all_partitions(log: &Log) -> Result<()> {
+    send_to_each(&log.producer().open()?, PARTITIONS, &SMALL_VALUE)?;
+    let mut producer = log.transactional_producer("first").open()?;
+    let transaction = producer.begin()?;
     for partition in 0..PARTITIONS {
-        let _ = producer.send(name, Record::new(&SMALL_VALUE).partition(partition))?;
+        transaction.send(OUTPUT, Record::new(&SMALL_VALUE).partition(partition))?;
     }
+    transaction.commit()?;
     Ok(producer.close()?)
 }
 
