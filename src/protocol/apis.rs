@@ -31,6 +31,16 @@ pub(crate) const fn is_bulk(api_key: i16) -> bool {
     )
 }
 
+/// Returns `true` for the requests that a node holds until it has something to report.
+pub(crate) const fn is_long_poll(api_key: i16) -> bool {
+    matches!(
+        api_key,
+        messages::FetchRequest::API_KEY
+            | messages::ReplicaFetchRequest::API_KEY
+            | messages::FetchMetadataRequest::API_KEY
+    )
+}
+
 /// Implemented once for each API key, so that a duplicate fails to compile.
 #[allow(dead_code, reason = "only its implementations matter")]
 pub(super) trait UniqueKey<const KEY: i16> {}

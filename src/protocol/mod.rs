@@ -43,7 +43,7 @@ pub(crate) mod stored;
 mod tests;
 
 #[cfg(feature = "cluster")]
-pub(crate) use apis::{is_bulk, request_name};
+pub(crate) use apis::{is_bulk, is_long_poll, request_name};
 pub(crate) use composite::{ProcessDescription, TopicPartitions};
 pub(crate) use decoder::{DecodeError, Decoder, Unreadable};
 pub(crate) use encoder::{Encoded, Encoder};

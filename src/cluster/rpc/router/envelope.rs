@@ -20,6 +20,9 @@
 //!
 //! A [`Fragment`] continues with its `u32` index, the `u32` number of fragments, and a part of another frame.
 //!
+//! A *bundle* continues with other frames, each after its `u32` length. They are either the status queries of several
+//! calls, or the replies to those.
+//!
 //! Any other frame continues with a `u64` session id and the fields of the [`Body`]. The callee gives each caller a
 //! *session*, in which it remembers that caller's outstanding calls. The checksum also covers record batches, because
 //! their own CRC excludes the base offset and the leader epoch.
@@ -36,9 +39,13 @@ use crate::ids::MetadataLogId;
 use crate::protocol::{Encoded, Request, request_name};
 
 /// The protocol versions that this build supports. `.ci/run upgrade` also makes builds with other ranges.
-pub(super) const VERSIONS: RangeInclusive<u16> = 2..=3;
+pub(super) const VERSIONS: RangeInclusive<u16> = 2..=4;
 /// The first protocol version that has fragments.
 pub(super) const FRAGMENTS_VERSION: u16 = 3;
+/// The first protocol version that has bundles.
+pub(super) const BUNDLES_VERSION: u16 = 4;
+/// A bundle ends once it has this size, so that it never needs fragments.
+const BUNDLE_BYTES: usize = 1 << 20;
 /// The limit on one node's outstanding calls to another, over all API keys.
 pub(super) const MAX_WINDOW_LEN: usize = 16_384;
 /// The size of the largest request or response. The rest of a frame is reserved for the envelope.
@@ -60,6 +67,7 @@ const COMPLETED: u8 = 7;
 const EXPIRED: u8 = 8;
 const NEW_SESSION: u8 = 9;
 const FRAGMENT: u8 = 10;
+const BUNDLE: u8 = 11;
 /// The bit of `kind` that marks a call that transfers records.
 const BULK_FLAG: u8 = 0x80;
 /// The bit of `kind` that marks a sender that has joined its cluster.
@@ -193,6 +201,8 @@ pub(super) enum Decoded {
     /// An envelope, and the id of its sender's metadata log if the sender has joined the cluster.
     Envelope(Envelope, Option<MetadataLogId>),
     Fragment(CallId, Fragment),
+    /// The frames in a bundle, which have not been decoded.
+    Bundle(Vec<Frame>),
     /// The sender has another protocol version, or belongs to another cluster.
     Incompatible(CallId),
     /// The sender found this node's call incompatible with its own version or cluster.
@@ -250,6 +260,28 @@ impl Envelope {
             Body::Reply(Reply::NewSession(_)) => NEW_SESSION,
         }
     }
+}
+
+/// Encodes small envelopes with the same version and bulk flag into as few frames as that version allows.
+pub(super) fn encode_bundles(envelopes: Vec<Envelope>, cluster: &ClusterIdentity) -> Vec<Frame> {
+    let Some(call) = envelopes.first().map(|envelope| envelope.call) else { return Vec::new() };
+    let mut frames = envelopes.into_iter().map(|envelope| envelope.encode(cluster));
+    if call.version < BUNDLES_VERSION {
+        return frames.collect();
+    }
+    let mut bundles = Vec::new();
+    while frames.len() > 0 {
+        let mut contents = start_header(BUNDLE, call, cluster);
+        for frame in frames.by_ref() {
+            put_bytes(&mut contents, &frame.to_bytes());
+            if contents.len() >= BUNDLE_BYTES {
+                break;
+            }
+        }
+        let bundle = seal(contents, Vec::new());
+        bundles.push(if call.is_bulk { bundle.bulk() } else { bundle });
+    }
+    bundles
 }
 
 /// Encodes the reply to an [incompatible](Decoded::Incompatible) frame.
@@ -341,6 +373,9 @@ pub(super) fn decode(frame: Frame, own_cluster: &ClusterIdentity) -> Option<Deco
         let count = reader.u32()? as usize;
         return Some(Decoded::Fragment(call, Fragment { index, count, chunks: reader.chunks.into() }));
     }
+    if kind == BUNDLE {
+        return reader.bundled_frames().map(Decoded::Bundle);
+    }
     call.session = reader.u64()?;
     let body = match kind & !BULK_FLAG {
         REQUEST => Body::Query(reader.request()?),
@@ -411,6 +446,14 @@ impl FrameReader {
         let mut bytes = vec![0; len];
         self.fill(&mut bytes)?;
         Some(bytes)
+    }
+
+    fn bundled_frames(&mut self) -> Option<Vec<Frame>> {
+        let mut frames = Vec::new();
+        while self.remaining > 0 && frames.len() < MAX_WINDOW_LEN {
+            frames.push(self.bytes(BUNDLE_BYTES)?.into());
+        }
+        (self.remaining == 0).then_some(frames)
     }
 
     fn request(&mut self) -> Option<Query> {

@@ -18,7 +18,8 @@
 //! Calls have increasing ids, and each request lists the ids that the caller still waits for. The callee forgets all
 //! other calls, frees their cached responses, and ignores their frames from then on.
 //!
-//! While it waits, the caller sends small status queries with exponential backoff, which ask for the state of the call.
+//! If a call is late, the caller sends small status queries, which ask for the states of its calls. They travel in one
+//! frame, and so do their replies. The [schedule](status_schedule) limits how often that happens on each link.
 //! A large request is sent again only if a status query finds that it has not arrived. A large response is sent again
 //! only if the caller learns from a status query that it was sent, but has not received it. This keeps a slow link from
 //! being flooded with copies.
@@ -27,10 +28,13 @@
 
 mod envelope;
 mod fragments;
+#[cfg(feature = "internals")]
+pub(crate) mod frame_kind;
 #[cfg(any(all(test, not(loom)), feature = "internals"))]
 pub(crate) mod fuzzing;
 mod inbound;
 mod outbound;
+mod status_schedule;
 #[cfg(all(test, not(loom)))]
 mod tests;
 mod typed;
@@ -47,7 +51,7 @@ use self::envelope::{
 };
 use self::fragments::Reassembly;
 use self::inbound::{Action, Inbound, Permit};
-use self::outbound::{Outbound, Outcome};
+use self::outbound::{Effects, Outbound, Outcome};
 use self::typed::EncodeResponse;
 use crate::clock::MonotonicTime;
 use crate::cluster::transport::{ClusterIdentity, Frame, Transport};
@@ -67,6 +71,7 @@ use crate::util::sync::{Mutex, Notify};
 use crate::util::trace;
 
 pub(crate) use self::envelope::RawRequest;
+pub(crate) use self::outbound::MAX_CALLS_PER_API;
 pub(crate) use self::typed::{Call, RawCall, ReceivedResponse};
 
 /// The interval at which expired responses and departed peers are removed.
@@ -375,7 +380,8 @@ impl Router {
         let id = first.call.correlation_id;
         let _guard = CallGuard { router: self, to, id };
         self.send(to, first);
-        let mut backoff = Backoff::starting_at(self.with_peer(to, |peer| peer.first_status_query_delay(request)));
+        let first_delay = self.with_peer(to, |peer| peer.first_status_query_delay(request, self.executor.now()));
+        let mut backoff = Backoff::starting_at(first_delay);
         loop {
             let wake_at = self.executor.now().after(backoff.next_delay()).min(deadline);
             let outcome = poll_fn(|context| self.with_peer(to, |peer| peer.poll(id, context.waker())));
@@ -386,9 +392,8 @@ impl Router {
             if wake_at == deadline {
                 return Outcome::Unknown;
             }
-            if let Some(query) = self.with_peer(to, |peer| peer.status_query(id)) {
-                self.send(to, query);
-            }
+            let queries = self.with_peer(to, |peer| peer.status_queries(request, self.executor.now()));
+            self.send_bundled(to, queries);
         }
     }
 
@@ -427,10 +432,15 @@ impl Router {
                     self.joined_peer.get_or_init(|| from);
                 }
                 match body {
-                    Body::Query(query) => self.on_query(from, call, query),
-                    Body::Reply(reply) => self.on_reply(from, call, reply),
+                    Body::Query(query) => {
+                        if let Some(reply) = self.on_query(from, call, query) {
+                            self.send(from, reply);
+                        }
+                    }
+                    Body::Reply(reply) => self.on_reply(from, |peer, now| peer.on_reply(call, reply, now)),
                 }
             }
+            Some(Decoded::Bundle(frames)) => self.on_bundle(from, frames),
             Some(Decoded::Incompatible(call)) => {
                 self.rejected_frames.fetch_add(1, Ordering::Relaxed);
                 self.reject(from, call);
@@ -446,6 +456,24 @@ impl Router {
                 self.malformed_frames.fetch_add(1, Ordering::Relaxed);
             }
         }
+    }
+
+    fn on_bundle(&self, from: NodeId, frames: Vec<Frame>) {
+        let mut replies = Vec::new();
+        for frame in frames {
+            match envelope::decode(frame, self.cluster()) {
+                Some(Decoded::Envelope(Envelope { call, body: Body::Query(query @ Query::Status { .. }) }, _)) => {
+                    replies.extend(self.on_query(from, call, query));
+                }
+                Some(Decoded::Envelope(Envelope { call, body: Body::Reply(reply) }, _)) => {
+                    self.on_reply(from, |peer, now| peer.on_status_reply(call, reply, now));
+                }
+                _ => {
+                    self.malformed_frames.fetch_add(1, Ordering::Relaxed);
+                }
+            }
+        }
+        self.send_bundled(from, replies);
     }
 
     fn on_rejection(&self, from: NodeId, call: CallId, cluster: ClusterIdentity) {
@@ -468,12 +496,12 @@ impl Router {
         }
     }
 
-    fn on_reply(&self, from: NodeId, call: CallId, reply: Reply) {
+    fn on_reply(&self, from: NodeId, apply: impl FnOnce(&mut Outbound, MonotonicTime) -> Effects) {
         let now = self.executor.now();
         let effects = {
             let mut outbound = self.outbound.lock();
             let Some(peer) = outbound.get_mut(&from) else { return };
-            peer.on_reply(call, reply, now)
+            apply(peer, now)
         };
         for waker in effects.wake {
             waker.wake();
@@ -483,16 +511,14 @@ impl Router {
         }
     }
 
-    fn on_query(&self, from: NodeId, call: CallId, query: Query) {
+    /// Starts the handler of a request, or returns the reply to send, if there is one.
+    fn on_query(&self, from: NodeId, call: CallId, query: Query) -> Option<Envelope> {
         let now = self.executor.now();
         let mut inbound = self.inbound.lock();
-        match inbound.on_query(from, call, query, now) {
-            Some(Action::Reply(reply)) => {
-                drop(inbound);
-                self.send(from, Envelope { call, body: Body::Reply(reply) });
-            }
-            Some(Action::Run { request, timeout, permit }) => {
-                let Some(router) = self.this.upgrade() else { return };
+        match inbound.on_query(from, call, query, now)? {
+            Action::Reply(reply) => Some(Envelope { call, body: Body::Reply(reply) }),
+            Action::Run { request, timeout, permit } => {
+                let router = self.this.upgrade()?;
                 // Spawning under the lock starts the handlers in the order in which their requests were accepted.
                 let context = RequestContext { from, deadline: now.after(timeout) };
                 let is_control = self.control_apis.lock().contains(&request.api_key);
@@ -502,8 +528,8 @@ impl Router {
                 } else {
                     self.executor.spawn_detached(Box::pin(serve));
                 }
+                None
             }
-            None => {}
         }
     }
 
@@ -584,6 +610,12 @@ impl Router {
         fragments.rotate_left(usize::try_from(first).unwrap_or_default());
         for fragment in fragments {
             self.transport.send(to, fragment.encode(call, self.cluster()));
+        }
+    }
+
+    fn send_bundled(&self, to: NodeId, envelopes: Vec<Envelope>) {
+        for frame in envelope::encode_bundles(envelopes, self.cluster()) {
+            self.transport.send(to, frame);
         }
     }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use super::envelope::{
     Body, CallId, Envelope, MAX_WINDOW_LEN, NO_SESSION, Query, RawRequest, RawResponse, Reply, VERSIONS, Window,
 };
+use super::status_schedule::{MIN_DELAY, StatusSchedule};
 use crate::clock::MonotonicTime;
 use crate::cluster::transport::ClusterIdentity;
 use crate::protocol::is_bulk;
@@ -17,9 +18,7 @@ use crate::util::collections::SortedMap;
 /// The maximum number of outstanding calls to one peer, per API key. Separate limits keep clients from starving
 /// heartbeats or replication. They also prevent a deadlock: some request handlers make calls themselves. With one
 /// shared limit, the calls waiting for those handlers could take every slot, leaving none for the handlers' own calls.
-pub(super) const MAX_CALLS_PER_API: usize = 256;
-const MIN_STATUS_QUERY_DELAY: Duration = Duration::from_millis(20);
-const MAX_STATUS_QUERY_DELAY: Duration = Duration::from_millis(300);
+pub(crate) const MAX_CALLS_PER_API: usize = 256;
 
 /// The outstanding calls to one peer.
 #[derive(Default)]
@@ -31,8 +30,7 @@ pub(super) struct Outbound {
     session: u64,
     next_id: u64,
     calls: SortedMap<u64, Call>,
-    /// How long the latest call with each API key took, or zero if one of its frames was lost.
-    durations: SortedMap<i16, Duration>,
+    schedule: StatusSchedule,
     /// Set if the latest answer came from a node of another cluster.
     pub(super) foreign_cluster: Option<ClusterIdentity>,
     /// The number of replies of any kind.
@@ -119,15 +117,30 @@ impl Outbound {
         if self.session == NO_SESSION { self.status_query(id) } else { self.request(id, now) }
     }
 
-    /// Returns the time until the first status query of a call. It is over half of the expected duration, so that a
-    /// long poll of an idle cluster ends before the second query.
-    pub(super) fn first_status_query_delay(&self, request: &RawRequest) -> Duration {
-        let expected = self.durations.get(&request.api_key).copied().unwrap_or_default();
-        (expected * 3 / 5).clamp(MIN_STATUS_QUERY_DELAY, MAX_STATUS_QUERY_DELAY)
+    /// Returns the time after which a new call should first use [`Self::status_queries`].
+    pub(super) fn first_status_query_delay(&self, request: &RawRequest, now: MonotonicTime) -> Duration {
+        self.schedule.first_delay(request.api_key, now)
+    }
+
+    /// Returns the status queries for a late call, and for the others whose frames share its queue. Returns none if
+    /// those calls were queried a moment ago.
+    pub(super) fn status_queries(&mut self, late: &RawRequest, now: MonotonicTime) -> Vec<Envelope> {
+        let is_late_bulk = is_bulk(late.api_key);
+        let may_query = self.schedule.try_query(is_late_bulk, now);
+        if !may_query {
+            return Vec::new();
+        }
+        let mut queries = Vec::new();
+        for (&id, call) in &self.calls {
+            if is_bulk(call.request.api_key) == is_late_bulk && now.since(call.started_at) >= MIN_DELAY {
+                queries.extend(self.status_query(id));
+            }
+        }
+        queries
     }
 
     /// Returns a status query for a call, or `None` if it has finished.
-    pub(super) fn status_query(&self, id: u64) -> Option<Envelope> {
+    fn status_query(&self, id: u64) -> Option<Envelope> {
         let call = self.unfinished(id)?;
         Some(self.envelope(id, Query::Status { attempt: call.attempt }))
     }
@@ -173,20 +186,33 @@ impl Outbound {
         self.calls.remove(&id);
     }
 
+    /// Like [`Self::on_reply`], for a reply that is known to answer a status query.
+    pub(super) fn on_status_reply(&mut self, call: CallId, reply: Reply, now: MonotonicTime) -> Effects {
+        // The response was sent earlier, so the call would have finished if it had arrived.
+        if self.is_current(call)
+            && matches!(reply, Reply::Response(_))
+            && let Some(attempt) = self.unfinished(call.correlation_id).map(|call| call.attempt)
+        {
+            self.begin_attempt_after(call.correlation_id, attempt, now);
+        }
+        self.on_reply(call, reply, now)
+    }
+
     pub(super) fn on_reply(&mut self, call: CallId, reply: Reply, now: MonotonicTime) -> Effects {
         let id = call.correlation_id;
         let mut effects = Effects::default();
         self.reply_count += 1;
         self.last_reply_at = now;
-        if call.incarnation != self.incarnation || call.session != self.session {
+        if !self.is_current(call) {
             return effects;
         }
         self.foreign_cluster = None;
         match reply {
             Reply::Response(response) => {
-                if let Some(call) = self.unfinished(id) {
-                    let duration = if call.attempt == 0 { now.since(call.started_at) } else { Duration::ZERO };
-                    self.durations.insert(call.request.api_key, duration);
+                if let Some(call) = self.unfinished(id)
+                    && call.attempt == 0
+                {
+                    self.schedule.record_duration(call.request.api_key, now.since(call.started_at), now);
                 }
                 let waker = self.finish(id, Outcome::Response(response));
                 effects.wake.extend(waker);
@@ -197,14 +223,14 @@ impl Outbound {
             }
             // The peer has not received the request.
             Reply::Missing { attempt } => {
-                let is_new_attempt = self.begin_attempt_after(id, attempt);
+                let is_new_attempt = self.begin_attempt_after(id, attempt, now);
                 if is_new_attempt && let Some(request) = self.request(id, now) {
                     effects.send.push(request);
                 }
             }
             // The peer has run the request, but the response has not arrived.
             Reply::Completed { attempt } => {
-                let is_new_attempt = self.begin_attempt_after(id, attempt);
+                let is_new_attempt = self.begin_attempt_after(id, attempt, now);
                 if is_new_attempt {
                     effects.send.push(self.envelope(id, Query::ResendResponse));
                 }
@@ -242,12 +268,17 @@ impl Outbound {
         wakers
     }
 
-    /// Starts a call's next attempt. Does nothing and returns `false` if the call has finished or `attempt` is
-    /// outdated.
-    fn begin_attempt_after(&mut self, id: u64, attempt: u32) -> bool {
+    const fn is_current(&self, call: CallId) -> bool {
+        call.incarnation == self.incarnation && call.session == self.session
+    }
+
+    /// Starts a call's next attempt, because a frame was lost. Does nothing and returns `false` if the call has
+    /// finished or `attempt` is outdated.
+    fn begin_attempt_after(&mut self, id: u64, attempt: u32, now: MonotonicTime) -> bool {
         match self.calls.get_mut(&id) {
             Some(call) if call.outcome.is_none() && call.attempt == attempt => {
                 call.attempt = attempt.wrapping_add(1);
+                self.schedule.record_loss(now);
                 true
             }
             _ => false,

@@ -5,6 +5,7 @@ mod calls;
 mod large_messages;
 mod leader_changes;
 mod limits;
+mod status_queries;
 
 use bytes::Bytes;
 
