@@ -104,7 +104,7 @@ impl Peers for ClusterPeers {
             continuations: Continuations::new(&self.router),
         };
         handler.register(&self.router);
-        handlers::path_echo::register(&self.router);
+        self.flow_control.serve_echoes();
     }
 
     fn batch_sender(

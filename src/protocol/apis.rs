@@ -87,7 +87,7 @@ apis! {
     10401: InterruptFetchRequest => InterruptFetchResponse, 0..=0, flexible 0;
     10402: RepairFetchRequest => RepairFetchResponse, 0..=0, flexible 0;
     10403: DeletedBatchesRequest => DeletedBatchesResponse, 0..=0, flexible 0;
-    10404: PathEchoRequest => PathEchoResponse, 0..=0, flexible 0;
+    10404: PathEchoRequest => PathEchoResponse, 1..=1, flexible 0;
 
     // Groups
     8: OffsetCommitRequest => OffsetCommitResponse, 2..=9, flexible 8;

@@ -55,12 +55,23 @@ structs! {
 
     struct InterruptFetchResponse {}
 
-    /// Asks a leader to send an echo request to each of `followers`, and to respond once they have.
+    /// Measures a link. Also asks a leader about its links to `followers`, and makes it measure those again.
     struct PathEchoRequest {
         followers: Vec<NodeId>,
     }
 
-    struct PathEchoResponse {}
+    struct PathEchoResponse {
+        /// In the order of the request.
+        followers: Vec<FollowerEcho>,
+    }
+
+    /// What a leader's own echo requests have shown about its link to a follower.
+    struct FollowerEcho {
+        /// The round trip of the empty link, or zero if it is unknown.
+        round_trip: Duration,
+        /// The batches that the leader received at least this long ago have crossed the link.
+        lag: Option<Duration>,
+    }
 
     /// Asks another replica, which need not be the leader, for batches that are corrupt in the sender's replica.
     struct RepairFetchRequest {

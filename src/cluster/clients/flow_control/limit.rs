@@ -5,7 +5,8 @@ use std::time::Duration;
 use crate::clock::MonotonicTime;
 
 const INITIAL_BYTES: usize = 64 << 10;
-const MIN_BYTES: usize = 8 << 10;
+/// The lowest limit. Fewer bytes than this are never the reason why a batch is late.
+pub(super) const MIN_BYTES: usize = 8 << 10;
 /// The limit is at most this multiple of the bytes that have crossed the path together. A link may pass a short burst
 /// much faster than a long one.
 const MAX_GROWTH: usize = 8;
@@ -13,9 +14,6 @@ const MAX_GROWTH: usize = 8;
 const QUEUE_TIME: Duration = Duration::from_millis(400);
 /// Half of the default session timeout.
 const MAX_TARGET: Duration = Duration::from_millis(1500);
-/// The estimated round trip rises by at most the elapsed time divided by this number. It thus follows a change of the
-/// network, but not a queue.
-const ROUND_TRIP_RISE_DIVISOR: u32 = 100;
 /// A measurement counts for the period in which it was made, and for the next one.
 const PERIOD: Duration = Duration::from_secs(10);
 /// The backlog that producers may have on a path that has carried nothing yet.
@@ -27,8 +25,8 @@ const MIN_BACKLOG_BYTES: usize = 512 << 10;
 /// rises to 200 kB. If the batch takes 800 ms instead, the limit falls to 25 kB.
 pub(super) struct InFlightLimit {
     bytes: usize,
-    /// The round trip of the empty path, and the time of that estimate.
-    round_trip: Option<(Duration, MonotonicTime)>,
+    /// The round trip of the empty path.
+    round_trip: Duration,
     period_start: MonotonicTime,
     current: Period,
     previous: Period,
@@ -49,6 +47,8 @@ pub(super) struct Crossing {
     pub(super) duration: Duration,
     /// The size of all batches that have crossed within `duration`, including this one.
     pub(super) total_bytes: usize,
+    /// Whether at least [`MIN_BYTES`] were in flight once the batch was sent.
+    pub(super) is_in_queue: bool,
     pub(super) has_waiting_batches: bool,
 }
 
@@ -56,7 +56,7 @@ impl InFlightLimit {
     pub(super) fn new(now: MonotonicTime) -> Self {
         Self {
             bytes: INITIAL_BYTES,
-            round_trip: None,
+            round_trip: Duration::ZERO,
             period_start: now,
             current: Period::default(),
             previous: Period::default(),
@@ -81,25 +81,24 @@ impl InFlightLimit {
         if self.is_congested() { self.bytes / 4 } else { (self.bytes / 2).max(backlog_bytes / 5) }
     }
 
-    pub(super) fn record_round_trip(&mut self, duration: Duration, now: MonotonicTime) {
-        let estimate = match self.round_trip {
-            Some((previous, time)) => duration.min(previous + now.since(time) / ROUND_TRIP_RISE_DIVISOR),
-            None => duration,
-        };
-        self.round_trip = Some((estimate, now));
+    pub(super) const fn round_trip(&self) -> Duration {
+        self.round_trip
+    }
+
+    pub(super) const fn set_round_trip(&mut self, round_trip: Duration) {
+        self.round_trip = round_trip;
     }
 
     pub(super) fn record_crossing(&mut self, crossing: Crossing) {
-        let Crossing { batch_bytes, duration, total_bytes, has_waiting_batches } = crossing;
-        let round_trip = self.round_trip.map_or(Duration::ZERO, |(round_trip, _)| round_trip);
-        let target = (QUEUE_TIME + 3 * round_trip).min(MAX_TARGET);
+        let Crossing { batch_bytes, duration, total_bytes, is_in_queue, has_waiting_batches } = crossing;
+        let target = (QUEUE_TIME + 3 * self.round_trip).min(MAX_TARGET);
         let scaled = total_bytes as u128 * target.as_nanos() / duration.as_nanos().max(1);
         let estimate = usize::try_from(scaled).unwrap_or(usize::MAX).min(MAX_GROWTH * total_bytes);
         self.current.crossed_bytes += batch_bytes;
         self.current.highest_estimate = self.current.highest_estimate.max(estimate);
         if duration <= target {
             self.bytes = self.bytes.max(estimate);
-        } else if has_waiting_batches || total_bytes >= MIN_BYTES {
+        } else if is_in_queue {
             self.bytes = estimate.max(MIN_BYTES);
             self.current.was_congested |= has_waiting_batches;
         }

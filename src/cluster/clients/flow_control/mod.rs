@@ -5,13 +5,13 @@
 //! in flight, which follows the speed of the path.
 //!
 //! An acknowledgement shows that a batch has crossed its path. A late one does not show that the links are full,
-//! because the batch may be waiting for a disk. While batches are outstanding, the node therefore sends *echo requests*
-//! along the path. They queue behind records, but use no disk. A batch also counts as having crossed once two
-//! consecutive echo requests have followed it. One is not enough, because a follower fetches the batch only after the
-//! previous response.
+//! because the batch may be waiting for a disk. If a late batch could lower the limit, or if other batches wait for its
+//! place, the node therefore sends [echo requests](echoes) over the links. The batch also counts as having crossed once
+//! they have followed it.
 //!
 //! No guarantee depends on this module, which only delays batches.
 
+mod echoes;
 mod limit;
 mod window;
 
@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
+use self::echoes::{ECHO_INTERVAL, Echoes};
 use self::window::{PathWindow, Turn};
 use crate::clock::MonotonicTime;
 use crate::cluster::rpc::appender::Attempt;
@@ -27,14 +28,12 @@ use crate::cluster::rpc::router::Router;
 use crate::error::Result;
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::produce::Acknowledgement;
-use crate::protocol::PathEchoRequest;
 use crate::types::{Acks, NodeId, PartitionState, TopicId};
 use crate::util::collections::SortedMap;
 use crate::util::invariant::debug_invariant;
 use crate::util::sync::Mutex;
 use crate::util::trace;
 
-const ECHO_INTERVAL: Duration = Duration::from_millis(50);
 /// A partition or path that makes no progress for this long is taken to be unavailable rather than slow.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A backlog above the limit is logged once it has lasted for this time, and again after each such period.
@@ -44,6 +43,7 @@ const BACKLOG_LOG_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) struct FlowControl {
     router: Arc<Router>,
     topics: Arc<LocalTopics>,
+    echoes: Arc<Echoes>,
     paths: Mutex<SortedMap<PathNodes, Arc<Path>>>,
 }
 
@@ -55,7 +55,13 @@ struct PathNodes {
 
 impl FlowControl {
     pub(crate) fn new(router: &Arc<Router>, topics: &Arc<LocalTopics>) -> Arc<Self> {
-        Arc::new(Self { router: Arc::clone(router), topics: Arc::clone(topics), paths: Mutex::default() })
+        let echoes = Echoes::new(router);
+        Arc::new(Self { router: Arc::clone(router), topics: Arc::clone(topics), echoes, paths: Mutex::default() })
+    }
+
+    /// Answers the echo requests with which other nodes measure their paths.
+    pub(crate) fn serve_echoes(&self) {
+        self.echoes.serve();
     }
 
     /// Returns `None` if the partition is offline, or if its acknowledgements need no other node.
@@ -74,11 +80,11 @@ impl FlowControl {
         }
         paths.retain(|_, path| Arc::strong_count(path) > 1);
         let window = Mutex::new(PathWindow::new(self.router.executor().now()));
-        let path = Arc::new(Path { router: Arc::clone(&self.router), nodes: nodes.clone(), window });
+        let echoes = Arc::clone(&self.echoes);
+        let path = Arc::new(Path { router: Arc::clone(&self.router), echoes, nodes: nodes.clone(), window });
         paths.insert(nodes, Arc::clone(&path));
-        // This echo request goes ahead of the first batch, and so measures the empty path.
-        let new_path = Arc::clone(&path);
-        self.router.executor().spawn(async move { new_path.send_echo().await }).detach();
+        // On a new link, this echo request goes ahead of the first batch, and so measures the empty link.
+        self.echoes.request(&path.nodes);
         Some(path)
     }
 }
@@ -218,6 +224,7 @@ impl TrackedAttempt {
 
 struct Path {
     router: Arc<Router>,
+    echoes: Arc<Echoes>,
     nodes: PathNodes,
     window: Mutex<PathWindow>,
 }
@@ -230,36 +237,34 @@ impl Path {
     fn add(self: &Arc<Self>, topic: TopicId, bytes: usize) -> Ticket {
         let mut window = self.window.lock();
         let turn = window.add(topic, bytes, self.now());
-        let had_echo_task = std::mem::replace(&mut window.has_echo_task, true);
+        let had_task = std::mem::replace(&mut window.has_task, true);
         drop(window);
-        if !had_echo_task {
-            self.router.executor().spawn(Arc::clone(self).send_echoes_until_idle()).detach();
+        if !had_task {
+            self.router.executor().spawn(Arc::clone(self).watch_until_idle()).detach();
         }
         Ticket { path: Arc::clone(self), turn }
     }
 
-    /// Sends an echo request whenever a batch has been in flight for a whole interval.
-    async fn send_echoes_until_idle(self: Arc<Self>) {
-        let mut previous_start = None;
+    /// Passes the results of echo requests to the window, and asks for more while it needs them.
+    async fn watch_until_idle(self: Arc<Self>) {
         let mut backlog_since = self.now();
         loop {
-            let start = self.now();
             self.router.executor().sleep(ECHO_INTERVAL).await;
-            let oldest_send = {
-                let mut window = self.window.lock();
-                let Some(time) = window.oldest_send() else {
-                    window.has_echo_task = false;
-                    return;
-                };
-                time
-            };
-            if oldest_send <= start {
-                self.send_echo().await;
-                if let Some(time) = previous_start {
-                    self.window.lock().confirm_sent_by(time, self.now());
-                }
+            let measurement = self.echoes.measurement(&self.nodes);
+            let mut window = self.window.lock();
+            window.limit.set_round_trip(measurement.round_trip);
+            if let Some(time) = measurement.crossed_until {
+                window.confirm_sent_by(time, self.now());
             }
-            previous_start = Some(start);
+            if window.oldest_send().is_none() {
+                window.has_task = false;
+                return;
+            }
+            let needs_echo = window.needs_echo(self.now());
+            drop(window);
+            if needs_echo {
+                self.echoes.request(&self.nodes);
+            }
             backlog_since = self.log_lasting_backlog(backlog_since);
         }
     }
@@ -285,15 +290,6 @@ impl Path {
             self.nodes.followers.iter().map(|node| node.0).collect::<Vec<_>>()
         );
         now
-    }
-
-    async fn send_echo(&self) {
-        let request = PathEchoRequest { followers: self.nodes.followers.clone() };
-        let start = self.now();
-        // An error has crossed the link too. After a timeout, the batches before the echo have timed out as well.
-        let _ = self.router.call(self.nodes.leader, &request, self.router.env().request_deadline()).await;
-        let now = self.now();
-        self.window.lock().limit.record_round_trip(now.since(start), now);
     }
 }
 

@@ -2,7 +2,8 @@
 
 use std::task::Waker;
 
-use super::limit::{Crossing, InFlightLimit};
+use super::echoes::ECHO_INTERVAL;
+use super::limit::{Crossing, InFlightLimit, MIN_BYTES};
 use crate::clock::MonotonicTime;
 use crate::types::TopicId;
 use crate::util::collections::SortedMap;
@@ -22,7 +23,7 @@ pub(super) struct PathWindow {
     pub(super) limit: InFlightLimit,
     /// The size of all incomplete batches for this path, whether or not they have been sent.
     pub(super) backlog_bytes: usize,
-    pub(super) has_echo_task: bool,
+    pub(super) has_task: bool,
     next_id: u64,
     waiting: SortedMap<Turn, WaitingBatch>,
     /// The batches by the id of their turn.
@@ -43,6 +44,8 @@ struct SentBatch {
     sent_at: MonotonicTime,
     /// The window's `crossed_bytes` at `sent_at`.
     crossed_before: usize,
+    /// See [`Crossing::is_in_queue`]. Only such a batch can lower the limit.
+    is_in_queue: bool,
 }
 
 impl PathWindow {
@@ -50,7 +53,7 @@ impl PathWindow {
         Self {
             limit: InFlightLimit::new(now),
             backlog_bytes: 0,
-            has_echo_task: false,
+            has_task: false,
             next_id: 0,
             waiting: SortedMap::new(),
             in_flight: SortedMap::new(),
@@ -117,6 +120,16 @@ impl PathWindow {
         self.in_flight.values().map(|batch| batch.sent_at).min()
     }
 
+    /// Returns `true` if it matters whether the batches in flight wait for a link or for a disk.
+    pub(super) fn needs_echo(&self, now: MonotonicTime) -> bool {
+        if !self.waiting.is_empty() {
+            return true;
+        }
+        // A batch crosses the path and back, and may first wait for its followers' next fetches.
+        let usual_duration = ECHO_INTERVAL + self.limit.round_trip() * 3 / 2;
+        self.in_flight.values().any(|batch| batch.is_in_queue && now.since(batch.sent_at) >= usual_duration)
+    }
+
     const fn has_room(&self) -> bool {
         self.in_flight_bytes < self.limit.bytes()
     }
@@ -129,6 +142,7 @@ impl PathWindow {
             batch_bytes: batch.bytes,
             duration: now.since(batch.sent_at),
             total_bytes: self.crossed_bytes - batch.crossed_before,
+            is_in_queue: batch.is_in_queue,
             has_waiting_batches: !self.waiting.is_empty(),
         });
     }
@@ -143,7 +157,9 @@ impl PathWindow {
     fn start(&mut self, turn: Turn, batch: WaitingBatch, now: MonotonicTime) {
         let WaitingBatch { topic, bytes, waker } = batch;
         self.in_flight_bytes += bytes;
-        self.in_flight.insert(turn.id, SentBatch { topic, bytes, sent_at: now, crossed_before: self.crossed_bytes });
+        let is_in_queue = self.in_flight_bytes >= MIN_BYTES;
+        let sent = SentBatch { topic, bytes, sent_at: now, crossed_before: self.crossed_bytes, is_in_queue };
+        self.in_flight.insert(turn.id, sent);
         if let Some(waker) = waker {
             waker.wake();
         }

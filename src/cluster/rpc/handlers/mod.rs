@@ -4,7 +4,6 @@ pub(crate) mod controller;
 pub(crate) mod fetch;
 pub(crate) mod groups;
 pub(crate) mod log_start;
-pub(crate) mod path_echo;
 pub(crate) mod produce;
 pub(crate) mod replica_fetch;
 pub(crate) mod transactions;
