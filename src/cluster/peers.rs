@@ -16,7 +16,7 @@ use super::clients::retention_holds::ClusterHoldingGroups;
 use super::clients::send_window::SendContext;
 use super::process::LocalProcess;
 use super::rpc::handlers;
-use super::rpc::handlers::produce::{Continuations, ProduceHandler};
+use super::rpc::handlers::produce::{Continuations, ProduceHandler, StalledCalls};
 use super::rpc::router::Router;
 use super::transaction::routing::ClusterTransactions;
 use crate::cluster::rpc::appender::LeaderAppender;
@@ -102,6 +102,7 @@ impl Peers for ClusterPeers {
             executor: Arc::clone(self.scheduler.executor()),
             appender: self.appender(reads, transactions),
             continuations: Continuations::new(&self.router),
+            stalled_calls: StalledCalls::default(),
         };
         handler.register(&self.router);
         self.flow_control.serve_echoes();

@@ -16,7 +16,7 @@ use crate::clock::MonotonicTime;
 use crate::cluster::clients::produce::MAX_REQUEST_BATCHES;
 use crate::cluster::rpc::appender::{AppendOptions, Attempt, BatchSource, LeaderAppender};
 use crate::cluster::rpc::conditions::decode_condition;
-use crate::cluster::rpc::router::Router;
+use crate::cluster::rpc::router::{MAX_CALLS_PER_API, RequestContext, Router};
 use crate::error::{Error, OtherError, Result};
 use crate::log::metadata::state_machine::is_internal;
 use crate::log::produce::Acknowledgement;
@@ -31,9 +31,11 @@ use crate::types::{NodeId, TopicId};
 use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 
-/// The longest wait for a new result. A node can have only so many calls outstanding, and those for a stalled partition
-/// must not keep all of them.
-const MAX_RESPONSE_DELAY: Duration = Duration::from_millis(250);
+/// A request that has had no new result for this long is *stalled*.
+const STALL_TIME: Duration = Duration::from_millis(250);
+/// The number of one node's stalled requests that keep their calls. Any others get a response without a new result,
+/// because a node can have only so many calls outstanding, and needs some for its other partitions.
+const MAX_STALLED_CALLS: usize = MAX_CALLS_PER_API / 2;
 /// The limit on the requests that wait for their producers to continue them.
 const MAX_CONTINUATIONS: usize = 4096;
 
@@ -42,22 +44,25 @@ pub(crate) struct ProduceHandler {
     pub(crate) executor: Arc<Executor>,
     pub(crate) appender: LeaderAppender,
     pub(crate) continuations: Arc<Continuations>,
+    pub(crate) stalled_calls: StalledCalls,
 }
 
 impl ProduceHandler {
     pub(crate) fn register(self, router: &Router) {
         let handler = Arc::new(self);
         let resuming = Arc::clone(&handler);
-        router.register(move |_, request: ProduceResultsRequest| Arc::clone(&resuming).resume(request.continuation));
+        router.register(move |context, request: ProduceResultsRequest| {
+            Arc::clone(&resuming).resume(context.from, request.continuation)
+        });
         let conditional = Arc::clone(&handler);
         router.register(move |context, request: ConditionalProduceRequest| {
-            let response = Arc::clone(&conditional).handle(request.produce, context.deadline);
+            let response = Arc::clone(&conditional).handle(request.produce, context);
             async move { Ok(ConditionalProduceResponse { produce: response.await? }) }
         });
-        router.register(move |context, request: ProduceRequest| Arc::clone(&handler).handle(request, context.deadline));
+        router.register(move |context, request: ProduceRequest| Arc::clone(&handler).handle(request, context));
     }
 
-    async fn handle(self: Arc<Self>, request: ProduceRequest, deadline: MonotonicTime) -> Result<ProduceResponse> {
+    async fn handle(self: Arc<Self>, request: ProduceRequest, context: RequestContext) -> Result<ProduceResponse> {
         let ProduceRequest { transactional_id, acks, timeout, topic_data } = request;
         let acks = decode_acks(acks).ok_or_else(|| Error::invalid_request("acks must be -1, 0 or 1"))?;
         let count: usize = topic_data.iter().map(|topic| topic.partition_data.len()).sum();
@@ -65,7 +70,7 @@ impl ProduceHandler {
             let reason = format!("a produce request must have 1 to {MAX_REQUEST_BATCHES} batches, got {count}");
             return Err(Error::Other(OtherError::InvalidRequest { reason }));
         }
-        let deadline = deadline.min(self.executor.now().after(timeout));
+        let deadline = context.deadline.min(self.executor.now().after(timeout));
         let transactional_id = transactional_id.map(Arc::from);
         let mut topics = Vec::new();
         for TopicProduceData { topic_id, partition_data, .. } in topic_data {
@@ -91,19 +96,25 @@ impl ProduceHandler {
             }
             topics.push(PendingTopic { topic_id, batches });
         }
-        Ok(self.respond(PendingRequest { topics, batch_count: count, result_count: 0, deadline }).await)
+        Ok(self.respond(context.from, PendingRequest { topics, batch_count: count, result_count: 0, deadline }).await)
     }
 
-    async fn resume(self: Arc<Self>, continuation: u64) -> Result<ProduceResultsResponse> {
+    async fn resume(self: Arc<Self>, from: NodeId, continuation: u64) -> Result<ProduceResultsResponse> {
         let expired = Error::Other(OtherError::RequestTimedOut { node: self.node });
         let request = self.continuations.take(continuation).ok_or(expired)?;
-        Ok(ProduceResultsResponse { produce: self.respond(request).await })
+        Ok(ProduceResultsResponse { produce: self.respond(from, request).await })
     }
 
     /// Waits for a new result, and then briefly for the others.
-    async fn respond(&self, mut request: PendingRequest) -> ProduceResponse {
+    async fn respond(&self, from: NodeId, mut request: PendingRequest) -> ProduceResponse {
         let PendingRequest { batch_count, result_count, deadline, .. } = request;
-        request.wait(&self.executor, result_count + 1, MAX_RESPONSE_DELAY).await;
+        request.wait(&self.executor, result_count + 1, STALL_TIME).await;
+        if request.result_count == result_count {
+            let stalled_call = self.stalled_calls.try_add(from);
+            if stalled_call.is_some() {
+                request.wait(&self.executor, result_count + 1, deadline.since(self.executor.now())).await;
+            }
+        }
         request.wait(&self.executor, batch_count, MAX_STRAGGLER_WAIT).await;
         if self.continuations.is_full() {
             // There is no room to continue the request later, so wait for all results now.
@@ -127,6 +138,38 @@ impl ProduceHandler {
             });
         }
         self.appender.append(topic.replica(data.index)?, data.records, data.is_pipelined, options)
+    }
+}
+
+/// The number of stalled requests from each node that keep their calls.
+#[derive(Default)]
+pub(crate) struct StalledCalls(Mutex<SortedMap<NodeId, usize>>);
+
+impl StalledCalls {
+    /// Counts a call until the result is dropped. Returns `None` if `node` has reached its limit.
+    fn try_add(&self, node: NodeId) -> Option<StalledCall<'_>> {
+        let mut counts = self.0.lock();
+        let count = counts.entry(node).or_default();
+        if *count >= MAX_STALLED_CALLS {
+            return None;
+        }
+        *count += 1;
+        Some(StalledCall { calls: self, node })
+    }
+}
+
+struct StalledCall<'a> {
+    calls: &'a StalledCalls,
+    node: NodeId,
+}
+
+impl Drop for StalledCall<'_> {
+    fn drop(&mut self) {
+        let mut counts = self.calls.0.lock();
+        let count = counts.remove(&self.node).unwrap_or_default();
+        if count > 1 {
+            counts.insert(self.node, count - 1);
+        }
     }
 }
 
