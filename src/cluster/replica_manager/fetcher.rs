@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::fetch_sessions::MAX_RESPONSE_BYTES;
 use super::messages::{decode_response, encode_fetch};
 use super::partition_map::PartitionMap;
+use super::pending_writes::PendingWrites;
 use super::registry::Registry;
 use crate::cluster::replica::{FetchStep, PartitionFetch, WorkQueue};
 use crate::cluster::rpc::consumer_sessions::next_epoch;
@@ -13,7 +14,6 @@ use crate::config::ClusterConfig;
 use crate::error::Result;
 use crate::ids::{NodeEpoch, PartitionId};
 use crate::log::runtime::executor::race;
-use crate::log::runtime::job_queue::{Job, wait_for_fast_jobs};
 use crate::protocol::{
     FetchRequest, FetchResponse, FetchTopic, ForgottenTopic, InterruptFetchRequest, ReplicaFetchRequest, ReplicaState,
     check_error_field, group_by_topic,
@@ -36,12 +36,7 @@ pub(super) struct ReplicaFetcher {
     /// The partitions to add, update or remove in the next request.
     pub(super) changed: Arc<WorkQueue>,
     /// The writes that may not have finished. They outlive the session.
-    pub(super) writes: Vec<PendingWrite>,
-}
-
-pub(super) struct PendingWrite {
-    job: Job<()>,
-    bytes: usize,
+    pub(super) writes: PendingWrites,
 }
 
 #[derive(Default)]
@@ -89,13 +84,12 @@ impl ReplicaFetcher {
                     {
                         let bytes = data.records.len();
                         if let Some(job) = replica.on_fetch_response(fetch, decode_response(data), now) {
-                            self.writes.push(PendingWrite { job, bytes });
+                            self.writes.push(id, job, bytes, now);
                         }
                     }
                 }
             }
-            let jobs = self.writes.iter_mut().map(|write| &mut write.job).collect();
-            wait_for_fast_jobs(self.router.executor(), jobs).await;
+            self.writes.wait(now, &session.partitions).await;
         }
     }
 
@@ -115,7 +109,7 @@ impl ReplicaFetcher {
                     updated.push((id.topic_id, encode_fetch(id.index, &fetch)));
                     continue;
                 }
-                FetchStep::Truncate(job) => self.writes.push(PendingWrite { job, bytes: 0 }),
+                FetchStep::Truncate(job) => self.writes.push(id, job, /* bytes */ 0, now),
                 FetchStep::Forget => {}
             }
             let was_in_session = session.partitions.remove(id).is_some();
@@ -123,8 +117,8 @@ impl ReplicaFetcher {
                 forgotten.push((id.topic_id, id.index));
             }
         }
-        self.writes.retain(|write| !write.job.is_finished());
-        let unwritten_bytes: usize = self.writes.iter().map(|write| write.bytes).sum();
+        self.writes.remove_finished(now);
+        let unwritten_bytes = self.writes.bytes();
         let mut topics = Vec::new();
         for (topic_id, partitions) in group_by_topic(updated) {
             topics.push(FetchTopic { topic_id, partitions, ..Default::default() });

@@ -16,6 +16,7 @@ mod fetch_sessions;
 mod fetcher;
 mod messages;
 mod partition_map;
+mod pending_writes;
 mod registry;
 mod repairer;
 mod reporter;
@@ -53,6 +54,7 @@ use crate::util::sync::Mutex;
 
 pub(crate) use fetch_sessions::FetchSessions;
 use fetcher::ReplicaFetcher;
+use pending_writes::PendingWrites;
 use registry::Registry;
 use repairer::Repairer;
 pub(crate) use reporter::ControllerChannel;
@@ -371,7 +373,7 @@ impl ReplicaManager {
             router: Arc::clone(&self.router),
             registry: Arc::clone(&self.registry),
             changed: Arc::clone(&changed),
-            writes: Vec::new(),
+            writes: PendingWrites::new(executor, self.config.max_fetch_wait),
         };
         executor.spawn(fetcher.run()).detach();
         changed

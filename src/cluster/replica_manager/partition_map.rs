@@ -24,6 +24,11 @@ impl<T> PartitionMap<T> {
         self.topics.is_empty()
     }
 
+    /// Counts the entries by visiting them.
+    pub(super) fn len(&self) -> usize {
+        self.topics.values().flatten().flatten().count()
+    }
+
     pub(super) fn get(&self, PartitionId { topic_id, index }: PartitionId) -> Option<&T> {
         let values = self.topics.get(&topic_id)?;
         values.get(index as usize)?.as_ref()

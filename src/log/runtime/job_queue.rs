@@ -17,7 +17,7 @@ use crate::util::sync::{Mutex, disk_waits};
 /// The longest that a message for many partitions waits for the last of them. The rest follow in a later message.
 pub(crate) const MAX_STRAGGLER_WAIT: Duration = Duration::from_millis(5);
 /// The duration from which a job counts as slow.
-const SLOW_JOB: Duration = Duration::from_millis(3);
+pub(crate) const SLOW_JOB: Duration = Duration::from_millis(3);
 
 /// Runs jobs one at a time, in the order of their submission. A job that blocks delays no other queue.
 pub(crate) struct JobQueue {
