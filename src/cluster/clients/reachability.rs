@@ -17,16 +17,14 @@ use crate::util::collections::SortedSet;
 /// Waits until `node` has answered a request that changes nothing.
 pub(super) async fn round_trip(router: &Router, node: NodeId, deadline: MonotonicTime) -> Result<()> {
     let executor = router.executor();
-    let mut timeout = router.backoff().next_delay();
+    let mut backoff = router.backoff();
     while executor.now() < deadline {
-        let attempt_end = deadline.min(executor.now().after(timeout));
         // Every node answers this request from memory.
-        let response = router.call(node, &FindControllerRequest::default(), attempt_end).await;
+        let response = router.call(node, &FindControllerRequest::default(), deadline).await;
         if response.is_ok() {
             return Ok(());
         }
-        executor.sleep_until(attempt_end).await;
-        timeout = timeout.saturating_mul(2);
+        executor.sleep_until(deadline.min(executor.now().after(backoff.next_delay()))).await;
     }
     Err(Error::Other(OtherError::RequestTimedOut { node }))
 }
