@@ -24,6 +24,9 @@ pub trait LogTestExt {
 
     /// Returns the storage as the log's own components see it.
     fn raw_storage(&self) -> &dyn Storage;
+
+    /// Makes each read or write of a replica take up to `max_time` of virtual time, and at least half of that.
+    fn slow_down_replicas(&self, max_time: Duration);
 }
 
 impl LogTestExt for Log {
@@ -37,6 +40,10 @@ impl LogTestExt for Log {
 
     fn raw_storage(&self) -> &dyn Storage {
         self.node().env().storage()
+    }
+
+    fn slow_down_replicas(&self, max_time: Duration) {
+        self.node().scheduler().partition_workers().slow_down(max_time);
     }
 }
 

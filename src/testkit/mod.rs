@@ -88,6 +88,9 @@ pub use self::{
 };
 #[doc(hidden)]
 #[cfg(feature = "internals")]
+pub use crate::cluster::rpc::router::frame_kind::frame_kind;
+#[doc(hidden)]
+#[cfg(feature = "internals")]
 pub use crate::error::other::OtherError;
 #[doc(hidden)]
 #[cfg(feature = "internals")]

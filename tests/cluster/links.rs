@@ -171,6 +171,41 @@ fn producer_keeps_its_batches_in_flight_on_a_long_link() {
     }
 }
 
+/// The batches wait for longer than flow control allows, but not in a link. Only echo requests can show that.
+#[test]
+fn slow_disks_do_not_limit_the_bytes_in_flight() {
+    for (node, round_trip) in [(0, 2 * MILLISECOND), (1, 2 * MILLISECOND), (0, 60 * MILLISECOND)] {
+        let cluster = start(30, round_trip);
+        for node in 1..=3 {
+            cluster.log(node).slow_down_replicas(SECOND / 2);
+        }
+        let elapsed = time(&cluster, || write(&producer(&cluster, node), 30, 3_000, VALUE));
+        assert!(elapsed < 8 * SECOND, "{elapsed:?} from node {node} with a round trip of {round_trip:?}");
+    }
+}
+
+#[test]
+fn silent_follower_does_not_limit_the_other_partitions_of_its_leader() {
+    let cluster = TestCluster::new(3);
+    cluster.create_topic("t", TopicConfig::new().partitions(30).replication_factor(2));
+    cluster.run_for(SECOND);
+    let with_follower = |follower| {
+        let has_path = |index: &u32| cluster.leader("t", *index) == 1 && cluster.followers("t", *index) == [follower];
+        (0..30).filter(has_path).collect::<Vec<_>>()
+    };
+    let (healthy, stalled) = (with_follower(2), with_follower(3));
+    cluster.log(2).slow_down_replicas(SECOND / 2);
+    cluster.clog(1, 3, 60 * SECOND);
+    let producer = producer(&cluster, 0);
+    let send = |partitions: &[u32], count| {
+        let records = partitions.iter().cycle().take(count).map(|index| Record::new(VALUE).partition(*index));
+        records.map(|record| producer.send("t", record).unwrap()).collect::<Vec<_>>()
+    };
+    let _stalled = send(&stalled, 20);
+    let elapsed = time(&cluster, || assert!(send(&healthy, 200).into_iter().all(|delivery| delivery.wait().is_ok())));
+    assert!(elapsed < 4 * SECOND, "{elapsed:?}");
+}
+
 #[test]
 fn distant_reader_is_faster_than_a_producer() {
     for (partitions, max_poll_records) in [(1, 20), (12, usize::MAX)] {

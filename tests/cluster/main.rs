@@ -69,6 +69,8 @@ mod stranded_leaders;
 #[cfg(feature = "slow-tests")]
 mod topic_id;
 #[cfg(feature = "slow-tests")]
+mod traffic;
+#[cfg(feature = "slow-tests")]
 mod transactions;
 #[cfg(feature = "slow-tests")]
 mod trust;

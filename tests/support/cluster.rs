@@ -204,6 +204,18 @@ impl TestCluster {
         self.inner.nodes().world.network().frames_sent
     }
 
+    /// Calls `work`, and returns the number of frames of each [kind](testkit::frame_kind) that were sent meanwhile.
+    pub fn count_frames(&self, work: impl FnOnce()) -> BTreeMap<&'static str, usize> {
+        self.inner.nodes().world.network().recording = Some(Vec::new());
+        work();
+        let frames = self.inner.nodes().world.network().recording.take().unwrap();
+        let mut counts = BTreeMap::new();
+        for frame in frames {
+            *counts.entry(testkit::frame_kind(frame)).or_default() += 1;
+        }
+        counts
+    }
+
     /// Returns the total size of the frames sent so far, including dropped ones.
     pub fn bytes_sent(&self) -> usize {
         self.inner.nodes().world.network().bytes_sent

@@ -38,8 +38,10 @@ pub(crate) struct PartitionWorkers {
     /// Unset without background threads.
     pools: OnceLock<Pools>,
     /// The source of a simulation's delays.
-    delays: Mutex<Option<Random>>,
+    delays: Mutex<Option<NextDelay>>,
 }
+
+type NextDelay = Box<dyn FnMut() -> Delay + Send>;
 
 struct Pools {
     fast: Arc<WorkerPool>,
@@ -80,7 +82,19 @@ impl PartitionWorkers {
 
     /// Makes a node without background threads reorder and delay its jobs, as threads and disks would.
     pub(crate) fn interleave(&self, seed: u64) {
-        *self.delays.lock() = Some(Random::seeded(seed));
+        let mut random = Random::seeded(seed);
+        *self.delays.lock() = Some(Box::new(move || Delay::random(&mut random)));
+    }
+
+    /// Makes each job of a node without background threads take between half of `max_time` and all of it.
+    #[cfg(feature = "internals")]
+    pub(crate) fn slow_down(&self, max_time: Duration) {
+        let mut random = Random::seeded(0);
+        let next_delay = move || {
+            let percent = 50 + u32::try_from(random.below(51)).unwrap_or_default();
+            Delay { time: max_time * percent / 100, yields: 0 }
+        };
+        *self.delays.lock() = Some(Box::new(next_delay));
     }
 
     /// Returns `true` if the workers are threads, or simulate them.
@@ -99,7 +113,7 @@ impl PartitionWorkers {
     }
 
     fn spawn_task(&self, queue: Arc<dyn SerialJobs>) {
-        let delay = self.delays.lock().as_mut().map(Delay::random).unwrap_or_default();
+        let delay = self.delays.lock().as_mut().map(|next_delay| next_delay()).unwrap_or_default();
         let executor = Arc::clone(&self.executor);
         self.executor.spawn_detached(Box::pin(async move {
             executor.sleep(delay.time).await;

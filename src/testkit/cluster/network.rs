@@ -41,6 +41,8 @@ pub struct Network {
     pub frames_sent: usize,
     pub bytes_sent: usize,
     pub largest_frame_bytes: usize,
+    /// If this is set, it collects the frames that are sent.
+    pub recording: Option<Vec<Frame>>,
     /// The time that a frame takes without faults.
     pub latency: Duration,
     /// The links that hold back their frames, as (sender, destination), with the time at which they release them.
@@ -65,6 +67,7 @@ impl Network {
             frames_sent: 0,
             bytes_sent: 0,
             largest_frame_bytes: 0,
+            recording: None,
             latency: Duration::from_millis(1),
             clogged: BTreeMap::new(),
             bandwidths: BTreeMap::new(),
@@ -79,6 +82,9 @@ impl Network {
         self.frames_sent += 1;
         self.bytes_sent += frame.len();
         self.largest_frame_bytes = self.largest_frame_bytes.max(frame.len());
+        if let Some(recording) = &mut self.recording {
+            recording.push(frame.clone());
+        }
         if self.blocked.contains(&(from, to)) {
             return;
         }
