@@ -392,8 +392,9 @@ impl PartitionConfig {
     /// Sets how long the state of an inactive producer is kept (Kafka's broker-wide `producer.id.expiration.ms`). Must
     /// be at least 1 ms. Default: 24 hours.
     ///
-    /// Inactivity is measured from whichever is latest: the producer's newest record timestamp, its last append, or the
-    /// time the partition was opened. A producer with an open transaction never expires.
+    /// Inactivity is measured from the producer's last append, or from its newest record timestamp if that is later.
+    /// It continues across restarts, although they can delay the expiration. A producer with an open transaction never
+    /// expires.
     ///
     /// After expiration, the partition no longer recognizes the producer's retries, so keep this above the delivery
     /// timeout. Otherwise, a retry of this crate's producer can fail with an unknown outcome, and a retry of a Kafka

@@ -318,8 +318,7 @@ impl PartitionMaintenance<'_> {
                 writer.retry_failed_snapshot();
             }
         }
-        // After a jump of the wall clock, the time is uncertain. Use its lower bound, so that nothing expires early.
-        report.producers_expired = writer.expire_producers(ClockReading { wall: wall.earliest, ..now });
+        report.producers_expired = writer.expire_producers(now.monotonic, wall);
         report.index_unloaded = writer.unload_index_if_idle(now.monotonic);
         let deletes_by_age = !writer.is_follower() && RetentionPolicy::from(writer.config()).max_age.is_some();
         let idle_timeout = writer.config().index_idle_timeout;
@@ -333,6 +332,7 @@ impl PartitionMaintenance<'_> {
             return Ok(report);
         }
 
+        // After a jump of the wall clock, the time is uncertain. Use its lower bound, so that nothing expires early.
         report.deleted_segments = inner.retention.apply_retention(wall.earliest, progress, age_limit)?;
         if deletes_by_age {
             self.update_retention_stall(wall.latest);

@@ -105,6 +105,22 @@ fn short_runs_apply_the_disk_quota() {
 }
 
 #[test]
+fn short_runs_expire_their_producers() {
+    const BYTES_PER_PRODUCER: usize = 46;
+    for ending in [Ending::Close, Ending::Drop, Ending::Exit] {
+        let mut machine = Machine::new();
+        for ending in [ending; 12].into_iter().chain([Ending::Close]) {
+            let log = machine.builder().open().unwrap();
+            send(&log, &TopicConfig::new());
+            machine.end(log, ending);
+        }
+        let snapshot = machine.storage.contents("data/t-0/00000000000000000013.snapshot").unwrap();
+        let producers = snapshot.len() / BYTES_PER_PRODUCER;
+        assert!(producers <= 3, "{ending:?} left {producers} producers");
+    }
+}
+
+#[test]
 fn short_runs_keep_records_that_are_pinned_until_just_before_closing() {
     let mut machine = Machine::new();
     for ending in [Ending::Close, Ending::Drop].repeat(10) {

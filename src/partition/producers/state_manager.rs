@@ -13,10 +13,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::append_times::AppendTimes;
 use super::snapshot_files::{self, RemovedMarker, SnapshotFiles, SnapshotSync};
 use super::state::{AppendOrigin, DuplicateBatch, MarkerStatus, ProducerState, parse_control_record};
 use super::txn_index_checksums::TxnIndexChecksums;
-use crate::clock::{Clock, ClockReading, MonotonicTime};
+use crate::clock::{Clock, MonotonicTime, WallBounds};
 use crate::error::Result;
 use crate::partition::handles::Handles;
 use crate::partition::health::Health;
@@ -24,10 +25,11 @@ use crate::partition::metadata::partition_dir::{PartitionDir, PartitionFlags};
 use crate::partition::published::PublishedState;
 use crate::partition::recovery::producer_replay::ProducerReplay;
 use crate::partition::retention::clock_monitor::ClockMonitor;
+use crate::partition::retention::rules::age_cutoff;
 use crate::record::control::{EndTxnMarker, TransactionVersion};
 use crate::record::header::BatchHeader;
 use crate::segment::{AbortedTransaction, Segment, SegmentReader};
-use crate::types::Offset;
+use crate::types::{Offset, Timestamp};
 use crate::util::sync::Mutex;
 
 /// Kafka's `producer.id.expiration.check.interval.ms`.
@@ -38,6 +40,10 @@ pub(crate) const PRODUCER_EXPIRATION_CHECK_INTERVAL: Duration = Duration::from_s
 /// The in-memory [`ProducerState`] has its own lock, because syncs and queries use it without the writer lock.
 pub(crate) struct ProducerStateManager {
     files: ProducerFiles,
+    /// Loaded on first use.
+    append_times: Option<AppendTimes>,
+    /// The log end offset at which the partition was opened, if it had producers. Cleared by the first check.
+    inherited_end: Option<Offset>,
     last_expiration_check: MonotonicTime,
     /// When a producer last expired, and what [`Self::remembered_time`] was then.
     last_expiry: Option<(MonotonicTime, Duration)>,
@@ -67,8 +73,11 @@ pub(crate) enum ProducerCheck<'a> {
 
 impl ProducerStateManager {
     pub(crate) fn new(handles: &Handles, files: ProducerFiles, now: MonotonicTime) -> Self {
+        let has_producers = !handles.producers.lock().is_empty();
         Self {
             files,
+            append_times: None,
+            inherited_end: has_producers.then_some(handles.published.log_end()),
             last_expiration_check: now,
             last_expiry: None,
             producers: Arc::clone(&handles.producers),
@@ -219,16 +228,37 @@ impl ProducerStateManager {
         Ok(())
     }
 
-    /// Expires inactive producers if the check interval has elapsed. Returns the number expired.
-    pub(crate) fn expire(&mut self, now: ClockReading, expiration: Duration) -> usize {
+    /// Expires inactive producers if a check is due. Returns the number expired.
+    ///
+    /// The first regular check waits for a whole interval, so that producers can finish their retries after a start. A
+    /// process may not live that long. As soon as it has appended something, it therefore makes up for the check of the
+    /// previous process, as of the last time that is stored.
+    pub(crate) fn expire(&mut self, now: MonotonicTime, wall: WallBounds, expiration: Duration) -> usize {
         let interval = expiration.min(PRODUCER_EXPIRATION_CHECK_INTERVAL);
-        if now.monotonic < self.last_expiration_check.after(interval) {
+        let is_regular = now >= self.last_expiration_check.after(interval);
+        let must_catch_up = self.inherited_end.is_some_and(|end| end < self.published.log_end());
+        if !is_regular && !must_catch_up {
             return 0;
         }
-        self.last_expiration_check = now.monotonic;
-        let expired = self.producers.lock().expire(now.wall, expiration);
+        self.inherited_end = None;
+        if is_regular {
+            self.last_expiration_check = now;
+        }
+        if self.producers.lock().is_empty() {
+            return 0;
+        }
+        let append_times = self.append_times.get_or_insert_with(|| AppendTimes::load(&self.dir));
+        // After a jump of the wall clock, the time is uncertain. Use the bounds with which nothing expires early.
+        let mut time = wall.earliest;
+        if !is_regular {
+            time = time.min(append_times.latest_time().unwrap_or(Timestamp(i64::MIN)));
+        }
+        let old_end = append_times.end_at(age_cutoff(time, expiration), &self.published);
+        append_times.sample(&self.dir, &self.published, wall.latest, expiration);
+
+        let expired = self.producers.lock().expire(time, expiration, old_end);
         if expired > 0 {
-            self.last_expiry = Some((now.monotonic, self.remembered_time(expiration)));
+            self.last_expiry = Some((now, self.remembered_time(expiration)));
         }
         expired
     }

@@ -14,7 +14,7 @@ use super::journal_state::JournalState;
 use super::local_log::{LocalLog, LocalLogFiles};
 use super::quota::QuotaShare;
 use super::roll_state::RollState;
-use crate::clock::{Clock, ClockReading, MonotonicTime};
+use crate::clock::{Clock, MonotonicTime, WallBounds};
 use crate::config::{PartitionConfig, PartitionTiering};
 use crate::error::{Error, OtherError, Result};
 use crate::partition::handles::Handles;
@@ -749,8 +749,8 @@ impl Writer {
         }
     }
 
-    pub(crate) fn expire_producers(&mut self, now: ClockReading) -> usize {
-        self.producers.expire(now, self.config.producer_id_expiration)
+    pub(crate) fn expire_producers(&mut self, now: MonotonicTime, wall: WallBounds) -> usize {
+        self.producers.expire(now, wall, self.config.producer_id_expiration)
     }
 
     pub(crate) fn unload_index_if_idle(&mut self, now: MonotonicTime) -> bool {

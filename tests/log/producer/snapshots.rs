@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use taffrail::clock::ManualClock;
 use taffrail::config::Durability;
+use taffrail::partition::TruncateMode;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::types::{ProducerEpoch, ProducerId, Sequence};
 use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, Record, Result, Timestamp};
@@ -95,6 +96,85 @@ fn producer_expiry_ignores_record_timestamps() {
     clock.advance(HOUR);
     assert_eq!(partition.maintain().unwrap().producers_expired, 1);
     assert_eq!(send(&partition, 7, 2).unwrap(), (1, false));
+}
+
+fn is_known(partition: &Partition, producer_id: i64) -> bool {
+    expects_sequence(&send(partition, producer_id, 2), 1)
+}
+
+/// Each process has a producer of its own, which writes one record.
+#[test]
+fn producers_expire_however_often_the_partition_restarts() {
+    const RUNS: u32 = 24;
+    let minute = HOUR / 60;
+    for (uptime, period) in [(minute, 3 * HOUR), (3 * HOUR, 3 * HOUR), (23 * HOUR, 23 * HOUR)] {
+        for is_clean in [true, false] {
+            let context = format!("up for {uptime:?} of {period:?}, clean: {is_clean}");
+            let mut storage = MemoryStorage::new(1);
+            let clock = Arc::new(ManualClock::at(NOW));
+            for run in 0..RUNS {
+                let partition = open_at(&storage, &clock);
+                send(&partition, run.into(), 0).unwrap();
+                for _ in 0..4 {
+                    clock.advance(uptime / 4);
+                    partition.maintain().unwrap();
+                }
+                for earlier in 0..=run {
+                    let idle = (run - earlier) * period + uptime;
+                    if idle < 24 * HOUR {
+                        assert!(is_known(&partition, earlier.into()), "{context}: lost after {idle:?}");
+                    } else if run == RUNS - 1 && idle > 27 * HOUR + period {
+                        assert!(!is_known(&partition, earlier.into()), "{context}: kept for {idle:?}");
+                    }
+                }
+                if is_clean {
+                    partition.close().unwrap();
+                }
+                storage = storage.kill();
+                clock.advance(period.saturating_sub(uptime));
+            }
+        }
+    }
+}
+
+#[test]
+fn producer_does_not_inherit_the_age_of_truncated_records() {
+    let storage = MemoryStorage::new(1);
+    let clock = Arc::new(ManualClock::at(NOW));
+    let partition = open_at(&storage, &clock);
+    send(&partition, 7, 0).unwrap();
+    send(&partition, 8, 0).unwrap();
+    clock.advance(HOUR);
+    partition.maintain().unwrap();
+    clock.advance(23 * HOUR);
+    partition.truncate_to(Offset(1), TruncateMode::Force).unwrap();
+    send(&partition, 9, 0).unwrap();
+    partition.close().unwrap();
+
+    let partition = open_at(&storage, &clock);
+    clock.advance(2 * HOUR);
+    partition.maintain().unwrap();
+    assert_eq!((is_known(&partition, 7), is_known(&partition, 9)), (false, true));
+}
+
+#[test]
+fn retry_is_recognized_soon_after_a_start_with_a_clock_that_is_ahead() {
+    let storage = MemoryStorage::new(1);
+    let clock = Arc::new(ManualClock::at(NOW));
+    let partition = open_at(&storage, &clock);
+    send(&partition, 7, 0).unwrap();
+    clock.advance(HOUR);
+    partition.maintain().unwrap();
+    partition.close().unwrap();
+
+    clock.advance(1_000 * HOUR);
+    let partition = open_at(&storage, &clock);
+    send(&partition, 8, 0).unwrap();
+    for _ in 0..9 {
+        clock.advance(HOUR / 60);
+        partition.maintain().unwrap();
+    }
+    assert_eq!(send(&partition, 7, 0).unwrap(), (0, true));
 }
 
 #[test]

@@ -14,8 +14,8 @@
 //!   its producer beforehand ([`ProducerState::set_verification_guard`], KIP-890). The transaction's marker clears the
 //!   guard, so a delayed batch cannot follow the marker, even if the producer has expired.
 //! - A producer's inactivity is measured from the timestamp of its last batch, or from the local time at which that
-//!   batch was appended or loaded, whichever is later. A producer with an open transaction never expires. Retention
-//!   does not remove producers.
+//!   batch was appended, whichever is later. A snapshot lacks the local time, so `append_times.rs` supplies a bound
+//!   for it. A producer with an open transaction never expires. Retention does not remove producers.
 //!
 //! This module performs no I/O. Each producer uses less than 512 bytes.
 
@@ -405,7 +405,7 @@ impl ProducerState {
         state
     }
 
-    /// Restarts every producer's expiration timer after loading a snapshot.
+    /// Records that the producers were loaded from a snapshot at `now`, and so have last written no later than that.
     pub(crate) fn reset_last_seen(&mut self, now: Timestamp) {
         for producer in self.entries.values_mut() {
             producer.last_seen = now;
@@ -436,6 +436,10 @@ impl ProducerState {
         self.entries.keys().copied().rfind(|id| predicate(*id))
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
     pub(crate) fn contains(&self, id: ProducerId) -> bool {
         self.entries.contains_key(&id)
     }
@@ -453,12 +457,13 @@ impl ProducerState {
         self.entries.iter().map(|(id, producer)| (*id, last_record(producer))).collect()
     }
 
-    /// Removes producers that have been inactive for `expiration`, and returns their number.
-    pub(crate) fn expire(&mut self, now: Timestamp, expiration: Duration) -> usize {
+    /// Removes producers that have been inactive for `expiration`, and returns their number. The batches below
+    /// `old_end` are known to have been appended at least that long ago.
+    pub(crate) fn expire(&mut self, now: Timestamp, expiration: Duration, old_end: Option<Offset>) -> usize {
         let previous_len = self.entries.len();
         let expiration = i64::try_from(expiration.as_millis()).unwrap_or(i64::MAX);
         self.entries.retain(|_, producer| {
-            let idle_ms = now.0.saturating_sub(producer.last_active().0);
+            let idle_ms = now.0.saturating_sub(producer.last_active(old_end).0);
             producer.txn_first_offset.is_some() || idle_ms < expiration
         });
         previous_len - self.entries.len()
@@ -493,9 +498,13 @@ impl ProducerStateEntry {
         }
     }
 
-    /// Returns the time from which the producer's inactivity is measured.
-    fn last_active(&self) -> Timestamp {
+    /// Returns the time from which the producer's inactivity is measured. If its batches are all below `old_end`, the
+    /// time at which they were loaded does not count. A later marker still counts through its timestamp.
+    fn last_active(&self, old_end: Option<Offset>) -> Timestamp {
+        let has_only_old_batches = self.recent_batches.last_offset() < old_end;
         match self.last_timestamp {
+            Some(timestamp) if has_only_old_batches => timestamp,
+            None if has_only_old_batches => Timestamp(i64::MIN),
             Some(timestamp) => timestamp.max(self.last_seen),
             None => self.last_seen,
         }

@@ -182,31 +182,31 @@ fn expiration_uses_later_of_record_and_local_time() {
     let mut log = TestLog { now: Timestamp(100 * HOUR), ..TestLog::default() };
     // A record with an old timestamp expires by its append time.
     log.push(None, &batch(0, 0, 1, /* transactional */ false, 5)).unwrap();
-    assert_eq!(log.producers.expire(Timestamp(124 * HOUR - 1), DAY), 0);
+    assert_eq!(log.producers.expire(Timestamp(124 * HOUR - 1), DAY, None), 0);
     let mut copy = log.producers.clone();
-    assert_eq!(copy.expire(Timestamp(124 * HOUR), DAY), 1);
+    assert_eq!(copy.expire(Timestamp(124 * HOUR), DAY, None), 1);
     assert!(
         is_new(&copy.check_batch(&batch(0, 77, 1, /* transactional */ false, 5), AppendOrigin::Client)),
         "an expired producer can use any sequence"
     );
-    // Loading a snapshot restarts the timer.
+    // Unless more is known, a loaded producer may have written just before.
     log.producers.reset_last_seen(Timestamp(123 * HOUR));
-    assert_eq!(log.producers.expire(Timestamp(147 * HOUR - 1), DAY), 0);
+    assert_eq!(log.producers.expire(Timestamp(147 * HOUR - 1), DAY, None), 0);
     // A record with a future timestamp expires by that timestamp.
     log.push(None, &batch(0, 1, 1, /* transactional */ false, 200 * HOUR)).unwrap();
-    assert_eq!(log.producers.expire(Timestamp(224 * HOUR - 1), DAY), 0);
-    assert_eq!(log.producers.expire(Timestamp(224 * HOUR), DAY), 1);
+    assert_eq!(log.producers.expire(Timestamp(224 * HOUR - 1), DAY, None), 0);
+    assert_eq!(log.producers.expire(Timestamp(224 * HOUR), DAY, None), 1);
 }
 
 #[test]
 fn open_transaction_prevents_expiration() {
     let mut log = TestLog::default();
     log.push(None, &batch(0, 0, 1, /* transactional */ true, 0)).unwrap();
-    assert_eq!(log.producers.expire(Timestamp(1_000 * HOUR), DAY), 0);
+    assert_eq!(log.producers.expire(Timestamp(1_000 * HOUR), DAY, None), 0);
     log.now = Timestamp(1_000 * HOUR);
     assert_eq!(log.append_marker(0, TransactionResult::Committed), None);
-    assert_eq!(log.producers.expire(Timestamp(1_023 * HOUR), DAY), 0);
-    assert_eq!(log.producers.expire(Timestamp(1_024 * HOUR), DAY), 1);
+    assert_eq!(log.producers.expire(Timestamp(1_023 * HOUR), DAY, None), 0);
+    assert_eq!(log.producers.expire(Timestamp(1_024 * HOUR), DAY, None), 1);
 }
 
 #[test]
