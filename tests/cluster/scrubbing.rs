@@ -196,6 +196,56 @@ fn no_replica_is_deleted_while_the_survivor_cannot_be_verified() {
     assert_only_replica_has(&cluster, survivor, &expected);
 }
 
+/// Lets a node open only one segment of `t-0` in each `interval`, as if it took that long to read.
+#[cfg(feature = "slow-tests")]
+fn slow_down_reading(cluster: &TestCluster, node: u32, interval: Duration) {
+    use taffrail::clock::Clock as _;
+
+    let clock = cluster.clock();
+    let next_open = std::sync::Mutex::new(cluster.now());
+    cluster.storage(node).fail_when(move |operation| {
+        let is_segment = operation.path.starts_with("/log/t-0") && operation.path.extension() == Some("log".as_ref());
+        if operation.kind != OperationKind::Open || !is_segment {
+            return None;
+        }
+        let mut next_open = next_open.lock().unwrap();
+        if clock.monotonic() < *next_open {
+            return Some(Fault::Io);
+        }
+        *next_open = clock.monotonic().after(interval);
+        None
+    });
+}
+
+#[cfg(feature = "slow-tests")]
+#[test]
+fn verification_outlasts_restarts_but_counts_for_one_reassignment() {
+    for stop in [TestCluster::stop, TestCluster::kill] {
+        let (cluster, nodes @ [_, survivor, _]) = start_unscrubbed(CleanupPolicy::Delete);
+        let expected = stored(&cluster, survivor);
+        slow_down_reading(&cluster, survivor, 12 * SECOND);
+        reassign(&cluster, &[survivor]);
+        // Each process has the time to read two of the three segments.
+        for _ in 0..2 {
+            assert_eq!(cluster.state("t", 0).replicas.len(), 3);
+            cluster.run_for(20 * SECOND);
+            cluster.storage(survivor).clear_faults();
+            stop(&cluster, survivor);
+            cluster.restart(survivor);
+            cluster.run_until("the replica is open", || cluster.log(survivor).partition(("t", 0)).is_ok());
+            slow_down_reading(&cluster, survivor, 12 * SECOND);
+        }
+        assert_eq!(cluster.state("t", 0).replicas, [NodeId(survivor)]);
+
+        cluster.storage(survivor).clear_faults();
+        reassign(&cluster, &nodes);
+        cluster.run_until("all replicas are in sync", || cluster.isr("t", 0).len() == 3);
+        corrupt(&cluster, survivor, 1);
+        reassign(&cluster, &[survivor]);
+        assert_only_replica_has(&cluster, survivor, &expected);
+    }
+}
+
 #[test]
 fn offline_repair_makes_a_follower_restore_its_records_when_it_starts() {
     let last_value = Damage::Flip(3 * BATCH_BYTES + 69);

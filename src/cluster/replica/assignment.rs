@@ -46,6 +46,10 @@ impl Assignment {
         self.state.leader == Some(self.node_id)
     }
 
+    pub(super) fn reassignment_id(&self) -> Option<u64> {
+        self.reassignment.as_ref().map(|reassignment| reassignment.id)
+    }
+
     /// Returns `true` if a reassignment is ready to delete other replicas, and keeps this one.
     pub(super) fn outlasts_pending_deletion(&self) -> bool {
         self.pending_removal == Some(PendingRemoval::Replicas) && self.target_replicas().contains(&self.node_id)

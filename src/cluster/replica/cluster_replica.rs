@@ -70,7 +70,7 @@ use crate::log::runtime::partition_workers::PartitionWorkers;
 use crate::log::tier::catalog_gate::CatalogGate;
 use crate::partition::{
     AppendInfo, AppendOrigin, AppendPreconditions, AppendTicket, Partition, RawFetch, ReadOptions, RecoveryReport,
-    ScrubStep, ValidatedBatch,
+    ValidatedBatch,
 };
 use crate::record::header::BatchHeader;
 #[cfg(feature = "tiering")]
@@ -670,17 +670,10 @@ impl ClusterReplica {
     /// Runs one step of the replica's [`Verification`], and queues the next. Corruption starts a repair, and a step
     /// that fails is repeated. Blocks on the disk.
     pub(crate) fn continue_verification(&self) -> Result<()> {
-        const STEP_BYTES: u64 = 16 << 20;
-
-        let Some(cursor) = self.state.lock().log.verification.begin_step() else { return Ok(()) };
-        let step = match cursor.scrub(&self.partition, STEP_BYTES) {
-            Some(ScrubStep { error: Some(error), .. }) => Err(error),
-            Some(step) => Ok(Verification::Due(step.cursor)),
-            None => self.partition.health().check_writable().map(|()| Verification::Finished),
-        };
-        let (next, result) = match step {
+        let Some(progress) = self.state.lock().log.verification.begin_step() else { return Ok(()) };
+        let (next, result) = match progress.step(&self.partition, self.executor.now()) {
             Ok(next) => (next, Ok(())),
-            Err(error) => (Verification::Due(cursor), Err(error)),
+            Err(error) => (Verification::Due(progress), Err(error)),
         };
         let mut state = self.state.lock();
         state.log.verification.end_step(next);

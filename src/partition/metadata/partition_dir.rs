@@ -20,6 +20,7 @@
 //!     timestamps.taffrail         largest timestamp of each sealed segment
 //!     indexed-<offset>-*.taffrail   checksum of the indexes up to that offset
 //!     append-times.taffrail         the high watermark at a few recent times
+//!     verification.taffrail         how far a replica was verified for a reassignment
 //!     findings.taffrail           present until corruption is repaired or acknowledged
 //!     user-metadata.taffrail      the application's own value
 //!     journaled-<id>.taffrail     present while entries in the log's journal apply

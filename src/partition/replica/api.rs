@@ -319,6 +319,13 @@ impl PartitionReplication<'_> {
         writer.update_replica_history(|history| history.tombstone_horizon = history.tombstone_horizon.min(offset))
     }
 
+    /// Replaces a file that is safe to lose in the partition's directory. Does not sync it.
+    pub(crate) fn write_hint_file(&self, name: &str, bytes: &[u8]) -> Result<()> {
+        // The lock keeps the partition from being closed, after which the directory may belong to another one.
+        let _writer = self.inner.lock_writer()?;
+        self.inner.dir.write_unsynced(name, bytes)
+    }
+
     /// Durably keeps the segments that have records at or after `offset` under a second name, which is
     /// `<segment>.epoch-<epoch>.kept`. Truncating the log afterwards does not change those files.
     pub(crate) fn keep_segments_from(&self, offset: Offset, epoch: LeaderEpoch) -> Result<()> {

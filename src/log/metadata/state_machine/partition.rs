@@ -56,6 +56,8 @@ stored_struct! {
     /// A running reassignment. The partition's replicas are the original ones, followed by those in `added`.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub(crate) struct Reassignment {
+        /// The version of the first metadata image that lists this reassignment with its current target.
+        pub(crate) id: u64,
         pub(crate) target: Vec<NodeId>,
         /// The new replicas, each with the version of the first metadata image that lists it.
         pub(crate) added: SortedMap<NodeId, u64>,
@@ -302,7 +304,11 @@ impl<'a> PartitionChange<'a> {
         let mut replicas = self.current.assigned_replicas().to_vec();
         replicas.extend(added.keys());
         self.set_replicas(replicas);
-        self.next.reassignment = Some(Arc::new(Reassignment { target: target.to_vec(), added, throttle }));
+        let id = match &self.next.reassignment {
+            Some(running) if running.target == target => running.id,
+            _ => version,
+        };
+        self.next.reassignment = Some(Arc::new(Reassignment { id, target: target.to_vec(), added, throttle }));
     }
 
     /// Restores the original replicas. Returns `false` and changes nothing if removing the added replicas is unsafe.
