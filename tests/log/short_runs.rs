@@ -201,6 +201,23 @@ fn closing_keeps_new_records_with_old_timestamps() {
     assert_eq!(machine.stored_records(), 1);
 }
 
+/// At this rate, reading the backlog once takes 400 seconds.
+#[cfg(feature = "slow-tests")]
+#[test]
+fn compaction_finishes_a_backlog_that_no_run_can_read_completely() {
+    let mut machine = Machine::with_compaction_backlog();
+    let cleaner = taffrail::config::CleanerConfig::new().max_io_bytes_per_second(Some(10_000));
+    for _ in 0..8 {
+        let log = machine.builder().cleaner(cleaner).open().unwrap();
+        for _ in 0..300 {
+            machine.clock.advance(Duration::from_secs(1));
+            log.tick();
+        }
+        machine.end(log, Ending::Exit);
+    }
+    assert!(machine.stored_records() <= 3, "{} records are left", machine.stored_records());
+}
+
 /// Each record fills a segment.
 fn compacted() -> TopicConfig {
     TopicConfig::new().cleanup_policy(CleanupPolicy::Compact).segment_bytes(150_000)

@@ -2,16 +2,25 @@
 //!
 //! Control batches and aborted records are skipped. If the map fills up, the pass ends at the record that did not fit,
 //! even in the middle of a batch.
+//!
+//! The map is not stored, so a restart discards an unfinished round. A large backlog of few keys would never fill the
+//! map, and might never be compacted. A long pass therefore ends early, and leaves the rest to further rounds.
+
+use std::time::Duration;
 
 use super::live_counts::LiveRecordCounts;
 use super::offset_map::{KeyHash, OffsetMap, PutResult};
 use super::plan::CompactionPlan;
 use super::read_cost;
+use crate::clock::MonotonicTime;
 use crate::config::CleanerConfig;
 use crate::error::Result;
 use crate::record::batches::Batch;
 use crate::types::Offset;
 use crate::util::random::Random;
+
+/// A pass that has taken this long may end early.
+const LONG_PASS: Duration = Duration::from_secs(60);
 
 /// State of the map pass.
 #[derive(Debug)]
@@ -27,6 +36,9 @@ pub(super) struct MapPass {
     position: u64,
     /// The lowest offset at which the next batch may start.
     next_offset: Offset,
+    started_at: MonotonicTime,
+    /// The stored size of the batches that were mapped so far.
+    mapped_bytes: u64,
     /// Whether to leave the segments after the current one to a later round.
     pub(super) stops_after_segment: bool,
     /// Scratch buffer, reused for each batch.
@@ -44,7 +56,12 @@ pub(super) enum MapStatus {
 }
 
 impl MapPass {
-    pub(super) fn new(plan: &CompactionPlan, config: &CleanerConfig, random: &mut Random) -> Result<Self> {
+    pub(super) fn new(
+        plan: &CompactionPlan,
+        config: &CleanerConfig,
+        random: &mut Random,
+        now: MonotonicTime,
+    ) -> Result<Self> {
         let source_index = plan.source_index(plan.selection.first_dirty);
         let position = match plan.sources.get(source_index) {
             Some(source) => source.indexed_position(plan.selection.first_dirty)?,
@@ -57,6 +74,8 @@ impl MapPass {
             source_index,
             position,
             next_offset: Offset::ZERO,
+            started_at: now,
+            mapped_bytes: 0,
             stops_after_segment: false,
             batch_keys: Vec::new(),
         })
@@ -65,6 +84,12 @@ impl MapPass {
     /// Takes the offset map and the live record counts, leaving both empty.
     pub(super) fn take_map(&mut self) -> (OffsetMap, LiveRecordCounts) {
         (std::mem::take(&mut self.map), std::mem::take(&mut self.live_counts))
+    }
+
+    /// Returns whether the pass should end early. Each round rewrites the clean segments, so a pass that has mapped
+    /// less than their size is not worth a round of its own.
+    pub(super) fn is_long_enough(&self, plan: &CompactionPlan, now: MonotonicTime) -> bool {
+        now.since(self.started_at) >= LONG_PASS && self.mapped_bytes > plan.selection.clean_bytes
     }
 
     /// Maps one chunk of about `io_buffer_size` bytes.
@@ -100,6 +125,7 @@ impl MapPass {
             }
         }
         self.position += batches.size_bytes() as u64;
+        self.mapped_bytes += batches.size_bytes() as u64;
         Ok(MapStatus::InProgress { bytes: read_cost(&batches) })
     }
 

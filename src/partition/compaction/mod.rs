@@ -546,6 +546,11 @@ impl Cleaner {
             state.round = self.begin_round(state, now, trigger)?;
         }
         let Some(round) = &mut state.round else { return Ok(CompactionStatus::Idle) };
+        if let Phase::Map(map_pass) = &mut round.phase
+            && map_pass.is_long_enough(&round.plan, now.monotonic)
+        {
+            map_pass.stops_after_segment = true;
+        }
         let mut processed_bytes = 0;
         while processed_bytes < budget_bytes.max(1) {
             if !self.is_round_valid(round) {
@@ -604,7 +609,7 @@ impl Cleaner {
             self.health.check_writable()?;
             writer.raise_tombstone_horizon(horizon)?;
         }
-        let phase = Phase::Map(MapPass::new(&plan, &state.config, &mut state.random)?);
+        let phase = Phase::Map(MapPass::new(&plan, &state.config, &mut state.random, now.monotonic)?);
         state.last_started_round += 1;
         let report = CompactionReport { rounds: 1, ..self.empty_report() };
         Ok(Some(Round { id: state.last_started_round, plan, phase, report }))

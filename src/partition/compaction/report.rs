@@ -40,7 +40,8 @@ pub enum CompactionStopReason {
     /// The whole cleanable range was compacted.
     #[default]
     Complete,
-    /// The offset map filled up. The next round continues from [`cleaned_offset`](CompactionReport::cleaned_offset).
+    /// The offset map filled up, or was taking long to build. The next round continues from
+    /// [`cleaned_offset`](CompactionReport::cleaned_offset).
     MapFull,
     /// The round was interrupted by a truncation, reopen, segment deletion, retention pin or config change. Segments
     /// that had not been replaced yet are unchanged.
