@@ -347,6 +347,22 @@ fn deleted_tier_is_swept_until_it_has_been_empty_for_a_day() {
 }
 
 #[test]
+fn deleted_tier_leaves_the_catalog_although_the_log_restarts_every_hour() {
+    let fixture = Fixture::new();
+    let mut log = uploaded_log(&fixture);
+    log.delete_topic(TOPIC).unwrap();
+    for _ in 0..26 {
+        fixture.run(&log, 1);
+        fixture.clock.advance(HOUR * 9 / 10);
+        fixture.run(&log, 1);
+        log.close().unwrap();
+        fixture.clock.advance(HOUR / 10);
+        log = fixture.builder("/log").open().unwrap();
+    }
+    assert_eq!(fixture.listing().deleted_tiers, 0);
+}
+
+#[test]
 fn failing_sweep_does_not_delay_a_new_topic() {
     let fixture = Fixture::new();
     let log = uploaded_log(&fixture);

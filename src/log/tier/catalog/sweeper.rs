@@ -21,6 +21,8 @@ const MIN_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_INTERVAL: Duration = Duration::from_secs(60 * 60);
 /// The time for which a tier must stay empty.
 const QUIET_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
+/// The time for which each controller watches a tier. It is short, because the controller changes with every deploy.
+const MIN_WATCH_TIME: Duration = Duration::from_secs(10 * 60);
 const MAX_REPORTED_PREFIXES: usize = 10;
 
 /// Runs until the future is dropped. Sends no request before the first trigger.
@@ -125,11 +127,11 @@ struct Schedule {
 
 impl Schedule {
     /// `empty_since` is what an earlier controller has recorded. Either wall clock may be wrong, so this controller
-    /// watches the tier for at least [`MAX_INTERVAL`] itself.
+    /// watches the tier for at least [`MIN_WATCH_TIME`] itself.
     fn new(now: ClockReading, empty_since: Option<Timestamp>) -> Self {
         let empty_since = empty_since.unwrap_or(now.wall).min(now.wall);
         let elapsed = Duration::from_millis(now.wall.0.abs_diff(empty_since.0));
-        let remaining = QUIET_PERIOD.saturating_sub(elapsed).max(MAX_INTERVAL);
+        let remaining = QUIET_PERIOD.saturating_sub(elapsed).max(MIN_WATCH_TIME);
         Self { empty_since, interval: MIN_INTERVAL, next_sweep: now.monotonic, ends_at: now.monotonic.after(remaining) }
     }
 
