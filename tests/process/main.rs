@@ -45,6 +45,8 @@ mod many_partitions;
 mod mapped_writes;
 #[cfg(all(feature = "slow-tests", target_os = "linux"))]
 mod mounts;
+#[cfg(feature = "slow-tests")]
+mod old_node;
 #[cfg(all(feature = "slow-tests", target_os = "linux"))]
 mod old_process;
 #[cfg(all(feature = "slow-tests", target_os = "linux"))]

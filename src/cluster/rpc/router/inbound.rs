@@ -14,7 +14,8 @@ use crate::util::collections::{SortedMap, SortedSet};
 
 /// The maximum number of sessions. Opening another one evicts the least recently used session.
 pub(super) const MAX_SESSIONS: usize = 1024;
-/// The time for which the idle session of a node that is not registered is kept. Such a node may be about to register.
+/// The time for which an idle session is kept if its node is not registered, or has used another session since. Such a
+/// node may be about to register.
 pub(super) const UNREGISTERED_SESSION_RETENTION: Duration = Duration::from_secs(30);
 /// The maximum number of running handlers per API key. Further requests are dropped, and their callers retransmit them.
 pub(super) const MAX_HANDLERS_PER_API: usize = 4096;
@@ -142,10 +143,16 @@ impl Inbound {
         }
     }
 
-    /// Closes the idle sessions of the nodes that are not `registered`.
+    /// Closes the idle sessions of the nodes that are not `registered`, and those of a node's earlier processes.
     pub(super) fn forget_unregistered(&mut self, registered: &SortedSet<NodeId>, now: MonotonicTime) {
+        let mut latest_uses: SortedMap<NodeId, MonotonicTime> = SortedMap::new();
+        for ((node, _), session) in &self.sessions {
+            let latest = latest_uses.entry(*node).or_default();
+            *latest = session.last_used.max(*latest);
+        }
         self.sessions.retain(|(node, _), session| {
-            registered.contains(node) || now.since(session.last_used) < UNREGISTERED_SESSION_RETENTION
+            let is_current = registered.contains(node) && latest_uses.get(node) == Some(&session.last_used);
+            is_current || now.since(session.last_used) < UNREGISTERED_SESSION_RETENTION
         });
     }
 
