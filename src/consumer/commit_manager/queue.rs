@@ -539,6 +539,11 @@ impl CommitRequest {
                     let reason = owner.membership.diagnose(&member);
                     return Poll::Ready(Err(Error::UnknownMemberId { group, member, reason }));
                 }
+                (Err(fenced @ Error::FencedInstanceId { .. }), Some((_, owner))) => {
+                    // A removed member may have rejoined under a new id, which then holds its instance id.
+                    owner.identity(&queue.group)?;
+                    return Poll::Ready(Err(fenced));
+                }
                 (result, _) => return Poll::Ready(result),
             }
         }
