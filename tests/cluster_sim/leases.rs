@@ -175,7 +175,7 @@ fn renewals_are_cheap() {
     // Each producer sends a request every 2 s, and gets a response.
     assert!(fast <= background + noise + 20 * PRODUCERS, "{fast} frames instead of {background}");
     // A late call can also cause a status query and its reply.
-    assert!(slow <= slow_background + noise + 40 * PRODUCERS, "{slow} frames instead of {slow_background}");
+    assert!(slow <= slow_background + noise + 20 * PRODUCERS, "{slow} frames instead of {slow_background}");
     assert_eq!(stored_end(), end);
 
     cluster.run_for(20 * SECOND);
