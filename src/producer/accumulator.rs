@@ -164,7 +164,12 @@ impl RecordAccumulator {
         }
     }
 
+    /// Runs a round: flushes the batches that are ready for it, and those whose linger time has expired.
     fn flush_expired(&self, now: ClockReading) {
+        for (batch_id, queue) in self.linger_queue.start_round(now.monotonic) {
+            // A failure is reported through the batch's deliveries.
+            let _ = queue.flush(FlushScope::UpTo(batch_id));
+        }
         for (batch_id, queue) in self.linger_queue.expired(now.monotonic) {
             // An async producer appends on its own thread, because the timer thread must stay free to time out sends
             // that wait for memory. Mark the batch now, so that it does not expire again meanwhile.

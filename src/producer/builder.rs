@@ -129,8 +129,9 @@ impl ProducerBuilder {
     ///
     /// In a cluster, a batch waits for up to 5 ms while the producer has unacknowledged batches, so that requests grow
     /// with the load. If more than half of the buffer memory is in use, or more than 32 batches are unacknowledged, it
-    /// stays open until the earlier batches of its partition are acknowledged. Waiting or flushing ends these delays.
-    /// A batch that cannot be sent yet still stays open, so concurrent callers share it.
+    /// stays open until the earlier batches of its partition are acknowledged. With more than 32, it then waits for up
+    /// to 5 ms again, to share a request. Waiting or flushing ends these delays. A batch that cannot be sent yet still
+    /// stays open, so concurrent callers share it.
     #[doc(alias = "linger.ms")]
     pub fn linger(mut self, linger: Duration) -> Self {
         self.config.linger = linger;

@@ -8,6 +8,10 @@
 //! the deadline is therefore postponed: it is computed from `busy_linger` instead of `linger`. The batches that are
 //! opened meanwhile can then share requests. Only recent batches count, so an offline partition delays no other.
 //!
+//! An expired batch may have to wait for the earlier batches of its partition. Their acknowledgements arrive at
+//! scattered times, so a busy producer does not send such a batch at once. The batch is *ready*, and joins the next
+//! *round*: the next run of the task that flushes expired batches, at most `round_interval` after the previous one.
+//!
 //! Invariants:
 //!
 //! - No batch is inserted after the queue is closed.
@@ -37,6 +41,8 @@ pub(super) struct BatchId {
 pub(super) struct LingerQueue<Q> {
     linger: Duration,
     busy_linger: Duration,
+    /// The longest time that a ready batch waits. Unlike `busy_linger`, it does not grow with `linger`.
+    round_interval: Duration,
     scheduler: Arc<Scheduler>,
     /// The task that flushes the expired batches.
     task: Weak<dyn ScheduledTask>,
@@ -54,6 +60,9 @@ const MAX_RECENT_AGE: Duration = Duration::from_millis(500);
 struct State<Q> {
     open: SortedMap<BatchId, Arc<Q>>,
     in_flight: SortedMap<BatchId, Arc<Q>>,
+    /// The batches that wait for the next round. They also count as in flight.
+    ready: SortedMap<BatchId, Arc<Q>>,
+    last_round_at: MonotonicTime,
     next_id: u64,
 }
 
@@ -71,10 +80,17 @@ impl<Q> LingerQueue<Q> {
         scheduler: Arc<Scheduler>,
         task: Weak<dyn ScheduledTask>,
     ) -> Self {
-        let state = State { open: SortedMap::new(), in_flight: SortedMap::new(), next_id: 0 };
+        let state = State {
+            open: SortedMap::new(),
+            in_flight: SortedMap::new(),
+            ready: SortedMap::new(),
+            last_round_at: MonotonicTime::default(),
+            next_id: 0,
+        };
         Self {
             linger,
             busy_linger: busy_linger.max(linger),
+            round_interval: busy_linger,
             scheduler,
             task,
             deadline: AtomicU64::new(NO_DEADLINE),
@@ -123,9 +139,11 @@ impl<Q> LingerQueue<Q> {
     }
 
     fn compute_deadline(&self, state: &State<Q>) -> u64 {
-        let Some((oldest, _)) = state.open.first_key_value() else { return NO_DEADLINE };
+        let ready_deadline =
+            if state.ready.is_empty() { NO_DEADLINE } else { state.last_round_at.after(self.round_interval).0 };
+        let Some((oldest, _)) = state.open.first_key_value() else { return ready_deadline };
         let linger = if state.has_more_in_flight_than(0, oldest.opened_at) { self.busy_linger } else { self.linger };
-        oldest.opened_at.after(linger).0
+        ready_deadline.min(oldest.opened_at.after(linger).0)
     }
 
     /// Returns the time at which a batch's linger time expires.
@@ -141,9 +159,25 @@ impl<Q> LingerQueue<Q> {
         }
     }
 
+    /// Adds a batch to the next round, unless it has completed. Its linger timer must have been stopped.
+    pub(super) fn mark_ready(&self, batch_id: BatchId) {
+        let mut state = self.state.lock();
+        let Some(queue) = state.in_flight.get(&batch_id).cloned() else { return };
+        state.ready.insert(batch_id, queue);
+        self.lower_deadline_and_unlock(state);
+    }
+
+    /// Starts a round at `now`, and returns the batches that were waiting for it.
+    pub(super) fn start_round(&self, now: MonotonicTime) -> SortedMap<BatchId, Arc<Q>> {
+        let mut state = self.state.lock();
+        state.last_round_at = now;
+        std::mem::take(&mut state.ready)
+    }
+
     /// Removes a batch that has completed or stayed empty.
     pub(super) fn remove(&self, batch_id: BatchId) {
         let mut state = self.state.lock();
+        state.ready.remove(&batch_id);
         let mut removed = state.in_flight.remove(&batch_id);
         if removed.is_none() {
             removed = state.open.remove(&batch_id);
@@ -184,7 +218,7 @@ impl<Q> LingerQueue<Q> {
         }
     }
 
-    /// Recomputes the deadline from the oldest open batch.
+    /// Recomputes the deadline from the open and ready batches.
     pub(super) fn refresh_deadline(&self) {
         let state = self.state.lock();
         self.deadline.store(self.compute_deadline(&state), Ordering::Release);

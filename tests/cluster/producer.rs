@@ -384,6 +384,41 @@ fn open_batch_waits_only_briefly_for_a_stalled_batch() {
 }
 
 #[test]
+fn busy_producer_sends_a_deferred_batch_in_its_next_round_unless_it_is_awaited() {
+    const MILLISECOND: Duration = Duration::from_millis(1);
+    let latency = |stalled_batches, wait: fn(&TestCluster, Delivery)| {
+        let (cluster, [leader, follower, _]) = start();
+        cluster.create_topic("fast", TopicConfig::new().partitions(6).replication_factor(1));
+        let partition = (0..6).find(|index| cluster.leader("fast", *index) == leader).unwrap();
+        // Without idempotence, a batch waits for the previous one of its partition.
+        let producer = cluster.log(0).producer().idempotent(false).batch_size(500).open().unwrap();
+        cluster.set_round_trip(8 * MILLISECOND);
+        cluster.pause(follower);
+        for _ in 0..stalled_batches {
+            let _ = send(&producer, &"v".repeat(500));
+        }
+        let send_fast = || producer.send("fast", Record::new("a").partition(partition)).unwrap();
+        // This request also carries the stalled batches, so the leader delays its response.
+        send_fast().wait().unwrap();
+        assert!(send_fast().wait_timeout(Duration::ZERO).is_none());
+        let sent_at = cluster.now();
+        let deferred = send_fast();
+        cluster.run_for(6 * MILLISECOND);
+        wait(&cluster, deferred);
+        let latency = cluster.now().since(sent_at);
+        cluster.resume(follower);
+        latency
+    };
+    let wait = |_: &TestCluster, delivery: Delivery| assert!(delivery.wait().is_ok());
+    assert_eq!(latency(40, wait), latency(0, wait));
+    let watch = |cluster: &TestCluster, delivery: Delivery| {
+        cluster.run_until("the batch is acknowledged", || delivery.try_wait().is_some());
+    };
+    let delay = latency(40, watch).saturating_sub(latency(0, watch));
+    assert!((MILLISECOND..5 * MILLISECOND).contains(&delay), "{delay:?}");
+}
+
+#[test]
 fn only_the_default_batch_size_grows() {
     let value = "v".repeat(5000);
     // The first five batches of 16, 32, 64, 128 and 256 KiB hold 3, 6, 13, 26 and 52 records.

@@ -172,6 +172,15 @@ fn slow_cluster_of_twenty_nodes_sends_no_more_frames() {
     assert_no_more_frames(shape, &[Slowness::RoundTrip { millis: 60 }]);
 }
 
+/// Most batches wait for the previous batch of their partition, and the acknowledgements arrive at scattered times.
+#[test]
+fn busy_cluster_with_slow_disks_sends_no_more_frames() {
+    for nodes in [3, 6, 20] {
+        let shape = Shape { nodes, partitions: 200, events_per_second: 20_000, millis: 200, ..SMALL };
+        assert_no_more_frames(shape, &[2, 10].map(|millis| Slowness::Disks { millis }));
+    }
+}
+
 /// Few events share a request even on a slow cluster, so little is saved that could make up for additional frames.
 #[test]
 fn slow_cluster_with_few_events_sends_no_more_frames() {

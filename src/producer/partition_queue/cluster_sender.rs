@@ -33,7 +33,7 @@ const BUSY_BATCHES: usize = 32;
 const MAX_GATHERING_TIME: Duration = Duration::from_millis(50);
 
 /// The records of a batch share its deadline. A due batch stays open for at most the delivery timeout divided by this
-/// number, so that its last record still gets most of that time.
+/// number, and then until the producer's next round, so that its last record still gets most of that time.
 const OPEN_TIME_DIVISOR: u32 = 10;
 
 pub(in crate::producer) struct ClusterSender {
@@ -242,6 +242,12 @@ impl ClusterSender {
         let task = executor.spawn(async move {
             let executor = queue.context.node.scheduler().executor();
             executor.timeout_at(latest, until_ready(&queue, &*background, trigger)).await;
+            let is_awaited = trigger == Trigger::CallerWaits || queue.is_open_batch_awaited();
+            if !is_awaited && has_many_in_flight(&queue) {
+                // Otherwise, each acknowledgement would cause a request of its own.
+                queue.linger_queue.mark_ready(batch_id);
+                return;
+            }
             // A failure is reported through the batch's deliveries.
             let _ = queue.flush(FlushScope::UpTo(batch_id));
         });
@@ -313,6 +319,10 @@ impl ClosedBatch for SentBatch {
 /// Returns `true` if the producer is short of memory, or has many batches in flight.
 fn is_producer_busy(queue: &PartitionQueue) -> bool {
     let pool = &queue.context.buffer_pool;
+    pool.used() > pool.limit() / 2 || has_many_in_flight(queue)
+}
+
+fn has_many_in_flight(queue: &PartitionQueue) -> bool {
     let now = queue.context.node.clock().monotonic();
-    pool.used() > pool.limit() / 2 || queue.linger_queue.has_more_in_flight_than(BUSY_BATCHES, now)
+    queue.linger_queue.has_more_in_flight_than(BUSY_BATCHES, now)
 }

@@ -473,6 +473,12 @@ impl PartitionQueue {
         batches.full.iter().chain(&batches.open).map(|batch| Arc::clone(&batch.completion)).collect()
     }
 
+    /// Returns `true` if a caller has asked for the open batch to be flushed.
+    fn is_open_batch_awaited(&self) -> bool {
+        let batches = self.batches.lock();
+        batches.open.as_ref().is_some_and(|batch| batch.completion.is_flush_requested.load(Ordering::Relaxed))
+    }
+
     fn is_only_unsent_batch(&self, batch_id: BatchId) -> bool {
         let batches = self.batches.lock();
         batches.full.is_empty() && batches.newest() == Some(batch_id)
