@@ -70,7 +70,7 @@ const STEP: Duration = Duration::from_millis(500);
 /// a response indefinitely, so the last phase has no faults and outlasts the longest retransmission delay. When that
 /// phase ends, no response is outstanding.
 const WAIT_PHASES: [(Faults, Duration); 2] =
-    [(Faults::LOSSY, Duration::from_millis(150)), (Faults::NONE, Duration::from_millis(350))];
+    [(Faults::LOSSY, Duration::from_millis(150)), (Faults::NONE, Duration::from_millis(650))];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {

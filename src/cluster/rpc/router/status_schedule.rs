@@ -16,8 +16,8 @@ pub(super) const MIN_DELAY: Duration = Duration::from_millis(20);
 pub(super) const QUERY_INTERVAL: Duration = Duration::from_millis(100);
 /// The time for which a lost frame makes further losses likely.
 const LOSS_MEMORY: Duration = Duration::from_secs(5);
-/// The delay of a long poll on a fast link. Such a call is slow because it has nothing to report.
-const LONG_POLL_DELAY: Duration = Duration::from_millis(300);
+/// The longest delay, except for that of a long poll on a slow link. It limits the wait for a lost frame.
+const MAX_DELAY: Duration = Duration::from_millis(300);
 const MAX_EXPECTED_DURATION: Duration = Duration::from_secs(1);
 /// An expected duration is halved at most once in this time.
 const HALF_LIFE: Duration = Duration::from_secs(1);
@@ -45,12 +45,12 @@ impl StatusSchedule {
             return MIN_DELAY;
         }
         let expected = self.durations.get(&api_key).map_or(Duration::ZERO, |expected| expected.duration);
-        let delay = MIN_DELAY.max(2 * expected);
+        let delay = (2 * expected).clamp(MIN_DELAY, MAX_DELAY);
         if !is_long_poll(api_key) {
             return delay;
         }
         // With over half of the expected duration, the poll of an idle cluster ends before its second query.
-        delay.min(LONG_POLL_DELAY.max(expected * 3 / 5))
+        delay.max(expected * 3 / 5)
     }
 
     /// Records a query for the calls with this bulk flag. Returns `false` instead if the previous one is too recent.

@@ -86,7 +86,12 @@ impl Pair {
     /// Creates a pair in which the caller has a session.
     fn connected() -> Self {
         let pair = Self::new();
-        pair.finish(&pair.call(CALLEE, echo(0, 0))).unwrap();
+        let call = pair.call(CALLEE, echo(0, 0));
+        // No time passes, so the link counts as fast.
+        while call.try_take().transpose().unwrap().is_none() {
+            pair.deliver(pair.take_frames());
+            pair.advance(Duration::ZERO);
+        }
         pair.started.lock().clear();
         pair
     }

@@ -29,7 +29,7 @@ fn count_extra_frames(pair: &Pair, request: &EchoRequest, steps: usize, latency_
 
 #[test]
 fn calls_that_are_as_slow_as_the_previous_ones_need_no_queries() {
-    for (handling, latency_steps) in [(Duration::ZERO, 3), (Duration::ZERO, 40), (SECOND, 0), (SECOND / 5, 10)] {
+    for (handling, latency_steps) in [(Duration::ZERO, 3), (Duration::ZERO, 12), (SECOND / 4, 0), (SECOND / 10, 5)] {
         let pair = Pair::connected();
         let request = EchoRequest { delay: handling, ..echo(1, 0) };
         count_extra_frames(&pair, &request, 1, latency_steps);
