@@ -172,7 +172,7 @@ impl Round {
 
 #[derive(Debug)]
 enum Phase {
-    Map(MapPass),
+    Map(Box<MapPass>),
     Copy(Box<CopyPass>),
 }
 
@@ -609,7 +609,7 @@ impl Cleaner {
             self.health.check_writable()?;
             writer.raise_tombstone_horizon(horizon)?;
         }
-        let phase = Phase::Map(MapPass::new(&plan, &state.config, &mut state.random, now.monotonic)?);
+        let phase = Phase::Map(Box::new(MapPass::new(&plan, &state.config, &mut state.random, now.monotonic)?));
         state.last_started_round += 1;
         let report = CompactionReport { rounds: 1, ..self.empty_report() };
         Ok(Some(Round { id: state.last_started_round, plan, phase, report }))
