@@ -147,9 +147,9 @@ fn timed_out_transaction_is_aborted_and_producer_continues(mode: Mode) {
     for send_after_timeout in [false, true] {
         let slow = producer.begin().unwrap();
         send_and_wait(&slow, "orders", "slow");
-        tick_for(&fixture, Duration::from_secs(59));
+        tick_for(&fixture, Duration::from_secs(57));
         send_and_wait(&slow, "orders", "still");
-        tick_for(&fixture, Duration::from_secs(2));
+        tick_for(&fixture, Duration::from_secs(4));
         if send_after_timeout {
             let late_send = slow.send("orders", Record::new("late").partition(0)).unwrap().wait();
             assert!(late_send.is_err());

@@ -17,6 +17,8 @@ use crate::log::node::Node;
 use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::log::state_machine::ProducerIdentity;
 use crate::log::state_machine::partition_for::partition_for;
+use crate::log::transaction::client::expect_identity;
+use crate::log::transaction::request::TxnRequest;
 use crate::partition::{AppendOrigin, AppendPreconditions, TruncateMode};
 use crate::record::builder::{BatchBuilder, Record};
 use crate::record::control::{TransactionResult, TransactionVersion};
@@ -281,8 +283,12 @@ fn rebalance_does_not_wait_for_heartbeat_interval() {
 }
 
 /// Initializes a transactional producer directly through the coordinator.
+/// Acquires `id` without a lease, as Kafka's clients do, so that its transactions outlast a restart.
 fn init_producer(fixture: &Fixture, id: &str) -> ProducerIdentity {
-    fixture.node.txn_client().init_producer_id(id, Duration::from_secs(60)).unwrap()
+    let request = TxnRequest::InitProducerId { timeout: Duration::from_secs(60), lease: None, expected: None };
+    let mut attempts = 0;
+    let call = fixture.node.txn_client().call(id, request, fixture.node.env().api_deadline(), &mut attempts);
+    expect_identity(fixture.node.scheduler().block_on(call).unwrap().unwrap()).unwrap()
 }
 
 fn add_offsets_partition(fixture: &Fixture, id: &str, producer: ProducerIdentity, group: &str) {

@@ -1,7 +1,6 @@
 //! Tests of leases, and of the timers that must not start again when the coordinator is loaded.
 
 use super::*;
-use crate::log::coordinator::keep_alive::KEEP_ALIVE_INTERVAL;
 
 const SECOND: Duration = Duration::from_secs(1);
 const LEASE: Duration = Duration::from_secs(10);
@@ -148,7 +147,8 @@ fn unused_id_expires_soon_after_a_load_but_not_before_a_keep_alive_is_due() {
     fixture.init();
     fixture.advance(ID_EXPIRATION);
     fixture.reload();
-    fixture.run_for(KEEP_ALIVE_INTERVAL + MINUTE);
+    // An open producer sends a keep-alive every ten minutes.
+    fixture.run_for(11 * MINUTE);
     assert!(fixture.coordinator.transaction("tx").is_some());
     fixture.run_for(5 * MINUTE);
     assert!(fixture.coordinator.transaction("tx").is_none());
