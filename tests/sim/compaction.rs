@@ -194,7 +194,10 @@ impl Model {
             if is_present {
                 latest.entry(key).or_insert(*offset);
             } else if latest.contains_key(key) {
-                removed.superseded.push((key.to_owned(), *offset));
+                // The record of an undecided transaction may have been removed as aborted instead.
+                if self.is_decided(record.serial) {
+                    removed.superseded.push((key.to_owned(), *offset));
+                }
             } else if !self.is_decided(record.serial) {
                 // The transaction was aborted, but the model has not observed that yet.
                 removed.aborted.push(record.serial);
