@@ -309,24 +309,27 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
     fn drive_until_complete<T>(&self, context: &Mutex<K>, completion: &Completion<T>) {
         // Another thread's sync may have covered the request already.
         context.lock().inner_mut().poll_writes(self.env.now());
-        if !completion.is_complete() {
-            self.sync_pending_writes(context);
+        // A shard without pending writes has replied to every request.
+        let mut had_write = true;
+        while had_write && !completion.is_complete() {
+            had_write = self.sync_pending_writes(context);
         }
     }
 
     /// Waits outside the lock until the writes that are pending now are durable, and then replies to their requests.
-    /// Only for a standalone log.
-    pub(crate) fn sync_pending_writes(&self, context: &Mutex<K>) {
+    /// Returns `false` if there were none. Only for a standalone log.
+    pub(crate) fn sync_pending_writes(&self, context: &Mutex<K>) -> bool {
         let mut guard = context.lock();
-        let driver = &guard.inner_mut().driver;
-        let Some(write) = driver.newest_pending_write() else { return };
-        let Some(partition) = driver.partition().cloned() else { return };
+        let driver = &mut guard.inner_mut().driver;
+        let Some(write) = driver.begin_sync() else { return false };
+        let Some(partition) = driver.partition().cloned() else { return false };
         drop(guard);
         let input = match partition.flusher().wait_durable(write.ticket) {
             Ok(()) => Input::Poll,
             Err(error) => Input::SyncFailed(write, error),
         };
         context.lock().inner_mut().step(self.env.now(), input);
+        true
     }
 
     /// Unloads all shards and fails their pending requests.
@@ -523,7 +526,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> CoordinatorContext<M, 
 
     /// Returns the earliest time at which a write must be polled, a load must be retried, or a shard timer expires.
     pub(crate) fn deadline(&self, now: ClockReading) -> Option<MonotonicTime> {
-        let needs_poll = self.driver.is_standalone() && self.driver.newest_pending_write().is_some();
+        let needs_poll = self.driver.is_standalone() && self.driver.has_pending_writes();
         let next_poll = needs_poll.then(|| now.monotonic.after(COMPLETION_POLL_INTERVAL));
         let next_reload = self.driver.needs_load().then(|| now.monotonic.after(RELOAD_BACKOFF));
         let mut next_timer = self.driver.deadline();

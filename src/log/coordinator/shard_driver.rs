@@ -14,7 +14,8 @@
 //! could not exceed 250 transactions per second, however many members it had.
 //!
 //! In a standalone log (one without a cluster), a command loads the shard if necessary. If a disk failure has poisoned
-//! the partition, the partition is reopened first. Appends run within [`ShardDriver::step`].
+//! the partition, the partition is reopened first. Appends run within [`ShardDriver::step`]. The commands that arrive
+//! during a caller's sync need the next sync anyway, so they share one append when that sync ends or a marker arrives.
 //!
 //! In a cluster, the `CoordinatorRuntime` loads the shard for one leader epoch, and appends fail in any other epoch. A
 //! partition worker runs one append at a time, which writes all batches and markers that were ready when it began.
@@ -133,6 +134,8 @@ struct ActiveShard<M: CoordinatorShard<Reply = Result<R>>, R> {
     marker_responders: Vec<MarkerResponder>,
     /// Oldest first.
     pending_writes: VecDeque<PendingWrite>,
+    /// The end offset of the newest write that a caller has begun to sync.
+    syncing_end: Offset,
     /// Kept between appends to reuse its buffer.
     builder: Option<Box<BatchBuilder>>,
     running_append: Option<RunningAppend>,
@@ -258,9 +261,20 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         }
     }
 
-    /// Returns the last write, unless it is known to be committed.
-    pub(crate) fn newest_pending_write(&self) -> Option<PendingWrite> {
-        self.active.as_ref()?.pending_writes.back().copied()
+    pub(crate) fn has_pending_writes(&self) -> bool {
+        self.active.as_ref().is_some_and(|active| !active.pending_writes.is_empty())
+    }
+
+    /// Returns the newest pending write, which the caller must sync before it calls [`Self::step`] again.
+    pub(crate) fn begin_sync(&mut self) -> Option<PendingWrite> {
+        let active = self.active.as_mut()?;
+        let write = *active.pending_writes.back()?;
+        active.syncing_end = write.end_offset;
+        Some(write)
+    }
+
+    fn is_syncing(&self) -> bool {
+        self.active.as_ref().is_some_and(ActiveShard::is_syncing)
     }
 
     /// Returns the number of requests that wait for an append or a commit.
@@ -331,6 +345,14 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
                 Err(error) => responder.complete(Err(error)),
             },
         }
+        let was_syncing = self.is_syncing();
+        self.append_and_reply(now);
+        if was_syncing && !self.is_syncing() {
+            self.append_and_reply(now);
+        }
+    }
+
+    fn append_and_reply(&mut self, now: ClockReading) {
         while let Some(active) = &mut self.active {
             let Some(outcome) = active.next_outcome(now) else { break };
             self.finish_append(outcome);
@@ -388,6 +410,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
             queue: VecDeque::new(),
             marker_responders: Vec::new(),
             pending_writes: VecDeque::new(),
+            syncing_end: Offset::ZERO,
             builder: None,
             running_append: None,
             epoch,
@@ -490,6 +513,10 @@ impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
         !self.queue.is_empty() || !self.marker_responders.is_empty()
     }
 
+    fn is_syncing(&self) -> bool {
+        self.runner.committed_end() < self.syncing_end
+    }
+
     /// Starts the next append unless one is running. Returns the outcome of an append that has finished.
     fn next_outcome(&mut self, now: ClockReading) -> Option<AppendOutcome> {
         if self.running_append.is_some() {
@@ -520,6 +547,9 @@ impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
 
     /// Takes the batches and markers that are ready. Returns `None` if there are none.
     fn next_append(&mut self, now: ClockReading) -> Option<ShardAppend> {
+        if self.is_syncing() && self.queue.is_empty() {
+            return None;
+        }
         let markers = self.drain_queue(now);
         let max_bytes = BatchLimits::of(self.replica.partition()).max_batch_bytes();
         let mut batches = Vec::new();

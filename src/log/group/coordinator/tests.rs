@@ -720,6 +720,25 @@ fn offsets_and_markers_of_many_transactions_share_one_sync() {
 }
 
 #[test]
+fn commits_that_arrive_during_a_sync_are_appended_after_it() {
+    let fixture = with_committed_offset(1);
+    let partition = fixture.offsets_partition("g");
+    let first = submit_commit(&fixture, 0, 2, None);
+    let context = fixture.node.groups().local_coordinator().runtime().context_for("g").unwrap();
+    context.lock().inner.driver.begin_sync().unwrap();
+    let end = partition.log_end_offset();
+    let [second, third] = [3, 4].map(|offset| submit_commit(&fixture, 0, offset, None));
+    assert_eq!(partition.log_end_offset(), end);
+
+    wait_for_reply(&fixture, &first).unwrap();
+    assert_eq!(partition.log_end_offset(), end.plus(2));
+    assert!(!second.is_complete(), "its batch is not synced");
+    wait_for_reply(&fixture, &third).unwrap();
+    assert!(second.is_complete());
+    assert_eq!(committed_offset(&fixture, "g"), Some(4));
+}
+
+#[test]
 fn sync_releases_only_the_replies_that_it_covers() {
     let fixture = with_committed_offset(1);
     let synced = submit_commit(&fixture, 0, 2, None);

@@ -216,5 +216,8 @@ impl TransactionMode for StandaloneTransactions {
 /// Loads the shard if necessary, and syncs its pending writes.
 fn sync_shard(coordinator: &Arc<TransactionCoordinator>, context: &Mutex<TransactionContext>) {
     coordinator.advance(context);
-    coordinator.runtime().sync_pending_writes(context);
+    let mut had_write = true;
+    while had_write {
+        had_write = coordinator.runtime().sync_pending_writes(context);
+    }
 }
