@@ -163,6 +163,10 @@ impl Actor for FaultInjector {
     }
 
     fn has_recovered(&self, world: &World) -> bool {
+        // A node that was killed while it started gets its repair only in the next step.
+        if world.plan.nodes().any(|node| world.cluster.storage(node).is_killed()) {
+            return false;
+        }
         let sees_all_nodes = |node| active_nodes(&world.cluster.log(node)).into_iter().eq(world.plan.nodes());
         self.repairs.is_empty() && world.model.lock().damaged.is_empty() && world.plan.nodes().all(sees_all_nodes)
     }
