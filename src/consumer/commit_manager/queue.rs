@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Poll, ready};
 
-use crate::clock::{ClockReading, MonotonicTime};
+use crate::clock::{ClockReading, MonotonicTime, SteppedClock};
 use crate::consumer::committed_offset::PartitionOffsets;
 use crate::consumer::membership::MembershipManager;
 use crate::error::{CloseReason, Error, MembershipProblem, Result};
@@ -508,7 +508,7 @@ enum RequestState {
     StaleEpoch {
         rejected: MemberIdentity,
         error: Error,
-        expires_at: MonotonicTime,
+        waited: SteppedClock,
     },
 }
 
@@ -528,11 +528,11 @@ impl CommitRequest {
             };
             let Some(result) = reply.try_take() else { return Poll::Pending };
             match (result, member.clone().zip(owner)) {
-                (Err(error @ Error::StaleMemberEpoch { .. }), Some((rejected, owner))) if self.retries_left > 0 => {
+                (Err(error @ Error::StaleMemberEpoch { .. }), Some((rejected, _))) if self.retries_left > 0 => {
                     self.retries_left -= 1;
                     *deadline = queue.node.env().api_deadline();
-                    let expires_at = queue.node.clock().monotonic().after(owner.membership.coordinator_timeout());
-                    self.state = RequestState::StaleEpoch { rejected, error, expires_at };
+                    let waited = SteppedClock::new(queue.node.clock().monotonic());
+                    self.state = RequestState::StaleEpoch { rejected, error, waited };
                 }
                 (Err(Error::UnknownMemberId { group, member, .. }), Some((_, owner))) => {
                     // Only the member knows why it was removed.
@@ -553,11 +553,13 @@ impl CommitRequest {
     fn poll_send(&mut self, queue: &CommitQueue, owner: Option<&Owner>, deadline: MonotonicTime) -> Poll<Result<()>> {
         queue.node.check_open()?;
         let member = owner.map(|owner| owner.identity(&queue.group)).transpose()?;
-        if let RequestState::StaleEpoch { rejected, error, expires_at } = &self.state
+        if let RequestState::StaleEpoch { rejected, error, waited } = &mut self.state
+            && let Some(owner) = owner
             && member.as_ref() == Some(rejected)
         {
             let now = queue.node.clock().monotonic();
-            if now >= *expires_at {
+            waited.step(now);
+            if waited.elapsed() >= owner.membership.coordinator_timeout() {
                 return Poll::Ready(Err(error.clone()));
             }
             queue.waker.schedule(now.after(COMPLETION_POLL_INTERVAL));
