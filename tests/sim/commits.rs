@@ -1,5 +1,7 @@
 //! Simulated offset commits by group members, and checks on their results.
 
+use std::sync::{Arc, OnceLock};
+
 use taffrail::clock::Clock;
 use taffrail::{Error, Offset, TopicPartition};
 
@@ -222,19 +224,24 @@ impl World {
 
     fn commit_async(&mut self, group_index: usize, member_index: usize) {
         self.groups[group_index].members[member_index].confirm_records();
-        let commit = self.begin_commit(group_index, member_index, /* include unchanged */ false);
-        let commit_id = commit.definite.commit_id;
         let member = &mut self.groups[group_index].members[member_index];
         let listener = member.listener.clone();
-        member.consumer().commit_async(move |outcome| listener.push(MemberEvent::Committed(commit_id, outcome)));
-        let line = format!("{member} commits {} asynchronously as commit {commit_id}", format_commit(&commit));
-        self.trace.log(line);
-        self.trace.count("async commits");
-        // Handle the results of earlier commits first.
-        let earlier_events = self.groups[group_index].members[member_index].listener.take_events();
+        let id_slot = Arc::new(OnceLock::new());
+        let id = Arc::clone(&id_slot);
+        let on_result = move |outcome| listener.push(MemberEvent::Committed(*id.get().unwrap(), outcome));
+        member.consumer().commit_async(on_result);
+        // The consumer handles the results of earlier commits first, and sends the offsets of the failed ones again.
+        let earlier_events = member.listener.take_events();
         for event in earlier_events {
             self.process_member_event(group_index, member_index, event, Handover::NO_PROMISE);
         }
+        let commit = self.begin_commit(group_index, member_index, /* include unchanged */ false);
+        let commit_id = commit.definite.commit_id;
+        id_slot.set(commit_id).unwrap();
+        let member = &self.groups[group_index].members[member_index];
+        let line = format!("{member} commits {} asynchronously as commit {commit_id}", format_commit(&commit));
+        self.trace.log(line);
+        self.trace.count("async commits");
         self.update_cached_commits(group_index, member_index, &commit, /* is committed */ true);
         self.groups[group_index].members[member_index].pending_commits.push(commit);
     }
