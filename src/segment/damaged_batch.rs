@@ -146,26 +146,33 @@ impl DamagedBatch {
         if zero_bits < u32::BITS.into() {
             return Ok(difference >> zero_bits == 0);
         }
-        // Four bytes can explain any checksum, so a flipped bit is the better explanation, if there is one.
-        Ok(!self.is_intact_except_for_one_bit(cursor, mismatch)?)
+        // Four bytes can explain any checksum, so a flipped bit before them is the better explanation, if there is one.
+        // A bit that is missing among the zeros is exactly what an interrupted write leaves.
+        let flipped_byte = self.find_flipped_byte(cursor, mismatch)?;
+        Ok(flipped_byte.is_none_or(|position| zeros.contains(&position)))
     }
 
-    /// Returns whether one flipped bit explains the checksum `mismatch` at the declared end. In a batch of 1 MiB, some
-    /// bit explains one mismatch in 500 by chance, so the records must also be valid once that bit is corrected.
-    fn is_intact_except_for_one_bit(&self, cursor: &mut BatchCursor<'_>, mismatch: u32) -> io::Result<bool> {
+    /// Returns the position of the byte in which one flipped bit explains the checksum `mismatch` at the declared end.
+    /// In a batch of 1 MiB, some bit explains one mismatch in 500 by chance, so the records must also be valid once
+    /// that bit is corrected.
+    fn find_flipped_byte(&self, cursor: &mut BatchCursor<'_>, mismatch: u32) -> io::Result<Option<u64>> {
         let len = self.declared_end() - self.checksummed_start();
-        let Some(flipped) = find_flipped_bit(mismatch, len) else { return Ok(false) };
+        let Some(flipped) = find_flipped_bit(mismatch, len) else { return Ok(None) };
         let mut checksummed = cursor.read_bytes(self.checksummed_start(), len)?.to_vec();
         let mut checksum = self.checksum();
-        match flipped {
-            FlippedBit::InChecksum => checksum ^= mismatch,
+        let position = match flipped {
+            FlippedBit::InChecksum => {
+                checksum ^= mismatch;
+                self.checksummed_start() - 1 - u64::from(mismatch.trailing_zeros() / 8)
+            }
             FlippedBit::InData { index } => {
                 let position = usize::try_from(index / 8).ok();
-                let Some(byte) = position.and_then(|position| checksummed.get_mut(position)) else { return Ok(false) };
+                let Some(byte) = position.and_then(|position| checksummed.get_mut(position)) else { return Ok(None) };
                 *byte ^= 1 << (index % 8);
+                self.checksummed_start() + index / 8
             }
-        }
-        Ok(has_valid_records(checksum, &checksummed))
+        };
+        Ok(has_valid_records(checksum, &checksummed).then_some(position))
     }
 
     /// Returns whether the bytes up to `written_end`, which only zeros follow, can be one batch with parts missing.
@@ -199,7 +206,7 @@ impl DamagedBatch {
             return Ok(true);
         }
         let mismatch = self.checksum_mismatch(cursor, declared_end)?;
-        Ok(!self.is_intact_except_for_one_bit(cursor, mismatch)?)
+        Ok(self.find_flipped_byte(cursor, mismatch)?.is_none())
     }
 
     /// Returns whether a batch with offsets above `expected` seems to start before `written_end`. That is only taken as

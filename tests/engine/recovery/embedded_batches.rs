@@ -94,6 +94,24 @@ fn torn_write_is_cut_whatever_its_value_holds() {
 }
 
 #[test]
+fn torn_write_is_cut_even_if_it_lacks_only_one_bit() {
+    let killed = killed_after(&[]);
+    for trailing_zeros in [0, 2, 3, 8] {
+        for bit in 0..8 {
+            let value = [&b"value"[..], &[1 << bit], &vec![0; trailing_zeros]].concat();
+            let mut bytes = encode(0, &value);
+            let last_nonzero = bytes.iter().rposition(|byte| *byte != 0).unwrap();
+            bytes.truncate(last_nonzero);
+            bytes.resize(4096, 0);
+            let storage = killed.snapshot();
+            storage.set_contents(SEGMENT, &bytes).unwrap();
+            let partition = open(&storage);
+            assert!(partition.recovery().is_intact(), "{value:?}: {:?}", partition.recovery());
+        }
+    }
+}
+
+#[test]
 fn flipped_bit_loses_only_its_batch_and_invents_none() {
     let start = encode(0, b"first").len() as u64;
     let killed = killed_after(&[b"first", &forged_value(), b"third", b"fourth"]);
