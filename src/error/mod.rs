@@ -135,7 +135,7 @@ pub enum Corruption {
         reason: String,
     },
     /// The base offset of the batch is inconsistent with the surrounding batches.
-    #[error("unexpected base offset {found}, expected {expected}")]
+    #[error("{}", describe_base_offset(*found, *expected))]
     #[non_exhaustive]
     UnexpectedBaseOffset {
         /// The base offset in the batch header.
@@ -1440,6 +1440,14 @@ fn describe_conflict(expected: Offset, log_end_offset: Offset) -> String {
         format!("may not have the expected record before offset {expected}")
     } else {
         format!("ends at offset {log_end_offset} instead of {expected}")
+    }
+}
+
+fn describe_base_offset(found: i64, expected: Offset) -> String {
+    if found == expected.to_i64() {
+        format!("the batch at offset {found} has offsets beyond the end of its segment")
+    } else {
+        format!("unexpected base offset {found}, expected {expected}")
     }
 }
 
