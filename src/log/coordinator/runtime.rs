@@ -7,8 +7,9 @@
 //! - A *context* holds one driver behind a mutex. Each group id or transactional id hashes to one context.
 //!
 //! In a standalone log, a caller that needs a reply syncs the shard's pending writes itself. This is called *driving*
-//! the shard. Concurrent callers share the partition's syncs, and each returns once it has its own reply. The flush
-//! threads sync the writes that no caller waits for, and the timer thread checks whether those writes have completed.
+//! the shard. The first caller that arrives during a sync runs the next one. Later callers sleep until they have their
+//! replies, so that each of them is woken only once. The flush threads sync the writes that no caller waits for, and
+//! the timer thread checks whether those writes have completed.
 //!
 //! In a cluster, each context has a [`ShardTask`]. It keeps the shard loaded while this node leads the partition with
 //! enough in-sync replicas, and completes the writes as the high watermark advances.
@@ -17,10 +18,11 @@
 //! reports its deadline with [`CoordinatorRuntime::schedule_context`]. At the earliest deadline, the timer thread
 //! services all contexts of that kind and schedules them again.
 
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use super::shard_driver::{Input, Responder, ShardDriver, check_can_commit};
+use super::shard_driver::{Input, PendingWrite, Responder, ShardDriver, SyncRole, check_can_commit};
 use super::shard_loader::load_shard;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::{ClusterConfig, CorruptionPolicy};
@@ -41,7 +43,7 @@ use crate::log::startup::BaseComponents;
 use crate::log::state_machine::CoordinatorShard;
 use crate::log::state_machine::partition_for::partition_for;
 use crate::types::LeaderEpoch;
-use crate::util::sync::{Mutex, Notify};
+use crate::util::sync::{Mutex, MutexGuard, Notify};
 use crate::util::trace::Subject as _;
 
 /// The delay before a failed load is retried.
@@ -307,12 +309,38 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
     /// Syncs the shard's pending writes until `completion`, which belongs to one of its requests, has a value. Does not
     /// take the value. Only for a standalone log.
     fn drive_until_complete<T>(&self, context: &Mutex<K>, completion: &Completion<T>) {
-        // Another thread's sync may have covered the request already.
-        context.lock().inner_mut().poll_writes(self.env.now());
-        // A shard without pending writes has replied to every request.
-        let mut had_write = true;
-        while had_write && !completion.is_complete() {
-            had_write = self.sync_pending_writes(context);
+        while !completion.is_complete() {
+            let mut guard = context.lock();
+            // Another thread's sync may have covered the request already.
+            guard.inner_mut().poll_writes(self.env.now());
+            if completion.is_complete() {
+                return;
+            }
+            let Some(role) = guard.inner_mut().driver.assign_sync_role() else { return };
+            match role {
+                SyncRole::Sync(write) => self.unlock_and_sync(context, guard, write),
+                SyncRole::SyncNext(running) => self.run_next_sync(context, guard, running),
+                SyncRole::Wait => {
+                    drop(guard);
+                    completion.wait_until_complete();
+                }
+            }
+        }
+    }
+
+    /// Waits for the sync of `running`, and then syncs the requests that have arrived in the meantime.
+    fn run_next_sync(&self, context: &Mutex<K>, guard: MutexGuard<'_, K>, running: PendingWrite) {
+        let sync = || {
+            self.unlock_and_sync(context, guard, running);
+            let mut guard = context.lock();
+            if let Some(write) = guard.inner_mut().driver.begin_next_sync(self.env.now()) {
+                self.unlock_and_sync(context, guard, write);
+            }
+        };
+        if let Err(panic) = catch_unwind(AssertUnwindSafe(sync)) {
+            // The callers of those requests would otherwise sleep forever.
+            context.lock().inner_mut().driver.fail(&Error::Internal { reason: "a thread panicked while syncing" });
+            resume_unwind(panic);
         }
     }
 
@@ -320,16 +348,20 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
     /// Returns `false` if there were none. Only for a standalone log.
     pub(crate) fn sync_pending_writes(&self, context: &Mutex<K>) -> bool {
         let mut guard = context.lock();
-        let driver = &mut guard.inner_mut().driver;
-        let Some(write) = driver.begin_sync() else { return false };
-        let Some(partition) = driver.partition().cloned() else { return false };
+        let Some(write) = guard.inner_mut().driver.begin_sync() else { return false };
+        self.unlock_and_sync(context, guard, write);
+        true
+    }
+
+    /// Releases `guard`, waits until `write` is durable, and replies to the requests that the sync has covered.
+    fn unlock_and_sync(&self, context: &Mutex<K>, mut guard: MutexGuard<'_, K>, write: PendingWrite) {
+        let Some(partition) = guard.inner_mut().driver.partition().cloned() else { return };
         drop(guard);
         let input = match partition.flusher().wait_durable(write.ticket) {
             Ok(()) => Input::Poll,
             Err(error) => Input::SyncFailed(write, error),
         };
         context.lock().inner_mut().step(self.env.now(), input);
-        true
     }
 
     /// Unloads all shards and fails their pending requests.

@@ -15,7 +15,7 @@
 //!
 //! In a standalone log (one without a cluster), a command loads the shard if necessary. If a disk failure has poisoned
 //! the partition, the partition is reopened first. Appends run within [`ShardDriver::step`]. The commands that arrive
-//! during a caller's sync need the next sync anyway, so they share one append when that sync ends or a marker arrives.
+//! during a caller's sync need the next sync anyway, so they share one append before it, or with a marker.
 //!
 //! In a cluster, the `CoordinatorRuntime` loads the shard for one leader epoch, and appends fail in any other epoch. A
 //! partition worker runs one append at a time, which writes all batches and markers that were ready when it began.
@@ -97,6 +97,18 @@ pub(crate) struct PendingWrite {
     pub(crate) ticket: AppendTicket,
 }
 
+/// What a caller in a standalone log must do for its request to be synced.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum SyncRole {
+    /// No sync is running. Sync this write, which is the newest.
+    Sync(PendingWrite),
+    /// Wait for the running sync of this write. Then call [`ShardDriver::begin_next_sync`], even if the request has its
+    /// reply, because other callers depend on that.
+    SyncNext(PendingWrite),
+    /// Only wait for the reply. Another caller runs the next sync.
+    Wait,
+}
+
 /// Loads a coordinator shard from its partition, and appends the shard's events to it. `M` is the state machine, and
 /// `R` is its reply to a successful command.
 #[derive(Debug)]
@@ -134,8 +146,10 @@ struct ActiveShard<M: CoordinatorShard<Reply = Result<R>>, R> {
     marker_responders: Vec<MarkerResponder>,
     /// Oldest first.
     pending_writes: VecDeque<PendingWrite>,
-    /// The end offset of the newest write that a caller has begun to sync.
-    syncing_end: Offset,
+    /// The newest write that a caller has begun to sync.
+    syncing_write: Option<PendingWrite>,
+    /// Whether a caller has the role [`SyncRole::SyncNext`].
+    is_next_sync_assigned: bool,
     /// Kept between appends to reuse its buffer.
     builder: Option<Box<BatchBuilder>>,
     running_append: Option<RunningAppend>,
@@ -269,12 +283,34 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
     pub(crate) fn begin_sync(&mut self) -> Option<PendingWrite> {
         let active = self.active.as_mut()?;
         let write = *active.pending_writes.back()?;
-        active.syncing_end = write.end_offset;
+        active.syncing_write = Some(write);
         Some(write)
     }
 
+    /// Assigns a role to a caller that has submitted a request. Returns `None` if every request has its reply.
+    pub(crate) fn assign_sync_role(&mut self) -> Option<SyncRole> {
+        let active = self.active.as_mut()?;
+        if active.is_next_sync_assigned {
+            return Some(SyncRole::Wait);
+        }
+        if let Some(write) = active.running_sync() {
+            active.is_next_sync_assigned = true;
+            return Some(SyncRole::SyncNext(write));
+        }
+        self.begin_sync().map(SyncRole::Sync)
+    }
+
+    /// Like [`Self::begin_sync`], but first appends all commands. Ends the role [`SyncRole::SyncNext`].
+    pub(crate) fn begin_next_sync(&mut self, now: ClockReading) -> Option<PendingWrite> {
+        let active = self.active.as_mut()?;
+        active.is_next_sync_assigned = false;
+        active.syncing_write = None;
+        self.append_and_reply(now);
+        self.begin_sync()
+    }
+
     fn is_syncing(&self) -> bool {
-        self.active.as_ref().is_some_and(ActiveShard::is_syncing)
+        self.active.as_ref().is_some_and(|active| active.running_sync().is_some())
     }
 
     /// Returns the number of requests that wait for an append or a commit.
@@ -410,7 +446,8 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
             queue: VecDeque::new(),
             marker_responders: Vec::new(),
             pending_writes: VecDeque::new(),
-            syncing_end: Offset::ZERO,
+            syncing_write: None,
+            is_next_sync_assigned: false,
             builder: None,
             running_append: None,
             epoch,
@@ -513,8 +550,9 @@ impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
         !self.queue.is_empty() || !self.marker_responders.is_empty()
     }
 
-    fn is_syncing(&self) -> bool {
-        self.runner.committed_end() < self.syncing_end
+    /// Returns the write that a caller is syncing.
+    fn running_sync(&self) -> Option<PendingWrite> {
+        self.syncing_write.filter(|write| write.end_offset > self.runner.committed_end())
     }
 
     /// Starts the next append unless one is running. Returns the outcome of an append that has finished.
@@ -547,7 +585,8 @@ impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
 
     /// Takes the batches and markers that are ready. Returns `None` if there are none.
     fn next_append(&mut self, now: ClockReading) -> Option<ShardAppend> {
-        if self.is_syncing() && self.queue.is_empty() {
+        let awaits_sync = self.running_sync().is_some() || self.is_next_sync_assigned;
+        if awaits_sync && self.queue.is_empty() {
             return None;
         }
         let markers = self.drain_queue(now);

@@ -39,6 +39,15 @@ impl<T> Completion<T> {
         }
     }
 
+    /// Blocks until the value has been set, and does not take it. Several threads may wait at once.
+    pub(crate) fn wait_until_complete(&self) {
+        while !self.is_complete() {
+            self.waiter.signal.wait(Duration::MAX);
+        }
+        // The signal wakes only one thread.
+        self.waiter.signal.raise();
+    }
+
     /// Like [`Self::wait`], but does not block the thread.
     pub(crate) fn wait_async(&self) -> impl Future<Output = T> {
         poll_fn(|context| self.poll(context))

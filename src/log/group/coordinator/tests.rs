@@ -10,6 +10,7 @@ use crate::consumer::MembershipManager;
 use crate::error::OtherError;
 use crate::ids::PartitionId;
 use crate::log::close_timer::CloseTimer;
+use crate::log::coordinator::shard_driver::SyncRole;
 use crate::log::group::state_machine::{MemberConfig, MemberDetails, PartitionSet, Subscription};
 use crate::log::metadata::internal_topics::STANDALONE_PARTITIONS;
 use crate::log::metadata::state_machine::Command as AdminCommand;
@@ -730,12 +731,23 @@ fn commits_that_arrive_during_a_sync_are_appended_after_it() {
     let [second, third] = [3, 4].map(|offset| submit_commit(&fixture, 0, offset, None));
     assert_eq!(partition.log_end_offset(), end);
 
-    wait_for_reply(&fixture, &first).unwrap();
+    wait_for_reply(&fixture, &second).unwrap();
     assert_eq!(partition.log_end_offset(), end.plus(2));
-    assert!(!second.is_complete(), "its batch is not synced");
-    wait_for_reply(&fixture, &third).unwrap();
-    assert!(second.is_complete());
+    assert!(first.is_complete());
+    assert!(third.is_complete());
     assert_eq!(committed_offset(&fixture, "g"), Some(4));
+}
+
+#[test]
+fn only_one_caller_waits_for_a_running_sync() {
+    let fixture = with_committed_offset(1);
+    submit_commit(&fixture, 0, 2, None);
+    let context = fixture.node.groups().local_coordinator().runtime().context_for("g").unwrap();
+    let assign_role = || context.lock().inner.driver.assign_sync_role().unwrap();
+    let SyncRole::Sync(write) = assign_role() else { panic!("no sync is running") };
+    assert_eq!(assign_role(), SyncRole::SyncNext(write));
+    assert_eq!(assign_role(), SyncRole::Wait);
+    assert_eq!(assign_role(), SyncRole::Wait);
 }
 
 #[test]
