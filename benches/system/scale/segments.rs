@@ -17,8 +17,8 @@ use crate::resources;
 
 /// The default if the process may open 20,000 files. It is set so that the results do not depend on that limit.
 const MAX_OPEN_FILES: usize = 10_000;
-const SEGMENTS_PER_PARTITION: u32 = 30;
-const SEGMENTS: u32 = PARTITIONS * SEGMENTS_PER_PARTITION;
+/// What one of 20 nodes rolls under the target workload, in half a day and in a week.
+const SEGMENT_COUNTS: [u32; 2] = [6_000, 93_000];
 /// A segment gets just enough batches and bytes to have an entry in its indexes.
 const BATCHES_PER_SEGMENT: u32 = 2;
 const BATCH_VALUE: [u8; 5000] = [7; 5000];
@@ -26,19 +26,22 @@ const SENDS: u32 = 2000;
 
 pub(super) fn run() -> Result<()> {
     println!("## Segments\n");
-    println!("A standalone log with {SEGMENTS} sealed segments in {PARTITIONS} partitions, on real files.\n");
+    println!("A standalone log with {PARTITIONS} partitions, on real files.\n");
     println!(
-        "| Process | Descriptors | Maps | Memory MiB | CPU µs/synced send | CPU µs/segment read | Descriptors after |"
+        "| Segments | Process | Descriptors | Maps | Memory MiB | CPU µs/synced send | CPU µs/segment read \
+         | Descriptors after |"
     );
-    println!("|---|--:|--:|--:|--:|--:|--:|");
+    println!("|--:|---|--:|--:|--:|--:|--:|--:|");
     resources::raise_descriptor_limit()?;
-    let directory = tempfile::tempdir()?;
-    let time = VirtualTime::new();
-
-    let old = Process::start(directory.path(), &time)?;
-    old.roll_segments()?;
-    old.print_row("has rolled them")?;
-    Process::start(directory.path(), &time)?.print_row("new")
+    for segments in SEGMENT_COUNTS {
+        let directory = tempfile::tempdir()?;
+        let time = VirtualTime::new();
+        let old = Process::start(directory.path(), &time)?;
+        old.roll_segments(segments)?;
+        old.print_row(segments, "has rolled them")?;
+        Process::start(directory.path(), &time)?.print_row(segments, "new")?;
+    }
+    Ok(())
 }
 
 struct Process<'a> {
@@ -56,10 +59,10 @@ impl<'a> Process<'a> {
         Ok(Self { log, directory: directory.canonicalize()?, time, heap_mib_at_start })
     }
 
-    fn roll_segments(&self) -> Result<()> {
+    fn roll_segments(&self, segments: u32) -> Result<()> {
         self.log.create_topic(TOPIC, TopicConfig::new().partitions(PARTITIONS))?;
         let producer = self.log.producer().open()?;
-        for _ in 0..SEGMENTS_PER_PARTITION {
+        for _ in 0..segments / PARTITIONS {
             for _ in 0..BATCHES_PER_SEGMENT {
                 send_to_each(&producer, PARTITIONS, &BATCH_VALUE)?;
             }
@@ -72,22 +75,23 @@ impl<'a> Process<'a> {
     }
 
     /// Measures the process, and closes its log.
-    fn print_row(self, name: &str) -> Result<()> {
+    fn print_row(self, segments: u32, name: &str) -> Result<()> {
         self.time.run_for(&self.log, MINUTE, SECOND);
         let descriptors = resources::descriptors(&self.directory);
         let maps = resources::maps(&self.directory);
         let memory = resources::heap_mib() - self.heap_mib_at_start;
 
-        let old_records = u64::from(SEGMENTS * BATCHES_PER_SEGMENT);
+        let old_records = u64::from(segments * BATCHES_PER_SEGMENT);
         let (_, read_seconds) = with_cpu_seconds(|| read_values(&self.log, TOPIC, old_records))?;
-        let read_cpu = 1e6 * read_seconds / f64::from(SEGMENTS);
+        let read_cpu = 1e6 * read_seconds / f64::from(segments);
         let ((), send_seconds) = with_cpu_seconds(|| self.send_and_wait())?;
         let send_cpu = 1e6 * send_seconds / f64::from(SENDS);
 
         self.time.run_for(&self.log, MINUTE, SECOND);
         let descriptors_after = resources::descriptors(&self.directory);
         println!(
-            "| {name} | {descriptors} | {maps} | {memory:.1} | {send_cpu:.0} | {read_cpu:.0} | {descriptors_after} |"
+            "| {segments} | {name} | {descriptors} | {maps} | {memory:.1} | {send_cpu:.0} | {read_cpu:.0} \
+             | {descriptors_after} |"
         );
         Ok(self.log.close()?)
     }
