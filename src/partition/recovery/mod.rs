@@ -5,7 +5,7 @@
 //! | `loader` | runs the steps below in order |
 //! | `finish` | completes the operations that were interrupted |
 //! | `survey`, `scan` | describe the files and the batches as plain values |
-//! | `plan` | decides what to do, without I/O; its table lists every case |
+//! | `plan` | decides what to do, without I/O; its tables list the cases of all steps |
 //! | `apply` | executes the plan |
 //!
 //! `src/guide/design/durability_and_recovery.md` explains the design.

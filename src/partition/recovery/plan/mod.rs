@@ -1,21 +1,59 @@
 //! Decides what recovery does. This module does no I/O.
 //!
-//! Recovery asks three questions, and each needs the answer to the one before. The tables list every case, and `tests`
-//! has one test for each row. `action` explains the actions and their order. Every row that matches applies, unless a
-//! table says otherwise.
+//! Recovery asks three questions, and each needs the answer to the one before. The numbered sections list every case
+//! that this module decides, and `tests` has one test for each of their rows. `action` explains the actions and their
+//! order. Every row that matches applies, unless a table says otherwise.
+//!
+//! Three other modules decide something too. `finish` and `expected_log` run before the first question, and
+//! `segment_checks` runs with the scan. Their sections are not numbered.
 //!
 //! The tables use these terms:
 //!
 //! - The *inventory* is the file that lists the segments, their sizes and the synced offset. The *flags* say whether
 //!   the log has ever had offset gaps, producers or transactions. The *journal* is the node's shared file in which one
 //!   sync makes the writes of many partitions durable.
-//! - The *expected end* is the offset that the log is known to have reached. [`ExpectedLog`] derives it from the
-//!   inventory and the checkpoints. Damage below it is corruption. From that offset on, a reboot or a failed sync
-//!   explains any damage. If there was neither, only zeros and a partly written last batch are harmless there.
+//! - The *expected end* is the offset that the log must reach. Damage below it is corruption. From that offset on, a
+//!   reboot or a failed sync explains any damage. If there was neither, only zeros and a partly written last batch are
+//!   harmless there.
+//! - A *kill* ends the process without a reboot or a failed sync, so all completed writes survive it.
 //! - Offsets are *lost* if they are missing at the end of the log, and *corrupt* if they are missing or invalid before
 //!   it. Both are saved as *findings*, and their offsets are not reused.
 //! - A *pending* segment was started before its predecessor had been synced, and still has a temporary name.
 //! - A log *needs a sync* unless it is new, or its end is as a clean shutdown left it.
+//!
+//! ## What was interrupted? See `finish`.
+//!
+//! These actions come first, and none of them reports a loss. Those for copied and imported files apply only to a
+//! partition's first open, not to a reopen.
+//!
+//! | Evidence | Verdict | Action |
+//! |---|---|---|
+//! | A `.deleted` or `.tmp` file, or an index without its `.log` file | Leftover | Remove it |
+//! | A `.cleaned` file | Uncommitted swap | Remove the new files; keep the old segments |
+//! | A `.log.swap` file, and no `.cleaned` file before it | Committed swap | Replace the old segments with it |
+//! | The journal has entries for the partition | The segments may lack them | Write them into the segments |
+//! | A segment that compaction or a truncation had removed | Stale: it remains of an older copy | Set it aside |
+//! | A segment covers the offsets of later ones, and has their batches | A broker's interrupted merge | Replace them with it |
+//! | No flags, and offsets too far apart for one index | A broker's overflowed segment | Split it |
+//! | A transaction index does not fit its segment | Stale: it remains of an older copy, or is torn | Remove it |
+//!
+//! ## What must the log contain? See [`ExpectedLog`].
+//!
+//! The expected end is the **highest** of the offsets in the rows that match.
+//!
+//! | Evidence | The log reached at least |
+//! |---|---|
+//! | The inventory | Its synced offset |
+//! | The checkpoints, or the file that records a synced offset of the metadata log or the tier | That offset |
+//! | The flags say that each segment was synced before the next one began | The base offset of the last file |
+//! | A kill | The base offset of the inventory's active segment |
+//! | A kill of a replica | Its checkpointed high watermark |
+//! | A kill, and the inventory's active segment is missing; not on a replica | One offset after its base offset |
+//! | A crash, and a checkpoint exists but the directory is empty; not on a replica | One offset after the log start offset |
+//!
+//! The last two rows make sure that a file with an unknown number of records counts as a loss. They add nothing if
+//! another row gives more. Suppose that the active segment, which began at offset 20, is missing after a kill. If the
+//! synced offset is 25, the offsets 20 to 24 are lost. If it is 20, only offset 20 is lost.
 //!
 //! ## 1. Which segments make up the log? See [`Planner::plan_files`].
 //!
@@ -68,15 +106,32 @@
 //! | A pending segment starts at the log end | Interrupted roll | Sync the log; add the segment, and scan it |
 //! | Any other pending segment | Never synced | Delete it |
 //!
+//! ## Do the sealed segments fit together? See `segment_checks`.
+//!
+//! These checks need no scan, so they also follow a clean shutdown. A segment is *unrecorded* if it is newer than the
+//! inventory, or has another size than the inventory says. If the inventory is missing or was retracted, and the log has
+//! never had gaps, all sealed segments count as unrecorded.
+//!
+//! | Evidence | Verdict | Action |
+//! |---|---|---|
+//! | A segment below the expected end is shorter than the inventory says | Corruption | Report the offsets from its last valid batch to the next segment as corrupt |
+//! | Such a segment still reaches the next one | Compacted after the inventory was written | None |
+//! | An unrecorded segment ends before the next one starts | Corruption | Report the missing offsets as corrupt |
+//! | An unrecorded segment ends after the next one starts | Two copies are mixed | Report the overlap as corrupt |
+//! | A range that was reported as corrupt has valid batches again | Restored | Forget the finding |
+//!
 //! ## 3. What is lost, and what must be stored? See [`Planner::plan_end`].
+//!
+//! The first row decides which offsets are lost: those from the end of the valid batches to the expected end. Two other
+//! rows can raise the expected end beforehand, so their offsets are not added to that loss.
 //!
 //! | Evidence | Verdict | Action |
 //! |---|---|---|
 //! | The log ends below the expected end | Lost records | Save the loss; start a segment after it |
 //! | The metadata log lacks synced records | Lost records | Fail |
-//! | The active segment is missing after a kill | Unknown number lost | One offset is lost, except on a replica |
-//! | The journal is missing after a reboot | Unknown number lost | One offset is lost, except on a replica |
-//! | A tiered log has lost its end in a crash | Unknown number lost | One more offset is lost |
+//! | The active segment is missing after a kill | Unknown number lost | Report a possible loss |
+//! | The journal is missing after a reboot | Unknown number lost | Expect at least one offset after the valid batches, except on a replica |
+//! | A tiered log has lost its end in a crash | Unknown number lost | Expect one offset more than the log is known to have reached |
 //! | A replica ends below its uploads | Possible loss | The controller is told |
 //! | The log reaches its start offset | Earlier segments are obsolete | Delete them |
 //! | The log ends below its start offset | Lost records, or a wrong checkpoint | Set all segments aside; restart empty |
