@@ -326,6 +326,12 @@ impl Sequence {
     pub(crate) const fn minus(self, count: u32) -> Self {
         Self((self.0.cast_unsigned().wrapping_sub(count) & 0x7fff_ffff).cast_signed())
     }
+
+    /// Returns `true` if `other` is ahead of this sequence, by less than half of the range after which sequences wrap.
+    pub(crate) const fn precedes(self, other: Self) -> bool {
+        let distance = other.minus(self.0.cast_unsigned()).0;
+        0 < distance && distance < 1 << 30
+    }
 }
 
 /// A topic name and a partition index.

@@ -281,7 +281,7 @@ fn batch_with_unknown_outcome_is_not_resent_with_a_new_sequence_number() {
 }
 
 #[test]
-fn retry_is_not_duplicated_after_the_leader_forgets_its_sequence_number() {
+fn retries_are_recognized_after_a_clean_restart_of_the_only_replica() {
     let cluster = TestCluster::new(2);
     cluster.create_topic(TOPIC, TopicConfig::new().replication_factor(1));
     let leader = cluster.leader(TOPIC, 0);
@@ -290,17 +290,15 @@ fn retry_is_not_duplicated_after_the_leader_forgets_its_sequence_number() {
     let producer = unbatched(&cluster, client).open().unwrap();
     produce(&producer, "a");
     cluster.block(leader, client);
-    let forgotten = send(&producer, "b");
-    let remembered = send(&producer, "c");
+    let in_flight = send_each(&producer, "bcdef");
     cluster.run_for(SECOND);
-    // A producer snapshot has only the last batch of each producer, so the restarted leader forgets "b".
+    // A producer snapshot has only the last batch of each producer, so the leader must find the others in its log.
     cluster.stop(leader);
     cluster.heal();
     cluster.restart(leader);
-    assert_eq!(produce(&producer, "d"), [3]);
-    assert!(matches!(forgotten.wait(), Err(Error::DeliveryUnknown { .. })));
-    assert_eq!(remembered.wait().unwrap().offset.0, 2);
-    assert_eq!(replica_values(&cluster, [leader]), ["abcd"]);
+    assert_eq!(produce(&producer, "g"), [6]);
+    assert_eq!(offsets(in_flight), [1, 2, 3, 4, 5]);
+    assert_eq!(replica_values(&cluster, [leader]), ["abcdefg"]);
 }
 
 #[test]

@@ -18,7 +18,7 @@ use super::snapshot_files::{self, RemovedMarker, SnapshotFiles, SnapshotSync};
 use super::state::{AppendOrigin, DuplicateBatch, MarkerStatus, ProducerState, parse_control_record};
 use super::txn_index_checksums::TxnIndexChecksums;
 use crate::clock::{Clock, MonotonicTime, WallBounds};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::partition::handles::Handles;
 use crate::partition::health::Health;
 use crate::partition::metadata::partition_dir::{PartitionDir, PartitionFlags};
@@ -142,7 +142,22 @@ impl ProducerStateManager {
     }
 
     fn check_batch(&self, header: &BatchHeader, origin: AppendOrigin) -> Result<Option<DuplicateBatch>> {
-        self.producers.lock().check_batch(header, origin)
+        let result = self.producers.lock().check_batch(header, origin);
+        if matches!(result, Err(Error::OutOfOrderSequence { .. }))
+            && let Some(original) = self.find_original_in_log(header)?
+        {
+            return Ok(Some(original));
+        }
+        result
+    }
+
+    /// Recognizes the retry of a batch that was in flight when a snapshot was taken, as happens at every close. The
+    /// snapshot has only the producer's last batch.
+    #[cold]
+    fn find_original_in_log(&self, retry: &BatchHeader) -> Result<Option<DuplicateBatch>> {
+        let Some(end) = self.producers.lock().end_of_unknown_batches(retry) else { return Ok(None) };
+        let view = self.published.view();
+        ProducerReplay::new(&self.dir, &view, self.clock.wall()).find_original(retry, end)
     }
 
     fn check_marker(&self, marker: &EndTxnMarker, version: TransactionVersion) -> Result<Option<DuplicateBatch>> {

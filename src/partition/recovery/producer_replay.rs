@@ -10,13 +10,17 @@ use crate::error::Result;
 use crate::partition::kind::PartitionKind;
 use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::partition::producers::snapshot_files::{RemovedMarker, SnapshotFiles};
-use crate::partition::producers::state::{ProducerState, parse_control_record};
+use crate::partition::producers::state::{AppendOrigin, DuplicateBatch, ProducerState, parse_control_record};
 use crate::partition::published::LogSegments;
 use crate::partition::segment_list::SegmentList;
 use crate::record::header::BatchHeader;
 use crate::segment::{AbortedTransaction, ReadBounds, SegmentCorruption, SegmentReader};
 use crate::storage::checkpoint::skip_if_disk_full;
 use crate::types::{Offset, Timestamp};
+
+/// The search for a retry's original ends once it has read this much of other producers' batches. The batches that a
+/// producer has in flight are normally much closer to each other.
+const MAX_SKIPPED_BYTES: usize = 64 << 20;
 
 /// The log from which recovery, truncation, retention and uploads rebuild the producer state.
 pub(crate) struct ProducerReplay<'a> {
@@ -83,6 +87,35 @@ impl<'a> ProducerReplay<'a> {
         }
         producers.restore_from_replay(replayed, offset);
         Ok((offset, producers))
+    }
+
+    /// Returns the original of `retry`, if that is one of the last five batches that its producer wrote below `end`.
+    /// Replays more and more of the log before `end`, until those batches are known.
+    pub(crate) fn find_original(&self, retry: &BatchHeader, end: Offset) -> Result<Option<DuplicateBatch>> {
+        let mut start = Offset(end.0.saturating_sub(1));
+        let mut skipped_bytes = 0;
+        loop {
+            // Double the length of the range.
+            start = Offset(start.0.saturating_sub(end.0 - start.0));
+            let mut replayed = ProducerState::default();
+            self.for_each_batch(start..end, &mut |header, bytes| {
+                start = start.min(header.base_offset());
+                let has_same_producer =
+                    header.producer_id() == retry.producer_id() && header.producer_epoch() == retry.producer_epoch();
+                if has_same_producer && !header.is_control() {
+                    replayed.apply(header, None, self.now);
+                } else {
+                    skipped_bytes += bytes.len();
+                }
+            })?;
+            if let Ok(Some(original)) = replayed.check_batch(retry, AppendOrigin::Client) {
+                return Ok(Some(original));
+            }
+            let may_find_more = start > self.log_start && replayed.end_of_unknown_batches(retry).is_some();
+            if !may_find_more || skipped_bytes >= MAX_SKIPPED_BYTES {
+                return Ok(None);
+            }
+        }
     }
 
     /// Applies the batches in `range` of the segment at `index`, and returns the transactions that they abort. Durably

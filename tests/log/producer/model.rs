@@ -171,7 +171,7 @@ impl Model {
     fn producer_state(&self, producer: u64) -> Option<ProducerState> {
         let mut state: Option<ProducerState> = None;
         for (index, entry) in self.log.iter().enumerate().filter(|(_, entry)| entry.request.producer() == producer) {
-            let must_detect = index >= self.entries_at_last_load;
+            let must_detect = index >= self.entries_at_last_load || entry.base >= self.start;
             match &entry.request {
                 Request::Data { epoch, first_sequence, transactional, values, .. } => {
                     let state = state.get_or_insert_with(|| ProducerState {

@@ -4,6 +4,7 @@
 //! truncation and follower appends apply batches without checking them.
 //!
 //! - A client batch that matches one of the producer's last five batches is a duplicate and gets the original offsets.
+//!   A snapshot has only the last one, so the state manager looks for the others in the log.
 //! - Any other client batch must not have a stale epoch. Its sequence must follow the previous batch, wrapping to 0
 //!   after 2^31 − 1, or be 0 in a new epoch. An unknown producer can start at any sequence.
 //! - Batches that a coordinator writes skip the duplicate and sequence checks. A transaction marker must have neither a
@@ -163,6 +164,19 @@ impl ProducerState {
             }),
             Some(_) => Ok(None),
         }
+    }
+
+    /// Returns the offset after the producer's last batch, if `batch` may repeat one of its last five batches that
+    /// this state lacks. A state that comes from a snapshot has only the last one.
+    pub(crate) fn end_of_unknown_batches(&self, batch: &BatchHeader) -> Option<Offset> {
+        let producer = self.entries.get(&batch.producer_id()?)?;
+        let recent = &producer.recent_batches;
+        if Some(producer.epoch) != batch.producer_epoch() || recent.len == MAX_RECENT_BATCHES {
+            return None;
+        }
+        let oldest_known = recent.as_slice().first()?.first_sequence()?;
+        let is_earlier = batch.last_sequence()?.precedes(oldest_known);
+        if is_earlier { Some(recent.last_offset()?.plus(1)) } else { None }
     }
 
     /// Rejects a batch from a verified client that would open a transaction without a matching guard.
