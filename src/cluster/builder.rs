@@ -177,6 +177,9 @@ impl Log {
     /// Call this instead of [`Log::format`], and then open the directory with [`LogBuilder::cluster`]. `node_id` must
     /// be the only voter in `cluster`, and all other nodes start with an empty directory.
     ///
+    /// Every node can call this at every start. If the directory is empty, or already belongs to this node of this
+    /// cluster, there is nothing to convert, and the call succeeds whichever voters `cluster` lists.
+    ///
     /// The log keeps its topics, configurations, committed offsets, transactions and producer ids, and takes the id of
     /// `cluster`. Its topics have one replica until they are reassigned. Internal topics gain replicas as nodes join.
     ///
@@ -204,7 +207,8 @@ impl Log {
     ///
     /// - [`Error::InvalidConfig`] or [`Error::InvalidName`] if `cluster` is invalid or has other voters, or a topic has
     ///   a setting that clusters do not support. The log stays standalone.
-    /// - [`Error::InvalidLogDir`] if the directory contains no log, or already belongs to a cluster.
+    /// - [`Error::InvalidLogDir`] if the directory belongs to another node, or has partitions but is not a log.
+    /// - A non-retriable error if it belongs to another cluster.
     /// - [`Error::Tier`] if the log is a read replica or a rehearsed restore.
     /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. After such an error or a crash, repeat the
     ///   call with the same arguments.

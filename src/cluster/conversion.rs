@@ -6,9 +6,9 @@
 //! 3. `node.taffrail`, which holds the state of a cluster node, is created. From then on, the directory can be opened
 //!    as a node.
 //!
-//! Each step is atomic, and a repeated call continues with the first step that is missing.
+//! Each step is atomic, and a repeated call continues with the first step that is missing. A call that finds no
+//! step missing, or no log at all, succeeds, so that every node can make it at every start.
 
-use std::io;
 use std::sync::Arc;
 
 use super::membership::{ClusterDirectory, NodeState};
@@ -16,7 +16,7 @@ use crate::clock::Clock;
 use crate::config::ClusterConfig;
 use crate::error::{CloseReason, Error, LogDirProblem, OtherError, Result};
 use crate::ids::{DirectoryId, MetadataLogId};
-use crate::log::manager::log_dir::{LogDir, METADATA_DIR};
+use crate::log::manager::log_dir::{LogDir, check_meta_properties};
 use crate::log::metadata::controller_client::ControllerMode;
 use crate::log::metadata::metadata_log::MetadataLog;
 use crate::log::metadata::quorum_controller::QuorumController;
@@ -30,7 +30,17 @@ use crate::util::{sync, trace};
 
 /// Implements [`Log::convert_to_cluster`](crate::Log::convert_to_cluster).
 pub(crate) fn convert_to_cluster(options: NodeOptions, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
-    check_arguments(&options, node_id, cluster)?;
+    check_arguments(node_id, cluster)?;
+    if !needs_conversion(&options, node_id, cluster)? {
+        return Ok(());
+    }
+    if cluster.voters != [node_id] {
+        let reason = format!(
+            "must be only node {node_id} when its log is converted, because two logs cannot be merged; add the other \
+             voters once the cluster is running"
+        );
+        return Err(Error::InvalidConfig { setting: "voters", reason });
+    }
     let storage = Arc::clone(&options.storage);
     let clock = Arc::clone(&options.clock);
     let directory = options.directory.clone();
@@ -47,18 +57,17 @@ pub(crate) fn convert_to_cluster(options: NodeOptions, node_id: NodeId, cluster:
             enabled?;
             closed?;
         }
-        // An earlier call was interrupted after step 1, so continue with step 2.
-        Err(Error::InvalidLogDir { reason: LogDirProblem::UnfinishedConversion, .. }) => {}
-        Err(Error::InvalidLogDir { path, reason: LogDirProblem::InCluster }) => {
-            return Err(Error::InvalidLogDir { path, reason: LogDirProblem::AlreadyFormatted });
-        }
+        // An earlier call was interrupted after step 1, or a concurrent one has got further.
+        Err(Error::InvalidLogDir {
+            reason: LogDirProblem::UnfinishedConversion | LogDirProblem::InCluster, ..
+        }) => {}
         Err(error) => return Err(error),
     }
 
     let log_dir = LogDir::open(storage, &directory, None)?;
     if log_dir.is_in_cluster {
         // Another process finished the conversion while the directory was unlocked.
-        return Err(log_dir.error(LogDirProblem::AlreadyFormatted));
+        return check_owner(&log_dir, node_id, cluster);
     }
     let image = read_metadata(&log_dir, &clock)?;
     check_same_ids(&log_dir, &image, node_id, cluster)?;
@@ -68,25 +77,34 @@ pub(crate) fn convert_to_cluster(options: NodeOptions, node_id: NodeId, cluster:
     Ok(())
 }
 
-fn check_arguments(options: &NodeOptions, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
-    if cluster.voters != [node_id] {
-        let reason = format!(
-            "must be only node {node_id} when its log is converted, because two logs cannot be merged; add the other \
-             voters once the cluster is running"
-        );
-        return Err(Error::InvalidConfig { setting: "voters", reason });
-    }
+fn check_arguments(node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
     if i32::try_from(node_id.0).is_err() {
         return Err(Error::InvalidConfig { setting: "node_id", reason: format!("must be at most {}", i32::MAX) });
     }
-    cluster.validate()?;
-    // Opening a mistyped path would create an empty log.
-    match options.storage.list(&options.directory.join(METADATA_DIR)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            Err(Error::InvalidLogDir { path: options.directory.clone(), reason: LogDirProblem::NothingToConvert })
-        }
-        _ => Ok(()),
+    cluster.validate()
+}
+
+/// Returns `false` if the directory can already be opened as this node.
+fn needs_conversion(options: &NodeOptions, node_id: NodeId, cluster: &ClusterConfig) -> Result<bool> {
+    let log_dir = LogDir::open(Arc::clone(&options.storage), &options.directory, None)?;
+    if ClusterDirectory::is_unused(&log_dir)? {
+        return Ok(false);
     }
+    if log_dir.is_in_cluster {
+        check_owner(&log_dir, node_id, cluster)?;
+        return Ok(false);
+    }
+    if log_dir.has_metadata_log { Ok(true) } else { Err(log_dir.error(LogDirProblem::NothingToConvert)) }
+}
+
+/// Checks that the directory of a cluster's node belongs to this cluster and this node.
+fn check_owner(log_dir: &LogDir, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
+    let Some(meta) = log_dir.read_meta_properties()? else { return Ok(()) };
+    check_meta_properties(&log_dir.directory, Some(&meta), Some(&cluster.id))?;
+    if meta.node_id != node_id {
+        return Err(log_dir.error(LogDirProblem::WrongNodeId { found: meta.node_id, expected: node_id }));
+    }
+    Ok(())
 }
 
 /// Commits the conversion to the metadata log of the standalone `node`.

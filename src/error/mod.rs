@@ -196,7 +196,7 @@ pub enum LogDirProblem {
          `LogBuilder::format_if_empty`; to rejoin an existing one, list its current voters in `ClusterConfig`"
     )]
     NotFormatted,
-    /// A directory that already belongs to a cluster was formatted or converted.
+    /// A directory that already belongs to a cluster was formatted.
     #[error("it already belongs to a cluster; open it without formatting it again")]
     AlreadyFormatted,
     /// The directory of a node in a cluster was opened as a standalone log.
@@ -241,8 +241,8 @@ pub enum LogDirProblem {
     /// `Log::convert_to_cluster` was interrupted.
     #[error("its conversion to a cluster was interrupted; call `Log::convert_to_cluster` again")]
     UnfinishedConversion,
-    /// `Log::convert_to_cluster` found no standalone log.
-    #[error("it contains no standalone log to convert; check the path, or create an empty cluster with `Log::format`")]
+    /// `Log::convert_to_cluster` found partitions, but no standalone log.
+    #[error("it contains partitions, but no standalone log to convert; check the path, or call `Log::open` first")]
     NothingToConvert,
     /// The log directory of a Kafka broker was opened as a log.
     #[error("it belongs to a Kafka broker; copy it into a new log with `KafkaImport` (Cargo feature `tools`)")]

@@ -154,7 +154,10 @@ fn interrupted_conversion_can_be_repeated() {
 
 #[test]
 fn only_a_closed_log_with_supported_settings_is_converted() {
-    assert_eq!(expect_log_dir_problem(convert(&MemoryStorage::new(1), 1)), LogDirProblem::NothingToConvert);
+    let only_partition = MemoryStorage::new(1);
+    only_partition.create_directory(Path::new(DIRECTORY)).unwrap();
+    copy_partition(&standalone(), &only_partition);
+    assert_eq!(expect_log_dir_problem(convert(&only_partition, 1)), LogDirProblem::NothingToConvert);
     let storage = standalone();
     let log = builder(&storage).open().unwrap();
     assert!(matches!(convert(&storage, 1), Err(Error::Locked { .. })));
@@ -163,8 +166,37 @@ fn only_a_closed_log_with_supported_settings_is_converted() {
     assert!(convert(&storage, 1).unwrap_err().to_string().contains("reconfigure topic \"large\""));
     builder(&storage).open().unwrap().delete_topic("large").unwrap();
     convert(&storage, 1).unwrap();
-    assert_eq!(expect_log_dir_problem(convert(&storage, 1)), LogDirProblem::AlreadyFormatted);
     assert_eq!(expect_log_dir_problem(builder(&storage).open()), LogDirProblem::InCluster);
+}
+
+#[test]
+fn same_calls_work_at_every_start() {
+    let storage = standalone();
+    for offset in 1..=3 {
+        convert(&storage, 1).unwrap();
+        let log = open_node(&storage, 1).unwrap();
+        assert_eq!(send(&log, "b"), Offset(offset));
+        log.close().unwrap();
+    }
+    // A later version of the program lists more voters.
+    let grown = ClusterConfig::new("test", [1, 2, 3].map(NodeId));
+    builder(&storage).convert_to_cluster(NodeId(1), &grown).unwrap();
+
+    assert!(matches!(expect_log_dir_problem(convert(&storage, 2)), LogDirProblem::WrongNodeId { .. }));
+    let other = ClusterConfig::new("other", [NodeId(1)]);
+    assert!(builder(&storage).convert_to_cluster(NodeId(1), &other).unwrap_err().to_string().contains("cluster test"));
+}
+
+#[test]
+fn nodes_that_join_can_run_the_program_that_converts() {
+    let cluster = start_converted(standalone());
+    cluster.restore(1, MemoryStorage::new(2));
+    for offset in 1..=2 {
+        builder(&cluster.storage(1)).convert_to_cluster(NodeId(1), cluster.config()).unwrap();
+        cluster.restart(1);
+        assert_eq!(send(&cluster.log(1), "b"), Offset(offset));
+        cluster.stop(1);
+    }
 }
 
 #[test]
