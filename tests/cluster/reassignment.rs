@@ -505,3 +505,30 @@ fn preferred_election_follows_the_new_order_once_that_replica_is_in_sync() {
     cluster.run_until("node 3 is in sync", || cluster.isr("t", 0).len() == 3);
     assert_eq!((cluster.log(2).cluster().unwrap().elect_preferred_leaders().unwrap(), cluster.leader("t", 0)), (1, 3));
 }
+
+#[test]
+fn description_lists_a_new_node_until_a_rebalance_gives_it_replicas() {
+    let cluster = TestCluster::new(1);
+    let admin = cluster.log(0).cluster().unwrap();
+    cluster.create_topic("first", TopicConfig::new());
+    // The new node gets replicas of the internal topics by itself.
+    cluster.log(0).transactional_producer("id").open().unwrap();
+    cluster.create_topic("second", TopicConfig::new().partitions(3));
+    cluster.restart(2);
+    admin.wait_for_nodes(3, Duration::from_secs(30)).unwrap();
+    cluster.run_for(Duration::from_secs(5));
+    assert_eq!(admin.describe().unwrap().awaiting_rebalance, [NodeId(2)]);
+
+    admin.cordon_node(NodeId(2)).unwrap();
+    assert_eq!(admin.describe().unwrap().awaiting_rebalance, []);
+    admin.uncordon_node(NodeId(2)).unwrap();
+    admin.rebalance().unwrap();
+    assert_eq!(admin.describe().unwrap().awaiting_rebalance, []);
+}
+
+#[test]
+fn description_lists_no_node_that_a_rebalance_would_leave_empty() {
+    let cluster = TestCluster::new(3);
+    cluster.create_topic("first", TopicConfig::new().partitions(2).replication_factor(1));
+    assert_eq!(cluster.log(0).cluster().unwrap().describe().unwrap().awaiting_rebalance, []);
+}

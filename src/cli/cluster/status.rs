@@ -58,6 +58,7 @@ pub(super) fn run(mut connection: Connection<'_>, arguments: &Arguments, out: Ou
     ];
     let mut problems = problems(cluster);
     problems.extend(data_problems);
+    let advice: Vec<_> = cluster.awaiting_rebalance.iter().map(|node| advise_rebalance(*node)).collect();
     if out.json {
         let mut report = json!({
             "standalone": false,
@@ -65,6 +66,7 @@ pub(super) fn run(mut connection: Connection<'_>, arguments: &Arguments, out: Ou
             "controller": cluster.quorum.leader.map(|node| node.0),
             "voters": cluster.quorum.voters.iter().map(|voter| voter.id.0).collect::<Value>(),
             "problems": problems,
+            "advice": advice,
         });
         for (name, rows) in &sections {
             report[name] = rows.iter().map(json_object).collect();
@@ -74,6 +76,9 @@ pub(super) fn run(mut connection: Connection<'_>, arguments: &Arguments, out: Ou
         for (_, rows) in sections.iter().filter(|(_, rows)| !rows.is_empty()) {
             out.rows(rows)?;
             out.text("")?;
+        }
+        for line in &advice {
+            out.text(format_args!("advice: {line}"))?;
         }
         for problem in &problems {
             out.text(format_args!("problem: {problem}"))?;
@@ -117,6 +122,10 @@ fn status_of(connection: &Connection<'_>, status: &ServerStatus, node: NodeId) -
 
 fn describe_corruption(name: &TopicPartition) -> String {
     format!("{name} has corrupt or missing records; run `taffrail cluster verify {}:{}`", name.topic, name.partition)
+}
+
+fn advise_rebalance(node: NodeId) -> String {
+    format!("node {node} holds no replica of your topics; run `taffrail cluster rebalance` to give it a share")
 }
 
 fn problems(cluster: &ClusterDescription) -> Vec<String> {

@@ -2,7 +2,7 @@
 
 use super::quorum::QuorumDescription;
 use crate::cluster::membership::ClusterMember;
-use crate::log::metadata::state_machine::TopicImage;
+use crate::log::metadata::state_machine::{TopicImage, nodes_awaiting_rebalance};
 use crate::log::node::Node;
 use crate::types::{LeaderEpoch, NodeId, Offset, TopicId, TopicPartition};
 
@@ -20,6 +20,11 @@ pub struct ClusterDescription {
     /// The node whose disk keeps stalling while the others do not. It stays out of each ISR that is large enough
     /// without it, until 30 s have passed without a stall.
     pub slow_node: Option<NodeId>,
+    /// The active nodes that hold no replica of the application's topics, usually because they joined after those
+    /// were created. Call [`Cluster::rebalance`](crate::cluster::Cluster::rebalance) to give them a share.
+    ///
+    /// A node is not listed if it is client-only or cordoned, or if the other nodes have no replica to spare.
+    pub awaiting_rebalance: Vec<NodeId>,
     /// The partitions that have replicas outside the ISR.
     pub under_replicated: Vec<TopicPartition>,
     /// The partitions that cannot commit records, because their ISR is smaller than `min_insync_replicas`. This
@@ -127,5 +132,16 @@ pub(crate) fn describe(node: &Node, member: &ClusterMember) -> ClusterDescriptio
     }
     let quorum = QuorumDescription::new(member);
     let slow_node = member.slow_node();
-    ClusterDescription { controller, quorum, nodes, slow_node, under_replicated, under_min_isr, offline, possible_loss }
+    let awaiting_rebalance = nodes_awaiting_rebalance(&image);
+    ClusterDescription {
+        controller,
+        quorum,
+        nodes,
+        slow_node,
+        awaiting_rebalance,
+        under_replicated,
+        under_min_isr,
+        offline,
+        possible_loss,
+    }
 }

@@ -71,7 +71,7 @@ pub(crate) use loss_report::LossReport;
 pub(crate) use names::{check_allowed_topic_name, check_cluster_id, check_topic_id, is_internal};
 pub(crate) use node::{NodeImage, NodeStatus};
 pub(crate) use partition::{PartitionImage, PartitionOrigin, PendingRemoval, Reassignment};
-pub(crate) use planner::{Targets, plan_drain, plan_rebalance, plan_replication_factor};
+pub(crate) use planner::{Targets, nodes_awaiting_rebalance, plan_drain, plan_rebalance, plan_replication_factor};
 pub(crate) use replicated_topics::{
     check_assignments, check_default_factor, default_replication_factor, internal_replication_factor,
 };

@@ -28,6 +28,24 @@ pub(crate) fn plan_rebalance(image: &MetadataImage) -> Targets {
     planner.finish()
 }
 
+/// Returns the active nodes that hold no replica of the application's topics, although moving one there would improve
+/// the balance. The internal topics do not count, because they grow onto new nodes by themselves.
+pub(crate) fn nodes_awaiting_rebalance(image: &MetadataImage) -> Vec<NodeId> {
+    let active = image.assignable_nodes().filter(|node| node.is_active());
+    let active: Vec<_> = active.map(|node| node.registration.id).collect();
+    let mut unused = active.clone();
+    for topic in image.topics().filter(|topic| !is_internal(&topic.name)) {
+        for partition in &topic.partitions {
+            unused.retain(|node| !partition.target_replicas().contains(node));
+        }
+    }
+    if !unused.is_empty() {
+        let planner = Planner::new(image);
+        unused.retain(|&to| active.iter().any(|&from| planner.would_move_user_replica(from, to)));
+    }
+    unused
+}
+
 /// Moves every replica off `node`. Partitions without a replica on `node` do not change.
 pub(crate) fn plan_drain(image: &MetadataImage, node: NodeId) -> Result<Targets> {
     if image.node(node).is_none() {
@@ -270,6 +288,17 @@ impl<'a> Planner<'a> {
             }
         }
         None
+    }
+
+    /// Returns `true` if moving a replica of one of the application's topics would even out the two nodes.
+    fn would_move_user_replica(&self, from: NodeId, to: NodeId) -> bool {
+        if self.load(Role::Replica, from) <= self.load(Role::Replica, to) + 1 {
+            return false;
+        }
+        (0..).zip(&self.partitions).any(|(partition, planned)| {
+            let is_candidate = planned.replicas.contains(&from) && !is_internal(&planned.topic.name);
+            is_candidate && self.is_allowed(Role::Replica, &Move { partition, from, to }, Scope::AllPartitions)
+        })
     }
 
     /// Returns the moves that shift one unit of load from `from` to `to`.

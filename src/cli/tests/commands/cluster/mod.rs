@@ -67,10 +67,14 @@ fn grow_to_four_nodes(nodes: &mut Nodes) {
     nodes.start(4);
     let plan = nodes.run("rebalance --json").success().json_lines();
     assert_eq!(nodes.column("replicas"), json!([4, 3, 3, 0]));
+    let advice = "node 4 holds no replica of your topics; run `taffrail cluster rebalance` to give it a share";
+    wait_until("the status names the remedy", || nodes.run("status").stdout.contains(advice));
+    assert_eq!(nodes.status()["advice"], json!([advice]));
     let output = nodes.run("rebalance --throttle 20MiB --write --json").success().json_lines();
     assert_eq!(output[..plan.len()], plan);
     assert_eq!(output.last(), Some(&json!({"remaining_partitions": 0, "remaining_bytes": 0})));
     assert_eq!(nodes.column("replicas")[3], 2);
+    assert_eq!(nodes.status()["advice"], json!([]));
 }
 
 fn retire_the_first_node(nodes: &mut Nodes) {
