@@ -78,21 +78,21 @@ fn nodes_join_move_and_restart_with_outdated_peer_lists() {
     second.log.create_topic("orders", TopicConfig::new().replication_factor(3)).unwrap();
     assert_eq!(second.send(), 0);
 
-    // Node 0 never returns, and the controller moves. It finds node 2 in its metadata.
-    let address = second.transport.local_addr();
+    // Node 0 never returns. Node 2 has no metadata log, so only its stored addresses lead it to the controller.
+    let [first_address, second_address] = [&first, &second].map(|node| node.transport.local_addr());
     for node in [founder, second, first] {
         node.log.close().unwrap();
     }
-    let second = Node::open(2, &disks[1], listen(member(2).peer(NodeId(0), seed), address));
-    let first = Node::join(1, &disks[0], seed);
+    let second = Node::open(2, &disks[1], listen(member(2).peer(NodeId(0), seed), second_address));
+    let first = Node::open(1, &disks[0], listen(member(1).peer(NodeId(0), seed), first_address));
     second.wait_for_nodes(2).unwrap();
     assert_eq!(second.send(), 1);
-    second.log.close().unwrap();
 
-    // Node 2 moves. It has no metadata log, so only its stored addresses lead it to the controller.
-    let second = Node::join(2, &disks[1], seed);
-    second.wait_for_nodes(2).unwrap();
-    assert_eq!(first.send(), 2);
+    // The controller moves, and lists a running node. That node follows it, although it does not list it.
+    first.log.close().unwrap();
+    let first = Node::open(1, &disks[0], listen(member(1).peer(NodeId(2), second_address), ANY_PORT));
+    first.wait_for_nodes(2).unwrap();
+    assert_eq!(second.send(), 2);
 }
 
 #[test]
@@ -111,22 +111,16 @@ fn known_address_and_valid_certificate_do_not_admit_a_node() {
 }
 
 #[test]
-fn configured_and_learned_addresses_are_both_tried() {
-    for is_configured_one_right in [false, true] {
-        let first = member(0).bind(ANY_PORT).unwrap();
-        let second = secure(1).peer(NodeId(0), first.local_addr()).bind(ANY_PORT).unwrap();
-        let mut addresses = ["127.0.0.1:1".to_owned(), second.local_addr().to_string()];
-        if is_configured_one_right {
-            addresses.reverse();
-        }
-        let [configured, learned] = addresses;
-        first.set_peer(NodeId(1), &configured).unwrap();
-        first.learn_addresses(&[(NodeId(1), learned), (NodeId(2), configured)]);
-        assert_connected(&first, &second);
+fn configured_address_replaces_the_learned_one() {
+    let node = member(0).bind(ANY_PORT).unwrap();
+    node.set_peer(NodeId(1), "127.0.0.1:1").unwrap();
+    node.learn_addresses(&[(NodeId(1), "127.0.0.1:2".to_owned()), (NodeId(2), "127.0.0.1:3".to_owned())]);
+    expect_outgoing_error(&node, 1, "connecting to 127.0.0.1:1 failed");
+    expect_outgoing_error(&node, 2, "connecting to 127.0.0.1:3 failed");
+    assert!(!node.status().to_string().contains("connecting to 127.0.0.1:2"), "{}", node.status());
 
-        first.learn_addresses(&[]);
-        assert_eq!(first.status().peers.into_keys().collect::<Vec<_>>(), [NodeId(1)]);
-    }
+    node.learn_addresses(&[]);
+    assert_eq!(node.status().peers.into_keys().collect::<Vec<_>>(), [NodeId(1)]);
 }
 
 #[test]

@@ -7,5 +7,7 @@ mod support;
 mod addresses;
 mod certificates;
 mod connections;
+#[cfg(feature = "slow-tests")]
+mod copies;
 mod first_start;
 mod tls;

@@ -191,6 +191,11 @@ impl Connection<'_> {
         if node == status.node {
             return self.arguments.connect_to(&self.address);
         }
+        // If the cluster started from copies of another one's directories, this address leads to the original.
+        let nodes = &topology::cluster(status)?.nodes;
+        if nodes.iter().any(|other| other.id == node && !other.is_active) {
+            return Err(format!("node {node} is fenced; start it, or pass its address as --server").into());
+        }
         let address =
             topology::address(status, node).ok_or_else(|| format!("node {node} has no address for clients"))?;
         self.arguments.connect_to(&address)

@@ -2,6 +2,14 @@
 //!
 //! Each node publishes its address in its registration. A node that cannot reach the controller yet uses the addresses
 //! that it stored in its previous run, and those that other nodes send while it searches for the controller.
+//!
+//! A copy of a cluster's directories has the addresses of the original, and nothing else tells the two clusters apart.
+//! Three rules keep the copy from using those addresses:
+//!
+//! 1. A node discards its stored addresses unless it still has the address at which it stored them.
+//! 2. From the metadata, it adopts a new address only if that node is active.
+//! 3. The controller registers a node at a new address only once each active node has contacted it or been fenced. A
+//!    node applies no metadata before its own registration, so it never sees a node of the original as active.
 
 use std::sync::Arc;
 
@@ -37,16 +45,42 @@ struct State {
 }
 
 impl AddressBook {
-    pub(super) fn new(transport: Arc<dyn Transport>, stored: Addresses, metadata_version: u64) -> Self {
+    /// Starts with the addresses that `node_id` has `stored`, unless the node has moved or may be a copy.
+    pub(super) fn new(
+        transport: Arc<dyn Transport>,
+        node_id: NodeId,
+        stored: Addresses,
+        metadata_version: u64,
+    ) -> Self {
+        let own_address = transport.advertised_address();
+        let has_same_address = stored.get(&node_id).is_some_and(|own| Some(&own.address) == own_address.as_ref());
         let book = Self { transport, state: Mutex::default() };
-        book.replace(stored, metadata_version);
+        if has_same_address {
+            let mut state = book.state.lock();
+            state.metadata_version = metadata_version;
+            book.publish(&mut state.addresses, stored);
+        }
         book
     }
 
-    pub(super) fn replace(&self, addresses: Addresses, metadata_version: u64) {
+    /// Adopts the addresses of the active nodes in `image`, and keeps those that are known and still registered.
+    pub(super) fn update(&self, image: &MetadataImage) {
         let mut state = self.state.lock();
-        state.metadata_version = metadata_version;
+        let mut addresses = Addresses::new();
+        for node in image.nodes() {
+            let id = node.registration.id;
+            let Some(address) = node.registration.peer_address.clone() else { continue };
+            let is_known = state.addresses.get(&id).is_some_and(|known| known.address == address);
+            if is_known || node.is_active() {
+                addresses.insert(id, RegisteredAddress { node_epoch: node.epoch, address });
+            }
+        }
+        state.metadata_version = image.version();
         self.publish(&mut state.addresses, addresses);
+    }
+
+    pub(super) fn to_stored(&self) -> Addresses {
+        self.state.lock().addresses.clone()
     }
 
     /// Adopts the addresses that come from later registrations than the known ones.
@@ -55,7 +89,7 @@ impl AddressBook {
         let mut merged = state.addresses.clone();
         for NodeAddress { node_id, node_epoch, address } in reported {
             let is_known = merged.get(&node_id).is_some_and(|known| known.node_epoch >= node_epoch);
-            // The metadata has had this registration. If the address is missing, the node has left since.
+            // The metadata has had this registration. If the address is missing, the node has left or is not active.
             let is_applied = node_epoch.metadata_version() <= state.metadata_version;
             if !is_known && !is_applied {
                 merged.insert(node_id, RegisteredAddress { node_epoch, address });
@@ -81,14 +115,4 @@ impl AddressBook {
         self.transport.learn_addresses(&list);
         *current = next;
     }
-}
-
-pub(super) fn registered_addresses(image: &MetadataImage) -> Addresses {
-    let mut addresses = Addresses::new();
-    for node in image.nodes() {
-        if let Some(address) = node.registration.peer_address.clone() {
-            addresses.insert(node.registration.id, RegisteredAddress { node_epoch: node.epoch, address });
-        }
-    }
-    addresses
 }

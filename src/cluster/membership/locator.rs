@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::MemberContext;
-use super::address_book::{AddressBook, registered_addresses};
+use super::address_book::AddressBook;
 use super::node_state::NodeState;
 use crate::clock::MonotonicTime;
 use crate::cluster::rpc::router::Router;
@@ -151,6 +151,7 @@ impl ControllerLocator {
             stored_nodes: stored.nodes.clone(),
             addresses: AddressBook::new(
                 Arc::clone(context.router.transport()),
+                context.env.node_id(),
                 stored.addresses.clone(),
                 stored.applied.version,
             ),
@@ -165,7 +166,7 @@ impl ControllerLocator {
 
     /// Tells the transport and the router which nodes are registered, so that they can forget the others.
     pub(super) fn set_nodes(&self, image: &MetadataImage) {
-        self.addresses.replace(registered_addresses(image), image.version());
+        self.addresses.update(image);
         self.router.set_registered_nodes(image.nodes().map(|node| node.registration.id).collect());
     }
 

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use super::MemberContext;
 use super::connection::ControllerConnection;
-use super::replica_loader::{RETRY_INTERVAL, ReplicaLoader};
+use super::replica_loader::{Contacts, RETRY_INTERVAL, ReplicaLoader};
 use crate::clock::MonotonicTime;
 use crate::cluster::disk_monitor::DiskMonitor;
 use crate::cluster::replica::WorkQueue;
@@ -250,7 +250,9 @@ impl MetadataPublisher {
         if self.connection.env().check_open().is_err() {
             return Remaining::default();
         }
-        if let Err(error) = loader.record_metadata_log(image, self.connection.locator().voters()) {
+        let locator = self.connection.locator();
+        let contacts = Contacts { voters: locator.voters(), addresses: locator.addresses().to_stored() };
+        if let Err(error) = loader.record_metadata_log(image, contacts) {
             report_error!(self.connection.env(), &error, "failed to apply metadata");
             return Remaining { reports: Vec::new(), next_round_in: Some(RETRY_INTERVAL) };
         }

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::MemberContext;
-use super::address_book::registered_addresses;
+use super::address_book::Addresses;
 use super::events::report_changes;
 use super::node_state::NodeState;
 use super::replica_jobs::ReplicaJobs;
@@ -84,6 +84,12 @@ pub(super) struct ReplicaLoader {
     has_stale_position: bool,
 }
 
+/// What a node stores in order to find the controller after a restart.
+pub(super) struct Contacts {
+    pub(super) voters: Vec<NodeId>,
+    pub(super) addresses: Addresses,
+}
+
 /// A replica that may not lead or follow yet. See the module documentation.
 struct Withheld {
     /// `None` if the replica is offline, which means that it could not be opened or has lost its files.
@@ -122,13 +128,13 @@ impl ReplicaLoader {
     /// Stores the id of the metadata log of `image` in `node.taffrail`, so that the node rejects any other metadata
     /// log. This must succeed before the first replica is created.
     ///
-    /// Also records the image's position, its nodes and `voters`. Once the log id is stored, a failure to record these
-    /// is not an error and is retried later, because a node with a full or broken disk must still delete topics and
-    /// learn of new leaders.
+    /// Also records the image's position, its nodes and `contacts`. Once the log id is stored, a failure to record
+    /// these is not an error and is retried later, because a node with a full or broken disk must still delete topics
+    /// and learn of new leaders.
     ///
     /// The first image after a recovery must be recorded too. It may lack topics and moves that the former cluster
     /// had, so the replicas that it does not assign are set aside first, instead of being deleted as strays.
-    pub(super) fn record_metadata_log(&mut self, image: &MetadataImage, voters: Vec<NodeId>) -> Result<()> {
+    pub(super) fn record_metadata_log(&mut self, image: &MetadataImage, contacts: Contacts) -> Result<()> {
         // New replicas cannot be opened until the position is stored. If that failed last time, revisit all topics.
         if self.has_stale_position {
             self.unfinished_topics.extend(image.topics().map(|topic| topic.id));
@@ -137,31 +143,31 @@ impl ReplicaLoader {
             let is_assigned = self.position_test();
             let is_recovered = |image: &PartitionImage| PartitionOrigin::of(image) == PartitionOrigin::Recovered;
             self.log_manager.set_aside_unless(image, &|partition| is_recovered(partition) && is_assigned(partition))?;
-            return self.store_position(image, voters, self.state.earlier_copies.clone());
+            return self.store_position(image, contacts, self.state.earlier_copies.clone());
         }
         if self.state.log_id.is_none() {
-            return self.store_position(image, voters, Vec::new());
+            return self.store_position(image, contacts, Vec::new());
         }
         self.unfinished_topics.extend(self.state.earlier_copies.iter().map(|id| id.topic_id));
         let Some(earlier_copies) = self.remove_earlier_copies(image) else {
             self.has_stale_position = true;
             return Ok(());
         };
-        let result = self.store_position(image, voters, earlier_copies);
+        let result = self.store_position(image, contacts, earlier_copies);
         self.has_stale_position = result.is_err();
         self.report_if_failed("record the metadata version", result);
         Ok(())
     }
 
-    fn store_position(&mut self, image: &MetadataImage, voters: Vec<NodeId>, copies: Vec<PartitionId>) -> Result<()> {
+    fn store_position(&mut self, image: &MetadataImage, contacts: Contacts, copies: Vec<PartitionId>) -> Result<()> {
         self.state.update(self.log_manager.log_dir(), |state| {
             if state.log_id.is_none() {
                 state.log_id = image.log_id();
             }
             state.applied = image.position();
             state.earlier_copies = copies;
-            state.voters = voters;
-            state.addresses = registered_addresses(image);
+            state.voters = contacts.voters;
+            state.addresses = contacts.addresses;
             state.nodes = image.nodes().map(|node| node.registration.id).collect();
         })
     }

@@ -148,13 +148,14 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
     }
 
     /// Receives the last known [addresses](Self::advertised_address) of all nodes, whenever they change. The node
-    /// stores them, and repeats the call after a restart. The default implementation ignores them.
+    /// stores them, and repeats the call after a restart if it advertises the same address as before. The default
+    /// implementation ignores them.
     ///
-    /// A node that is missing from `addresses` advertises no address, or is not registered. Once it has disconnected,
-    /// the transport should release whatever it holds for that node, and accept it again if it returns.
+    /// A node that is missing from `addresses` advertises no address, is not registered, or is not active. Once it has
+    /// disconnected, the transport should release whatever it holds for that node, and accept it again if it returns.
     ///
-    /// An address may be outdated, and does not entitle a node to connect. The implementation must not block, or call
-    /// back into the [`Log`](crate::Log).
+    /// An address may be outdated, and does not entitle a node to connect. Do not use it for a node whose address the
+    /// application has configured. The implementation must not block, or call back into the [`Log`](crate::Log).
     fn learn_addresses(&self, _addresses: &[(NodeId, String)]) {}
 
     /// Receives the identity of the node's cluster when the node starts, and again if it joins the cluster later.

@@ -1,8 +1,9 @@
 //! Decides when a process gives up because another one is connected with its node id.
 //!
-//! Each peer keeps the process that it accepted first. A peer that restarts may accept the second process, so both can
-//! be rejected at once. One must then stop even if most peers accept it, because a voter that runs twice can be part of
-//! two majorities. The process that has been connected for longer waits for longer, and so outlasts the other.
+//! Each peer keeps the process that announces the expected address, and otherwise the one that it accepted first. A
+//! peer that restarts may accept the second process, so both can be rejected at once. One must then stop even if most
+//! peers accept it, because a voter that runs twice can be part of two majorities. The process that has been connected
+//! for longer waits for longer, and so outlasts the other.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -52,7 +52,7 @@ pub(super) struct Request {
 }
 
 /// The transport that has sent a request.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Origin {
     pub(super) incarnation: u64,
     pub(super) address: Option<String>,

@@ -190,7 +190,8 @@ pub struct TcpTransportBuilder {
 
 impl TcpTransportBuilder {
     /// Adds a peer that listens on `address`, given as `host:port`. A host name is resolved on every connection
-    /// attempt.
+    /// attempt. The address replaces the one in the cluster metadata, so this node connects elsewhere only if the peer
+    /// itself connects and [advertises](Self::advertise) another address.
     ///
     /// A node rejects connections from nodes that are neither its peers nor [allowed](Self::allow_nodes). A peer
     /// with the node's own id is ignored, so all nodes can use the same list.
@@ -208,8 +209,8 @@ impl TcpTransportBuilder {
     }
 
     /// Tells the other nodes that they reach this one at `address`, given as `host:port` in up to 255 bytes (Kafka:
-    /// `advertised.listeners`). They then follow this node when it moves. By default they use only the address that
-    /// they have configured.
+    /// `advertised.listeners`). They then follow this node when it moves, provided that its own
+    /// [peers](Self::peer) are up to date. By default they use only the address that they have configured.
     pub fn advertise(mut self, address: impl fmt::Display) -> Self {
         self.settings.advertised_address = Some(address.to_string());
         self

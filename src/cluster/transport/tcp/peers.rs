@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::duplicates::{Conflict, DuplicateDetector};
-use super::handshake::{Rejection, RejectionKind, Request};
+use super::handshake::{Origin, Rejection, RejectionKind, Request};
 use super::link::Link;
 use super::priority::Priority;
 use super::settings::Settings;
@@ -60,7 +60,7 @@ struct Addresses {
     announced: Option<String>,
     /// From the application.
     configured: Option<String>,
-    /// From the cluster metadata.
+    /// From the cluster metadata. It is not tried if the application has configured an address.
     learned: Option<String>,
 }
 
@@ -68,18 +68,43 @@ impl Addresses {
     /// Returns the distinct addresses in the order in which they are tried. Any of them may be outdated.
     fn candidates(&self) -> Vec<String> {
         let mut candidates = Vec::new();
-        for address in [&self.announced, &self.configured, &self.learned].into_iter().flatten() {
+        for address in [self.announced.as_ref(), self.expected()].into_iter().flatten() {
             if !candidates.contains(address) {
                 candidates.push(address.clone());
             }
         }
         candidates
     }
+
+    /// Returns the address at which the peer should be, according to the application or else the metadata.
+    fn expected(&self) -> Option<&String> {
+        self.configured.as_ref().or(self.learned.as_ref())
+    }
+
+    fn claim_of(&self, origin: &Origin) -> Claim {
+        if origin.address.is_none() {
+            Claim::Unsupported
+        } else if origin.address == self.configured {
+            Claim::Configured
+        } else if origin.address == self.learned {
+            Claim::Registered
+        } else {
+            Claim::Unsupported
+        }
+    }
+}
+
+/// What supports the claim of a process to be a peer, judging by the address that it announces. Weakest first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Claim {
+    Unsupported,
+    Registered,
+    Configured,
 }
 
 struct Incoming {
     cluster: Option<ClusterIdentity>,
-    incarnation: u64,
+    origin: Origin,
     /// Increases in the order in which connections are accepted.
     connection_id: u64,
     socket: Arc<TcpStream>,
@@ -316,8 +341,7 @@ impl State {
 impl Peer {
     /// Returns `true` while the application or the cluster metadata lists the peer, or it is connected to this node.
     fn is_needed(&self) -> bool {
-        let is_listed = self.addresses.configured.is_some() || self.addresses.learned.is_some();
-        is_listed || self.incoming.iter().any(Result::is_ok)
+        self.addresses.expected().is_some() || self.incoming.iter().any(Result::is_ok)
     }
 
     fn disconnect_if_foreign(&mut self, own: &ClusterIdentity) {
@@ -332,14 +356,20 @@ impl Peer {
     }
 
     /// Fails if another process is connected as this peer. Two processes would otherwise keep replacing each other's
-    /// connections. A process that may be foreign is disconnected instead, if the new one is not.
+    /// connections. A process that may be foreign is disconnected instead, if the new one is not. So is a process at
+    /// an unexpected address, which may run on a copy of the peer's directory and have connected during its restart.
     fn resolve_process_conflict(&mut self, own: Option<&ClusterIdentity>, request: &Request) -> Result<(), Rejection> {
         for incoming in &mut self.incoming {
             let Ok(current) = incoming else { continue };
-            if current.incarnation == request.origin.incarnation {
+            if current.origin.incarnation == request.origin.incarnation {
                 continue;
             }
+            let has_better_claim = self.addresses.claim_of(&request.origin) > self.addresses.claim_of(&current.origin);
             let kind = match Conflict::of(own, current.cluster.as_ref(), request.cluster.as_ref()) {
+                Conflict::Duplicate if has_better_claim => {
+                    *incoming = Err("the process was not at the peer's address".to_owned());
+                    continue;
+                }
                 Conflict::Duplicate => RejectionKind::Duplicate,
                 Conflict::Undecided => RejectionKind::Other,
                 Conflict::SecondIsMember => {

@@ -169,7 +169,7 @@ fn unclean_election_reports_its_loss_until_it_is_acknowledged() {
     nodes.start(3);
     let verified = nodes.run("verify");
     assert_eq!((verified.code, verified.stdout.as_str()), (Some(1), "orders-0 on node 3: intact\n"));
-    assert!(verified.stderr.starts_with("error: skipping node 2: cannot connect to "), "{verified:?}");
+    assert!(verified.stderr.starts_with("error: skipping node 2: node 2 is fenced"), "{verified:?}");
 
     // A partition without a leader cannot move.
     nodes.ok("uncordon 1 --write");

@@ -67,6 +67,7 @@ pub(super) fn register(
     if start == StartKind::OtherDirectory {
         check_previous_process_stopped(image, node, now)?;
     }
+    check_no_address_in_doubt(image, &registration, now)?;
     image.sessions.renew(&registration, now);
 
     let node_epoch = NodeEpoch(image.version().saturating_add(1));
@@ -126,6 +127,27 @@ fn check_previous_process_stopped(image: &MetadataImage, node: NodeId, now: Mono
         Some(SessionOrigin::Presumed) => Err(Error::Other(OtherError::NodeUnavailable { node })),
         Some(SessionOrigin::Contact) => Err(Error::Other(OtherError::DuplicateNodeId { node })),
     }
+}
+
+/// Makes a node at a new address wait until every active node has contacted this controller, or has been fenced.
+///
+/// The cluster may have started from copies of another one's directories. The nodes that are only presumed to be
+/// running are then those of the original, and the registering node would send itself and its Kafka clients to them.
+fn check_no_address_in_doubt(image: &MetadataImage, registration: &Registration, now: MonotonicTime) -> Result<()> {
+    let Registration { id, peer_address, client_address, .. } = registration;
+    let previous = image.node(*id).map(|node| &node.registration);
+    let keeps_peer_address = peer_address.is_some() && previous.is_some_and(|old| old.peer_address == *peer_address);
+    let keeps_client_address =
+        client_address.is_some() && previous.is_some_and(|old| old.client_address == *client_address);
+    for other in image.nodes().filter(|other| other.is_active() && other.registration.id != *id) {
+        let other = &other.registration;
+        let may_be_elsewhere = (other.peer_address.is_some() && !keeps_peer_address)
+            || (other.client_address.is_some() && !keeps_client_address);
+        if may_be_elsewhere && image.sessions.live_session_origin(other.id, now) != Some(SessionOrigin::Contact) {
+            return Err(Error::Other(OtherError::NodeUnavailable { node: other.id }));
+        }
+    }
+    Ok(())
 }
 
 fn check_registration(image: &MetadataImage, registration: &Registration) -> Result<()> {

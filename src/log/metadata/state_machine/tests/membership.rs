@@ -118,3 +118,26 @@ fn invalid_registrations_are_rejected() {
         assert!(matches!(cluster.register(invalid), Err(Error::InvalidConfig { setting, .. }) if setting == name));
     }
 }
+
+#[test]
+fn node_at_a_new_address_waits_until_no_node_is_only_presumed_to_run() {
+    let with_peer_address =
+        |node, host: &str| Registration { peer_address: Some(host.to_owned()), ..registration(node) };
+    let with_client_address =
+        |node, host: &str| Registration { client_address: Some((host.to_owned(), 9092)), ..registration(node) };
+    for at in [with_peer_address, with_client_address] {
+        let mut cluster = Cluster::new(0);
+        for node in 1..=3 {
+            cluster.join(at(node, "production"));
+        }
+        cluster.reload();
+        for node in [1, 4] {
+            let result = cluster.register(at(node, "staging"));
+            assert!(matches!(result, Err(Error::Other(OtherError::NodeUnavailable { .. }))), "{result:?}");
+        }
+        // A node that keeps its address does not wait.
+        cluster.restart(2);
+        cluster.fence(&[3]);
+        cluster.register(at(1, "staging")).unwrap();
+    }
+}
