@@ -31,6 +31,7 @@
 //!
 //! `deploys` restarts a service with the default settings, and limits the time for which its partitions go unread.
 //! `leases` does the same in the middle of transactions, and limits the time for which they block their readers.
+//! `clean_restarts` checks that a rolling deploy fails no call and logs no warning.
 //!
 //! `episodes` checks that a pause, a hung partition or an isolated node affects nothing else, for as many seeds.
 //! `retries` loses a producer's acknowledgements while records are deleted and replicas move.
@@ -48,6 +49,7 @@
 
 mod admin;
 mod appenders;
+mod clean_restarts;
 mod committed_log;
 mod corruption;
 mod deploys;

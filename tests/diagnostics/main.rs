@@ -6,6 +6,8 @@ mod support;
 
 mod cluster_metrics;
 mod debug_output;
+#[cfg(feature = "slow-tests")]
+mod deploys;
 mod events;
 mod waits;
 mod warnings;

@@ -27,6 +27,7 @@ use crate::log::runtime::environment::mix_seed;
 use crate::partition::OffsetCheckpoints;
 use crate::types::NodeId;
 use crate::util::random::Random;
+use crate::util::trace;
 
 /// A log directory that is known to belong to this node.
 #[derive(Clone)]
@@ -61,7 +62,11 @@ impl ClusterDirectory {
         if directory.state.known_voters(config) == [node_id] && !can_run_alone {
             return Err(log_dir.error(LogDirProblem::NotFormatted));
         }
-        directory.state.record_start(log_dir, log_dir.has_clean_shutdown_file()?)?;
+        let was_clean = log_dir.has_clean_shutdown_file()?;
+        if !was_clean && directory.state.start_count > 0 {
+            trace::warn!(log_dir.directory, node = node_id, "the previous process did not close the log");
+        }
+        directory.state.record_start(log_dir, was_clean)?;
         directory.clean_node_epoch = log_dir.read_clean_node_epoch()?;
         // If the node stops before it has registered again, its replicas are unchanged. Until it registers, a new
         // clean-shutdown file therefore gets the node epoch of the previous run.

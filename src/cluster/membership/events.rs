@@ -3,6 +3,9 @@
 //! Every node reports status changes of any node, partitions that go offline, and records that an unclean election may
 //! have lost. Above the level `debug`, only a partition's leader reports its elections, reassignments and ISR changes.
 //! Changes that cancel out between two applied images are not reported.
+//!
+//! A partition that lacks only replicas whose nodes were closed is reported at the level `info`, so that a clean deploy
+//! logs no warning.
 
 use crate::log::metadata::state_machine::{MetadataImage, NodeStatus, PartitionImage, TopicImage};
 use crate::log::runtime::environment::Environment;
@@ -24,7 +27,7 @@ pub(super) fn report_changes(env: &Environment, previous: &MetadataImage, image:
         for (index, partition) in (0..).zip(&topic.partitions) {
             reporter.report_loss(old, topic, index);
             if let Some(old) = previous.partition(topic.id, index) {
-                reporter.report_partition(topic, index, old, partition);
+                reporter.report_partition(image, topic, index, old, partition);
             }
         }
     }
@@ -103,17 +106,26 @@ impl Reporter<'_> {
         );
     }
 
-    fn report_partition(&self, topic: &TopicImage, index: u32, old: &PartitionImage, new: &PartitionImage) {
+    fn report_partition(
+        &self,
+        image: &MetadataImage,
+        topic: &TopicImage,
+        index: u32,
+        old: &PartitionImage,
+        new: &PartitionImage,
+    ) {
         let name = &topic.name;
         let subject = self.env.event_fields().topic(name).index(index);
         let before = &old.state;
         let after = &new.state;
+        let is_planned = || after.replicas.iter().all(|id| after.isr.contains(id) || image.has_shut_down(*id));
         if before.leader.is_some() && after.leader.is_none() {
-            trace::error!(
-                subject,
-                "{name}-{index} is offline; its eligible leaders are {:?}",
-                ids(&after.eligible_leaders)
-            );
+            let eligible = ids(&after.eligible_leaders);
+            if is_planned() {
+                trace::info!(subject, "{name}-{index} is offline until one of the nodes {eligible:?} has restarted");
+            } else {
+                trace::error!(subject, "{name}-{index} is offline; its eligible leaders are {eligible:?}");
+            }
         }
         if let Some(leader) = after.leader
             && leader != self.env.node_id()
@@ -145,7 +157,7 @@ impl Reporter<'_> {
         if before.isr != after.isr {
             let change =
                 || format!("the ISR of {name}-{index} changed from {:?} to {:?}", ids(&before.isr), ids(&after.isr));
-            if topic.is_under_min_isr(new) {
+            if topic.is_under_min_isr(new) && !is_planned() {
                 trace::warn!(subject, "{}, which is too small to commit records", change());
             } else {
                 trace::info!(subject, "{}", change());

@@ -190,7 +190,7 @@ impl Lifecycle {
             let result = self.heartbeat(node_epoch, sent_at.after(config.session_timeout / 2)).await;
             match &result {
                 Err(Error::Other(OtherError::StaleNodeEpoch { .. })) => return,
-                Err(error) if was_reachable => {
+                Err(error) if was_reachable && !self.connection.locator().has_controller_shut_down() => {
                     trace::warn!(self.env, error = &error, "heartbeat failed");
                 }
                 Ok(_) if !was_reachable => trace::info!(self.env, "heartbeats succeed again"),

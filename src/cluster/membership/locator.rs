@@ -179,6 +179,11 @@ impl ControllerLocator {
         self.state.lock().quorum.voters.iter().map(|voter| voter.node_id).collect()
     }
 
+    /// Returns `true` if the last known controller was closed, which explains why it does not respond.
+    pub(super) fn has_controller_shut_down(&self) -> bool {
+        self.feed.image().has_shut_down(self.controller())
+    }
+
     pub(super) fn quorum(&self) -> QuorumState {
         let log_id = self.log_id();
         QuorumState { log_id, ..self.state.lock().quorum.clone() }
@@ -343,13 +348,8 @@ impl ControllerLocator {
     /// Wakes the waiting tasks, and reports the state of the quorum after a change.
     fn announce_change(&self, before: &QuorumSummary, after: &QuorumSummary) {
         self.changed.notify();
-        let has_same_controller = after.is_active && after.controller == before.controller;
-        if before.is_active && !has_same_controller {
-            trace::warn!(
-                self.router.env(),
-                "lost the controller: node {} has stepped down or does not respond",
-                before.controller
-            );
+        if before.is_active && after.controller != before.controller {
+            self.report_lost_controller(before.controller);
         }
         if after.is_active {
             let controller = after.controller;
@@ -363,6 +363,17 @@ impl ControllerLocator {
             );
         }
         self.report_metrics();
+    }
+
+    /// Warns that `controller` was replaced or has fallen silent, unless it was closed. A rejected request is no reason
+    /// for a warning, because a new controller rejects those that arrive just before it is active.
+    fn report_lost_controller(&self, controller: NodeId) {
+        if !self.feed.image().has_shut_down(controller) {
+            trace::warn!(
+                self.router.env(),
+                "lost the controller: node {controller} has stepped down or does not respond"
+            );
+        }
     }
 
     fn report_metrics(&self) {
@@ -440,6 +451,7 @@ impl ControllerLocator {
                 if controller == self.router.env().node_id() { now } else { self.state.lock().last_contact };
             let deadline = last_contact.after(self.config.election_timeout);
             if deadline <= now {
+                self.report_lost_controller(controller);
                 self.mark_unavailable(controller);
                 return;
             }
@@ -457,8 +469,9 @@ impl ControllerLocator {
             self.report_metrics();
             let deadline = executor.now().after(timeout);
             let voters = self.voters();
-            // Warn once, when the search has taken longer than a normal election.
-            if round == 3 {
+            // Warn once, when the search has taken longer than a normal election. A sole voter has no successor.
+            let awaits_restart = voters.len() == 1 && self.has_controller_shut_down();
+            if round == 3 && !awaits_restart {
                 let voters: Vec<_> = voters.iter().map(|id| id.0).collect();
                 trace::warn!(
                     self.router.env(),

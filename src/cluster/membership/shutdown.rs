@@ -6,7 +6,7 @@ use super::connection::ControllerConnection;
 use super::lifecycle::Lifecycle;
 use super::service::ControllerService;
 use crate::error::{Error, OtherError, Result};
-use crate::log::metadata::state_machine::{MetadataImage, NodeStatus};
+use crate::log::metadata::state_machine::MetadataImage;
 use crate::log::runtime::executor::race;
 use crate::protocol::FetchMetadataRequest;
 use crate::types::NodeId;
@@ -33,7 +33,7 @@ pub(super) async fn hand_over(
     let majority_lost = async {
         let lacks_majority = || {
             let image = service.image();
-            !is_majority(&voters, |id| id == node_id || !is_shutting_down(&image, id))
+            !is_majority(&voters, |id| id == node_id || !image.has_shut_down(id))
         };
         service.metadata_changed().until_true(lacks_majority).await;
         Err(Error::Other(OtherError::QuorumUnavailable))
@@ -60,11 +60,7 @@ pub(super) async fn hand_over(
 }
 
 fn majority_stays(image: &MetadataImage, voters: &[NodeId]) -> bool {
-    is_majority(voters, |id| !is_shutting_down(image, id))
-}
-
-fn is_shutting_down(image: &MetadataImage, id: NodeId) -> bool {
-    image.node(id).is_some_and(|node| node.status == NodeStatus::ShutDown)
+    is_majority(voters, |id| !image.has_shut_down(id))
 }
 
 fn is_majority(voters: &[NodeId], counts: impl Fn(NodeId) -> bool) -> bool {

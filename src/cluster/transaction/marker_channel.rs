@@ -69,7 +69,7 @@ impl MarkerChannel {
                     }
                     Err(error @ Error::Other(OtherError::CoordinatorFenced { .. })) => return Err(error),
                     Err(error) => {
-                        if !has_warned && !is_routing_error(&error) {
+                        if !has_warned && !is_routing_error(&error) && !lacks_replicas(&error) {
                             has_warned = true;
                             trace::warn!(
                                 self.router.env(),
@@ -236,4 +236,12 @@ fn to_request(marker: TxnMarkerEntry, partitions: &[(TopicId, TopicPartition)]) 
         keeps_epoch: marker.version == TransactionVersion::V1,
     };
     WriteTxnMarkersRequest { markers: vec![marker] }
+}
+
+/// Returns `true` if the ISR is too small. The partition's leader warns about that, unless the nodes were closed.
+const fn lacks_replicas(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::Other(OtherError::NotEnoughReplicas { .. } | OtherError::NotEnoughReplicasAfterAppend { .. })
+    )
 }

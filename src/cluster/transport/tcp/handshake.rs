@@ -26,7 +26,7 @@
 //! others. The nodes exchange their timeouts so that both send keep-alive messages often enough for the shorter
 //! timeout.
 
-use std::io::{self, IoSlice, Read};
+use std::io::{self, ErrorKind, IoSlice, Read};
 use std::time::Duration;
 
 use super::connection::Connection;
@@ -63,7 +63,7 @@ pub(super) struct Response {
     pub(super) rejection: Option<Rejection>,
 }
 
-/// The reason why a connection was not established.
+/// The reason why a connection was not established, or has ended.
 pub(super) struct Rejection {
     pub(super) kind: RejectionKind,
     pub(super) reason: String,
@@ -77,17 +77,33 @@ pub(super) enum RejectionKind {
     Duplicate = 1,
     /// The two nodes belong to different clusters.
     Foreign = 2,
+    /// A clean restart of either node explains the failure, so it is no reason for a warning. If a node has crashed
+    /// instead, the cluster warns when it fences that node.
+    Transient = 3,
 }
 
 impl Rejection {
     pub(super) const fn other(reason: String) -> Self {
         Self { kind: RejectionKind::Other, reason }
     }
+
+    pub(super) const fn transient(reason: String) -> Self {
+        Self { kind: RejectionKind::Transient, reason }
+    }
 }
 
 impl From<io::Error> for Rejection {
     fn from(error: io::Error) -> Self {
-        Self::other(error.to_string())
+        match error.kind() {
+            ErrorKind::UnexpectedEof
+            | ErrorKind::BrokenPipe
+            | ErrorKind::NotConnected
+            | ErrorKind::ConnectionAborted
+            | ErrorKind::ConnectionRefused
+            | ErrorKind::ConnectionReset
+            | ErrorKind::HostUnreachable => Self::transient(error.to_string()),
+            _ => Self::other(error.to_string()),
+        }
     }
 }
 
@@ -136,6 +152,7 @@ fn read_rejection(connection: &mut Connection) -> io::Result<Option<Rejection>> 
     let kind = match connection.read_bytes()? {
         [1] => RejectionKind::Duplicate,
         [2] => RejectionKind::Foreign,
+        [3] => RejectionKind::Transient,
         _ => RejectionKind::Other,
     };
     Ok(Some(Rejection { kind, reason }))

@@ -25,6 +25,8 @@ const WRITE_BYTES: usize = 256 << 10;
 /// The number of writes that check a connection. If the peer has closed it, writes fail only after a round trip.
 const CHECK_WRITES: u32 = 10;
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+/// The time between warnings about a peer that stays unreachable. It is longer than a restart takes.
+const OUTAGE_WARNING_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Sends the frames of one [`Priority`] to one peer. Dropping it closes the connection.
 pub(super) struct Link(Arc<Shared>);
@@ -118,7 +120,7 @@ impl Link {
         // The thread is never joined, because resolving a name and connecting cannot be interrupted.
         let spawned = thread::Builder::new().name("taffrail-send".to_owned()).spawn(move || shared.run());
         if let Err(error) = spawned {
-            self.0.set_error(Some(&format!("cannot start a thread: {error}")));
+            self.0.set_error(Some(&Rejection::other(format!("cannot start a thread: {error}"))));
             self.0.has_thread.store(false, Ordering::Relaxed);
         }
     }
@@ -171,20 +173,29 @@ impl Shared {
     fn run(&self) {
         let mut backoff = Backoff::between(self.settings.initial_backoff, self.settings.max_backoff);
         let mut random = Random::from_system();
+        let mut warn_at = SystemClock.monotonic().after(OUTAGE_WARNING_INTERVAL);
         while !self.state.lock().is_closed && !self.duplicates.is_duplicate() {
-            let error = match self.connect() {
+            let failure = match self.connect() {
                 Ok(writer) => {
                     backoff.reset();
                     self.set_error(None);
-                    match self.write_until_closed(writer) {
-                        Ok(()) => return,
-                        Err(error) => error,
-                    }
+                    let Err(error) = self.write_until_closed(writer) else { return };
+                    warn_at = SystemClock.monotonic().after(OUTAGE_WARNING_INTERVAL);
+                    error.into()
                 }
-                Err(error) => error,
+                Err(failure) => failure,
             };
             self.discard_socket_and_queue();
-            self.set_error(Some(&error.to_string()));
+            self.set_error(Some(&failure));
+            if SystemClock.monotonic() >= warn_at {
+                warn_at = SystemClock.monotonic().after(OUTAGE_WARNING_INTERVAL);
+                let Self { to, priority, .. } = self;
+                trace::warn!(
+                    self.settings.node,
+                    error = &failure.reason,
+                    "{priority:?} connection to node {to} stays down"
+                );
+            }
             self.wait_before_reconnecting(backoff.next_delay(), &mut random);
         }
     }
@@ -216,9 +227,11 @@ impl Shared {
     }
 
     /// Tries each address that the peer's host names resolve to. If all fail, the error lists the reason for each.
-    fn connect(&self) -> io::Result<FrameWriter> {
+    fn connect(&self) -> Result<FrameWriter, Rejection> {
         let mut errors = Vec::new();
         let mut is_duplicate = false;
+        // The name of a pod does not resolve while the pod is replaced, so that failure is transient too.
+        let mut is_transient = true;
         for name in &self.addresses {
             let resolved = match name.to_socket_addrs() {
                 Ok(resolved) => resolved,
@@ -230,9 +243,10 @@ impl Shared {
             for address in resolved {
                 match self.connect_to(address) {
                     Ok(writer) => return Ok(writer),
-                    Err(rejection) if self.state.lock().is_closed => return Err(io::Error::other(rejection.reason)),
+                    Err(rejection) if self.state.lock().is_closed => return Err(rejection),
                     Err(Rejection { kind, reason }) => {
                         is_duplicate |= kind == RejectionKind::Duplicate;
+                        is_transient &= kind == RejectionKind::Transient;
                         errors.push(format!("connecting to {address} failed: {reason}"));
                     }
                 }
@@ -242,14 +256,22 @@ impl Shared {
             self.state.lock().duplicate_since = None;
         }
         errors.sort();
-        Err(io::Error::other(errors.join("; ")))
+        let reason = errors.join("; ");
+        Err(if is_transient { Rejection::transient(reason) } else { Rejection::other(reason) })
     }
 
     fn connect_to(&self, address: SocketAddr) -> Result<FrameWriter, Rejection> {
         self.settings.check_security(address)?;
         let connected = TcpStream::connect_timeout(&address, self.settings.connection_timeout);
         self.state.lock().connect_error = connected.as_ref().err().map(io::Error::kind);
-        let socket = Arc::new(connected?);
+        let socket = match connected {
+            Ok(socket) => Arc::new(socket),
+            // Nothing answers at the address of a pod that is being replaced.
+            Err(error) if error.kind() == io::ErrorKind::TimedOut => {
+                return Err(Rejection::transient(error.to_string()));
+            }
+            Err(error) => return Err(error.into()),
+        };
         // If the peer's address is local and nothing listens on it, the system can pick the same port as the source
         // port. The socket is then connected to itself, which counts as a refused connection.
         let is_own_socket = socket.local_addr()? == address;
@@ -319,7 +341,8 @@ impl Shared {
     }
 
     /// Records why the link is not connected, or `None` if it is, and logs any change.
-    fn set_error(&self, error: Option<&str>) {
+    fn set_error(&self, failure: Option<&Rejection>) {
+        let error = failure.map(|failure| failure.reason.as_str());
         let mut state = self.state.lock();
         let should_log = state.error.as_deref() != error && !state.is_closed;
         state.error = error.map(str::to_owned);
@@ -329,10 +352,13 @@ impl Shared {
             let Self { to, addresses, priority, .. } = self;
             let node = self.settings.node;
             let addresses = addresses.join(" or ");
-            if let Some(error) = error {
-                trace::warn!(node, error = &error, "{priority:?} connection to node {to} at {addresses} failed");
-            } else {
-                trace::info!(node, "{priority:?} connection to node {to} at {addresses} established");
+            let connection = format!("{priority:?} connection to node {to} at {addresses}");
+            match failure {
+                None => trace::info!(node, "{connection} established"),
+                Some(Rejection { kind: RejectionKind::Transient, reason }) => {
+                    trace::info!(node, error = reason, "{connection} is down");
+                }
+                Some(Rejection { reason, .. }) => trace::warn!(node, error = reason, "{connection} failed"),
             }
         }
     }

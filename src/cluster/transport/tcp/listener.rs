@@ -135,7 +135,7 @@ impl Shared {
                 Ok(handshake) => handshakes.push(handshake),
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
                 Err(error) => {
-                    self.record_rejection(&format!("cannot accept a connection: {error}"));
+                    self.record_rejection(RejectionKind::Other, &format!("cannot accept a connection: {error}"));
                     thread::sleep(ACCEPT_BACKOFF);
                 }
             }
@@ -171,32 +171,40 @@ impl Shared {
             Ok((connection, request)) => {
                 let Err(error) = self.read_frames(connection, &request);
                 let Request { from, priority, .. } = request;
-                let reason = error.to_string();
+                let Rejection { kind, reason } = error.into();
                 let was_current = self.peers.detach(from, priority, connection_id, &reason);
-                if was_current {
-                    trace::warn!(
-                        self.settings.node,
-                        error = &reason,
-                        "{priority:?} connection from node {from} at {source} failed"
-                    );
+                if !was_current {
+                    return;
+                }
+                let node = self.settings.node;
+                if kind == RejectionKind::Transient {
+                    trace::info!(node, error = &reason, "{priority:?} connection from node {from} at {source} ended");
+                } else {
+                    trace::warn!(node, error = &reason, "{priority:?} connection from node {from} at {source} failed");
                 }
             }
             Err(_) if self.is_closed.load(Ordering::Acquire) => {}
-            Err(_) if is_aborted => self.record_rejection(&format!("{source}: too many handshakes are in progress")),
-            Err(error) => self.record_rejection(&format!("{source}: {error}")),
+            Err(_) if is_aborted => {
+                self.record_rejection(RejectionKind::Other, &format!("{source}: too many handshakes are in progress"));
+            }
+            Err(Rejection { kind, reason }) => self.record_rejection(kind, &format!("{source}: {reason}")),
         }
     }
 
     /// Reads the handshake request, and either registers the connection or sends the reason for rejecting it.
-    fn admit(&self, connection_id: u64, socket: Arc<TcpStream>) -> io::Result<(Connection, Request)> {
+    fn admit(&self, connection_id: u64, socket: Arc<TcpStream>) -> Result<(Connection, Request), Rejection> {
         let mut connection = Connection::new(Arc::clone(&socket), &self.settings, None)?;
         let request = match handshake::read_request(&mut connection, &self.settings) {
             Ok(request) => request,
-            Err(error) => return Err(self.reject(&mut connection, &error.into())),
+            Err(error) => {
+                let rejection = error.into();
+                self.reject(&mut connection, &rejection);
+                return Err(rejection);
+            }
         };
         let attached = self.peers.attach(&request, connection_id, socket);
         let Err(rejection) = attached else { return Ok((connection, request)) };
-        let error = self.reject(&mut connection, &rejection);
+        self.reject(&mut connection, &rejection);
         if rejection.kind == RejectionKind::Foreign {
             // The router answers these frames with rejections, which tell the sender that it is in another cluster.
             let mut reader = connection.into_last_frames();
@@ -204,13 +212,12 @@ impl Shared {
                 self.deliver(&request, frame);
             }
         }
-        Err(error)
+        Err(rejection)
     }
 
-    fn reject(&self, connection: &mut Connection, rejection: &Rejection) -> io::Error {
+    fn reject(&self, connection: &mut Connection, rejection: &Rejection) {
         // The reason for the rejection matters more than a failure to send it.
         let _ = handshake::respond(connection, &self.settings, Some(rejection));
-        io::Error::other(rejection.reason.clone())
     }
 
     fn read_frames(&self, mut connection: Connection, request: &Request) -> io::Result<Infallible> {
@@ -229,12 +236,12 @@ impl Shared {
         }
     }
 
-    fn record_rejection(&self, reason: &str) {
+    fn record_rejection(&self, kind: RejectionKind, reason: &str) {
         let now = SystemClock.monotonic();
         let mut rejections = self.rejections.lock();
         rejections.count += 1;
         rejections.last = Some(reason.to_owned());
-        if now >= rejections.next_log_at {
+        if kind != RejectionKind::Transient && now >= rejections.next_log_at {
             rejections.next_log_at = now.after(REJECTION_LOG_INTERVAL);
             drop(rejections);
             trace::warn!(self.settings.node, error = &reason, "rejected an incoming connection");

@@ -266,7 +266,7 @@ impl Peers {
         let node = self.settings.node;
         let Request { from, priority, ref origin, .. } = *request;
         if state.is_closed || self.is_duplicate() {
-            return Err(Rejection::other(format!("node {node} is shutting down")));
+            return Err(Rejection::transient(format!("node {node} is shutting down")));
         }
         if let Some(peer) = state.peers.get_mut(&from) {
             check_cluster(state.cluster.as_ref(), request)?;
@@ -288,10 +288,9 @@ impl Peers {
         // accepts the peer's abandoned connections together with its current one, and their handshakes can finish in
         // any order.
         if incoming.as_ref().is_ok_and(|current| current.connection_id > connection_id) {
-            return Err(Rejection::other(format!("node {from} has a newer connection")));
+            return Err(Rejection::transient(format!("node {from} has a newer connection")));
         }
-        *incoming =
-            Ok(Incoming { cluster: request.cluster.clone(), incarnation: origin.incarnation, connection_id, socket });
+        *incoming = Ok(Incoming { cluster: request.cluster.clone(), origin: origin.clone(), connection_id, socket });
         peer.outgoing[priority as usize].skip_backoff();
         Ok(())
     }

@@ -293,6 +293,11 @@ impl MetadataImage {
         count
     }
 
+    /// Returns `true` if the node has announced a clean shutdown, and has not registered again since.
+    pub(crate) fn has_shut_down(&self, id: NodeId) -> bool {
+        self.node(id).is_some_and(|node| node.status == super::NodeStatus::ShutDown)
+    }
+
     /// Returns a node's epoch (Kafka's broker epoch) if the node is active, that is, neither fenced nor shut down.
     pub(crate) fn active_node_epoch(&self, id: NodeId) -> Option<NodeEpoch> {
         let node = self.node(id)?;
