@@ -114,6 +114,13 @@ pub enum OtherError {
     /// An appender accepts no more batches, because one of them has failed.
     #[error("the appender has ended, so open a new one; an earlier batch failed: {cause}")]
     AppenderFailed { cause: Arc<Error> },
+    /// A clone of a producer was flushed on behalf of its original, whose failure another flush has already reported.
+    #[error(
+        "this clone of a producer has sent no records, so its flush cannot tell whether an earlier failure affects the \
+         caller, and repeating it will fail again; clone the producer first, send through the clone, and flush that \
+         same clone; the earlier failure: {cause}"
+    )]
+    FlushOfOtherHandle { cause: Arc<Error> },
     /// A subscription pattern is not a supported regular expression.
     #[error("invalid topic pattern {}: {reason}", Abbreviated(pattern))]
     InvalidPattern { pattern: String, reason: String },
@@ -323,6 +330,7 @@ impl OtherError {
             | Self::InputNotCommitted { .. }
             | Self::UnknownProducerId { .. }
             | Self::AppenderFailed { .. }
+            | Self::FlushOfOtherHandle { .. }
             | Self::InvalidPattern { .. }
             | Self::UnknownInstanceId { .. }
             | Self::GroupMaxSizeReached { .. }

@@ -9,7 +9,7 @@ use super::builder::ProducerConfig;
 use super::sync_backlog::SyncBacklog;
 use super::sync_thread::{SyncJob, SyncThread};
 use super::transaction_manager::TransactionManager;
-use crate::error::{CloseReason, Error, Result};
+use crate::error::{CloseReason, Error, OtherError, Result};
 use crate::log::node::Node;
 use crate::log::produce::{BatchSender, FailureKey, ProducerTransaction, SenderOptions};
 use crate::log::runtime::client_thread::ClientThread;
@@ -115,28 +115,49 @@ impl Failures {
 ///
 /// The handles share their batches, so a failure is not attributed to any of them. A handle instead reports all
 /// failures after a position, which is a value of the producer's failure count.
+///
+/// Suppose that callers A and B send through one shared handle, and that their batch fails. A flushes a clone, and gets
+/// the error. Caller C sends a record, and then another clone is flushed. That flush must fail if it is B's, and should
+/// succeed if it is C's, but nothing tells the two apart. It therefore fails, with an error that names the remedy.
 pub(super) struct FailureCursor {
     /// The position until the handle sends a record.
-    start: u64,
+    start: Start,
     /// The failure count before the handle's first record since its last flush. No earlier failure affects its records.
     first_send: OnceLock<u64>,
+}
+
+#[derive(Clone, Copy)]
+enum Start {
+    /// The failure count when the handle was created or last flushed.
+    Own(u64),
+    /// The position of the handle from which this one was cloned, and whose records were not flushed yet.
+    Inherited(u64),
+}
+
+/// The failures that one flush reports.
+#[derive(Clone, Copy)]
+pub(super) struct FlushPosition {
+    /// The flush reports the failures after this position as its own.
+    own: u64,
+    /// If there are none, it still fails for those after this position.
+    inherited: Option<u64>,
 }
 
 impl FailureCursor {
     /// Returns a cursor that is past all failures so far.
     pub(super) fn new(context: &ProducerContext) -> Self {
-        Self::at(context.failure_count())
+        Self::at(Start::Own(context.failure_count()))
     }
 
-    const fn at(start: u64) -> Self {
+    const fn at(start: Start) -> Self {
         Self { start, first_send: OnceLock::new() }
     }
 
     /// Returns the cursor for a clone of the handle. The clone may have been made only to flush the handle's records.
     pub(super) fn for_clone(&self, context: &ProducerContext) -> Self {
-        match self.first_send.get() {
-            Some(position) => Self::at(*position),
-            None => Self::new(context),
+        match (self.first_send.get().copied(), self.start) {
+            (Some(position), _) | (None, Start::Inherited(position)) => Self::at(Start::Inherited(position)),
+            (None, Start::Own(_)) => Self::new(context),
         }
     }
 
@@ -148,9 +169,14 @@ impl FailureCursor {
 
     /// Returns the position for a flush that starts now. The flush also reports the failures that no other flush has
     /// reported, because their handles may have been dropped.
-    pub(super) fn flush_position(&self, context: &ProducerContext) -> u64 {
-        let own_position = self.first_send.get().copied().unwrap_or(self.start);
-        own_position.min(context.failures.lock().reported)
+    pub(super) fn flush_position(&self, context: &ProducerContext) -> FlushPosition {
+        let reported = context.failures.lock().reported;
+        match (self.first_send.get().copied(), self.start) {
+            (Some(position), _) | (None, Start::Own(position)) => {
+                FlushPosition { own: position.min(reported), inherited: None }
+            }
+            (None, Start::Inherited(position)) => FlushPosition { own: reported, inherited: Some(position) },
+        }
     }
 }
 
@@ -294,26 +320,29 @@ impl ProducerContext {
     pub(super) fn discard_failures(&self, cursor: &mut FailureCursor) {
         let mut failures = self.failures.lock();
         failures.reported = self.failure_count();
-        *cursor = FailureCursor::at(failures.reported);
+        *cursor = FailureCursor::at(Start::Own(failures.reported));
     }
 
     /// Ends a flush like [`Self::discard_failures`], but returns the latest failure if it came after `position`, which
     /// is from [`FailureCursor::flush_position`]. Always succeeds with [`Acks::None`].
-    pub(super) fn report_failures(&self, cursor: &mut FailureCursor, position: u64) -> Result<()> {
+    pub(super) fn report_failures(&self, cursor: &mut FailureCursor, position: FlushPosition) -> Result<()> {
         let mut failures = self.failures.lock();
         failures.reported = self.failure_count();
-        *cursor = FailureCursor::at(failures.reported);
+        *cursor = FailureCursor::at(Start::Own(failures.reported));
         failures.mark_seen(&self.node);
-        let has_new_failures = failures.reported > position;
-        if has_new_failures
-            && self.config.acks != Acks::None
-            && let Some(last) = &failures.last
-        {
+        let Some(last) = &failures.last else { return Ok(()) };
+        if self.config.acks == Acks::None {
+            return Ok(());
+        }
+        if failures.reported > position.own {
             if self.txn_manager.is_some() {
                 // The transaction will be aborted, so none of its records are in doubt.
                 return Err(last.clone());
             }
             return Err(last.clone().during_flush());
+        }
+        if position.inherited.is_some_and(|inherited| failures.reported > inherited) {
+            return Err(Error::Other(OtherError::FlushOfOtherHandle { cause: Arc::new(last.clone()) }));
         }
         Ok(())
     }

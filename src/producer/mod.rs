@@ -101,7 +101,7 @@ use transaction_manager::TransactionManager;
 /// affect later batches.
 ///
 /// Threads can share a producer by reference or by cloning it. Clones share their batches, memory and producer id. Each
-/// caller that [flushes](Self::flush) needs a clone of its own, through which it learns of its own failures.
+/// caller that [flushes](Self::flush) needs a clone of its own, and must send its records through that clone.
 ///
 /// Dropping the last clone appends the open batches without waiting for a sync. In a cluster, the batches are sent in
 /// the background for as long as the log is open. Use [`Producer::close`] to wait and to receive errors. Otherwise,
@@ -334,8 +334,10 @@ impl Producer {
     /// }
     /// ```
     ///
-    /// Until its first send, a clone also reports the failures that the original has yet to report for its records.
-    /// Only the original's own flush clears those.
+    /// Do not send through the shared producer and then call `shared.clone().flush()`. Such a clone cannot tell the
+    /// caller's records from those of other callers. It never succeeds after a loss, but once any record of the shared
+    /// producer has failed, every later flush of this kind returns a non-retriable error that says so. Callers that
+    /// share a producer without cloning it should wait for their deliveries instead.
     ///
     /// # Errors
     ///

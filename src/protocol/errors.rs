@@ -201,6 +201,7 @@ error_codes! {
         LogEndOffsetMismatch { expected, actual } = 101,
         AppendConflict { partition, expected, log_end_offset } = 208,
         AppenderFailed { cause } in Other = 209,
+        FlushOfOtherHandle { cause } in Other = 214,
         NoCommittedOffset { group, partition } in Other = 102,
         CorruptCoordinatorState { path, offset, reason } in Other = 103,
         NotAssigned { topic, partition } in Other = 104,

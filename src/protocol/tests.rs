@@ -312,7 +312,8 @@ fn variant_codes_are_stable() {
          FencedInstanceId GroupSubscribedToTopic NullKey InvalidRecord UnstableOffsetCommit ProducerFenced
          StalePartitionEpoch UnknownTopicId DuplicateNodeId InconsistentTopicId InconsistentClusterId
          IneligibleReplica FencedMemberEpoch StaleMemberEpoch TransactionAbortable InvalidPattern FlushIncomplete Tier
-         AppendConflict AppenderFailed NothingAssigned InputNotCommitted TopicIdMismatch UnknownProducerId",
+         AppendConflict AppenderFailed NothingAssigned InputNotCommitted TopicIdMismatch UnknownProducerId
+         FlushOfOtherHandle",
     );
     assert_variant_codes(
         crate::error::TierProblem::VARIANT_CODES,

@@ -25,6 +25,7 @@ in_every_setup!(
     closing_the_log_completes_every_future,
     send_follows_topic_changes,
     every_task_learns_of_its_own_failure,
+    clone_that_only_flushes_names_the_remedy_for_an_old_failure,
     close_finishes_a_commit_in_progress,
 );
 
@@ -311,6 +312,16 @@ fn every_task_learns_of_its_own_failure(fixture: &Fixture) {
         closed.close().await.unwrap_err();
         second.flush().await.expect("a handle should report a failure only once");
     });
+}
+
+fn clone_that_only_flushes_names_the_remedy_for_an_old_failure(fixture: &Fixture) {
+    let topic = fixture.create_topic(1);
+    let shared = block_on(fixture.log.producer().linger(HOUR).open_async()).unwrap();
+    let _delivery = shared.try_send(&topic, Record::new("a")).unwrap();
+    fixture.log.delete_topic(&topic).unwrap();
+    assert!(matches!(block_on(shared.clone().flush()), Err(Error::UnknownTopic { .. })));
+    let error = block_on(shared.clone().flush()).unwrap_err();
+    assert!(error.to_string().contains("send through the clone"), "{error}");
 }
 
 /// This test fails to compile if a statement that looks finished gets no warning, or one in a transaction gets one.

@@ -8,7 +8,7 @@ use taffrail::config::CleanupPolicy;
 use taffrail::producer::Delivery;
 use taffrail::storage::Fault;
 use taffrail::testkit::OtherError;
-use taffrail::{Acks, Error, Producer, Record, Timestamp};
+use taffrail::{Acks, Error, ErrorKind, Producer, Record, Timestamp};
 
 use super::fixture::{DELIVERY_TIMEOUT, Fixture, HOUR, batch_size, unsynced_config};
 use crate::support::clients::{Mode, local_and_remote};
@@ -20,6 +20,7 @@ local_and_remote!(
     acks_none_reports_failure_only_to_delivery,
     every_clone_learns_of_its_own_failure,
     clone_that_only_flushes_reports_the_failure_of_its_original,
+    clone_that_only_flushes_names_the_remedy_for_an_old_failure,
     reported_failure_does_not_fail_later_records
 );
 
@@ -120,6 +121,27 @@ fn clone_that_only_flushes_reports_the_failure_of_its_original(mode: Mode) {
         shared.clone().flush().unwrap_err();
     });
     shared.clone().flush().unwrap_err();
+    let passed_on = shared.clone();
+    passed_on.clone().flush().unwrap_err();
+}
+
+fn clone_that_only_flushes_names_the_remedy_for_an_old_failure(mode: Mode) {
+    let fixture = Fixture::unsynced(mode, 1);
+    let shared = fixture.lingering_producer();
+    with_full_disks(&fixture, || {
+        let _delivery = send(&shared, "lost");
+        let error = shared.clone().flush().unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
+    });
+    let _delivery = send(&shared, "stored");
+    let errors = [shared.clone().flush(), shared.clone().flush_timeout(HOUR).unwrap(), shared.clone().close()];
+    for error in errors.map(Result::unwrap_err) {
+        assert_eq!(error.kind(), ErrorKind::NonRetriable, "{error}");
+        assert!(error.to_string().contains("send through the clone"), "{error}");
+    }
+    let mut own = shared.clone();
+    let _delivery = send(&own, "stored");
+    own.flush().unwrap();
 }
 
 fn reported_failure_does_not_fail_later_records(mode: Mode) {
