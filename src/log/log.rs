@@ -793,6 +793,9 @@ impl Log {
 
     /// Deletes a partition's records below the offset `before`, and returns its new log start offset.
     ///
+    /// If some of the records are not committed yet, as after a send with [`Acks::Leader`](crate::Acks::Leader), this
+    /// first waits until they are.
+    ///
     /// In a cluster, this works on any node, and waits until every in-sync replica has deleted the records. They can
     /// reappear if another replica is elected. Equivalent to Kafka's `DeleteRecords` (KIP-107).
     ///

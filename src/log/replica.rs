@@ -101,6 +101,19 @@ impl Replica {
         self.changed.until(|| self.poll_committed(ticket)).await
     }
 
+    /// Waits until the followers have let this leader commit the records below `offset`, so that they can be deleted.
+    /// Fails if it stops leading, or has too few in-sync replicas. Returns at once if `offset` is beyond the log, or in
+    /// a standalone log, where the deletion itself syncs the records.
+    pub(crate) async fn until_deletable(&self, offset: Offset) -> Result<()> {
+        let is_pending = || self.partition.high_watermark() < offset && offset <= self.partition.log_end_offset();
+        if self.is_standalone() || !is_pending() {
+            return Ok(());
+        }
+        self.partition.flusher().request_flush();
+        let check = || if is_pending() { self.check_min_isr().err().map(Err) } else { Some(Ok(())) };
+        self.changed.until(check).await
+    }
+
     /// Returns a notification that fires when the log start offset, the high watermark, the last stable offset, the
     /// role or the ISR changes, when the replica fails or is repaired, and after a download that a reader needs.
     pub(crate) const fn changed(&self) -> &Notify {

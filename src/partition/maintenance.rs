@@ -123,7 +123,7 @@ impl Partition {
     ///
     /// The change is durable on return, and segments entirely below the new offset are deleted. The cleanup policy and
     /// [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups) are ignored. The log start offset
-    /// never moves backwards.
+    /// never moves backwards. If the records still need a sync to be committed, this call syncs them first.
     ///
     /// In a cluster, this does not wait for the followers. If a follower becomes the leader before it learns the new
     /// offset, the records become readable again.
@@ -131,12 +131,14 @@ impl Partition {
     /// # Errors
     ///
     /// - [`Error::OffsetOutOfRange`] if `offset` is above the log end offset.
-    /// - A non-retriable error if `offset` is in the log, but above the high watermark.
+    /// - A non-retriable error if `offset` is in the log, but above a high watermark that the application or a cluster
+    ///   advances.
     /// - [`Error::NotLeader`] if the partition is a follower in a cluster.
     /// - [`Error::Io`] if a file operation fails. On a full disk, some of the segments may have been deleted.
     /// - [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
     pub fn advance_log_start_offset(&self, offset: Offset) -> Result<Offset> {
         self.inner.ensure_writable()?;
+        self.commit_up_to(offset)?;
         self.inner.retention.advance_log_start_offset(offset)
     }
 
@@ -144,7 +146,8 @@ impl Partition {
     /// offset.
     ///
     /// Equivalent to Kafka's `DeleteRecords` (KIP-107). Ignores
-    /// [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups).
+    /// [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups). If the records below `offset` still
+    /// need a sync to be committed, this call syncs them first.
     ///
     /// In a cluster, this does not wait for the followers. If a follower becomes the leader before it learns the new
     /// offset, the records become readable again.
@@ -156,7 +159,16 @@ impl Partition {
     #[doc(alias = "DeleteRecords")]
     pub fn delete_records(&self, offset: Option<Offset>) -> Result<Offset> {
         self.inner.ensure_writable()?;
+        if let Some(offset) = offset {
+            self.commit_up_to(offset)?;
+        }
         self.inner.retention.delete_records(offset)
+    }
+
+    /// Syncs the records below `offset` if they are in the log, and only a sync keeps them from being committed.
+    pub(crate) fn commit_up_to(&self, offset: Offset) -> Result<()> {
+        let is_pending = self.high_watermark() < offset && offset <= self.log_end_offset();
+        if is_pending && !self.inner.high_watermark.is_manual() { self.inner.flusher.flush() } else { Ok(()) }
     }
 
     /// Deletes the oldest segments while `predicate` returns `true`, regardless of the cleanup policy. Only unpinned

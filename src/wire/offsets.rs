@@ -304,6 +304,7 @@ fn find_end_of_epoch(partition: &Partition, epoch: LeaderEpoch) -> Option<(Leade
 }
 
 pub(super) async fn delete_records(context: RequestContext, request: DeleteRecordsRequest) -> DeleteRecordsResponse {
+    let deadline = context.replication_deadline(request.timeout);
     // Start all deletions before waiting for any, so that the followers learn of them together.
     let mut started = Vec::with_capacity(request.topics.len());
     for wanted in request.topics {
@@ -311,7 +312,10 @@ pub(super) async fn delete_records(context: RequestContext, request: DeleteRecor
         let mut partitions = Vec::with_capacity(wanted.partitions.len());
         for query in &wanted.partitions {
             let partition_index = query.partition_index;
+            let committed = until_deletable(&topic, partition_index, query.offset);
+            let committed = context.executor().timeout_at(deadline, committed).await;
             let deleted = with_leader(&topic, partition_index, None, |partition| {
+                committed.unwrap_or(Err(codes::REQUEST_TIMED_OUT))?;
                 context.check_deadline()?;
                 let action =
                     format!("delete the records of {}-{partition_index} before offset {}", wanted.name, query.offset);
@@ -330,7 +334,6 @@ pub(super) async fn delete_records(context: RequestContext, request: DeleteRecor
         started.push((topic, DeleteRecordsTopicResult { name: wanted.name, partitions }));
     }
 
-    let deadline = context.replication_deadline(request.timeout);
     let mut topics = Vec::with_capacity(started.len());
     for (topic, mut result) in started {
         for partition in &mut result.partitions {
@@ -347,6 +350,12 @@ pub(super) async fn delete_records(context: RequestContext, request: DeleteRecor
     DeleteRecordsResponse { topics, ..DeleteRecordsResponse::default() }
 }
 
+/// Waits until the records below `offset` are committed, which they may not be after a write with `acks=1`.
+async fn until_deletable(topic: &Result<Arc<Topic>>, index: u32, offset: i64) -> Result<()> {
+    let (Ok(topic), Some(offset)) = (topic, Offset::from_i64(offset)) else { return Ok(()) };
+    topic.replica(index)?.until_deletable(offset).await
+}
+
 /// Waits for the in-sync followers, so that the records below `start` do not reappear under the next leader.
 async fn until_deleted(topic: &Topic, index: u32, start: Offset) -> Result<()> {
     match topic.replica(index)?.cluster() {
@@ -361,6 +370,9 @@ fn delete_before(topic: &str, partition: &Partition, offset: i64) -> Result<Offs
         return Err(codes::INVALID_TOPIC_EXCEPTION);
     }
     if offset == -1 {
+        // The high watermark of a single Kafka broker does not wait for a sync. If a full disk prevents the sync, the
+        // records that are committed must still be deleted. The deletion reports any other failure.
+        let _ = partition.commit_up_to(partition.log_end_offset());
         return partition.delete_records(None);
     }
     let offset = Offset::from_i64(offset).ok_or(codes::OFFSET_OUT_OF_RANGE)?;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use taffrail::producer::{Appender, Delivery};
 use taffrail::testkit::OtherError;
-use taffrail::{Error, ErrorKind, Offset, Record, TopicConfig};
+use taffrail::{Acks, Error, ErrorKind, Offset, Record, TopicConfig};
 
 use crate::support::cluster::TestCluster;
 
@@ -170,6 +170,16 @@ fn deletion_waits_for_every_in_sync_replica() {
     drop(pin);
     assert_eq!(cluster.log(replicas[1]).delete_records(WAL, Offset(2)).unwrap(), Offset(2));
     assert_eq!(replicas.map(|node| cluster.log(node).partition(WAL).unwrap().log_start_offset()), [Offset(2); 3]);
+}
+
+#[test]
+fn deletion_waits_for_records_that_are_about_to_be_committed() {
+    let (cluster, [leader, ..]) = start(TopicConfig::new());
+    let log = cluster.log(leader);
+    let producer = log.producer().acks(Acks::Leader).open().unwrap();
+    let end = producer.send("wal", Record::new("a")).unwrap().wait().unwrap().offset.plus(1);
+    assert!(log.partition(WAL).unwrap().high_watermark() < end);
+    assert_eq!(log.delete_records(WAL, end).unwrap(), end);
 }
 
 #[test]

@@ -249,3 +249,14 @@ fn a_negative_fetch_offset_is_out_of_range() {
     let mut client = broker.connect();
     assert_eq!([-1, -2].map(|offset| fetch(&mut client, "orders", offset).error), [1, 1]);
 }
+
+#[test]
+fn deletion_waits_for_the_sync_of_records_that_were_sent_with_acks_1() {
+    let broker = Broker::new();
+    let mut client = broker.connect();
+    for (requested, start) in [(1, 1), (-1, 2)] {
+        produce_result(client.call(&produce_request(None, 1, "orders", &batch("a")))).unwrap();
+        let mut response = client.call(&Request::new(21, 0).partition("orders", 0).i64(requested).i32(1000));
+        assert_eq!((response.skip(4).partition().i64(), response.i16()), (start, 0));
+    }
+}

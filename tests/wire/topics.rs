@@ -11,7 +11,8 @@ use taffrail::{BatchBuilder, Compression, Log, Record, Timestamp, TopicConfig};
 
 use super::client::{Request, Response};
 use super::{
-    Broker, Cluster, NOW, batch, batch_with, create_topic_request, fetch, fetch_request, produce, topic_error,
+    Broker, Cluster, NOW, batch, batch_with, create_topic_request, fetch, fetch_request, produce, produce_request,
+    produce_result, topic_error,
 };
 use crate::support::wait_until;
 
@@ -98,6 +99,23 @@ fn deleting_records_waits_for_the_followers() {
     cluster.network.reconnect(NodeId(1));
     assert_eq!(delete(i32::MAX), (1, 0));
     assert_eq!(cluster.logs[1].partition(("t", 0)).unwrap().log_start_offset().0, 1);
+}
+
+#[test]
+fn deletion_waits_until_the_followers_have_the_records() {
+    let cluster = Cluster::start(1);
+    let mut client = cluster.connect(0);
+    assert_eq!(topic_error(client.call(&create_on(0, 1))), 0);
+    assert_eq!(produce(&mut client, "t", &batch("a")), Ok(0));
+    cluster.network.disconnect(NodeId(1));
+    assert_eq!(produce_result(client.call(&produce_request(None, 1, "t", &batch("b")))), Ok(1));
+    let mut delete = |timeout_ms| {
+        let mut response = client.call(&Request::new(21, 0).partition("t", 0).i64(2).i32(timeout_ms));
+        (response.skip(4).partition().i64(), response.i16())
+    };
+    assert_eq!(delete(0), (-1, 7));
+    cluster.network.reconnect(NodeId(1));
+    assert_eq!(delete(i32::MAX), (2, 0));
 }
 
 /// Returns the codec and the size of each stored batch of the topic `t`.

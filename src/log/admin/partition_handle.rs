@@ -252,7 +252,8 @@ impl PartitionHandle {
     }
 
     /// Deletes the records below `offset`, or below the high watermark if it is `None`. Returns the new log start
-    /// offset. In a cluster, prefer [`Log::delete_records`](crate::Log::delete_records), which works on any node.
+    /// offset. In a cluster, prefer [`Log::delete_records`](crate::Log::delete_records), which works on any node, and
+    /// waits for records that are about to be committed.
     ///
     /// # Errors
     ///

@@ -346,14 +346,12 @@ impl Model {
         let offset = self.start + u64::from(offsets_forward % 10);
         match self.partition.advance_log_start_offset(Offset(offset)) {
             Ok(start) => {
-                assert!(offset <= self.high_watermark);
+                assert!(offset <= self.end());
                 let expected = offset.min(self.pinned_offset()).max(self.start);
                 assert_eq!(start.0, expected);
                 self.drop_below(expected);
             }
-            Err(Error::OffsetOutOfRange { .. } | Error::Other(OtherError::AboveHighWatermark { .. })) => {
-                assert!(offset > self.high_watermark);
-            }
+            Err(Error::OffsetOutOfRange { .. }) => assert!(offset > self.end()),
             Err(error) => panic!("{error}"),
         }
     }
@@ -365,9 +363,7 @@ impl Model {
                 assert_eq!(start.0, offset);
                 self.drop_below(offset);
             }
-            Err(Error::OffsetOutOfRange { .. } | Error::Other(OtherError::AboveHighWatermark { .. })) => {
-                assert!(offset > self.high_watermark);
-            }
+            Err(Error::OffsetOutOfRange { .. }) => assert!(offset > self.end()),
             Err(Error::Other(OtherError::OffsetPinned { pinned, .. })) => {
                 assert!(pinned.0 == self.pinned_offset() && self.pinned_offset() < offset);
             }

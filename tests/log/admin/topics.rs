@@ -6,7 +6,7 @@ use taffrail::admin::OffsetResetTarget;
 use taffrail::config::Retention;
 use taffrail::storage::MemoryStorage;
 use taffrail::testkit::{LogTestExt as _, OtherError};
-use taffrail::{BatchBuilder, Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, TopicConfig};
+use taffrail::{Acks, BatchBuilder, Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, TopicConfig};
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
 use crate::support::consumers::OnePartition as _;
@@ -199,6 +199,16 @@ fn unmanaged_partition_cannot_be_created_in_open_log() {
     let path_in_log = temp_dir.path().join("copy-0");
     assert!(matches!(Partition::open(&path_in_log, PartitionConfig::default()), Err(Error::Locked { .. })));
     assert!(!path_in_log.exists());
+}
+
+#[test]
+fn deletion_waits_for_the_sync_of_its_records() {
+    let log = Log::builder("/log").storage(MemoryStorage::new(1).shared()).background_threads(false).open().unwrap();
+    log.create_topic("t", TopicConfig::new().flush_interval(Duration::from_secs(3600))).unwrap();
+    let producer = log.producer().acks(Acks::Leader).open().unwrap();
+    let send = || producer.send("t", Record::new("a")).unwrap().wait().unwrap().offset.plus(1);
+    assert_eq!(log.delete_records(("t", 0), send()).unwrap(), Offset(1));
+    assert_eq!(log.partition(("t", 0)).unwrap().delete_records(Some(send())).unwrap(), Offset(2));
 }
 
 #[test]

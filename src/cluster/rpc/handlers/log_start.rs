@@ -17,6 +17,7 @@ async fn advance(reads: Arc<ReadService>, request: AdvanceLogStartRequest) -> Re
     let AdvanceLogStartRequest { topic_id, partition, current_leader_epoch, offset } = request;
     let query = PartitionQuery { topic_id, partition, leader_epoch: current_leader_epoch, spec: () };
     let replica = query.leader(reads.topics())?;
+    replica.until_deletable(offset).await?;
     if offset > replica.partition().high_watermark() {
         // Another leader may have committed that offset.
         reads.confirm_end(query).await?;
