@@ -169,6 +169,8 @@ impl JumpDetector {
 }
 
 /// A source of wall-clock and monotonic time.
+///
+/// If a method panics, the log or partition catches the panic and fails. Close it and open it again.
 pub trait Clock: Send + Sync + fmt::Debug {
     /// Returns the wall-clock time, which may jump forwards or backwards.
     fn wall(&self) -> Timestamp;

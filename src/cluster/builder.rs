@@ -8,7 +8,7 @@ use super::admin::handle::Cluster;
 use super::conversion::convert_to_cluster;
 use super::membership::{MemberOptions, QuorumProtocol};
 use super::replica_manager::ReplicationFactory;
-use super::replication::{Replication, ReplicationContext};
+use super::replication::{GuardedReplication, Replication, ReplicationContext};
 use super::rpc::transport_monitor::NamedTransport;
 use super::startup::{format_voter, open_member};
 use super::transport::Transport;
@@ -107,7 +107,9 @@ impl LogBuilder {
         mut self,
         factory: impl Fn(&ReplicationContext) -> Box<dyn Replication> + Send + Sync + 'static,
     ) -> Self {
-        self.cluster_settings().replication = ReplicationFactory(Arc::new(factory));
+        let panics = Arc::clone(&self.panics);
+        let create = move |context: &ReplicationContext| GuardedReplication::wrap(factory(context), &panics);
+        self.cluster_settings().replication = ReplicationFactory(Arc::new(create));
         self
     }
 

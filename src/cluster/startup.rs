@@ -50,7 +50,7 @@ pub(crate) fn open_member(
 
     let env = options.environment(node_id, Some(config.clone()), seed);
     let scheduler = Arc::new(Scheduler::new(Arc::clone(&env), options.background_threads));
-    let transport = Arc::new(MonitoredTransport::new(transport, Arc::clone(&env)));
+    let transport = Arc::new(MonitoredTransport::new(transport, Arc::clone(&env), Arc::clone(&options.panics)));
     scheduler.set_watchdog(Arc::downgrade(&transport) as _);
     let router = Router::new(Arc::clone(&env), Arc::clone(scheduler.executor()), transport);
     let base = startup.finish(env, scheduler, loaded.metadata_partition().cloned(), reserve);

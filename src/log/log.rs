@@ -18,7 +18,7 @@ use crate::log::manager::scrubber::ScrubOptions;
 use crate::log::metadata::state_machine::{Command, Reply, is_internal};
 use crate::log::node::Node;
 use crate::log::startup::NodeOptions;
-use crate::partition::{CompactionReport, FetchData, Partition, ReadOptions, RecoveryReport};
+use crate::partition::{CompactionReport, FetchData, PanicGuard, Partition, ReadOptions, RecoveryReport};
 use crate::producer::{AppenderBuilder, ProducerBuilder, TransactionalProducerBuilder};
 use crate::storage::{FileStorage, Storage};
 use crate::types::{Offset, PartitionState, TopicId, TopicPartition};
@@ -119,6 +119,7 @@ pub struct LogBuilder {
     directory: PathBuf,
     storage: Option<Arc<dyn Storage>>,
     clock: Arc<dyn Clock>,
+    pub(crate) panics: Arc<PanicGuard>,
     background_threads: bool,
     cluster_id: Option<String>,
     cleaner: CleanerConfig,
@@ -146,13 +147,13 @@ pub(crate) trait NodeOpener: Any + fmt::Debug + Send + Sync {
 impl LogBuilder {
     /// Sets the storage backend. Defaults to the local file system, [`FileStorage::new`].
     pub fn storage(mut self, storage: Arc<dyn Storage>) -> Self {
-        self.storage = Some(storage);
+        self.storage = Some(self.panics.wrap_storage(storage));
         self
     }
 
     /// Sets the time source. Defaults to [`SystemClock`].
     pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
-        self.clock = clock;
+        self.clock = self.panics.wrap_clock(clock);
         self
     }
 
@@ -327,6 +328,7 @@ impl LogBuilder {
             directory: self.directory,
             storage: self.storage.unwrap_or_else(|| Arc::new(FileStorage::new())),
             clock: self.clock,
+            panics: self.panics,
             background_threads: self.background_threads,
             cluster_id: self.cluster_id,
             cleaner: self.cleaner,
@@ -358,6 +360,7 @@ impl Log {
             directory: directory.as_ref().to_owned(),
             storage: None,
             clock: Arc::new(SystemClock),
+            panics: Arc::default(),
             background_threads: true,
             cluster_id: None,
             cleaner: CleanerConfig::new(),

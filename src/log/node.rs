@@ -174,6 +174,7 @@ impl Node {
             node.log_manager.abort_startup(was_clean);
             return Err(error);
         }
+        node.scheduler.fail_on_application_panic(&options.panics);
         Ok(Arc::new(node))
     }
 
@@ -619,6 +620,7 @@ impl Node {
             directory,
             storage,
             clock,
+            panics: Arc::default(),
             background_threads: false,
             cluster_id: None,
             cleaner,
@@ -659,6 +661,7 @@ mod tests {
                 directory: "/log".into(),
                 storage: MemoryStorage::new(1).shared(),
                 clock: Arc::clone(&clock),
+                panics: Arc::default(),
                 background_threads,
                 cluster_id: None,
                 cleaner: CleanerConfig::new(),

@@ -28,7 +28,7 @@ use crate::log::manager::scrubber::ScrubOptions;
 use crate::log::metadata::state_machine::check_cluster_id;
 use crate::log::tier::node_tier::NodeTier;
 use crate::log::tier::remote::TierOptions;
-use crate::partition::{OffsetCheckpoints, Partition};
+use crate::partition::{OffsetCheckpoints, PanicGuard, Partition};
 use crate::storage::Storage;
 use crate::storage::checkpoint::properties::MetaProperties;
 use crate::types::{NodeId, Offset};
@@ -39,6 +39,8 @@ pub(crate) struct NodeOptions {
     pub(crate) directory: PathBuf,
     pub(crate) storage: Arc<dyn Storage>,
     pub(crate) clock: Arc<dyn Clock>,
+    /// Learns of the panics of the application's code.
+    pub(crate) panics: Arc<PanicGuard>,
     pub(crate) background_threads: bool,
     /// The cluster id that an existing directory must have, and that a new one is given.
     pub(crate) cluster_id: Option<String>,

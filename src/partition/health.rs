@@ -27,9 +27,9 @@ pub(crate) struct Health {
     close_error: OnceLock<Error>,
     poison_cause: Mutex<Option<Arc<Error>>>,
     failed_write: Mutex<Option<FailedWrite>>,
-    /// Whether the partition is poisoned because the `Log` that owns it has failed. Nothing will reopen the partition,
-    /// so readers stop waiting.
-    has_log_failed: AtomicBool,
+    /// Whether the partition is poisoned by a panic, or because the `Log` that owns it has failed. It cannot be
+    /// reopened, so readers stop waiting.
+    has_failed: AtomicBool,
     /// That of the storage, if it has real files. Asking the storage would add dynamic calls to every read and append.
     fork_detector: Option<Arc<ForkDetector>>,
     dir: Arc<PartitionDir>,
@@ -63,7 +63,7 @@ impl Health {
             close_error: OnceLock::new(),
             poison_cause: Mutex::new(None),
             failed_write: Mutex::new(None),
-            has_log_failed: AtomicBool::new(false),
+            has_failed: AtomicBool::new(false),
             fork_detector: dir.storage.as_file_storage().map(FileStorage::fork_detector),
             dir: Arc::clone(dir),
             published: Arc::clone(published),
@@ -133,16 +133,44 @@ impl Health {
     /// partition. Does not access the storage, which may have caused the failure.
     pub(crate) fn mark_log_failed(&self, cause: Error) {
         self.reject_writes(cause);
-        self.has_log_failed.store(true, Ordering::Release);
+        self.has_failed.store(true, Ordering::Release);
         self.published.notify();
     }
 
-    pub(super) fn has_log_failed(&self) -> bool {
-        self.has_log_failed.load(Ordering::Acquire)
+    /// Like [`Self::mark_log_failed`], after a panic in the storage or clock of an unmanaged partition. The caller may
+    /// hold the lock of the group commit, whose waiters instead learn of the failure from their next sync.
+    pub(super) fn mark_panicked(&self, cause: Error) {
+        // An earlier cause would suggest a reopen.
+        *self.poison_cause.lock() = None;
+        self.record_poison_cause(cause);
+        self.has_failed.store(true, Ordering::Release);
+        // A closed partition stays closed.
+        let (open, poisoned) = (Status::Open as u8, Status::Poisoned as u8);
+        let _ = self.status.compare_exchange(open, poisoned, Ordering::AcqRel, Ordering::Acquire);
+        self.published.notify();
+    }
+
+    pub(super) fn has_failed(&self) -> bool {
+        self.has_failed.load(Ordering::Acquire)
+    }
+
+    /// Fails if the partition is poisoned in a way that no reopen can undo.
+    pub(super) fn check_not_failed(&self) -> Result<()> {
+        if self.has_failed() { self.check_open() } else { Ok(()) }
     }
 
     /// Poisons the partition without writing `sync-failed.taffrail`. Returns the error for the caller.
     fn reject_writes(&self, cause: Error) -> Error {
+        let error = self.record_poison_cause(cause);
+        self.flush.group_commit().fail(&error);
+        if self.status() == Status::Open {
+            self.set_status(Status::Poisoned);
+        }
+        error
+    }
+
+    /// Keeps and logs the reason why the partition is poisoned. Returns the error for the caller.
+    fn record_poison_cause(&self, cause: Error) -> Error {
         let cause = match cause {
             Error::Poisoned { cause, .. } => cause,
             other => Arc::new(other),
@@ -156,12 +184,7 @@ impl Health {
         if self.status() == Status::Open || !cause.is_shortage() {
             trace::error!(self.dir, error = &cause, "partition poisoned, rejecting writes until it is reopened");
         }
-        let error = Error::Poisoned { path: self.dir.path.clone(), cause };
-        self.flush.group_commit().fail(&error);
-        if self.status() == Status::Open {
-            self.set_status(Status::Poisoned);
-        }
-        error
+        Error::Poisoned { path: self.dir.path.clone(), cause }
     }
 
     /// If `error` is an I/O error, keeps it for [`Self::take_failed_write`] and calls the function that was passed to
@@ -209,7 +232,6 @@ impl Health {
 
     pub(super) fn mark_recovered(&self) {
         *self.poison_cause.lock() = None;
-        self.has_log_failed.store(false, Ordering::Release);
         self.set_status(Status::Open);
     }
 

@@ -27,6 +27,7 @@ mod kind;
 mod maintenance;
 pub(crate) mod metadata;
 mod open;
+mod panic_guard;
 mod producers;
 mod published;
 mod read;
@@ -98,6 +99,7 @@ pub use write::truncate::TruncateMode;
 
 pub(crate) use compaction::CloseBudget;
 pub(crate) use kind::PartitionKind;
+pub(crate) use panic_guard::PanicGuard;
 pub(crate) use producers::snapshot_codec::{fuzz as fuzz_snapshot, parse as parse_producer_snapshot};
 pub(crate) use producers::state::ProducerState;
 pub(crate) use recovery::journal_replay::{JournalContents, PendingReplays};
@@ -549,12 +551,14 @@ impl Components {
         if !is_needed(&self.health) {
             return Ok(());
         }
+        self.health.check_not_failed()?;
         // Delete unfinished compaction output before recovery lists the directory.
         cleaner.reset();
         writer.become_follower();
         let report = writer.reload().map_err(|error| self.health.poison_replacing_cause(error))?;
         *self.recovery.lock() = Arc::new(report);
         self.cleaner.clear_failure();
+        self.health.check_not_failed()?;
         self.health.mark_recovered();
         Ok(())
     }

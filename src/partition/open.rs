@@ -14,7 +14,7 @@ use super::settings::AtomicSettings;
 use super::write::flush_scheduler::FlushListener;
 use super::write::index_checkpointer::Growth;
 use super::write::writer::Writer;
-use super::{ClockMonitor, Components, Partition};
+use super::{ClockMonitor, Components, PanicGuard, Partition};
 use crate::clock::{Clock, SystemClock};
 use crate::config::{CleanerConfig, CorruptionPolicy, HighWatermarkMode, PartitionConfig};
 #[cfg(doc)]
@@ -47,7 +47,7 @@ pub struct PartitionBuilder {
     directory: PathBuf,
     config: PartitionConfig,
     storage: Option<Arc<dyn Storage>>,
-    clock: Arc<dyn Clock>,
+    clock: Option<Arc<dyn Clock>>,
     cleaner: CleanerConfig,
     corruption_policy: CorruptionPolicy,
     log: Option<LogContext>,
@@ -73,7 +73,7 @@ impl PartitionBuilder {
             directory: directory.to_owned(),
             config: PartitionConfig::default(),
             storage: None,
-            clock: Arc::new(SystemClock),
+            clock: None,
             cleaner: CleanerConfig::new(),
             corruption_policy: CorruptionPolicy::default(),
             log: None,
@@ -116,7 +116,7 @@ impl PartitionBuilder {
 
     /// Sets the time source. Default: [`SystemClock`].
     pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
-        self.clock = clock;
+        self.clock = Some(clock);
         self
     }
 
@@ -150,6 +150,24 @@ impl PartitionBuilder {
     ///
     /// Fails like [`Partition::open`].
     pub fn open(mut self) -> Result<Partition> {
+        if self.log.is_some() {
+            // The log has wrapped the storage and the clock.
+            return self.load();
+        }
+        let panics = Arc::new(PanicGuard::default());
+        self.storage = self.storage.map(|storage| panics.wrap_storage(storage));
+        self.clock = self.clock.map(|clock| panics.wrap_clock(clock));
+        let partition = self.load()?;
+        let health = Arc::downgrade(&partition.inner.health);
+        panics.on_panic(move |error| {
+            if let Some(health) = health.upgrade() {
+                health.mark_panicked(error);
+            }
+        });
+        Ok(partition)
+    }
+
+    fn load(mut self) -> Result<Partition> {
         self.config.validate()?;
         if self.log.is_none() {
             check_no_group_hold(&self.config)?;
@@ -160,6 +178,7 @@ impl PartitionBuilder {
             self.config.high_watermark_mode = HighWatermarkMode::Manual;
         }
         let storage = self.storage.unwrap_or_else(|| Arc::new(FileStorage::new()));
+        let clock = self.clock.unwrap_or_else(|| Arc::new(SystemClock));
         let (dir, listener) = match self.log {
             None => (PartitionDir::open_unmanaged(storage, &self.directory, self.corruption_policy)?, None),
             Some(log) => {
@@ -186,7 +205,7 @@ impl PartitionBuilder {
             dir: &dir,
             config: &self.config,
             segment_config: &segment_config,
-            clock: &*self.clock,
+            clock: &*clock,
             open_segments: &[],
             replaced: &mut SortedSet::new(),
             clean_shutdown,
@@ -195,7 +214,7 @@ impl PartitionBuilder {
         .load()?;
         let published = PublishedState::new(loaded.view, loaded.offsets);
         let settings = AtomicSettings::new(&self.config, replicated);
-        let mut handles = Handles::new(dir, self.clock, settings, published, loaded.producers, listener);
+        let mut handles = Handles::new(dir, clock, settings, published, loaded.producers, listener);
         if let Some(monitor) = self.clock_monitor {
             handles.clock_monitor = monitor;
         }

@@ -7,6 +7,9 @@
 //! suite for them, and `MemoryStorage`, which keeps files in memory and simulates crashes and I/O errors. An
 //! implementation that wraps another one must forward every method, including those that have a default.
 //!
+//! If a method panics, the log or partition catches the panic and fails. It stops changing its files, and recovers them
+//! when it is closed and opened again, as it does after a crash.
+//!
 //! # Disk model
 //!
 //! The log relies on these assumptions:

@@ -6,6 +6,7 @@ mod support;
 
 mod controller;
 mod groups;
+mod panics;
 mod producer;
 mod replication;
 mod test_cluster;

@@ -118,8 +118,41 @@ fn callback_receives_an_error_if_the_sync_on_its_thread_panics() {
     let (sender, results) = channel();
     let producer = log.producer().open().unwrap();
     producer.send_with_callback("t", Record::new("a"), move |result| sender.send(result).unwrap()).unwrap();
-    assert!(matches!(results.recv_timeout(WATCHDOG), Ok(Err(Error::Internal { .. }))));
+    assert!(matches!(results.recv_timeout(WATCHDOG), Ok(Err(Error::Poisoned { .. }))));
     assert!(matches!(log.stats(), Err(Error::Internal { .. })));
+}
+
+#[test]
+fn panic_in_the_storage_on_the_callers_thread_fails_the_log_and_releases_its_waiters() {
+    let storage = HookedStorage::new(MemoryStorage::new(1).shared());
+    let log = Log::builder("/log").storage(storage.shared()).open().unwrap();
+    log.create_topic("t", TopicConfig::new().partitions(2)).unwrap();
+    let (sender, reads) = channel();
+    let idle = log.partition(("t", 1)).unwrap();
+    std::thread::spawn(move || sender.send(idle.read(Offset(0), ReadOptions::new().max_wait(HOUR)).is_err()));
+    let producer = log.producer().linger(HOUR).open().unwrap();
+    let delivery = producer.send("t", Record::new("a").partition(0)).unwrap();
+    storage.set_hook(HookPoint::BeforeWrite, |_| panic!("deliberate failure"));
+    let error = delivery.wait().unwrap_err();
+    assert!(error.to_string().contains("panicked"), "{error}");
+    assert!(matches!(log.check_open(), Err(Error::Internal { .. })));
+    assert!(reads.recv_timeout(WATCHDOG).unwrap(), "the read should fail");
+}
+
+#[test]
+fn panic_in_the_storage_poisons_a_partition_until_it_is_opened_again() {
+    let disk = MemoryStorage::new(1);
+    let storage = HookedStorage::new(disk.shared());
+    let partition = Partition::builder(wal::DIRECTORY).storage(storage.shared()).open().unwrap();
+    wal::append(&partition, 1, "acknowledged");
+    storage.set_hook(HookPoint::BeforeWrite, |_| panic!("deliberate failure"));
+    partition.append(&mut wal::batch(1, "failed")).unwrap_err();
+    storage.clear_hooks();
+    let error = partition.reopen().unwrap_err();
+    assert!(error.to_string().contains("open it again"), "{error}");
+    assert_eq!(wal::offsets(&partition).unwrap(), [0]);
+    partition.close().unwrap_err();
+    assert_eq!(wal::append(&wal::open(&disk, wal::config()), 1, "next"), Offset(1));
 }
 
 #[test]

@@ -30,6 +30,8 @@ mod large_records;
 #[cfg(feature = "slow-tests")]
 mod offset_expiry;
 #[cfg(feature = "slow-tests")]
+mod panics;
+#[cfg(feature = "slow-tests")]
 mod reading_writes_nothing;
 #[cfg(feature = "slow-tests")]
 mod short_runs;

@@ -40,6 +40,8 @@ pub(crate) const KEPT_BYTES_SEEDS: Count = Count::new(2, 10, 1_000);
 pub(crate) const FAILED_SYNC_SEEDS: Count = Count::new(2, 10, 500);
 /// Workloads of a log in which each sync fails in turn.
 pub(crate) const LOG_FAILED_SYNC_SEEDS: Count = Count::new(1, 1, 50);
+/// Workloads in which each call of the storage or the clock panics in turn.
+pub(crate) const PANIC_SEEDS: Count = Count::new(1, 1, 20);
 /// Cases of a property test.
 const PROPERTY_CASES: Count = Count::new(4, 128, 2_048);
 

@@ -15,6 +15,7 @@ pub(crate) mod hooked_storage;
 pub(crate) mod kafka;
 pub(crate) mod on_disk;
 pub(crate) mod oracle;
+pub(crate) mod panicking;
 pub(crate) mod pipeline;
 #[cfg_attr(unix, path = "unix.rs")]
 #[cfg_attr(windows, path = "windows.rs")]

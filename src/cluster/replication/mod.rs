@@ -18,6 +18,7 @@
 mod active_nodes;
 mod fetch;
 mod follower_progress;
+mod guarded;
 mod isr;
 mod log_view;
 #[cfg(test)]
@@ -31,6 +32,7 @@ use crate::types::{LeaderEpoch, NodeId, Offset, PartitionState, TopicPartition};
 
 pub use active_nodes::ActiveNodes;
 pub use fetch::{Fetch, FetchDecision, FetchPosition, FetchResponse, FollowerAction};
+pub(crate) use guarded::GuardedReplication;
 pub use isr::IsrReplication;
 pub use log_view::LogView;
 

@@ -15,6 +15,7 @@ use crate::config::invalid_setting;
 use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Watchdog;
+use crate::partition::PanicGuard;
 use crate::types::NodeId;
 use crate::util::sync::Mutex;
 
@@ -37,24 +38,30 @@ impl NamedTransport {
     }
 }
 
-/// Forwards all calls to the application's transport, and reports a background error if they block.
+/// Forwards all calls to the application's transport, and reports a background error if they block. A panic fails the
+/// node.
 pub(crate) struct MonitoredTransport {
     name: &'static str,
     inner: Box<dyn Transport>,
     env: Arc<Environment>,
+    panics: Arc<PanicGuard>,
     usage: Mutex<Usage>,
 }
 
 impl MonitoredTransport {
-    pub(crate) fn new(NamedTransport { name, transport }: NamedTransport, env: Arc<Environment>) -> Self {
+    pub(crate) fn new(
+        NamedTransport { name, transport }: NamedTransport,
+        env: Arc<Environment>,
+        panics: Arc<PanicGuard>,
+    ) -> Self {
         let clock = SteppedClock::new(env.clock().monotonic()).with_interval(STEP_INTERVAL);
-        Self { name, inner: transport, env, usage: Mutex::new(Usage { clock, methods: Vec::new() }) }
+        Self { name, inner: transport, env, panics, usage: Mutex::new(Usage { clock, methods: Vec::new() }) }
     }
 
     fn timed<T>(&self, method: Method, call: impl FnOnce() -> T) -> T {
         self.update(|usage| usage.begin(method));
         let _guard = CallGuard { transport: self, method };
-        call()
+        self.panics.watch(call)
     }
 
     /// Accounts for the time since the last update, applies `change`, and reports the methods that are blocked.
@@ -88,15 +95,16 @@ impl Transport for MonitoredTransport {
     }
 
     fn recv(&self, timeout: Duration) -> Option<(NodeId, Frame)> {
-        self.inner.recv(timeout)
+        self.panics.watch(|| self.inner.recv(timeout))
     }
 
     fn close(&self) {
-        self.inner.close();
+        // The node is closing anyway, and must still stop its threads and unlock its directory.
+        let _ = self.panics.catch(|| self.inner.close());
     }
 
     fn advertised_address(&self) -> Option<String> {
-        self.inner.advertised_address()
+        self.panics.watch(|| self.inner.advertised_address())
     }
 
     fn learn_addresses(&self, addresses: &[(NodeId, String)]) {
@@ -108,7 +116,7 @@ impl Transport for MonitoredTransport {
     }
 
     fn is_duplicate(&self) -> bool {
-        self.inner.is_duplicate()
+        self.panics.watch(|| self.inner.is_duplicate())
     }
 
     fn is_refusing(&self, node: NodeId) -> bool {

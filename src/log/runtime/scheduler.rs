@@ -21,7 +21,7 @@
 //! Without background threads, [`Scheduler::tick`] does all of this work.
 //!
 //! A panic in a task or a background thread fails the node, and releases everything that waits for it. In a cluster,
-//! other nodes then take over its partitions.
+//! other nodes then take over its partitions. A panic that the [`PanicGuard`] sees has the same effect, on any thread.
 //!
 //! Tasks hold a strong reference to the scheduler in order to wake it. To avoid a cycle, the scheduler holds only weak
 //! references to tasks. It holds no lock while a task runs.
@@ -51,6 +51,7 @@ use super::worker_pool::{WorkerHost, WorkerLoop};
 use crate::clock::{Clock, ClockReading, MonotonicTime, Tick};
 use crate::error::{Error, Result};
 use crate::log::manager::flush_queue::FlushQueue;
+use crate::partition::PanicGuard;
 use crate::util::sync::{self, Event, Mutex, Signal, disk_waits, signal_waker};
 use crate::util::trace;
 
@@ -241,22 +242,50 @@ impl Scheduler {
         self.executor.catch_panic(work).unwrap_or(Err(Error::Internal { reason: PANICKED }))
     }
 
+    /// Makes the node fail as soon as `panics` learns of a panic, on any thread.
+    pub(crate) fn fail_on_application_panic(self: &Arc<Self>, panics: &PanicGuard) {
+        let weak = Arc::downgrade(self);
+        panics.on_panic(move |error| {
+            let Some(scheduler) = weak.upgrade() else { return };
+            scheduler.fail(&error);
+            // The thread that has panicked may hold any lock, so another one must release the waiters. Without
+            // background threads, callers do the work that they wait for, and so find the failure themselves.
+            if !scheduler.background_threads {
+                return;
+            }
+            let release = async move {
+                let Some(scheduler) = weak.upgrade() else { return };
+                let executor = Arc::clone(&scheduler.executor);
+                executor.run_blocking(move || scheduler.release_waiters(&error)).await;
+            };
+            scheduler.executor.spawn_detached(Box::pin(release));
+        });
+    }
+
     /// Fails the node, and releases everything that waits for its background work. The caller must hold no locks.
     fn fail_after_panic(&self) {
         let error = Error::Internal { reason: PANICKED };
-        trace::error!(self.env, "{PANICKED}");
+        self.fail(&error);
+        self.release_waiters(&error);
+    }
+
+    fn fail(&self, error: &Error) {
+        trace::error!(self.env, error = error, "the node has failed");
         self.env.fail(error.clone());
         self.notify_listeners();
+    }
+
+    fn release_waiters(&self, error: &Error) {
         // The cause of the panic may persist. Ignore a further panic, which the panic hook has already reported, so
         // that the remaining waiters are still released.
         if let Some(tasks) = self.node_tasks.get() {
             for worker in tasks.workers.iter().filter_map(Weak::upgrade) {
-                let _ = catch_unwind(AssertUnwindSafe(|| worker.fail(&error)));
+                let _ = catch_unwind(AssertUnwindSafe(|| worker.fail(error)));
             }
         }
         // The coordinators come first, because a producer may hold a lock while it waits for a coordinator.
         for task in self.coordinators().chain(self.client_tasks.all()) {
-            let _ = catch_unwind(AssertUnwindSafe(|| task.fail(&error)));
+            let _ = catch_unwind(AssertUnwindSafe(|| task.fail(error)));
         }
     }
 

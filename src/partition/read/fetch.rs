@@ -594,11 +594,9 @@ impl Partition {
             return Ok(fetched);
         }
         self.wait_for_data(offset, options)?;
-        // A failure of the `Log` ends the wait at once. Return that error, so that the caller does not spin on empty
-        // reads.
-        if self.inner.health.has_log_failed() {
-            self.inner.health.check_open()?;
-        }
+        // A panic or a failure of the `Log` ends the wait at once. Return that error, so that the caller does not spin
+        // on empty reads.
+        self.inner.health.check_not_failed()?;
         self.read_existing(offset, options)
     }
 
@@ -808,7 +806,7 @@ impl Partition {
     fn is_ready_to_read(&self, offset: Offset, options: ReadOptions) -> bool {
         let (view, offsets) = self.inner.published.load();
         let in_range = view.local_log_start <= offset && offset <= offsets.log_end;
-        let has_stopped = self.inner.health.status() == Status::Closed || self.inner.health.has_log_failed();
+        let has_stopped = self.inner.health.status() == Status::Closed || self.inner.health.has_failed();
         options.max_offset(offsets) > offset || !in_range || has_stopped
     }
 }

@@ -162,6 +162,8 @@ impl Partition {
     ///
     /// Existing handles, readers and pins remain valid. Unacknowledged records may or may not survive.
     ///
+    /// After a panic in the application's storage or clock, this fails. Close the partition and open it again instead.
+    ///
     /// # Errors
     ///
     /// Returns [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used. If recovery fails,

@@ -338,6 +338,7 @@ mod tests {
             directory: "/log".into(),
             storage: MemoryStorage::new(1).shared(),
             clock: Arc::new(ManualClock::default()),
+            panics: Arc::default(),
             background_threads: false,
             cluster_id: None,
             cleaner: CleanerConfig::new(),
