@@ -18,7 +18,8 @@ use crate::types::named_variants;
 /// sixteenth of its compacted ones. In a standalone log, an append that does not fit waits for that compaction.
 ///
 /// Under either policy, the oldest uploaded segments of tiered topics leave the disk once three quarters of the quota
-/// are used. Their records stay readable. The quota never deletes the records of a tiered topic.
+/// are used. Their records stay readable. The quota never deletes the records of a tiered topic. A segment leaves the
+/// disk only after its copy in the object store has been verified, so none leaves while the store is down.
 ///
 /// ```
 /// use taffrail::config::{DiskQuota, QuotaPolicy};
@@ -40,9 +41,6 @@ pub struct DiskQuota {
 #[non_exhaustive]
 pub enum QuotaPolicy {
     /// An append that would exceed the quota fails as on a full disk. See [`Error::is_disk_full`].
-    ///
-    /// A segment of a tiered topic leaves the disk only after its copy in the object store has been verified. While the
-    /// store is down, the log therefore fills its quota, and then rejects appends.
     RejectWrites,
     /// The segments with the oldest timestamps are deleted, even if their retention has not expired or a consumer group
     /// in `Retention::hold_for_groups` has not read them. Deletion runs once per second, so the log can exceed the

@@ -258,7 +258,34 @@ fn full_disk_allows_eviction_and_deletion() {
 }
 
 #[test]
-fn write_that_does_not_fit_evicts_at_once_during_an_outage() {
+fn full_disk_evicts_nothing_during_an_outage() {
+    for quota in [None, Some(DiskQuota::new(1 << 30, QuotaPolicy::DeleteOldest))] {
+        let fixture = Fixture::new();
+        let mut builder = fixture.builder("/log");
+        if let Some(quota) = quota {
+            builder = builder.disk_quota(quota);
+        }
+        let log = builder.open().unwrap();
+        log.create_topic(TOPIC, keeping_local(1000)).unwrap();
+        append(&log, 0..30);
+        fixture.run(&log, 8);
+        set_outage(&fixture, Some(ErrorKind::TimedOut));
+        fixture.storage.set_capacity(Some(fixture.storage.used_bytes()));
+        let producer = log.producer().open().unwrap();
+        let sent = producer.send(TOPIC, Record::new(&[0; 1500])).and_then(taffrail::Delivery::wait);
+        fixture.run(&log, 3);
+        assert_eq!(offsets(&log), [0, 0, 30]);
+        assert!(sent.unwrap_err().is_disk_full());
+
+        set_outage(&fixture, None);
+        fixture.run(&log, 10);
+        append(&log, 30..40);
+        assert_readable(&log, 0..40);
+    }
+}
+
+#[test]
+fn write_that_does_not_fit_evicts_at_once() {
     let writes: [fn(&Log); 3] = [
         |log| append(log, 600..700),
         |log| {
@@ -281,7 +308,7 @@ fn write_that_does_not_fit_evicts_at_once_during_an_outage() {
 
             let log = open();
             log.upload(Duration::from_secs(60)).unwrap();
-            set_outage(&fixture, Some(ErrorKind::TimedOut));
+            fail_writes(&fixture);
             assert_eq!(offsets(&log), [0, 0, 600]);
             fixture.storage.set_capacity(Some(fixture.storage.used_bytes()));
             write(&log);

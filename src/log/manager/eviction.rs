@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::local_topics::{LocalTopics, Topics};
-use crate::config::QuotaPolicy;
 use crate::error::Error;
 use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::environment::Environment;
@@ -90,7 +89,10 @@ impl Evictor {
         self.run_pass(|| {
             let is_over_quota = self.quota.as_ref().is_some_and(|usage| usage.shortfall(0) > 0);
             match self.quota_shortfall(0) {
-                0 => false,
+                0 => {
+                    self.request_stalled_eviction(now);
+                    false
+                }
                 bytes if is_over_quota => self.evict_now(bytes, now),
                 bytes => {
                     self.evict_later(bytes, now);
@@ -146,10 +148,8 @@ impl Evictor {
 
     /// Tries to free `bytes` on the calling thread. Returns whether it has evicted a segment.
     ///
-    /// This normally downloads and verifies the uploaded records before it evicts their segments. If the whole store is
-    /// unavailable, however, waiting for it would stop the appends. The segments are then evicted without the download,
-    /// on the evidence that their records were committed to the manifest. A log whose quota rejects writes has chosen
-    /// its records over its appends, so it keeps the segments.
+    /// This downloads and verifies the uploaded records before it evicts their segments. While the store is unavailable,
+    /// a segment may be the last copy of its records, so it stays, and the appends that do not fit fail.
     fn evict_now(&self, bytes: u64, now: Timestamp) -> bool {
         let topics = self.topics.snapshot();
         let plan = self.plan(&topics, bytes, now);
@@ -162,18 +162,14 @@ impl Evictor {
         let outage = plan.evictions.first().and_then(|(first, _)| first.downloader().find_outage());
         if let Some(error) = &outage {
             report_error!(self.env, error, "failed to verify uploaded segments before their urgent eviction");
-            if self.quota.as_ref().is_some_and(|usage| usage.quota().policy == QuotaPolicy::RejectWrites) {
-                *self.stalled_segment.lock() = first_segment;
-                plan.request_all();
-                return false;
-            }
+            *self.stalled_segment.lock() = first_segment;
+            plan.request_all();
+            return false;
         }
         let mut has_evicted = false;
         for &(partition, end) in &plan.evictions {
             let previous_start = partition.local_log_start_offset();
-            if outage.is_none()
-                && let Err(error) = partition.downloader().verify_uploaded(end)
-            {
+            if let Err(error) = partition.downloader().verify_uploaded(end) {
                 self.report(partition.name(), &error);
                 // The next pass would start over, whereas the background task keeps its progress.
                 partition.tier().request_eviction(end);
@@ -191,6 +187,19 @@ impl Evictor {
     /// Asks a background task to free `bytes`, and does not wait for it.
     fn evict_later(&self, bytes: u64, now: Timestamp) {
         self.plan(&self.topics.snapshot(), bytes, now).request_all();
+    }
+
+    /// Repeats the request for an eviction that an outage has prevented. Otherwise, the first write after the outage
+    /// would still find the disk full.
+    fn request_stalled_eviction(&self, now: Timestamp) {
+        let Some(stalled) = self.stalled_segment.lock().clone() else { return };
+        let topics = self.topics.snapshot();
+        let plan = self.plan(&topics, FULL_DISK_BYTES, now);
+        if plan.first_segment() == Some(stalled) {
+            plan.request_all();
+        } else {
+            *self.stalled_segment.lock() = None;
+        }
     }
 
     /// Selects uploaded segments from all partitions, oldest first, until their sizes add up to at least `bytes`. If
