@@ -381,9 +381,10 @@ impl PartitionConfig {
         self
     }
 
-    /// Sets how long a partition must go without appends before its in-memory indexes are released. Default: 10 s.
+    /// Sets how long a partition must go without appends before its offset and time indexes are released from
+    /// memory. Default: 10 s.
     ///
-    /// A sealed segment is closed, and its indexes are unloaded, after one to two such periods without a read.
+    /// A sealed segment is closed, and those indexes are unloaded, after one to two such periods without a read.
     pub const fn index_idle_timeout(mut self, timeout: Duration) -> Self {
         self.index_idle_timeout = timeout;
         self

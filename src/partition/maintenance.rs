@@ -19,6 +19,7 @@ use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
 use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};
 use crate::types::{Offset, Timestamp};
+use crate::util::trace;
 
 /// The work done by one call to [`Partition::maintain`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -75,7 +76,7 @@ impl Partition {
     ///    segment and its indexes if it has grown, so that recovery can skip that part of it.
     /// 3. Expires producers that have been inactive for `producer_id_expiration`.
     /// 4. Unloads the active segment's indexes after `index_idle_timeout` without an append, and closes the sealed
-    ///    segments that have not been read for that long.
+    ///    segments that have not been read for that long. Rebuilds the active segment's indexes if they are damaged.
     /// 5. Deletes segments according to the retention settings, unless the partition is a follower in a cluster.
     /// 6. Runs about 8 MiB of compaction I/O, if the partition needs it and is not part of a `Log`.
     ///
@@ -335,6 +336,10 @@ impl PartitionMaintenance<'_> {
         let deletes_by_age = !writer.is_follower() && RetentionPolicy::from(writer.config()).max_age.is_some();
         let idle_timeout = writer.config().index_idle_timeout;
         let is_idle_check_due = writer.log.begin_idle_check(now.monotonic, idle_timeout);
+        // A rebuild blocks appends, so a disk that keeps damaging the files must not cause one at every call.
+        if is_idle_check_due && let Err(error) = writer.log.active_mut().rebuild_damaged_indexes() {
+            trace::warn!(inner.dir, error = &error, "failed to rebuild the damaged indexes of the active segment");
+        }
         drop(writer);
         if is_idle_check_due {
             self.release_idle_segments()?;

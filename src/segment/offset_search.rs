@@ -78,7 +78,9 @@ impl OffsetSearch<'_> {
             log_end_offset: bounds.log_end_offset,
             segment_size: self.log.size(),
         };
-        if self.log.is_corrupt() {
+        // The fast path would take an entry beyond the last batch for the end of the segment.
+        let is_entry_outside = indexed_offset.is_some() && entry.position >= request.segment_size;
+        if is_entry_outside || self.log.is_corrupt() {
             return self.read_slow(&request, bounds);
         }
         let ReadOutput { fetched, rejected } =

@@ -11,7 +11,7 @@ use super::file_scan::{FileScan, Region};
 use super::files::Deletion;
 use super::index::cache::{IndexCache, LoadedIndexes};
 use super::index::checkpoint::{IndexCheckpoint, IndexedPrefix, sync_sparse_indexes};
-use super::index::offset_index::OffsetIndex;
+use super::index::offset_index::{IndexEntry, OffsetIndex};
 use super::index::source::IndexSource;
 use super::index::sparse_index::relative_offset;
 use super::index::time_index::TimeIndex;
@@ -216,22 +216,13 @@ impl SegmentReader {
 
     /// Returns the largest timestamp in the segment, or `None` if no record has one.
     ///
-    /// This trusts the time index, and only scans the batches from the last offset index entry onwards.
+    /// This takes it from the last entry of the time index, and from the batches that the index does not cover yet.
     ///
     /// # Errors
     ///
     /// Returns [`Error::Io`] if the `.log` file cannot be read.
     pub fn largest_timestamp(&self) -> Result<Option<Timestamp>> {
-        let validator = BatchValidator::new(self.log.base_offset);
-        let time_index = self.indexes.time_index_from(&self.log, &validator, Timestamp(i64::MAX))?;
-        let indexed = time_index.last().map(|entry| entry.timestamp);
-        if indexed.is_none() && !time_index.is_empty() {
-            // The last entry could not be read. Callers cache the result, so it must not be too low.
-            return self.scan_largest_timestamp();
-        }
-        let position = self.indexed_position(Offset::MAX)?;
-        let scanned = self.log.largest_timestamp_from(position)?;
-        Ok(indexed.max(scanned))
+        TimestampSearch { log: &self.log, indexes: &self.indexes }.largest()
     }
 
     /// Returns the largest timestamp without any I/O, if this process has written the whole segment and sealed it.
@@ -281,8 +272,15 @@ impl SegmentReader {
 
     /// Returns a checkpoint for the first `log_bytes`, which end at offset `end`, if one is possible. The segment may
     /// grow meanwhile, but must not be truncated.
-    pub(crate) fn index_checkpoint(&self, end: Offset, log_bytes: u64) -> Result<Option<IndexCheckpoint>> {
-        IndexCheckpoint::compute(&self.log, &self.indexes, &*self.txn_index()?, end, log_bytes)
+    ///
+    /// The entries that `previous` confirms need not be compared with the log.
+    pub(crate) fn index_checkpoint(
+        &self,
+        previous: Option<&IndexCheckpoint>,
+        end: Offset,
+        log_bytes: u64,
+    ) -> Result<Option<IndexCheckpoint>> {
+        IndexCheckpoint::compute(&self.log, &self.indexes, &*self.txn_index()?, previous, end, log_bytes)
     }
 
     /// Returns the part of the segment that `checkpoint` describes, or `None` if the files differ from it.
@@ -393,14 +391,23 @@ impl SegmentReader {
         if offset <= self.log.base_offset {
             return Ok(0);
         }
-        let entry = self.indexes.lookup(&self.log, &BatchValidator::new(self.log.base_offset), offset)?;
+        self.last_indexed_position(|entry| entry.offset <= offset)
+    }
+
+    /// Returns the byte position of the last index entry that satisfies `predicate` and matches the log, or 0.
+    fn last_indexed_position(&self, predicate: impl Fn(IndexEntry) -> bool) -> Result<u64> {
+        let entry = self.indexes.confirmed_entry(&self.log, &BatchValidator::new(self.log.base_offset), predicate)?;
         Ok(entry.position)
     }
 
     /// Returns a lower bound on the byte position of the batch that contains `offset`. It is off by at most one index
-    /// interval plus one batch.
+    /// interval plus one batch. This reads no batch, so it is only an estimate if the index may be damaged.
     pub(crate) fn approximate_position(&self, offset: Offset) -> Result<u64> {
-        Ok(self.indexed_position(offset)?.min(self.size()))
+        if offset <= self.log.base_offset {
+            return Ok(0);
+        }
+        let entry = self.indexes.lookup(&self.log, &BatchValidator::new(self.log.base_offset), offset)?;
+        Ok(entry.position.min(self.size()))
     }
 
     /// Returns the first offset of a batch that starts roughly `bytes` before the batch that contains `offset`. The
@@ -426,8 +433,7 @@ impl SegmentReader {
             Err(error) => return Err(error),
         };
         let validator = BatchValidator::new(self.log.base_offset);
-        let offset_index = self.offset_index(&validator)?;
-        let start = offset_index.last_before_position(position).map_or(0, |entry| entry.position);
+        let start = self.last_indexed_position(|entry| entry.position < position)?;
         self.log.end_offset_at(start, position, &validator)
     }
 
@@ -438,7 +444,7 @@ impl SegmentReader {
     /// compaction.
     pub(crate) fn truncation_point_at(&self, size: u64, limit: Offset) -> Result<Offset> {
         let validator = BatchValidator::new(self.log.base_offset);
-        let start = self.offset_index(&validator)?.last_before_position(size).map_or(0, |entry| entry.position);
+        let start = self.last_indexed_position(|entry| entry.position < size)?;
         match self.log.verified_end_offset_at(start, size, &validator)? {
             Some(end_offset) => Ok(end_offset.min(limit)),
             None => Ok(limit),

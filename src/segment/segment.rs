@@ -28,6 +28,7 @@ use super::data_end::find_data_end;
 use super::files::{FileKind, FileState, SegmentFiles};
 use super::index::active_indexes::ActiveIndexes;
 use super::index::cache::{IndexState, LoadedIndexes};
+use super::index::check::can_cut_indexes;
 use super::index::checkpoint::IndexedPrefix;
 use super::index::offset_index::OffsetIndex;
 use super::index::time_index::TimeIndex;
@@ -481,15 +482,24 @@ impl Segment {
     /// The writer shares the readers' file handles instead of opening its own. Only those handles know which
     /// memory-mapped bytes the readers hold, and those bytes must stay valid if the segment is truncated.
     pub(crate) fn reopen_for_append(reader: &Arc<SegmentReader>) -> Result<Self> {
+        let txn_index = reader.txn_index()?.truncated(Offset::MAX);
+        let segment = Self::reopen(reader)?;
+        segment.reader.txn_cache.replace(Arc::new(txn_index));
+        reader.indexes.leave_to_writer();
+        Ok(segment)
+    }
+
+    /// Like [`Self::reopen_for_append`], but forgets a failed sync, because recovery rewrites the unsynced data. It
+    /// also forgets the transaction index, because recovery checks its file.
+    pub(crate) fn reopen_for_recovery(reader: &Arc<SegmentReader>) -> Result<Self> {
+        reader.log.files.clear_sync_failure();
+        Self::reopen(reader)
+    }
+
+    fn reopen(reader: &SegmentReader) -> Result<Self> {
         let len = reader.log.file().len().map_err(|e| reader.log.read_error(e))?;
         let new_reader = SegmentReader::new(reader.log.with_size(len), LoadedIndexes::default());
         Ok(Self::from_reader(Arc::new(new_reader), len))
-    }
-
-    /// Like [`Self::reopen_for_append`], but forgets a failed sync, because recovery rewrites the unsynced data.
-    pub(crate) fn reopen_for_recovery(reader: &Arc<SegmentReader>) -> Result<Self> {
-        reader.log.files.clear_sync_failure();
-        Self::reopen_for_append(reader)
     }
 
     fn from_files(files: SegmentFiles, base_offset: Offset, len: u64, config: &SegmentConfig) -> Self {
@@ -533,8 +543,39 @@ impl Segment {
     fn unseal(&mut self) -> Result<()> {
         let log = self.reader.log.file();
         log.unshare().map_err(|e| self.files().io_error("copy", FileKind::Log, e))?;
+        // Restoring cuts the time index after the last entry of the offset index.
+        let last_indexed = self.reader.offset_index(&BatchValidator::new(self.base_offset()))?.last();
+        self.check_indexes_at(last_indexed.map_or(self.base_offset(), |entry| entry.offset.plus(1)))?;
         self.active_indexes = Some(ActiveIndexes::restore(&self.reader.log, &self.reader.indexes)?);
         self.was_truncated = false;
+        Ok(())
+    }
+
+    /// Rebuilds the sparse indexes if damage would make a cut at offset `end` keep the wrong entries.
+    fn check_indexes_at(&mut self, end: Offset) -> Result<()> {
+        let validator = BatchValidator::new(self.base_offset());
+        let time_index = self.reader.time_index(&validator)?;
+        let offset_index = self.reader.offset_index(&validator)?;
+        let log = &self.reader.log;
+        // In a corrupt segment, a mismatch is no evidence against the indexes.
+        if log.is_corrupt() || !self.reader.indexes.has_file_only_entries() {
+            return Ok(());
+        }
+        let can_cut = can_cut_indexes(log, &offset_index, &time_index, end).map_err(|e| log.read_error(e))?;
+        if can_cut { Ok(()) } else { self.rebuild_sparse_indexes() }
+    }
+
+    /// Rebuilds the sparse indexes if a reader has found a wrong entry in their files.
+    pub(crate) fn rebuild_damaged_indexes(&mut self) -> Result<()> {
+        if self.reader.indexes.is_damaged() && !self.reader.is_corrupt() {
+            self.rebuild_sparse_indexes()?;
+        }
+        Ok(())
+    }
+
+    fn rebuild_sparse_indexes(&mut self) -> Result<()> {
+        self.reader.indexes.rebuild_for_writer(&self.reader.log)?;
+        self.active_indexes = None;
         Ok(())
     }
 
@@ -698,14 +739,13 @@ impl Segment {
         Ok(())
     }
 
-    /// Writes the indexes to disk and releases their memory. Later lookups search the files.
+    /// Writes the sparse indexes to disk and releases their memory. Later lookups search the files.
     ///
     /// An index that cannot be written stays in memory.
     pub(crate) fn release_index_memory(&mut self) {
         if let Some(indexes) = &mut self.active_indexes {
             indexes.release_memory(&self.reader.indexes);
         }
-        self.txn_writer.release_memory(&self.reader.txn_cache);
     }
 
     /// Removes the batch that contains `offset` and all later batches, along with their index entries. If `offset` is
@@ -758,12 +798,14 @@ impl Segment {
 
     /// Reduces the data to `size` bytes, which hold only offsets below `limit`, and the file to `file_len` bytes.
     fn shrink(&mut self, size: u64, file_len: u64, limit: Offset) -> Result<()> {
+        let end_offset = self.reader.truncation_point_at(size, limit)?;
+        self.check_indexes_at(end_offset)?;
         let validator = BatchValidator::new(self.base_offset());
         let offset_index = self.reader.offset_index(&validator)?;
         let time_index = self.reader.time_index(&validator)?;
         let txn_index = self.reader.txn_index()?;
-        let end_offset = self.reader.truncation_point_at(size, limit)?;
         self.truncate_file(file_len).map_err(|e| self.files().io_error("truncate", FileKind::Log, e))?;
+        self.reader.indexes.leave_to_writer();
         let offset_index =
             OffsetIndex(offset_index.0.truncated(|entry| entry.position < size && entry.offset < end_offset));
         let time_index = TimeIndex(time_index.0.truncated(|entry| entry.offset < end_offset));

@@ -6,6 +6,8 @@
 
 use super::bounds::{Decoding, ReadBounds};
 use super::index::cache::IndexCache;
+use super::index::check::time_entry_matches_log;
+use super::index::time_index::{TimeIndex, TimeIndexEntry};
 use super::log_file::{HeaderSearch, LogFile};
 use super::offset_search::OffsetSearch;
 use super::validator::BatchValidator;
@@ -59,26 +61,87 @@ impl TimestampSearch<'_> {
         Ok(None)
     }
 
+    /// Returns the largest timestamp in the segment.
+    pub(super) fn largest(&self) -> Result<Option<Timestamp>> {
+        let validator = BatchValidator::new(self.log.base_offset);
+        // This comes first, so that the time index covers the batches before it even if the segment grows.
+        let position = self.indexed_position(Offset::MAX, &validator)?;
+        let time_index = self.indexes.time_index_from(self.log, &validator, Timestamp(i64::MAX))?;
+        let mut last = time_index.0.find_last_in_memory(|_| true);
+        if last.is_none() {
+            last = match time_index.0.find_last_in_file(|_| true) {
+                Ok(None) => None,
+                Ok(Some(entry)) if self.matches_log(entry, entry.offset, &validator)? => Some(entry),
+                Ok(Some(_)) | Err(_) => {
+                    self.indexes.try_rebuild(self.log, &validator)?;
+                    return self.log.largest_timestamp_from(0);
+                }
+            };
+        }
+        let scanned = self.log.largest_timestamp_from(position)?;
+        Ok(last.map(|entry| entry.timestamp).max(scanned))
+    }
+
     /// Returns the offset at which to start searching for `timestamp`, according to the time index. Rebuilds the
     /// indexes if the entry does not match the log.
     fn search_start_offset(&self, timestamp: Timestamp, validator: &BatchValidator<'_>) -> Result<Offset> {
         loop {
-            let Some(entry) = self.indexes.time_index_from(self.log, validator, timestamp)?.lookup(timestamp) else {
-                return Ok(self.log.base_offset);
-            };
-            let position = self.indexes.lookup(self.log, validator, entry.offset)?.position;
-            let batch = self.log.find_header(position, validator, |header| header.last_offset() >= entry.offset)?;
-            if let HeaderSearch::Found(header) = batch
-                && header.last_offset() == entry.offset
-                && header.max_timestamp() == Some(entry.timestamp)
-            {
-                return Ok(entry.offset);
+            let time_index = self.indexes.time_index_from(self.log, validator, timestamp)?;
+            if let Some(offset) = self.confirmed_start_offset(&time_index, timestamp, validator)? {
+                return Ok(offset);
             }
             let was_rebuilt = self.indexes.try_rebuild(self.log, validator)?;
             if !was_rebuilt {
                 return Ok(self.log.base_offset);
             }
         }
+    }
+
+    /// Like [`Self::search_start_offset`], but returns `None` if the entry is unreadable or does not match the log.
+    fn confirmed_start_offset(
+        &self,
+        time_index: &TimeIndex,
+        timestamp: Timestamp,
+        validator: &BatchValidator<'_>,
+    ) -> Result<Option<Offset>> {
+        let is_candidate = |entry: TimeIndexEntry| entry.timestamp <= timestamp;
+        let entry = match time_index.0.find_last_in_memory(is_candidate) {
+            Some(entry) => entry,
+            None => match time_index.0.find_last_in_file(is_candidate) {
+                Ok(None) => return Ok(Some(self.log.base_offset)),
+                Ok(Some(entry)) if self.is_first_with_timestamp(time_index, entry, validator)? => entry,
+                Ok(Some(_)) | Err(_) => return Ok(None),
+            },
+        };
+        let position = self.indexed_position(entry.offset, validator)?;
+        let batch = self.log.find_header(position, validator, |header| header.last_offset() >= entry.offset)?;
+        let HeaderSearch::Found(header) = batch else { return Ok(None) };
+        let is_match = header.last_offset() == entry.offset && header.max_timestamp() == Some(entry.timestamp);
+        Ok(is_match.then_some(entry.offset))
+    }
+
+    /// Returns whether no batch between the previous entry and `entry` reaches the timestamp of `entry`.
+    fn is_first_with_timestamp(
+        &self,
+        time_index: &TimeIndex,
+        entry: TimeIndexEntry,
+        validator: &BatchValidator<'_>,
+    ) -> Result<bool> {
+        let Ok(previous) = time_index.0.find_last_in_file(|other| other.timestamp < entry.timestamp) else {
+            return Ok(false);
+        };
+        self.matches_log(entry, previous.map_or(self.log.base_offset, |previous| previous.offset), validator)
+    }
+
+    fn matches_log(&self, entry: TimeIndexEntry, from: Offset, validator: &BatchValidator<'_>) -> Result<bool> {
+        let offset_index = self.indexes.offset_index_from(self.log, validator, Offset::MAX)?;
+        time_entry_matches_log(self.log, &offset_index, entry, from).map_err(|e| self.log.read_error(e))
+    }
+
+    /// Returns the byte position from which to scan for `offset`.
+    fn indexed_position(&self, offset: Offset, validator: &BatchValidator<'_>) -> Result<u64> {
+        let entry = self.indexes.confirmed_entry(self.log, validator, |entry| entry.offset <= offset)?;
+        Ok(entry.position)
     }
 
     /// Finds the first batch that ends at or after `from`, and is corrupt or reaches `timestamp`.
@@ -88,7 +151,7 @@ impl TimestampSearch<'_> {
         from: Offset,
         validator: &BatchValidator<'_>,
     ) -> Result<HeaderSearch> {
-        let position = self.indexes.lookup(self.log, validator, from)?.position;
+        let position = self.indexed_position(from, validator)?;
         let mut scan = self.log.scan(position..self.log.size(), validator);
         if position == 0 {
             scan.move_to(0, validator.expected_at_start());

@@ -36,6 +36,8 @@ mod observers;
 mod oracle;
 mod plan;
 mod process;
+#[cfg(feature = "tiering")]
+mod running;
 mod space;
 mod values;
 mod voter;

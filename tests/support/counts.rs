@@ -32,6 +32,8 @@ pub(crate) const DAMAGE_SEEDS: Count = Count::new(1, 500, 20_000);
 pub(crate) const BUCKET_DAMAGE_SEEDS: Count = Count::new(1, 300, 10_000);
 /// Seeds of the damage test for a partition outside a log.
 pub(crate) const LONE_DAMAGE_SEEDS: Count = Count::new(2, 100, 5_000);
+/// Seeds of the damage test for a running log.
+pub(crate) const RUNNING_DAMAGE_SEEDS: Count = Count::new(1, 200, 10_000);
 /// Seeds of the damage test on each real file system.
 pub(crate) const MOUNT_DAMAGE_SEEDS: Count = Count::new(1, 6, 100);
 /// Seeds of the random calls of two processes on the same files.

@@ -148,8 +148,8 @@ impl Evictor {
 
     /// Tries to free `bytes` on the calling thread. Returns whether it has evicted a segment.
     ///
-    /// This downloads and verifies the uploaded records before it evicts their segments. While the store is unavailable,
-    /// a segment may be the last copy of its records, so it stays, and the appends that do not fit fail.
+    /// This downloads and verifies the uploaded records before it evicts their segments. While the store is
+    /// unavailable, a segment may be the last copy of its records, so it stays, and the appends that do not fit fail.
     fn evict_now(&self, bytes: u64, now: Timestamp) -> bool {
         let topics = self.topics.snapshot();
         let plan = self.plan(&topics, bytes, now);

@@ -148,17 +148,13 @@ impl SnapshotFiles {
 
     /// Reads one snapshot. If it is missing or corrupt, discards it and returns `None`.
     fn read(&mut self, dir: &PartitionDir, offset: Offset) -> Result<Option<ProducerState>> {
-        let path = file_path(dir, offset);
-        let corruption = match checkpoint::read_all(&*dir.storage, &path, MAX_SNAPSHOT_BYTES) {
-            Ok(Some(bytes)) => match snapshot_codec::parse(&bytes, offset) {
-                Ok(producers) => return Ok(Some(producers)),
-                Err(reason) => reason,
-            },
+        let (path, corruption) = match read_file(dir, offset) {
+            Ok(Some(producers)) => return Ok(Some(producers)),
             Ok(None) => {
                 self.untrack(offset);
                 return Ok(None);
             }
-            Err(Error::CorruptFile { reason, .. }) => reason,
+            Err(Error::CorruptFile { path, reason }) => (path, reason),
             Err(error) => return Err(error),
         };
         trace::warn!(
@@ -358,6 +354,23 @@ pub(crate) fn record_failure(dir: &PartitionDir, error: &Error) {
 pub(crate) enum SnapshotSync {
     Synced,
     Missing,
+}
+
+/// Like [`sync`], for a snapshot that is about to stand in for deleted batches. A corrupt one counts as missing.
+pub(crate) fn sync_if_intact(dir: &PartitionDir, offset: Offset) -> Result<SnapshotSync> {
+    match read_file(dir, offset) {
+        Ok(Some(_)) => sync(dir, offset),
+        Ok(None) | Err(Error::CorruptFile { .. }) => Ok(SnapshotSync::Missing),
+        Err(error) => Err(error),
+    }
+}
+
+/// Reads and verifies a snapshot. Returns `None` if it does not exist.
+fn read_file(dir: &PartitionDir, offset: Offset) -> Result<Option<ProducerState>> {
+    let path = file_path(dir, offset);
+    let Some(bytes) = checkpoint::read_all(&*dir.storage, &path, MAX_SNAPSHOT_BYTES)? else { return Ok(None) };
+    let producers = snapshot_codec::parse(&bytes, offset).map_err(|reason| Error::CorruptFile { path, reason })?;
+    Ok(Some(producers))
 }
 
 /// Syncs a snapshot. If the sync itself fails, the file is deleted, because no later fsync could be trusted.

@@ -336,12 +336,15 @@ impl ProducerStateManager {
         }
     }
 
-    /// Ensures that there is a synced snapshot at `start`, so that the producer state survives the deletion of earlier
-    /// segments.
+    /// Ensures that there is an intact and synced snapshot at `start`, so that the producer state survives the deletion
+    /// of earlier segments.
     pub(crate) fn ensure_durable_snapshot(&mut self, start: Offset) -> Result<()> {
         // An existing snapshot may come from a previous process that never synced it.
-        let outcome =
-            if self.has_snapshot(start) { snapshot_files::sync(&self.dir, start)? } else { SnapshotSync::Missing };
+        let outcome = if self.has_snapshot(start) {
+            snapshot_files::sync_if_intact(&self.dir, start)?
+        } else {
+            SnapshotSync::Missing
+        };
         if outcome == SnapshotSync::Missing {
             self.files.snapshots.untrack(start);
             let view = self.published.view();
@@ -422,7 +425,7 @@ impl ProducerStateManager {
 
     /// Updates the checksums and snapshots once `new` has been swapped in.
     pub(crate) fn complete_swap(&mut self, new: &[Segment]) {
-        self.files.txn_checksums.lock().record_cleaned(&self.dir, new);
+        self.files.txn_checksums.lock().record(&self.dir, new.iter().map(Segment::reader));
         self.prune_snapshots();
     }
 }

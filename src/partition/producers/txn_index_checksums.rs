@@ -12,10 +12,11 @@
 //! Kafka's transaction index has no checksum, and a lost index looks like a segment without aborts. Either problem
 //! would expose aborted records, because opening a partition does not scan every batch. The checksums are therefore
 //! recorded with each producer snapshot: on a roll, on close and with an index checkpoint. If an index does not match
-//! on open, it is rebuilt from the batches.
+//! on open, or has entries that its checksum does not cover, it is derived from the batches again. The index then stays
+//! in memory, and every later checksum is computed from that copy.
 //!
-//! The file is only created once a transaction has aborted. If it is missing, the indexes are trusted, as in Kafka, and
-//! their checksums are recorded again. It is therefore replaced atomically, so that a power loss cannot remove it.
+//! The file is only created once a transaction has aborted, so without it, a lost index goes unnoticed. It is therefore
+//! replaced atomically, so that a power loss cannot remove it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ use bytes::Buf as _;
 use crate::error::{Error, Result};
 use crate::partition::metadata::partition_dir::{PartitionDir, TXN_CHECKSUMS_FILE};
 use crate::partition::segment_list::SegmentList;
-use crate::segment::{AbortedTransaction, Segment, SegmentReader};
+use crate::segment::{AbortedTransaction, SegmentReader};
 use crate::storage::checkpoint::framed;
 use crate::storage::{Storage, checkpoint};
 use crate::types::Offset;
@@ -127,6 +128,18 @@ impl TxnIndexChecksums {
         }
     }
 
+    /// Returns whether the segment's transaction index matches its checksum, and has no further entries.
+    pub(crate) fn covers(&self, reader: &SegmentReader) -> Result<bool> {
+        let entries = match reader.aborted_transactions() {
+            Err(Error::CorruptFile { .. }) => return Ok(false),
+            result => result?,
+        };
+        match self.by_segment.get(&reader.base_offset()) {
+            Some(checksum) => Ok(*checksum == IndexChecksum::compute(&entries)),
+            None => Ok(entries.is_empty()),
+        }
+    }
+
     /// Removes the checksums of segments that compaction is about to replace, since compaction drops index entries
     /// along with the aborted records.
     pub(crate) fn remove(&mut self, dir: &PartitionDir, segments: &[Arc<SegmentReader>]) {
@@ -146,11 +159,15 @@ impl TxnIndexChecksums {
         self.write_if_dirty(dir);
     }
 
-    /// Records the checksums of segments written by compaction.
-    pub(crate) fn record_cleaned(&mut self, dir: &PartitionDir, cleaned: &[Segment]) {
-        for reader in cleaned.iter().map(Segment::reader) {
-            if let Ok(entries) = reader.aborted_transactions() {
-                self.set(reader.base_offset(), &entries);
+    /// Records the checksums of segments whose indexes were just written, or were found to be correct.
+    pub(crate) fn record<'a>(
+        &mut self,
+        dir: &PartitionDir,
+        segments: impl IntoIterator<Item = &'a Arc<SegmentReader>>,
+    ) {
+        for segment in segments {
+            if let Ok(entries) = segment.aborted_transactions() {
+                self.set(segment.base_offset(), &entries);
             }
         }
         self.write_if_dirty(dir);

@@ -280,7 +280,7 @@ impl<'a> RecoveringLog<'a> {
         let segment = &self.segments[first];
         segment.use_indexes_of(prefix);
         // The stored checksum can cover later entries too, and the confirmed ones would then seem to be incomplete.
-        self.txn_checksums.record_rebuilt(self.dir, &[Arc::clone(segment.reader())]);
+        self.txn_checksums.record(self.dir, [segment.reader()]);
         self.scan_segments(first, prefix.end, Some(prefix))
     }
 
@@ -481,16 +481,17 @@ impl BatchReplayer<'_> {
 }
 
 impl<'a> RecoveringLog<'a> {
-    /// Rebuilds the producer state up to `end` from the newest snapshot. If a transaction index is invalid, first
-    /// rebuilds that index by replaying the log from its segment onwards.
+    /// Rebuilds the producer state up to `end` from the newest snapshot. If no checksum confirms a transaction index,
+    /// first rebuilds that index by replaying the log from its segment onwards.
     fn rebuild_producers(&mut self, end: Offset) -> Result<()> {
         if !self.flags.has_producers {
             return Ok(());
         }
         let readers = self.readers();
-        if let Some(first_invalid) = self.first_invalid_txn_index(&readers)? {
+        if let Some(first_invalid) = self.first_invalid_txn_index(&readers, end)? {
             self.replay_producers(&readers, first_invalid, end)?;
-            self.txn_checksums.record_rebuilt(self.dir, &readers.to_vec());
+            let replayed = readers.iter().filter(|reader| reader.base_offset() < end);
+            self.txn_checksums.record(self.dir, replayed);
         }
         self.replay_producers(&readers, end, end)
     }
@@ -533,7 +534,17 @@ impl<'a> RecoveringLog<'a> {
                 self.snapshots.write(self.dir, reader.base_offset(), &producers);
             }
             let aborted = replay.apply_segment(&mut producers, index, snapshot_offset..end)?;
-            if self.flags.has_transactions && !is_indexed(reader, &aborted)? {
+            if !self.flags.has_transactions {
+                continue;
+            }
+            // A replay cannot confirm an entry whose marker is lost. Such an entry stays, unless the index is damaged.
+            let is_replayed = (snapshot_offset..end).contains(&reader.base_offset());
+            let is_correct = if is_replayed && self.txn_checksums.needs_rebuild(reader)? {
+                has_only(reader, &aborted)?
+            } else {
+                is_indexed(reader, &aborted)?
+            };
+            if !is_correct {
                 trace::warn!(self.dir, path = &reader.path(), "rebuilding transaction index from the log");
                 // The replay has not seen the aborts before the snapshot, so keep their entries.
                 let mut entries = indexed_aborts_below(reader, snapshot_offset)?;
@@ -546,13 +557,19 @@ impl<'a> RecoveringLog<'a> {
         Ok(())
     }
 
-    /// Returns the base offset of the first segment whose transaction index needs rebuilding.
-    fn first_invalid_txn_index(&self, readers: &SegmentList) -> Result<Option<Offset>> {
+    /// Returns the base offset of the first segment whose transaction index needs rebuilding. A segment that starts
+    /// below `end` is not scanned afterwards, so its checksum must cover all of its entries.
+    fn first_invalid_txn_index(&self, readers: &SegmentList, end: Offset) -> Result<Option<Offset>> {
         if !self.flags.has_transactions {
             return Ok(None);
         }
         for reader in readers.iter() {
-            if self.txn_checksums.needs_rebuild(reader)? {
+            let is_invalid = if reader.base_offset() < end {
+                !self.txn_checksums.covers(reader)?
+            } else {
+                self.txn_checksums.needs_rebuild(reader)?
+            };
+            if is_invalid {
                 return Ok(Some(reader.base_offset()));
             }
         }
@@ -574,6 +591,11 @@ fn indexed_aborts_below(reader: &SegmentReader, end: Offset) -> Result<Vec<Abort
         return Ok(Vec::new());
     }
     Ok(reader.aborted_transactions()?.iter().copied().filter(|entry| entry.last_offset < end).collect())
+}
+
+/// Returns whether the segment's transaction index has exactly the entries in `aborted`.
+fn has_only(reader: &SegmentReader, aborted: &[AbortedTransaction]) -> Result<bool> {
+    Ok(is_indexed(reader, aborted)? && reader.txn_index()?.len() == aborted.len())
 }
 
 /// Returns whether the segment's transaction index contains every entry in `aborted`.

@@ -426,7 +426,7 @@ impl PartitionRetention {
         // Sync the producer snapshot even if it is not listed as unsynced, because it may come from a previous process
         // that never synced it.
         if let Some(offset) = deletion.snapshot {
-            let outcome = snapshot_files::sync(&self.dir, offset)?;
+            let outcome = snapshot_files::sync_if_intact(&self.dir, offset)?;
             if outcome == SnapshotSync::Missing {
                 self.lock_writer()?.producers.ensure_durable_snapshot(offset)?;
             }

@@ -179,9 +179,11 @@ impl IndexCheckpointer<'_> {
         let producers = inner.producers.lock().clone();
         let has_snapshot = writer.producers.has_snapshot(end);
         let txn_checksums = writer.producers.txn_checksums();
+        let newest = writer.producers.snapshot_files().checkpoints().last().copied();
+        let previous = newest.filter(|checkpoint| checkpoint.end > segment.base_offset());
         drop(writer);
 
-        let Some(checkpoint) = segment.index_checkpoint(end, log_bytes)? else { return Ok(end) };
+        let Some(checkpoint) = segment.index_checkpoint(previous.as_ref(), end, log_bytes)? else { return Ok(end) };
         segment.sync_sparse_indexes()?;
         // A replay from the snapshot does not see the earlier aborts, so only this checksum reveals their loss.
         txn_checksums.lock().record_below(dir, &segment, end)?;

@@ -8,12 +8,14 @@
 //! lookup of an older record loads the index again, and checks all of it.
 //!
 //! The indexes of the active segment are append-only and can be read while they grow. Whole indexes are replaced by a
-//! pointer swap.
+//! pointer swap. A reader that finds a wrong entry in the active segment uses an earlier one, and leaves the rebuild to
+//! the writer.
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::check::{offset_index_matches_log, time_index_matches_log};
+use super::check::{ConfirmedEntry, find_confirmed_entry, offset_index_matches_log, time_index_matches_log};
 use super::indexer::{Readability, index_log};
 use super::offset_index::{IndexEntry, OffsetIndex};
 use super::sparse_index::SparseIndex;
@@ -31,6 +33,8 @@ pub(crate) struct IndexCache {
     /// This lock also serializes loading, rebuilding and replacing the indexes. It is held during I/O, but not needed
     /// to use or append to indexes that are already loaded.
     state: Mutex<IndexState>,
+    /// Whether a reader has found a wrong entry in the files, and was not allowed to rebuild them.
+    is_damaged: AtomicBool,
 }
 
 /// Decides whether a reader rebuilds the indexes when an entry does not match the log.
@@ -65,6 +69,11 @@ impl LoadedIndexes {
             || self.time_index.as_ref().is_some_and(|index| index.0.has_entries_in_memory())
     }
 
+    fn has_file_only_entries(&self) -> bool {
+        self.offset_index.as_ref().is_some_and(|index| index.0.file_only_len() > 0)
+            || self.time_index.as_ref().is_some_and(|index| index.0.file_only_len() > 0)
+    }
+
     fn offset_index_from(&self, from: Offset) -> Option<&Arc<OffsetIndex>> {
         let index = self.offset_index.as_ref()?;
         if index.0.is_checked_from(from) { Some(index) } else { None }
@@ -78,7 +87,11 @@ impl LoadedIndexes {
 
 impl IndexCache {
     pub(crate) fn new(indexes: LoadedIndexes) -> Self {
-        Self { indexes: ArcCell::new(sync::Arc::new(indexes)), state: Mutex::new(IndexState::Stored) }
+        Self {
+            indexes: ArcCell::new(sync::Arc::new(indexes)),
+            state: Mutex::new(IndexState::Stored),
+            is_damaged: AtomicBool::new(false),
+        }
     }
 
     /// Returns the offset index, loading or rebuilding it on first use.
@@ -111,12 +124,38 @@ impl IndexCache {
         Ok(offset_index)
     }
 
-    /// Returns the offset index entry from which to scan for `offset`.
+    /// Returns the offset index entry from which to scan for `offset`. The caller must compare it with the log.
     pub(crate) fn lookup(&self, log: &LogFile, validator: &BatchValidator<'_>, offset: Offset) -> Result<IndexEntry> {
-        if let Some(offset_index) = self.indexes.load().offset_index_from(offset) {
-            return Ok(offset_index.lookup(offset));
+        if let Some(offset_index) = self.indexes.load().offset_index_from(offset)
+            && let Ok(entry) = offset_index.try_lookup(offset)
+        {
+            return Ok(entry);
         }
-        Ok(self.offset_index_from(log, validator, offset)?.lookup(offset))
+        match self.offset_index_from(log, validator, offset)?.try_lookup(offset) {
+            Ok(entry) => Ok(entry),
+            Err(_) => self.confirmed_entry(log, validator, |entry| entry.offset <= offset),
+        }
+    }
+
+    /// Returns the last offset index entry that satisfies `predicate` and matches the log, or else the start of the
+    /// segment. `predicate` must hold for a prefix of the entries. A wrong entry causes a rebuild.
+    pub(crate) fn confirmed_entry(
+        &self,
+        log: &LogFile,
+        validator: &BatchValidator<'_>,
+        predicate: impl Fn(IndexEntry) -> bool,
+    ) -> Result<IndexEntry> {
+        loop {
+            let offset_index = self.offset_index_from(log, validator, Offset::MAX)?;
+            let earlier = match find_confirmed_entry(log, &offset_index, &predicate).map_err(|e| log.read_error(e))? {
+                ConfirmedEntry::Exact(entry) => return Ok(entry),
+                ConfirmedEntry::BeforeDamage(entry) => entry,
+            };
+            let was_rebuilt = self.try_rebuild(log, validator)?;
+            if !was_rebuilt {
+                return Ok(earlier);
+            }
+        }
     }
 
     /// Returns the time index, loading or rebuilding it on first use.
@@ -186,6 +225,7 @@ impl IndexCache {
             Readability::Partial => (offset_index, time_index),
         };
         self.indexes.store(sync::Arc::new(LoadedIndexes::new(Arc::clone(&offset_index), Arc::clone(&time_index))));
+        self.is_damaged.store(false, Ordering::Relaxed);
         *state = match readability {
             Readability::Complete => IndexState::Rebuilt,
             Readability::Partial => IndexState::PartlyRebuilt,
@@ -193,15 +233,35 @@ impl IndexCache {
         Ok((offset_index, time_index))
     }
 
-    /// Rebuilds the indexes after an entry turned out to be wrong. Does nothing and returns `false` if they have
-    /// already been rebuilt or the writer is appending to them.
+    /// Rebuilds the indexes after an entry turned out to be wrong. Only notes the damage and returns `false` if they
+    /// have already been rebuilt or the writer is appending to them.
     pub(crate) fn try_rebuild(&self, log: &LogFile, validator: &BatchValidator<'_>) -> Result<bool> {
         let mut state = self.state.lock();
         if *state != IndexState::Stored {
+            self.is_damaged.fetch_or(self.has_file_only_entries(), Ordering::Relaxed);
             return Ok(false);
         }
         self.rebuild(log, validator, &mut state)?;
         Ok(true)
+    }
+
+    /// Rebuilds the indexes in any state. The caller is the writer, and must not append to the previous ones.
+    pub(crate) fn rebuild_for_writer(&self, log: &LogFile) -> Result<()> {
+        self.rebuild(log, &BatchValidator::new(log.base_offset), &mut self.state.lock())?;
+        Ok(())
+    }
+
+    pub(crate) fn is_damaged(&self) -> bool {
+        self.is_damaged.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn has_file_only_entries(&self) -> bool {
+        self.indexes.load().has_file_only_entries()
+    }
+
+    /// Keeps readers from rebuilding the files, which a writer is about to change through another cache.
+    pub(crate) fn leave_to_writer(&self) {
+        *self.state.lock() = IndexState::Active;
     }
 
     /// Drops the indexes of a sealed segment until they are next used. Keeps those that the files cannot replace,

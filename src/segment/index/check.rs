@@ -9,8 +9,11 @@
 //! While all lookups are for recent records, only the end of a large index is loaded (see `cache.rs`).
 //! `is_fully_checked` is then `false`, and the first entry is not compared.
 //!
-//! Corruption in the log after the last entry does not invalidate the index. Every entry is verified again when it is
-//! used.
+//! Corruption in the log after the last entry does not invalidate the index.
+//!
+//! Lookups search the file itself, which has no checksum and can be damaged at any time. An entry that comes from the
+//! file is therefore compared with the log whenever it is used. A read does so as it goes, and the other uses call this
+//! module.
 
 use std::io;
 
@@ -20,7 +23,112 @@ use crate::error::Corruption;
 use crate::segment::file_scan::FileScan;
 use crate::segment::log_file::LogFile;
 use crate::segment::validator::BatchValidator;
-use crate::types::Timestamp;
+use crate::types::{Offset, Timestamp};
+
+/// The result of [`find_confirmed_entry`].
+pub(super) enum ConfirmedEntry {
+    Exact(IndexEntry),
+    /// A later entry is unreadable, or does not match the log.
+    BeforeDamage(IndexEntry),
+}
+
+/// Finds the last entry that satisfies `predicate` and matches the log, or else the start of the segment.
+pub(super) fn find_confirmed_entry(
+    log: &LogFile,
+    index: &OffsetIndex,
+    predicate: impl Fn(IndexEntry) -> bool,
+) -> io::Result<ConfirmedEntry> {
+    if let Some(entry) = index.0.find_last_in_memory(&predicate) {
+        return Ok(ConfirmedEntry::Exact(entry));
+    }
+    let mut rejected = match index.0.find_last_in_file(&predicate) {
+        Ok(None) => return Ok(ConfirmedEntry::Exact(index.start())),
+        Ok(Some(entry)) if offset_entry_matches_log(log, entry)? => return Ok(ConfirmedEntry::Exact(entry)),
+        Ok(Some(entry)) => entry,
+        Err(_) => return Ok(ConfirmedEntry::BeforeDamage(index.start())),
+    };
+    while let Ok(Some(entry)) =
+        index.0.find_last_in_file(|entry| predicate(entry) && entry.position < rejected.position)
+    {
+        if offset_entry_matches_log(log, entry)? {
+            return Ok(ConfirmedEntry::BeforeDamage(entry));
+        }
+        rejected = entry;
+    }
+    Ok(ConfirmedEntry::BeforeDamage(index.start()))
+}
+
+/// Returns whether `entry` describes the first batch from offset `from` onwards that reaches its timestamp.
+///
+/// The entry's own offset as `from` confirms only its timestamp, because a damaged offset can point to a later batch
+/// with the same timestamp. The offset of the previous entry confirms both.
+pub(crate) fn time_entry_matches_log(
+    log: &LogFile,
+    offset_index: &OffsetIndex,
+    entry: TimeIndexEntry,
+    from: Offset,
+) -> io::Result<bool> {
+    let from = from.min(entry.offset);
+    let (ConfirmedEntry::Exact(start) | ConfirmedEntry::BeforeDamage(start)) =
+        find_confirmed_entry(log, offset_index, |start| start.offset <= from)?;
+    skip_to_time_entry(&mut log.scan(start.position..log.size(), &BatchValidator::new(log.base_offset)), entry)
+}
+
+/// Returns whether removing the entries from offset `end` onwards keeps the right ones. That holds if all entries are
+/// in order, and those on both sides of the cut match the log.
+pub(crate) fn can_cut_indexes(
+    log: &LogFile,
+    offset_index: &OffsetIndex,
+    time_index: &TimeIndex,
+    end: Offset,
+) -> io::Result<bool> {
+    let Some(mut offsets) = offset_index.0.checked_entries() else { return Ok(false) };
+    let Some(mut times) = time_index.0.checked_entries() else { return Ok(false) };
+    offsets.truncate(offset_index.0.file_only_len());
+    times.truncate(time_index.0.file_only_len());
+
+    let (kept, removed) = offsets.split_at(offsets.partition_point(|entry| entry.offset < end));
+    for entry in kept.last().into_iter().chain(removed.first()) {
+        if !offset_entry_matches_log(log, *entry)? {
+            return Ok(false);
+        }
+    }
+    let (kept, removed) = times.split_at(times.partition_point(|entry| entry.offset < end));
+    let from = kept.last().map_or(log.base_offset, |entry| entry.offset);
+    for entry in kept.last().into_iter().chain(removed.first()) {
+        if !time_entry_matches_log(log, offset_index, *entry, from)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Returns whether all of the entries match the batch headers that follow in `scan`. `largest` is the largest timestamp
+/// of the earlier batches.
+pub(super) fn all_entries_match_log(
+    scan: &mut FileScan<'_>,
+    mut offsets: &[IndexEntry],
+    mut times: &[TimeIndexEntry],
+    mut largest: Option<Timestamp>,
+) -> io::Result<bool> {
+    while !offsets.is_empty() || !times.is_empty() {
+        let Some(header) = scan.peek_header()? else { return Ok(false) };
+        let offset = header.last_offset();
+        if offsets.first() == Some(&IndexEntry { offset, position: scan.position() }) {
+            offsets = &offsets[1..];
+        }
+        if let Some(timestamp) = header.max_timestamp()
+            && Some(timestamp) > largest
+        {
+            largest = Some(timestamp);
+            if times.first() == Some(&TimeIndexEntry { timestamp, offset }) {
+                times = &times[1..];
+            }
+        }
+        scan.advance(&header);
+    }
+    Ok(true)
+}
 
 pub(crate) fn offset_index_matches_log(log: &LogFile, index: &OffsetIndex) -> io::Result<bool> {
     let mut last_indexed = 0;
@@ -86,12 +194,13 @@ pub(crate) fn time_index_matches_log(log: &LogFile, index: &TimeIndex, offset_in
     is_largest_timestamp(&mut scan, Some(last.timestamp))
 }
 
-/// Moves to the batch that ends at the entry's offset. Returns whether it exists and has the entry's timestamp.
+/// Moves to the batch that ends at the entry's offset. Returns whether it exists, has the entry's timestamp, and is the
+/// first to reach that timestamp.
 ///
 /// Also returns `true` on reaching an invalid batch, because corruption in the log does not invalidate the index.
 fn skip_to_time_entry(scan: &mut FileScan<'_>, entry: TimeIndexEntry) -> io::Result<bool> {
     while let Some(header) = scan.peek_header()? {
-        if header.last_offset() >= entry.offset {
+        if header.last_offset() >= entry.offset || header.max_timestamp() >= Some(entry.timestamp) {
             let is_match = header.last_offset() == entry.offset && header.max_timestamp() == Some(entry.timestamp);
             return Ok(is_match || scan.verify()?.is_err());
         }

@@ -11,6 +11,9 @@
 //!
 //! A checkpoint is only a claim, and recovery [confirms](IndexCheckpoint::confirm) it before using it. A checkpoint
 //! that is missing, outdated or ahead of the files therefore costs only time. It says nothing about what is synced.
+//!
+//! Entries that are only in a file may have been damaged there. Before a new checksum covers them, the previous
+//! checkpoint or the batch headers must confirm them.
 
 use std::io;
 use std::sync::Arc;
@@ -18,9 +21,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::cache::{IndexCache, LoadedIndexes};
+use super::check::all_entries_match_log;
 use super::indexer::{IndexBuilder, Indexer};
-use super::offset_index::{self, OffsetIndex};
-use super::sparse_index::{SparseIndex, last_entry};
+use super::offset_index::{self, IndexEntry, OffsetIndex};
+use super::sparse_index::{RelativeEntry, SparseIndex, decode_entries};
+use super::table::TableEntry as _;
 use super::time_index::{self, TimeIndex, TimeIndexEntry};
 use super::txn_index::{self, AbortedTransaction, TxnIndex};
 use crate::error::{Error, Result};
@@ -49,10 +54,19 @@ impl IndexCheckpoint {
         log: &LogFile,
         cache: &IndexCache,
         txn_index: &TxnIndex,
+        previous: Option<&Self>,
         end: Offset,
         log_bytes: u64,
     ) -> Result<Option<Self>> {
-        let Some(indexes) = EncodedIndexes::below(end, log, cache, txn_index)? else { return Ok(None) };
+        let validator = BatchValidator::new(log.base_offset);
+        let time_index = cache.time_index(log, &validator)?;
+        let offset_index = cache.offset_index(log, &validator)?;
+        let checked = EncodedIndexes::checked(log, &offset_index, &time_index, &txn_index.truncated(end), previous);
+        let Some(mut indexes) = checked.map_err(|e| log.read_error(e))? else {
+            cache.try_rebuild(log, &validator)?;
+            return Ok(None);
+        };
+        indexes.truncate_sparse_indexes(end, log.base_offset);
         let Some(last_batches) = LastBatches::read(log, &indexes, log_bytes).map_err(|e| log.read_error(e))? else {
             return Ok(None);
         };
@@ -76,9 +90,13 @@ impl IndexCheckpoint {
         }
         // Like an invalid index, one that cannot be read is rebuilt.
         let Ok(indexes) = EncodedIndexes::read(log, self) else { return Ok(None) };
-        let last_batches = LastBatches::read(log, &indexes, self.log_bytes).map_err(|e| log.read_error(e))?;
-        let Some(last_batches) = last_batches else { return Ok(None) };
-        if last_batches.end != self.end || checksum(&indexes, &last_batches) != self.checksum {
+        self.confirm_entries(log, &indexes).map_err(|e| log.read_error(e))
+    }
+
+    /// Like [`Self::confirm`], for entries that are already in memory.
+    fn confirm_entries(&self, log: &LogFile, indexes: &EncodedIndexes) -> io::Result<Option<IndexedPrefix>> {
+        let Some(last_batches) = LastBatches::read(log, indexes, self.log_bytes)? else { return Ok(None) };
+        if last_batches.end != self.end || checksum(indexes, &last_batches) != self.checksum {
             return Ok(None);
         }
         let Ok(txn_index) = TxnIndex::from_bytes(log.base_offset, &indexes.aborts) else { return Ok(None) };
@@ -89,7 +107,7 @@ impl IndexCheckpoint {
             last_indexed_base: last_batches.base_offset,
             offset_index_bytes: indexes.offsets.len(),
             time_index_bytes: indexes.times.len(),
-            last_time_entry: last_entry::<time_index::RawEntry>(&indexes.times, log.base_offset),
+            last_time_entry: decode_entries::<time_index::RawEntry>(&indexes.times, log.base_offset).next_back(),
             aborted: txn_index.entries(),
         }))
     }
@@ -174,19 +192,61 @@ struct EncodedIndexes {
 }
 
 impl EncodedIndexes {
-    /// Encodes the entries that the indexes had when the log ended at `end`. Returns `None` if the offset index had
-    /// none, or if they are out of order.
-    fn below(end: Offset, log: &LogFile, cache: &IndexCache, txn_index: &TxnIndex) -> Result<Option<Self>> {
-        let base_offset = log.base_offset;
-        let validator = BatchValidator::new(base_offset);
-        let time_index = cache.time_index(log, &validator)?;
-        let offset_index = cache.offset_index(log, &validator)?;
-        let Some(offsets) = offset_index.0.encode_while(|entry| entry.offset < end) else { return Ok(None) };
-        let Some(last) = last_entry::<offset_index::RawEntry>(&offsets, base_offset) else { return Ok(None) };
+    /// Encodes all entries. Returns `None` if those in a file are unreadable or do not match the log.
+    fn checked(
+        log: &LogFile,
+        offset_index: &OffsetIndex,
+        time_index: &TimeIndex,
+        txn_index: &TxnIndex,
+        previous: Option<&IndexCheckpoint>,
+    ) -> io::Result<Option<Self>> {
+        let Some(offsets) = offset_index.0.to_checked_bytes() else { return Ok(None) };
+        let Some(times) = time_index.0.to_checked_bytes() else { return Ok(None) };
+        let indexes = Self { offsets, times, aborts: txn_index.to_bytes().into() };
+        let offsets_end = offset_index.0.file_only_len() * offset_index::RawEntry::BYTES;
+        let times_end = time_index.0.file_only_len() * time_index::RawEntry::BYTES;
+        if offsets_end == 0 && times_end == 0 {
+            return Ok(Some(indexes));
+        }
+
+        let mut scan = log.scan(0..log.size(), &BatchValidator::new(log.base_offset));
+        let mut confirmed = IndexedPrefix::default();
+        if let Some(previous) = previous
+            && let Some(prefix) = previous.confirm_entries(log, &indexes.covered_by(previous))?
+        {
+            prefix.skip(&mut scan);
+            confirmed = prefix;
+        }
+        let offsets = indexes.offsets.get(confirmed.offset_index_bytes..offsets_end).unwrap_or_default();
+        let times = indexes.times.get(confirmed.time_index_bytes..times_end).unwrap_or_default();
+        let offsets: Vec<_> = decode_entries::<offset_index::RawEntry>(offsets, log.base_offset).collect();
+        let times: Vec<_> = decode_entries::<time_index::RawEntry>(times, log.base_offset).collect();
+        let largest = confirmed.last_time_entry.map(|entry| entry.timestamp);
+        let is_intact = all_entries_match_log(&mut scan, &offsets, &times, largest)?;
+        Ok(is_intact.then_some(indexes))
+    }
+
+    /// Returns the start of each index, up to the size that `checkpoint` gives it.
+    fn covered_by(&self, checkpoint: &IndexCheckpoint) -> Self {
+        let start =
+            |bytes: &Bytes, len: u64| bytes.slice(..bytes.len().min(usize::try_from(len).unwrap_or(usize::MAX)));
+        Self {
+            offsets: start(&self.offsets, checkpoint.offset_index_bytes),
+            times: start(&self.times, checkpoint.time_index_bytes),
+            aborts: start(&self.aborts, checkpoint.txn_index_bytes),
+        }
+    }
+
+    /// Keeps the entries that the offset index and the time index had when the log ended at `end`.
+    fn truncate_sparse_indexes(&mut self, end: Offset, base_offset: Offset) {
+        keep_while::<offset_index::RawEntry>(&mut self.offsets, base_offset, |entry| entry.offset < end);
+        let last_indexed = self.last_offset_entry(base_offset).map(|entry| entry.offset);
         // This leaves out the entry that sealing adds, because the next append removes it again.
-        let Some(times) = time_index.0.encode_while(|entry| entry.offset <= last.offset) else { return Ok(None) };
-        let aborts = txn_index.truncated(end).to_bytes();
-        Ok(Some(Self { offsets: offsets.into(), times: times.into(), aborts: aborts.into() }))
+        keep_while::<time_index::RawEntry>(&mut self.times, base_offset, |entry| Some(entry.offset) <= last_indexed);
+    }
+
+    fn last_offset_entry(&self, base_offset: Offset) -> Option<IndexEntry> {
+        decode_entries::<offset_index::RawEntry>(&self.offsets, base_offset).next_back()
     }
 
     fn read(log: &LogFile, checkpoint: &IndexCheckpoint) -> io::Result<Self> {
@@ -196,6 +256,12 @@ impl EncodedIndexes {
             aborts: read_start(log, FileKind::TxnIndex, checkpoint.txn_index_bytes)?,
         })
     }
+}
+
+/// Shortens the `bytes` of an index to the leading entries that satisfy `keep`.
+fn keep_while<E: RelativeEntry>(bytes: &mut Bytes, base_offset: Offset, keep: impl Fn(&E::Absolute) -> bool) {
+    let count = decode_entries::<E>(bytes, base_offset).take_while(keep).count();
+    bytes.truncate(count * E::BYTES);
 }
 
 /// Reads the first `len` bytes of an index file. Fails if it has fewer.
@@ -225,7 +291,7 @@ struct LastBatches {
 impl LastBatches {
     /// Verifies the batches up to byte `log_bytes`. Returns `None` if there are none, or if one is invalid.
     fn read(log: &LogFile, indexes: &EncodedIndexes, log_bytes: u64) -> io::Result<Option<Self>> {
-        let last = last_entry::<offset_index::RawEntry>(&indexes.offsets, log.base_offset);
+        let last = indexes.last_offset_entry(log.base_offset);
         let Some(position) = last.map(|entry| entry.position) else { return Ok(None) };
         let mut scan = log.scan(position..log_bytes, &BatchValidator::new(log.base_offset));
         let Ok(first) = scan.verify()? else { return Ok(None) };

@@ -12,6 +12,7 @@
 //! were appended together, using the last offset of the last batch.
 
 use std::fmt;
+use std::io;
 use std::path::Path;
 
 use super::sparse_index::{RelativeEntry, SparseIndex, absolute_offset, relative_offset};
@@ -191,14 +192,23 @@ impl OffsetIndex {
     /// If there is none, returns the start of the segment. A scan can always start there.
     #[must_use]
     pub fn lookup(&self, offset: Offset) -> IndexEntry {
-        let base_offset = self.0.base_offset();
-        let start = IndexEntry { offset: base_offset, position: 0 };
-        let Some(distance) = offset.0.checked_sub(base_offset.0) else { return start };
-        self.0.find_last(|entry| u64::from(entry.offset.cast_unsigned()) <= distance).unwrap_or(start)
+        self.try_lookup(offset).unwrap_or_else(|_| self.start())
+    }
+
+    /// Like [`Self::lookup`], but fails if the file cannot be read.
+    pub(crate) fn try_lookup(&self, offset: Offset) -> io::Result<IndexEntry> {
+        let Some(distance) = offset.0.checked_sub(self.0.base_offset().0) else { return Ok(self.start()) };
+        let entry = self.0.find_last(|entry| u64::from(entry.offset.cast_unsigned()) <= distance)?;
+        Ok(entry.unwrap_or_else(|| self.start()))
+    }
+
+    /// Returns the entry that stands for the start of the segment.
+    pub(crate) fn start(&self) -> IndexEntry {
+        IndexEntry { offset: self.0.base_offset(), position: 0 }
     }
 
     pub(crate) fn last_before_position(&self, position: u64) -> Option<IndexEntry> {
-        self.0.find_last(|entry| u64::from(entry.position.cast_unsigned()) < position)
+        self.0.find_last(|entry| u64::from(entry.position.cast_unsigned()) < position).unwrap_or_default()
     }
 
     /// Returns the last entry, if any.

@@ -8,6 +8,8 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use super::file::{MAX_INDEX_BYTES, read_index, trim_padding};
 use super::table::{IndexTable, TableEntry, WARM_BYTES};
 use crate::error::{Corruption, Error};
@@ -162,14 +164,21 @@ impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
         bytes
     }
 
-    /// Encodes the leading entries that satisfy `keep`. Some may be read from the file again, so this checks their
-    /// order as a load does, and returns `None` if it is wrong.
-    pub(crate) fn encode_while(&self, keep: impl Fn(&E::Absolute) -> bool) -> Option<Vec<u8>> {
-        let mut bytes = self.to_bytes();
-        let entries = parse_entries::<E>(&bytes).ok()?;
-        let count = entries.take_while(|entry| keep(&entry.to_absolute(self.base_offset))).count();
-        bytes.truncate(count * E::BYTES);
-        Some(bytes)
+    /// Encodes all entries. Some may be read from the file again, so this checks their order as a load does. Returns
+    /// `None` if that is wrong, or if the file cannot be read.
+    pub(crate) fn to_checked_bytes(&self) -> Option<Bytes> {
+        let mut bytes = self.table.read_bytes(0, self.table.file_only_len()).ok()?.to_vec();
+        for entry in self.table.entries_in_memory() {
+            entry.write(&mut bytes);
+        }
+        let is_in_order = parse_entries::<E>(&bytes).is_ok();
+        is_in_order.then(|| bytes.into())
+    }
+
+    /// Like [`Self::to_checked_bytes`], but returns the entries.
+    pub(crate) fn checked_entries(&self) -> Option<Vec<E::Absolute>> {
+        let bytes = self.to_checked_bytes()?;
+        Some(decode_entries::<E>(&bytes, self.base_offset).collect())
     }
 
     pub(crate) fn base_offset(&self) -> Offset {
@@ -184,10 +193,27 @@ impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
         self.table.has_entries_in_memory()
     }
 
-    /// Returns the last entry that satisfies `predicate`, or `None` if there is none or the file cannot be read.
-    pub(crate) fn find_last(&self, predicate: impl Fn(&E) -> bool) -> Option<E::Absolute> {
-        let Ok(Some(entry)) = self.table.find_last(predicate) else { return None };
-        Some(entry.to_absolute(self.base_offset))
+    /// Returns the number of leading entries that are only in the file, where damage can change them at any time.
+    pub(crate) const fn file_only_len(&self) -> usize {
+        self.table.file_only_len()
+    }
+
+    /// Returns the last entry that satisfies `predicate`.
+    pub(crate) fn find_last(&self, predicate: impl Fn(&E) -> bool) -> io::Result<Option<E::Absolute>> {
+        let entry = self.table.find_last(predicate)?;
+        Ok(entry.map(|entry| entry.to_absolute(self.base_offset)))
+    }
+
+    /// Like [`Self::find_last`], among the entries in memory.
+    pub(crate) fn find_last_in_memory(&self, predicate: impl Fn(E::Absolute) -> bool) -> Option<E::Absolute> {
+        let entry = self.table.find_last_in_memory(|entry| predicate(entry.to_absolute(self.base_offset)));
+        entry.map(|entry| entry.to_absolute(self.base_offset))
+    }
+
+    /// Like [`Self::find_last`], among the entries that are only in the file.
+    pub(crate) fn find_last_in_file(&self, predicate: impl Fn(E::Absolute) -> bool) -> io::Result<Option<E::Absolute>> {
+        let entry = self.table.find_last_in_file(|entry| predicate(entry.to_absolute(self.base_offset)))?;
+        Ok(entry.map(|entry| entry.to_absolute(self.base_offset)))
     }
 
     pub(crate) fn first(&self) -> Option<E::Absolute> {
@@ -274,10 +300,12 @@ pub(crate) fn absolute_offset(relative: i32, base_offset: Offset) -> Offset {
     base_offset.plus(u64::from(relative.cast_unsigned()))
 }
 
-/// Returns the last whole entry in the `bytes` of an index file, without checking it.
-pub(super) fn last_entry<E: RelativeEntry>(bytes: &[u8], base_offset: Offset) -> Option<E::Absolute> {
-    let entry = bytes.chunks_exact(E::BYTES).next_back()?;
-    Some(E::parse(entry).to_absolute(base_offset))
+/// Returns the whole entries in the `bytes` of an index file, without checking them.
+pub(super) fn decode_entries<E: RelativeEntry>(
+    bytes: &[u8],
+    base_offset: Offset,
+) -> impl DoubleEndedIterator<Item = E::Absolute> {
+    bytes.chunks_exact(E::BYTES).map(move |entry| E::parse(entry).to_absolute(base_offset))
 }
 
 /// Parses an index file, checking that its entries are complete and in order.

@@ -66,6 +66,10 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
         self.file_only + self.memory.len()
     }
 
+    pub(crate) const fn file_only_len(&self) -> usize {
+        self.file_only
+    }
+
     pub(crate) fn has_entries_in_memory(&self) -> bool {
         self.memory.len() > 0
     }
@@ -97,13 +101,19 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
 
     /// Binary-searches for the last entry that satisfies `predicate`, which must hold for a prefix of the entries.
     pub(crate) fn find_last(&self, predicate: impl Fn(&E) -> bool) -> io::Result<Option<E>> {
-        match self.memory.find_last(|words| predicate(&Self::decode_words(words))) {
-            Some(words) => Ok(Some(Self::decode_words(words))),
+        match self.find_last_in_memory(&predicate) {
+            Some(entry) => Ok(Some(entry)),
             None => self.find_last_in_file(predicate),
         }
     }
 
-    fn find_last_in_file(&self, predicate: impl Fn(&E) -> bool) -> io::Result<Option<E>> {
+    /// Like [`Self::find_last`], among the entries in memory.
+    pub(crate) fn find_last_in_memory(&self, predicate: impl Fn(&E) -> bool) -> Option<E> {
+        self.memory.find_last(|words| predicate(&Self::decode_words(words))).map(Self::decode_words)
+    }
+
+    /// Like [`Self::find_last`], among the entries that are only in the file.
+    pub(crate) fn find_last_in_file(&self, predicate: impl Fn(&E) -> bool) -> io::Result<Option<E>> {
         let warm_entries = WARM_BYTES / E::BYTES;
         let mut low = 0;
         let mut high = self.file_only;
@@ -127,12 +137,12 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
     /// Returns all entries. The file-only entries are omitted if they cannot be read.
     pub(crate) fn entries(&self) -> Vec<E> {
         let mut entries = self.read(0, self.file_only).unwrap_or_default();
-        for index in 0..self.memory.len() {
-            if let Some(entry) = self.get_in_memory(index) {
-                entries.push(entry);
-            }
-        }
+        entries.extend(self.entries_in_memory());
         entries
+    }
+
+    pub(crate) fn entries_in_memory(&self) -> impl Iterator<Item = E> {
+        (0..self.memory.len()).filter_map(|index| self.get_in_memory(index))
     }
 
     /// Returns a copy that never reads the file, or `None` if all entries are in memory already.
@@ -141,8 +151,7 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
             return Ok(None);
         }
         let copy = Self::new(None);
-        let in_memory = (0..self.memory.len()).filter_map(|index| self.get_in_memory(index));
-        for entry in self.read(0, self.file_only)?.into_iter().chain(in_memory) {
+        for entry in self.read(0, self.file_only)?.into_iter().chain(self.entries_in_memory()) {
             copy.push(entry);
         }
         Ok(Some(copy))

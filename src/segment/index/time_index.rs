@@ -158,7 +158,7 @@ impl TimeIndex {
     /// Returns `None` if there is none. The caller should then search from the start of the segment.
     #[must_use]
     pub fn lookup(&self, timestamp: Timestamp) -> Option<TimeIndexEntry> {
-        self.0.find_last(|entry| entry.timestamp <= timestamp.0)
+        self.0.find_last(|entry| entry.timestamp <= timestamp.0).unwrap_or_default()
     }
 
     /// Returns the last entry, if any.

@@ -14,7 +14,7 @@
 //! and corruption in it is an error.
 //!
 //! Kafka's format has no checksum. The partition stores a checksum separately (`TxnIndexChecksums`) when the segment is
-//! sealed or closed.
+//! sealed or closed. It computes that from the entries in memory.
 
 use std::fmt;
 use std::path::Path;

@@ -1,4 +1,7 @@
-//! Loads a segment's transaction index on first use.
+//! Loads a segment's transaction index on first use, and keeps it in memory.
+//!
+//! The file has no checksum of its own. Recovery loads it and compares it with the partition's checksums, so it must
+//! never be loaded again afterwards.
 
 use std::sync::Arc;
 
@@ -66,11 +69,6 @@ impl TxnIndexCache {
 
     pub(crate) fn replace(&self, index: Arc<TxnIndex>) {
         self.loaded.store(sync::Arc::new(LoadedTxnIndex { index: Some(index), snapshot: Mutex::default() }));
-    }
-
-    /// Drops the index from memory. It is reloaded on next use.
-    pub(crate) fn unload(&self) {
-        self.loaded.store(sync::Arc::new(LoadedTxnIndex::default()));
     }
 }
 

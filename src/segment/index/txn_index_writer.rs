@@ -23,20 +23,24 @@ impl TxnIndexWriter {
     /// Writes an entry to the file, and then adds it to the index in memory.
     pub(crate) fn append(&mut self, log: &LogFile, cache: &TxnIndexCache, aborted: AbortedTransaction) -> Result<()> {
         let index = cache.get(log)?;
-        let position = (index.len() * ENTRY_BYTES) as u64;
         if !index.accepts(&aborted) {
             return Err(Error::invalid_record(
                 "aborted transaction is out of order or out of range for the transaction index",
             ));
         }
-        self.write_entry(log, position, &aborted).map_err(|e| log.files.io_error("write", FileKind::TxnIndex, e))?;
+        self.write_entry(log, &index, &aborted).map_err(|e| log.files.io_error("write", FileKind::TxnIndex, e))?;
         log.files.mark_txn_index_dirty();
         index.push(aborted);
         Ok(())
     }
 
-    fn write_entry(&mut self, log: &LogFile, position: u64, aborted: &AbortedTransaction) -> io::Result<()> {
+    fn write_entry(&mut self, log: &LogFile, index: &TxnIndex, aborted: &AbortedTransaction) -> io::Result<()> {
+        let position = (index.len() * ENTRY_BYTES) as u64;
         let file = log.files.open_or_create_index(FileKind::TxnIndex)?;
+        if file.len()? < position {
+            // Another program has shortened the file.
+            file.write(0, &[IoSlice::new(&index.to_bytes())])?;
+        }
         if self.may_have_stale_tail {
             file.truncate(position)?;
         }
@@ -87,13 +91,6 @@ impl TxnIndexWriter {
         truncate_if_longer(&log.files, length)?;
         self.may_have_stale_tail = false;
         Ok(())
-    }
-
-    /// Drops the index from memory, provided that it can be reloaded from the file.
-    pub(crate) fn release_memory(&self, cache: &TxnIndexCache) {
-        if !self.may_have_stale_tail {
-            cache.unload();
-        }
     }
 }
 

@@ -8,6 +8,7 @@ mod failed_sync;
 mod header_flips;
 mod index_checkpoints;
 mod invalid_log_start;
+mod live_damage;
 mod missing_files;
 mod path_conflicts;
 mod power_loss;
