@@ -370,6 +370,10 @@ pub(crate) mod transport {
             self.shared.refusals.get(&node).is_some_and(|is_refusing| is_refusing.load(Ordering::Relaxed))
         }
 
+        fn peers(&self) -> Vec<NodeId> {
+            self.shared.refusals.keys().copied().collect()
+        }
+
         fn close(&self) {
             lock(&self.tasks).abort_all();
             for outbox in self.shared.outboxes.values() {

@@ -62,12 +62,13 @@ impl LogBuilder {
     /// one of the voters in its [`ClusterConfig`].
     ///
     /// An empty directory can also belong to a voter that has lost its disk. The voter therefore waits in the
-    /// background until all other voters have responded, and then for twice the [`ClusterConfig::election_timeout()`],
-    /// or 2 s by default. If it has heard from any node that has joined the cluster, it formats nothing, and rejoins
-    /// that cluster as soon as it has a controller.
+    /// background until all other voters and all [peers of its transport](Transport::peers) have responded, and then
+    /// for twice the [`ClusterConfig::election_timeout()`], or 2 s by default. If it has heard from any node that has
+    /// joined the cluster, it formats nothing, and rejoins that cluster as soon as it has a controller.
     ///
-    /// A new cluster thus forms only if all the listed voters are empty, and no other node of an earlier cluster
-    /// reaches them. To have the nodes wait even then, call [`Log::format`] once for each voter instead.
+    /// A new cluster thus forms only if all the listed voters and peers are running and empty, and no other node of an
+    /// earlier cluster reaches them. To have the nodes wait even then, call [`Log::format`] once for each voter
+    /// instead.
     pub fn format_if_empty(mut self, enabled: bool) -> Self {
         self.cluster_settings().format_if_empty = enabled;
         self

@@ -51,8 +51,9 @@ impl ClusterConfig {
     /// `id` is the cluster id (Kafka: `cluster.id`). Requests from other clusters are rejected.
     ///
     /// `voters` are the nodes that form the initial controller quorum. They create the cluster, and a new node finds it
-    /// through them (Kafka: `controller.quorum.bootstrap.servers`). Changing this list does not change the voters of an
-    /// existing cluster. Other nodes need not be listed: they register with the controller when they start.
+    /// through them (Kafka: `controller.quorum.bootstrap.servers`). Other nodes need not be listed: they register with
+    /// the controller when they start. A longer list adds voters to an existing cluster, but a shorter one removes
+    /// none. A node whose list differs from the cluster's voters reports a background error.
     ///
     /// A cluster with more than one voter requires the `raft` feature. Three voters tolerate the failure of one, and
     /// five tolerate two.

@@ -356,10 +356,12 @@ pub enum LogDirProblem {
     /// The recovery from a lost majority was interrupted.
     #[error("its recovery into a new cluster was interrupted; run the recovery again")]
     UnfinishedRecovery,
-    /// The node's cluster has lost its majority, and was recovered into a new cluster without this directory.
+    /// The node's cluster has stopped for good, in favour of another one. Either the two had the same cluster id, or
+    /// the other one was recovered from this cluster without this directory.
     #[error(
-        "its cluster was recovered into a new one without it; start the node on a new directory with the new cluster \
-         id, and keep this one, which may hold the last copy of its records"
+        "its cluster has stopped, because it is a second cluster with the same id, or was recovered into a new one \
+         without this node; start the node on a new directory with the id and the voters of the other cluster, and \
+         keep this directory, which may hold the last copy of its records"
     )]
     Superseded,
 }

@@ -112,8 +112,7 @@ fn emptied_founder_creates_no_second_cluster_although_it_lists_only_itself() {
     cluster.wipe(1);
     cluster.run_for(10 * SECOND);
     cluster.restart(1);
-    let result = cluster.log(1).ensure_topic("t", TopicConfig::new());
-    assert!(!result.is_ok_and(|result| result.created));
+    assert_keeps_record(&cluster);
 }
 
 #[test]

@@ -6,6 +6,7 @@ mod support;
 
 mod examples;
 mod failing_voters;
+mod growth;
 mod operations;
 mod readiness;
 mod recovery;

@@ -189,6 +189,11 @@ impl TestCluster {
             links.into_iter().map(|(from, to)| (NodeId(from), NodeId(to))).collect();
     }
 
+    /// Sets the nodes that every transport reports as its peers. At first, there are none.
+    pub fn set_peers(&self, ids: impl IntoIterator<Item = u32>) {
+        self.inner.nodes().world.network().peers = ids.into_iter().map(NodeId).collect();
+    }
+
     /// Blocks all links to and from a node.
     pub fn isolate(&self, id: u32) {
         self.inner.isolate(NodeId(id));

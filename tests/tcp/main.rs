@@ -10,4 +10,5 @@ mod connections;
 #[cfg(feature = "slow-tests")]
 mod copies;
 mod first_start;
+mod lost_disk;
 mod tls;

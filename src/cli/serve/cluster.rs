@@ -38,10 +38,11 @@ pub(super) struct ClusterArguments {
     /// otherwise all]
     #[arg(long, value_name = "ID[-ID],...", value_delimiter = ',', value_parser = parse_ids, requires = "node_id")]
     allow_nodes: Vec<RangeInclusive<NodeId>>,
-    /// The nodes that elect the controller [default: all peers]
+    /// The nodes that elect the controller; a longer list adds voters, but a shorter one removes none [default: all
+    /// peers]
     #[arg(long, value_name = "ID,...", value_delimiter = ',', requires = "node_id")]
     voters: Vec<u32>,
-    /// Create the cluster if all voters have empty directories; a node that lost its disk rejoins instead, so this can
+    /// Create the cluster if all peers have empty directories; a node that lost its disk rejoins instead, so this can
     /// be given at every start
     #[arg(long, requires = "node_id")]
     format: bool,

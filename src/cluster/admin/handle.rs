@@ -155,7 +155,8 @@ impl Cluster {
     /// Removes a voter or learner from the quorum (KIP-853). Does nothing if the node is neither.
     ///
     /// The node may be down. It stays in the cluster and keeps its replicas. If it is the active controller, another
-    /// voter takes over first.
+    /// voter takes over first. Only [`add_voter`](Self::add_voter) makes it a voter again, even if the
+    /// [`ClusterConfig`] still lists it.
     ///
     /// # Errors
     ///

@@ -179,7 +179,8 @@ impl ClusterDirectory {
             return identity.write(log_dir);
         }
         let mut controller = QuorumController::open(log, node_id)?;
-        for command in bootstrap_commands(&config.id, node_id, &mut random) {
+        let log_id = MetadataLogId::new(clock.wall(), random.uuid());
+        for command in bootstrap_commands(&config.id, node_id, log_id) {
             controller.call(clock.now(), command)?;
         }
         controller.partition().close_with_reason(CloseReason::LogClosed)?;

@@ -203,11 +203,13 @@ impl ControllerLocator {
     /// voter may have the metadata of an existing cluster, because formatting is then the wrong remedy.
     pub(super) fn describe_unformed_cluster(&self) -> Option<String> {
         let directories = self.state.lock().directories.clone();
-        if self.log_id().is_some() || directories.values().any(|stage| *stage == DirectoryStage::Joined) {
+        let has_joined = |voter| directories.get(voter) == Some(&DirectoryStage::Joined);
+        let voters = self.voters();
+        if self.log_id().is_some() || voters.iter().any(has_joined) {
             return None;
         }
         let voters_in = |stage: Option<&DirectoryStage>| {
-            let voters = self.voters().into_iter().filter(|voter| directories.get(voter) == stage);
+            let voters = voters.iter().filter(|voter| directories.get(*voter) == stage);
             voters.map(|voter| voter.0).collect::<Vec<_>>()
         };
         let silent = voters_in(None);
@@ -220,9 +222,18 @@ impl ControllerLocator {
             );
             return silent.is_empty().then_some(condition);
         }
-        // A voter that formats itself waits for the silent ones first.
+        let mut peers = self.configured_nodes();
+        peers.remove(&self.router.env().node_id());
+        let silent_peers: Vec<_> =
+            peers.iter().filter(|peer| !directories.contains_key(*peer)).map(|peer| peer.0).collect();
+        // A voter that formats itself waits for the silent nodes first.
         let problem = if !silent.is_empty() {
             format!("; voters {silent:?} have not responded")
+        } else if !unformatted.is_empty() && !silent_peers.is_empty() {
+            format!(
+                "; voters {unformatted:?} are not formatted, and peers {silent_peers:?} have not responded, so they \
+                 may have the cluster; start them, or take them out of the transport's peers"
+            )
         } else if !unformatted.is_empty() {
             format!("; voters {unformatted:?} are not formatted")
         } else {
@@ -272,7 +283,9 @@ impl ControllerLocator {
     /// Adopts the description of the quorum that node `from` sent, unless it is outdated, invalid or
     /// [unrelated](Self::is_unrelated).
     pub(super) fn observe(&self, from: NodeId, mut quorum: QuorumState) {
-        let is_valid = (1..=MAX_VOTERS).contains(&quorum.voters.len()) && quorum.learners.len() <= MAX_VOTERS;
+        let is_valid = (1..=MAX_VOTERS).contains(&quorum.voters.len())
+            && quorum.learners.len() <= MAX_VOTERS
+            && quorum.removed_voters.len() <= MAX_VOTERS;
         if !is_valid || self.is_unrelated(&quorum) {
             return;
         }
@@ -505,14 +518,21 @@ impl ControllerLocator {
         }
     }
 
+    /// Returns the listed voters and the transport's peers, which may include this node.
+    pub(super) fn configured_nodes(&self) -> SortedSet<NodeId> {
+        self.config.voters.iter().copied().chain(self.router.transport().peers()).collect()
+    }
+
     /// Returns the ids of all nodes that this node has heard of, including its own.
     pub(super) fn known_nodes(&self) -> SortedSet<NodeId> {
-        let mut known = SortedSet::new();
+        let mut known = self.configured_nodes();
         for node in self.feed.image().nodes() {
             known.insert(node.registration.id);
         }
-        known.extend(&self.config.voters);
         known.extend(&self.stored_nodes);
+        if self.log_id().is_none() {
+            known.extend(self.joined_peer());
+        }
         known
     }
 

@@ -31,6 +31,7 @@ mod quorum_host;
 mod readiness;
 mod replica_jobs;
 mod replica_loader;
+mod rivalry;
 mod service;
 mod shutdown;
 mod succession;
@@ -38,6 +39,7 @@ mod succession;
 mod survivor;
 mod topic_admin;
 mod voter_changes;
+mod voter_list;
 mod voter_storage;
 
 use std::any::Any;
@@ -55,6 +57,7 @@ use self::locator::ControllerLocator;
 use self::publisher::MetadataPublisher;
 use self::quorum_host::QuorumHost;
 use self::replica_loader::ReplicaLoader;
+use self::rivalry::Rivalry;
 use self::succession::Retirement;
 use self::topic_admin::TopicAdmin;
 use self::voter_storage::{LocalVoter, VoterStorage};
@@ -252,7 +255,15 @@ impl ClusterMember {
             }
             pending().await
         };
-        let superseded = race(retirement.until_required(), notify_lost_nodes);
+        let watch_rivals = async {
+            self.publisher.first_image().await;
+            Rivalry { connection: &self.connection, router: &router, feed: &feed }.run().await;
+            pending().await
+        };
+        let host = Arc::clone(self.service.host());
+        let _voter_list_task =
+            executor.spawn(voter_list::reconcile(Arc::clone(&self.connection), host, Arc::clone(&feed)));
+        let superseded = race(retirement.until_required(), race(notify_lost_nodes, watch_rivals));
         let error = race(race(superseded, fetcher.run()), race(lifecycle, publish)).await;
         if retirement.is_required() {
             retirement.retire().await;

@@ -123,15 +123,15 @@ impl QuorumHost {
 
     /// Formats the empty directory of an initial voter, unless this node hears from a node that has joined the cluster.
     ///
-    /// Any other voter that has the metadata prevents the formatting, because all voters must respond first. The
-    /// remaining nodes are unknown to this one, so it can only give them time to make contact.
+    /// All listed voters and all peers of the transport must respond first, because the cluster may have grown since
+    /// the list was written. This node does not know the others, so it can only give them time to make contact.
     pub(super) async fn format_unless_cluster_exists(self: Arc<Self>, log_directory_id: DirectoryId) {
         let connection = &self.connection;
         let config = connection.config();
         let cluster_exists = || connection.locator().joined_peer().is_some();
         let request = FindControllerRequest::default();
-        for &voter in &config.voters {
-            while connection.call_node(voter, &request, config.election_timeout).await.is_err() {
+        for &node in &connection.locator().configured_nodes() {
+            while connection.call_node(node, &request, config.election_timeout).await.is_err() {
                 if cluster_exists() {
                     return;
                 }
@@ -496,6 +496,7 @@ impl QuorumHost {
                 high_watermark: status.high_watermark,
                 voters: status.voters.iter().map(describe).collect(),
                 learners: status.learners.iter().map(describe).collect(),
+                removed_voters: status.removed_voters.clone(),
             })
         } else {
             None

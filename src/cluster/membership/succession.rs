@@ -1,4 +1,5 @@
-//! Stops the nodes of a cluster that was *superseded*, which means that its survivors were recovered into a new one.
+//! Stops the nodes of a cluster that was *superseded*: its survivors were recovered into a new one, or it has
+//! [yielded](super::rivalry) to another cluster with the same id.
 //!
 //! A survivor names its former metadata logs whenever it rejects a frame, and also sends such rejections to the lost
 //! nodes unasked. A node that follows one of those logs marks its directory, stops, and tells the rest of its cluster.
@@ -29,7 +30,7 @@ pub(super) async fn notify_lost_nodes(connection: &ControllerConnection, router:
     }
 }
 
-/// Stops this node for good if it turns out to be a lost node.
+/// Stops this node for good if its cluster turns out to be superseded.
 pub(super) struct Retirement {
     connection: Arc<ControllerConnection>,
     router: Arc<Router>,
@@ -41,12 +42,12 @@ impl Retirement {
         Self { connection, router: Arc::clone(context.router), log_manager: Arc::clone(context.log_manager) }
     }
 
-    /// Returns `true` if another node has reported that this node's cluster was superseded.
+    /// Returns `true` if this node has learned that its cluster was superseded.
     pub(super) fn is_required(&self) -> bool {
         self.connection.locator().log_id().is_some_and(|log_id| self.router.is_superseded(log_id))
     }
 
-    /// Waits for such a report, and returns the error with which the node stops.
+    /// Waits until it has, and returns the error with which the node stops.
     pub(super) async fn until_required(&self) -> Error {
         self.router.superseded_logs_changed().until_true(|| self.is_required()).await;
         self.log_manager.log_dir().error(LogDirProblem::Superseded)

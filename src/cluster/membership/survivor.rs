@@ -135,7 +135,7 @@ impl Survivor {
         VoterIdentity { directory_id: local.directory_id, initial_voters: vec![self.node_id] }.write(log_dir)?;
         // A log that was never part of a Raft quorum records no voters.
         let is_raft_log = raft_log.hard_state().quorum_id.is_some();
-        let voter_set = if is_raft_log { Some(VoterSet { voters: vec![local], learners: Vec::new() }) } else { None };
+        let voter_set = if is_raft_log { Some(VoterSet::new(vec![local])) } else { None };
         let last_included = EntryId { index: raft_log.end_index(), epoch: raft_log.hard_state().epoch };
         let marker = RaftRecord::Snapshot(last_included, voter_set);
         raft_log.apply(marker).map_err(|reason| log.corruption_error(last_included.index, reason))?;
@@ -171,7 +171,7 @@ fn check_survivors(survivors: &[NodeId], node_id: NodeId, log_dir: &LogDir) -> R
     }
     if survivors.first() == Some(&node_id) && is_superseded(log_dir)? {
         let reason = format!(
-            "node {node_id} has learned that its cluster was already recovered, so this could create a second \
+            "node {node_id} has learned that another cluster has replaced its own, so this could create a second \
              one; to continue anyway, delete {}",
             log_dir.path(SUPERSEDED_FILE).display()
         );

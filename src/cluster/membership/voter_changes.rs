@@ -167,7 +167,11 @@ async fn check_remaining_voters(
 }
 
 /// Asks a node to create a metadata log, and returns its identity in the quorum: its node id and directory id.
-async fn invite(connection: &ControllerConnection, image: &MetadataImage, node_id: NodeId) -> Result<ReplicaKey> {
+pub(super) async fn invite(
+    connection: &ControllerConnection,
+    image: &MetadataImage,
+    node_id: NodeId,
+) -> Result<ReplicaKey> {
     let reject = |reason| Error::Other(OtherError::InvalidVoterChange { node: node_id, reason });
     if image.active_node_epoch(node_id).is_none() {
         return Err(reject("it is not an active node of the cluster; start it first".to_owned()));

@@ -225,7 +225,8 @@ impl VoterStorage {
             quorum.map_err(|reason| Error::InvalidConfig { setting: "quorum", reason })
         };
         let mut controller = QuorumController::with_quorum(log, node_id, Arc::clone(&self.feed), Box::new(factory))?;
-        controller.set_bootstrap_commands(bootstrap_commands(&self.cluster_id, node_id, &mut self.random));
+        let log_id = MetadataLogId::new(self.clock.wall(), self.random.uuid());
+        controller.set_bootstrap_commands(bootstrap_commands(&self.cluster_id, node_id, log_id));
         let is_only_voter = is_only_voter(controller.raft_log(), local, is_only_founder);
         if is_only_voter {
             controller.publish_stored_entries()?;
@@ -285,10 +286,10 @@ fn sync_stray_directories(log_dir: &LogDir) -> Result<()> {
 
 /// Returns the commands that turn an empty metadata log into that of a cluster. On a log that already belongs to a
 /// cluster, they have no effect.
-pub(super) fn bootstrap_commands(cluster_id: &str, node: NodeId, random: &mut Random) -> Vec<Command> {
+pub(super) fn bootstrap_commands(cluster_id: &str, node: NodeId, log_id: MetadataLogId) -> Vec<Command> {
     vec![
         Command::Format { cluster_id: cluster_id.to_owned() },
-        Command::EnableCluster { log_id: MetadataLogId(random.uuid()), node, leader_epoch: LeaderEpoch(0) },
+        Command::EnableCluster { log_id, node, leader_epoch: LeaderEpoch(0) },
     ]
 }
 

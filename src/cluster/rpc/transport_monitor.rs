@@ -103,6 +103,10 @@ impl Transport for MonitoredTransport {
         let _ = self.panics.catch(|| self.inner.close());
     }
 
+    fn peers(&self) -> Vec<NodeId> {
+        self.timed(Method::Peers, || self.inner.peers())
+    }
+
     fn advertised_address(&self) -> Option<String> {
         self.panics.watch(|| self.inner.advertised_address())
     }
@@ -147,6 +151,7 @@ impl Drop for CallGuard<'_> {
 enum Method {
     Send(NodeId),
     IsRefusing(NodeId),
+    Peers,
     LearnAddresses,
     LearnCluster,
 }
@@ -156,6 +161,7 @@ impl fmt::Display for Method {
         match self {
             Self::Send(node) => write!(f, "`Transport::send` to node {node}"),
             Self::IsRefusing(node) => write!(f, "`Transport::is_refusing` for node {node}"),
+            Self::Peers => f.write_str("`Transport::peers`"),
             Self::LearnAddresses => f.write_str("`Transport::learn_addresses`"),
             Self::LearnCluster => f.write_str("`Transport::learn_cluster`"),
         }

@@ -17,4 +17,9 @@ impl ClusterIdentity {
         let have_both_joined = self.log_id.is_some() && other.log_id.is_some();
         self.cluster_id != other.cluster_id || (have_both_joined && self.log_id != other.log_id)
     }
+
+    /// Returns `true` if `other` is another cluster with the same cluster id.
+    pub(crate) fn is_rival(&self, other: &Self) -> bool {
+        self.cluster_id == other.cluster_id && self.is_foreign(other)
+    }
 }

@@ -141,6 +141,15 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
     /// The default implementation does nothing, so shutdown waits for the current call to time out.
     fn close(&self) {}
 
+    /// Returns the nodes that the application has configured as peers. The list may include this node, and is empty by
+    /// default. The implementation must not block, or call back into the [`Log`](crate::Log).
+    ///
+    /// A node with an empty directory asks its peers for the cluster, and
+    /// [creates none](crate::LogBuilder::format_if_empty) until all of them have responded.
+    fn peers(&self) -> Vec<NodeId> {
+        Vec::new()
+    }
+
     /// Returns the address at which other nodes reach this one, in any format and up to 512 bytes long. The node reads
     /// it when it starts, and publishes it in the cluster metadata. The default is `None`.
     fn advertised_address(&self) -> Option<String> {
@@ -184,6 +193,10 @@ impl<T: Transport + ?Sized> Transport for Arc<T> {
 
     fn close(&self) {
         (**self).close();
+    }
+
+    fn peers(&self) -> Vec<NodeId> {
+        (**self).peers()
     }
 
     fn advertised_address(&self) -> Option<String> {

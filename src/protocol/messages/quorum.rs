@@ -29,6 +29,8 @@ structs! {
         high_watermark: Offset,
         voters: Vec<QuorumReplica>,
         learners: Vec<QuorumReplica>,
+        /// The nodes that an operator has removed from the quorum.
+        removed_voters: Vec<NodeId> [tag 10000],
     }
 
     struct QuorumReplica {

@@ -38,6 +38,8 @@ pub struct Network {
     pub blocked: BTreeSet<(NodeId, NodeId)>,
     /// The links on which the sender's transport reports a refused connection, whether or not frames arrive.
     pub refusals: BTreeSet<(NodeId, NodeId)>,
+    /// The nodes that every transport reports as its peers.
+    pub peers: Vec<NodeId>,
     pub frames_sent: usize,
     pub bytes_sent: usize,
     pub largest_frame_bytes: usize,
@@ -64,6 +66,7 @@ impl Network {
             faults: Faults::NONE,
             blocked: BTreeSet::new(),
             refusals: BTreeSet::new(),
+            peers: Vec::new(),
             frames_sent: 0,
             bytes_sent: 0,
             largest_frame_bytes: 0,

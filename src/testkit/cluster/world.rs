@@ -267,6 +267,10 @@ impl Transport for Process {
     fn is_refusing(&self, node: NodeId) -> bool {
         self.world.network.lock().refusals.contains(&(self.id, node))
     }
+
+    fn peers(&self) -> Vec<NodeId> {
+        self.world.network.lock().peers.clone()
+    }
 }
 
 impl Clock for Process {

@@ -116,7 +116,7 @@ impl Discovery {
                 voters.push(*response);
             }
         }
-        Some(VoterSet { voters, learners: Vec::new() })
+        Some(VoterSet::new(voters))
     }
 
     fn awaited_voters(&self) -> impl Iterator<Item = NodeId> {

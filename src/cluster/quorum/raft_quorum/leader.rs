@@ -69,16 +69,14 @@ impl LeaderState {
                 return Err(VoterChangeError::Rejected(reason));
             }
             VoterChange::Add(key) => {
+                next.removed.retain(|node| *node != key.node_id);
                 next.learners.retain(|learner| learner.node_id != key.node_id);
                 if !next.voters.contains(&key) {
                     next.learners.push(key);
                     next.learners.sort_unstable();
                 }
             }
-            VoterChange::Remove(node) => {
-                next.voters.retain(|voter| voter.node_id != node);
-                next.learners.retain(|learner| learner.node_id != node);
-            }
+            VoterChange::Remove(node) => next.remove(node),
         }
         next.validate().map_err(VoterChangeError::Rejected)?;
         if next.voters == current.voters || self.has_reachable_majority(&next) {

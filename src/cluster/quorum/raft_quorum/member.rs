@@ -423,6 +423,7 @@ impl Member {
             high_watermark: announced.high_watermark,
             voters,
             learners: voter_set.learners.iter().map(|key| self.replica_status(*key)).collect(),
+            removed_voters: voter_set.removed.clone(),
             error: None,
         }
     }

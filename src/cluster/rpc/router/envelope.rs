@@ -18,6 +18,9 @@
 //!
 //! A rejection ends with the 16-byte ids of any metadata logs whose clusters were recovered into new ones.
 //!
+//! A [`Roster`] follows the rejection of a call from another cluster with the same id. It continues with its `u32`
+//! length and its stored form. It needs no new protocol version, because an older node rejects it as foreign.
+//!
 //! A [`Fragment`] continues with its `u32` index, the `u32` number of fragments, and a part of another frame.
 //!
 //! A *bundle* continues with other frames, each after its `u32` length. They are either the status queries of several
@@ -34,9 +37,10 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes};
 use crc_fast::{CrcAlgorithm, Digest};
 
+use super::rivals::Roster;
 use crate::cluster::transport::{ClusterIdentity, Frame, MAX_FRAME_BYTES};
 use crate::ids::MetadataLogId;
-use crate::protocol::{Encoded, Request, request_name};
+use crate::protocol::{Encoded, Request, request_name, stored};
 
 /// The protocol versions that this build supports. `.ci/run upgrade` also makes builds with other ranges.
 pub(super) const VERSIONS: RangeInclusive<u16> = 2..=4;
@@ -54,6 +58,7 @@ pub(super) const MAX_PAYLOAD_BYTES: usize = MAX_FRAME_BYTES - (1 << 20);
 pub(super) const NO_SESSION: u64 = 0;
 const MAX_CLUSTER_ID_BYTES: usize = 1 << 16;
 const MAX_FORMER_LOG_IDS: usize = 1024;
+const MAX_ROSTER_BYTES: usize = 1 << 20;
 
 // The values of a frame's `kind` field.
 const REJECTION: u8 = 0;
@@ -68,6 +73,7 @@ const EXPIRED: u8 = 8;
 const NEW_SESSION: u8 = 9;
 const FRAGMENT: u8 = 10;
 const BUNDLE: u8 = 11;
+const ROSTER: u8 = 12;
 /// The bit of `kind` that marks a call that transfers records.
 const BULK_FLAG: u8 = 0x80;
 /// The bit of `kind` that marks a sender that has joined its cluster.
@@ -204,7 +210,9 @@ pub(super) enum Decoded {
     /// The frames in a bundle, which have not been decoded.
     Bundle(Vec<Frame>),
     /// The sender has another protocol version, or belongs to another cluster.
-    Incompatible(CallId),
+    Incompatible(CallId, ClusterIdentity),
+    /// The answer of another cluster with the same id to this node's call.
+    Roster(CallId, Roster),
     /// The sender found this node's call incompatible with its own version or cluster.
     Rejection {
         call: CallId,
@@ -294,6 +302,12 @@ pub(super) fn encode_rejection(call: CallId, cluster: &ClusterIdentity, former_l
     seal(header, Vec::new())
 }
 
+pub(super) fn encode_roster(call: CallId, cluster: &ClusterIdentity, roster: &Roster) -> Frame {
+    let mut header = start_header(ROSTER, call, cluster);
+    put_bytes(&mut header, &stored::encode(roster));
+    seal(header, Vec::new())
+}
+
 fn start_header(kind: u8, call: CallId, cluster: &ClusterIdentity) -> Vec<u8> {
     let mut header = Vec::with_capacity(160);
     // A placeholder for the checksum, which `seal` fills in.
@@ -365,8 +379,12 @@ pub(super) fn decode(frame: Frame, own_cluster: &ClusterIdentity) -> Option<Deco
         }
         return Some(Decoded::Rejection { call, cluster, former_log_ids });
     }
+    if kind == ROSTER && own_cluster.is_rival(&cluster) {
+        let roster = stored::decode(&reader.bytes(MAX_ROSTER_BYTES)?).ok()?;
+        return Some(Decoded::Roster(call, roster));
+    }
     if !VERSIONS.contains(&version) || own_cluster.is_foreign(&cluster) {
-        return Some(Decoded::Incompatible(call));
+        return Some(Decoded::Incompatible(call, cluster));
     }
     if kind == FRAGMENT {
         let index = reader.u32()? as usize;

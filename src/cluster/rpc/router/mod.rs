@@ -34,6 +34,7 @@ pub(crate) mod frame_kind;
 pub(crate) mod fuzzing;
 mod inbound;
 mod outbound;
+mod rivals;
 mod status_schedule;
 #[cfg(all(test, not(loom)))]
 mod tests;
@@ -52,6 +53,7 @@ use self::envelope::{
 use self::fragments::Reassembly;
 use self::inbound::{Action, Inbound, Permit};
 use self::outbound::{Effects, Outbound, Outcome};
+use self::rivals::Rivals;
 use self::typed::EncodeResponse;
 use crate::clock::MonotonicTime;
 use crate::cluster::transport::{ClusterIdentity, Frame, Transport};
@@ -67,11 +69,12 @@ use crate::protocol::{DecodeError, Encoded, Request, decode_error, encode_error}
 use crate::types::{NodeId, TopicId};
 use crate::util::backoff::Backoff;
 use crate::util::collections::{SortedMap, SortedSet};
-use crate::util::sync::{Mutex, Notify};
+use crate::util::sync::{Mutex, MutexGuard, Notify};
 use crate::util::trace;
 
 pub(crate) use self::envelope::RawRequest;
 pub(crate) use self::outbound::MAX_CALLS_PER_API;
+pub(crate) use self::rivals::Roster;
 pub(crate) use self::typed::{Call, RawCall, ReceivedResponse};
 
 /// The interval at which expired responses and departed peers are removed.
@@ -111,9 +114,10 @@ pub(crate) struct Router {
     call_ended: Notify,
     /// The metadata logs of the clusters that this node knows to be superseded. Rejections name them.
     former_log_ids: Mutex<Vec<MetadataLogId>>,
-    /// The metadata logs that the latest such rejection from another node has named.
+    /// The metadata logs that were most recently found to be superseded, usually through such a rejection.
     superseded_log_ids: Mutex<Vec<MetadataLogId>>,
     superseded: Notify,
+    rivals: Mutex<Rivals>,
     is_closed: AtomicBool,
     malformed_frames: AtomicU64,
     rejected_frames: AtomicU64,
@@ -157,6 +161,7 @@ impl Router {
             former_log_ids: Mutex::default(),
             superseded_log_ids: Mutex::default(),
             superseded: Notify::default(),
+            rivals: Mutex::default(),
             is_closed: AtomicBool::new(false),
             malformed_frames: AtomicU64::new(0),
             rejected_frames: AtomicU64::new(0),
@@ -296,7 +301,13 @@ impl Router {
         self.transport.send(to, rejection);
     }
 
-    /// Returns `true` if another node has reported that this metadata log is [superseded](Self::set_former_log_ids).
+    /// Records that the clusters of these metadata logs are superseded.
+    pub(crate) fn set_superseded(&self, log_ids: Vec<MetadataLogId>) {
+        *self.superseded_log_ids.lock() = log_ids;
+        self.superseded.notify();
+    }
+
+    /// Returns `true` if this metadata log was reported to be [superseded](Self::set_former_log_ids).
     pub(crate) fn is_superseded(&self, log_id: MetadataLogId) -> bool {
         self.superseded_log_ids.lock().contains(&log_id)
     }
@@ -304,6 +315,10 @@ impl Router {
     /// Returns the notification that fires after each such report.
     pub(crate) const fn superseded_logs_changed(&self) -> &Notify {
         &self.superseded
+    }
+
+    pub(crate) fn rivals(&self) -> MutexGuard<'_, Rivals> {
+        self.rivals.lock()
     }
 
     /// Returns a backoff that starts at the cluster's `retry_backoff`.
@@ -441,20 +456,40 @@ impl Router {
                 }
             }
             Some(Decoded::Bundle(frames)) => self.on_bundle(from, frames),
-            Some(Decoded::Incompatible(call)) => {
+            Some(Decoded::Incompatible(call, cluster)) => {
                 self.rejected_frames.fetch_add(1, Ordering::Relaxed);
                 self.reject(from, call);
+                if self.cluster().is_rival(&cluster) {
+                    self.answer_rival(from, call);
+                }
+            }
+            Some(Decoded::Roster(call, roster)) => {
+                // Only the answer to a call of this process shows that the two nodes reach each other.
+                if call.incarnation == self.incarnation {
+                    self.rivals().on_roster(from, roster);
+                }
             }
             Some(Decoded::Rejection { call, cluster, former_log_ids }) => {
                 if !former_log_ids.is_empty() {
-                    *self.superseded_log_ids.lock() = former_log_ids;
-                    self.superseded.notify();
+                    self.set_superseded(former_log_ids);
+                }
+                if self.cluster().is_rival(&cluster) {
+                    self.rivals().on_contact(from, self.executor.now());
                 }
                 self.on_rejection(from, call, cluster);
             }
             None | Some(Decoded::Fragment(..)) => {
                 self.malformed_frames.fetch_add(1, Ordering::Relaxed);
             }
+        }
+    }
+
+    fn answer_rival(&self, rival: NodeId, call: CallId) {
+        self.rivals().on_contact(rival, self.executor.now());
+        let Some(roster) = self.rivals().own_roster.clone() else { return };
+        // A node that has stopped acknowledges nothing, so no cluster has to stop for it.
+        if self.env.check_open().is_ok() {
+            self.transport.send(rival, envelope::encode_roster(call, self.cluster(), &roster));
         }
     }
 
@@ -534,7 +569,12 @@ impl Router {
     }
 
     async fn serve(self: Arc<Self>, context: RequestContext, call: CallId, request: RawRequest, permit: Permit) {
-        let result = match self.handler(&request) {
+        // A node that has failed runs no call. A new node could otherwise join a cluster that was superseded.
+        let handler = match self.env.failure() {
+            Some(failure) => Err(failure.clone()),
+            None => self.handler(&request),
+        };
+        let result = match handler {
             Ok(handler) => self.run_handler(&handler, context, request.payload).await,
             Err(error) => Err(error),
         };

@@ -142,6 +142,10 @@ impl Transport for TcpTransport {
         self.listener.close();
     }
 
+    fn peers(&self) -> Vec<NodeId> {
+        self.peers.configured()
+    }
+
     fn advertised_address(&self) -> Option<String> {
         self.peers.advertised_address()
     }
@@ -194,7 +198,8 @@ impl TcpTransportBuilder {
     /// itself connects and [advertises](Self::advertise) another address.
     ///
     /// A node rejects connections from nodes that are neither its peers nor [allowed](Self::allow_nodes). A peer
-    /// with the node's own id is ignored, so all nodes can use the same list.
+    /// with the node's own id is ignored, so all nodes can use the same list. A voter with an empty directory
+    /// [creates a cluster](crate::LogBuilder::format_if_empty) only after all its peers have responded.
     pub fn peer(mut self, node: NodeId, address: impl fmt::Display) -> Self {
         self.peers.insert(node, address.to_string());
         self

@@ -223,6 +223,12 @@ impl Peers {
         drop(state);
     }
 
+    /// Returns the peers whose addresses the application has set.
+    pub(super) fn configured(&self) -> Vec<NodeId> {
+        let state = self.state.read();
+        state.peers.iter().filter(|(_, peer)| peer.addresses.configured.is_some()).map(|(node, _)| *node).collect()
+    }
+
     pub(super) fn is_duplicate(&self) -> bool {
         self.duplicates.is_duplicate()
     }

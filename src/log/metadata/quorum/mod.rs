@@ -294,6 +294,8 @@ pub struct QuorumStatus {
     pub voters: Vec<ReplicaStatus>,
     /// The members that become voters once they have caught up with the leader's log.
     pub learners: Vec<ReplicaStatus>,
+    /// The nodes that were removed from the quorum, and not added again.
+    pub removed_voters: Vec<NodeId>,
     /// The error that stopped the quorum, if any. The node then restores the quorum from its log. If the error is
     /// [`Error::InvalidLogDir`], the node stops instead, and reports that error with the path of its directory.
     pub error: Option<Error>,

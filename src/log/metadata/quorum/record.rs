@@ -103,7 +103,7 @@ mod tests {
 
     fn samples() -> [RaftRecord; 7] {
         let voters = vec![ReplicaKey { node_id: NodeId(7), directory_id: DirectoryId([9; 16]) }];
-        let voter_set = Some(VoterSet { voters, learners: Vec::new() });
+        let voter_set = Some(VoterSet::new(voters));
         let id = EntryId { index: Offset(0x0102), epoch: LeaderEpoch(3) };
         [
             RaftRecord::Entry(Entry {

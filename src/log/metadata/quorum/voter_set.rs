@@ -25,8 +25,8 @@ stored_struct! {
 stored_struct! {
     /// The members of a quorum. Equivalent to Kafka's `VotersRecord`.
     ///
-    /// Each list is sorted, names a node at most once, and has at most 255 members. While a node's lost directory is
-    /// being replaced, the node is in both lists with different directory ids.
+    /// Each list of members is sorted, names a node at most once, and has at most 255 members. While a node's lost
+    /// directory is being replaced, the node is in both lists with different directory ids.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     #[non_exhaustive]
     pub struct VoterSet {
@@ -34,6 +34,8 @@ stored_struct! {
         pub voters: Vec<ReplicaKey>,
         /// The members that copy the log, and become voters once they have caught up.
         pub learners: Vec<ReplicaKey>,
+        /// The latest 255 nodes that were removed and not added again, oldest first.
+        pub removed: Vec<NodeId> [tag 0],
     }
 }
 
@@ -43,12 +45,32 @@ impl VoterSet {
         self.voters.iter().chain(&self.learners).copied()
     }
 
+    pub(crate) const fn new(voters: Vec<ReplicaKey>) -> Self {
+        Self { voters, learners: Vec::new(), removed: Vec::new() }
+    }
+
+    /// Removes a voter or learner, and records that. Does nothing if the node is neither.
+    pub(crate) fn remove(&mut self, node: NodeId) {
+        if self.members().all(|member| member.node_id != node) {
+            return;
+        }
+        self.voters.retain(|voter| voter.node_id != node);
+        self.learners.retain(|learner| learner.node_id != node);
+        if self.removed.len() >= MAX_VOTERS {
+            self.removed.remove(0);
+        }
+        self.removed.push(node);
+    }
+
     pub(crate) fn validate(&self) -> Result<(), String> {
         if self.voters.is_empty() {
             return Err("a quorum needs at least one voter".to_owned());
         }
         if self.voters.len() > MAX_VOTERS || self.learners.len() > MAX_VOTERS {
             return Err(format!("a quorum can have at most {MAX_VOTERS} voters and {MAX_VOTERS} learners"));
+        }
+        if self.removed.len() > MAX_VOTERS {
+            return Err(format!("a quorum remembers at most {MAX_VOTERS} removed nodes"));
         }
         if !has_increasing_node_ids(&self.voters) || !has_increasing_node_ids(&self.learners) {
             return Err("the voter set is not sorted, or repeats a node".to_owned());

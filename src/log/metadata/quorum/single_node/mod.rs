@@ -254,6 +254,7 @@ impl MetadataQuorum for SingleNodeQuorum {
             high_watermark: self.high_watermark,
             voters,
             learners: Vec::new(),
+            removed_voters: Vec::new(),
             error,
         }
     }

@@ -1,0 +1,169 @@
+//! Stops one of two clusters that have the same cluster id and can reach each other.
+//!
+//! A node that has lost its disk and reaches no other node can create a second cluster. The nodes of the other cluster
+//! are *rivals*. The controller keeps calling the nodes that its cluster lacks, so that rivals notice each other. They
+//! then exchange [`Roster`]s, and each applies [`must_yield`] to its own cluster. The cluster that yields is
+//! [superseded](super::succession).
+//!
+//! Only a node that has registered since it started takes part, because no other node can acknowledge a write. An old
+//! disk that finds no controller therefore stops nothing.
+//!
+//! `src/guide/design/replica_trust.md` explains the design.
+
+use super::connection::ControllerConnection;
+use crate::cluster::rpc::router::{Roster, Router};
+use crate::log::metadata::feed::MetadataFeed;
+use crate::log::metadata::state_machine::MetadataImage;
+use crate::log::runtime::executor::{BoxFuture, join_all};
+use crate::protocol::FindControllerRequest;
+use crate::types::NodeId;
+use crate::util::collections::SortedSet;
+use crate::util::trace;
+
+/// Looks for rivals, in rounds of one election timeout.
+pub(super) struct Rivalry<'a> {
+    pub(super) connection: &'a ControllerConnection,
+    pub(super) router: &'a Router,
+    pub(super) feed: &'a MetadataFeed,
+}
+
+impl Rivalry<'_> {
+    /// Returns once it has found that this node's cluster is superseded. Call this after the node has registered.
+    pub(super) async fn run(&self) {
+        loop {
+            let own = self.call_nodes().await;
+            self.router.rivals().own_roster.clone_from(&own);
+            let rosters = self.router.rivals().take_rosters();
+            let Some(own) = own else { continue };
+            if let Some((rival, _)) = rosters.iter().find(|(_, other)| must_yield(&own, other)) {
+                trace::error!(
+                    self.connection.env(),
+                    "node {rival} belongs to another cluster with the same id, which takes precedence over this one"
+                );
+                self.router.set_superseded(vec![own.log_id]);
+                return;
+            }
+        }
+    }
+
+    /// Runs one round. Returns this cluster's roster if there is a rival.
+    async fn call_nodes(&self) -> Option<Roster> {
+        let executor = self.connection.executor();
+        let round_end = executor.now().after(self.connection.config().election_timeout);
+        let rivals = self.router.rivals().recent(executor.now());
+        let mut nodes = self.missing_nodes();
+        if !rivals.is_empty() {
+            nodes.extend(&rivals);
+            nodes.extend(self.feed.image().nodes().map(|node| node.registration.id));
+        }
+        let joined = self.find_joined(&nodes).await;
+        executor.sleep(round_end.since(executor.now())).await;
+        if rivals.is_empty() {
+            return None;
+        }
+        let members = self.members(&self.feed.image());
+        let running: SortedSet<_> = joined.into_iter().filter(|node| members.contains(node)).collect();
+        let log_id = self.connection.locator().log_id()?;
+        if running.is_empty() { None } else { Some(Roster { log_id, members, running }) }
+    }
+
+    /// On the controller, returns the registered or configured nodes that are not active.
+    fn missing_nodes(&self) -> SortedSet<NodeId> {
+        let mut nodes = SortedSet::new();
+        if self.connection.locator().controller() != self.connection.env().node_id() {
+            return nodes;
+        }
+        let image = self.feed.image();
+        nodes.extend(image.nodes().map(|node| node.registration.id));
+        nodes.extend(&self.connection.locator().configured_nodes());
+        nodes.retain(|node| image.active_node_epoch(*node).is_none());
+        nodes
+    }
+
+    /// Returns those of `nodes` that respond within an election timeout, and have joined this cluster.
+    async fn find_joined(&self, nodes: &SortedSet<NodeId>) -> Vec<NodeId> {
+        let request = FindControllerRequest::default();
+        let mut calls: Vec<BoxFuture<'_, _>> = Vec::new();
+        for &node in nodes {
+            calls.push(Box::pin(self.connection.call_node(node, &request, self.connection.config().election_timeout)));
+        }
+        let mut joined = Vec::new();
+        for (&node, response) in nodes.iter().zip(join_all(calls).await) {
+            if response.is_ok_and(|response| response.quorum.log_id.is_some()) {
+                joined.push(node);
+            }
+        }
+        joined
+    }
+
+    /// Leaves out the client-only observers, whose ids may pass from one cluster to the other in either direction.
+    fn members(&self, image: &MetadataImage) -> SortedSet<NodeId> {
+        let data_nodes = image.nodes().filter(|node| !node.registration.client_only);
+        let mut members: SortedSet<_> = data_nodes.map(|node| node.registration.id).collect();
+        members.extend(image.unregistered_nodes().keys());
+        members.extend(self.connection.locator().voters());
+        members
+    }
+}
+
+/// Returns `true` if the cluster of `own` must stop for that of `other`. This never holds in both directions.
+fn must_yield(own: &Roster, other: &Roster) -> bool {
+    // If a node id is in use on both sides, these are separate deployments with a wrong address between them.
+    if overlap(&own.running, &other.running) {
+        return false;
+    }
+    let own_took_nodes = overlap(&own.running, &other.members);
+    let other_took_nodes = overlap(&other.running, &own.members);
+    match (own_took_nodes, other_took_nodes) {
+        // A node has moved from one cluster to the other, which suggests their order without any clock. However, it may
+        // have returned to the first cluster, from a second one that still has other nodes.
+        (true, false) => !is_older_and_larger(own, other),
+        (false, true) => is_older_and_larger(other, own),
+        // Nodes have moved in both directions, so some run on old or misplaced disks. Most are taken to be right.
+        (true, true) if own.running.len() != other.running.len() => own.running.len() < other.running.len(),
+        (true, true) | (false, false) => is_older(other, own),
+    }
+}
+
+fn is_older_and_larger(first: &Roster, second: &Roster) -> bool {
+    is_older(first, second) && first.running.len() > second.running.len()
+}
+
+/// Compares the times of creation, which come from different clocks. The ids break a tie.
+fn is_older(first: &Roster, second: &Roster) -> bool {
+    (first.log_id.creation_time(), first.log_id.0) < (second.log_id.creation_time(), second.log_id.0)
+}
+
+fn overlap(first: &SortedSet<NodeId>, second: &SortedSet<NodeId>) -> bool {
+    first.iter().any(|node| second.contains(node))
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+    use crate::ids::MetadataLogId;
+    use crate::types::Timestamp;
+
+    /// Returns every roster of the nodes 0 to 2.
+    fn rosters(created_at: i64) -> Vec<Roster> {
+        let log_id = MetadataLogId::new(Timestamp(created_at), [0; 16]);
+        let nodes = |bits: u32| (0..3).filter(|node| bits >> node & 1 == 1).map(NodeId).collect();
+        let mut rosters = Vec::new();
+        for members in 1..8 {
+            for running in (1..8).filter(|running| running & members == *running) {
+                rosters.push(Roster { log_id, members: nodes(members), running: nodes(running) });
+            }
+        }
+        rosters
+    }
+
+    #[test]
+    fn exactly_one_cluster_yields_unless_a_node_runs_in_both() {
+        for first in rosters(1) {
+            for second in rosters(2) {
+                let count = u32::from(must_yield(&first, &second)) + u32::from(must_yield(&second, &first));
+                assert_eq!(count, u32::from(!overlap(&first.running, &second.running)), "{first:?} {second:?}");
+            }
+        }
+    }
+}

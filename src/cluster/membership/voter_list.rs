@@ -1,0 +1,99 @@
+//! Compares the voters in this node's configuration with those of the cluster.
+//!
+//! If the active controller has a longer list, it adds the missing voters. A list never removes a voter, because it may
+//! be that of a deploy that was rolled back. For the same reason, it never adds a voter that an operator has removed.
+//! Every node reports a difference that remains.
+
+use std::sync::Arc;
+
+use super::connection::{ControllerConnection, is_unavailable};
+use super::quorum_host::QuorumHost;
+use super::voter_changes::{invite, is_member};
+use crate::config::invalid_setting;
+use crate::error::Result;
+use crate::log::metadata::feed::MetadataFeed;
+use crate::log::metadata::quorum::VoterChange;
+use crate::log::metadata::state_machine::MetadataImage;
+use crate::log::runtime::background_errors::report_error;
+use crate::protocol::QuorumState;
+use crate::types::NodeId;
+use crate::util::trace;
+
+/// The number of election timeouts for which a difference is not reported, because a change may be under way.
+const QUIET_TIMEOUTS: u32 = 10;
+
+/// Adds the listed voters, and reports a list that differs from the cluster's voters. Never returns.
+pub(super) async fn reconcile(connection: Arc<ControllerConnection>, host: Arc<QuorumHost>, feed: Arc<MetadataFeed>) {
+    let config = connection.config();
+    let executor = connection.executor();
+    let mut matched_at = executor.running_time();
+    loop {
+        executor.sleep(config.election_timeout).await;
+        if let Err(error) = add_listed_voters(&connection, &host, &feed.image()).await
+            && !is_unavailable(&error)
+        {
+            report_error!(connection.env(), &error, "failed to add a listed voter");
+        }
+        let now = executor.running_time();
+        let quorum = connection.locator().quorum();
+        match check_list(&config.voters, &quorum) {
+            Ok(()) => matched_at = now,
+            Err(_) if now.since(matched_at) < config.election_timeout.saturating_mul(QUIET_TIMEOUTS) => {}
+            Err(error) => report_error!(connection.env(), &error, "the cluster does not have the listed voters"),
+        }
+    }
+}
+
+/// On the active controller, starts to add the voters that its list has in addition to the current ones.
+async fn add_listed_voters(connection: &ControllerConnection, host: &QuorumHost, image: &MetadataImage) -> Result<()> {
+    let Ok(quorum) = host.leadership() else { return Ok(()) };
+    let listed = &connection.config().voters;
+    // A list that lacks a voter is outdated, or only names a node through which to find the cluster.
+    if !quorum.voters.iter().all(|voter| listed.contains(&voter.node_id)) {
+        return Ok(());
+    }
+    let is_new = |quorum: &QuorumState, node| !is_member(quorum, node) && !quorum.removed_voters.contains(&node);
+    let new_voters: Vec<_> = listed.iter().copied().filter(|node| is_new(&quorum, *node)).collect();
+    // Wait for all of them, because two voters fail more often than one.
+    if new_voters.iter().any(|node| image.active_node_epoch(*node).is_none()) {
+        return Ok(());
+    }
+    for node in new_voters {
+        let key = invite(connection, image, node).await?;
+        // An operator may have changed the voters in the meantime.
+        if is_new(&host.leadership()?, node) {
+            trace::info!(connection.env(), "adding node {node} to the voters, because the configuration lists it");
+            host.change_voters(VoterChange::Add(key)).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Fails if this node has joined a cluster whose voters are not the `listed` ones.
+fn check_list(listed: &[NodeId], quorum: &QuorumState) -> Result<()> {
+    if quorum.log_id.is_none() {
+        return Ok(());
+    }
+    let listed: Vec<_> = listed.iter().map(|node| node.0).collect();
+    let voters: Vec<_> = quorum.voters.iter().map(|voter| voter.node_id.0).collect();
+    let unlisted: Vec<_> = voters.iter().filter(|voter| !listed.contains(voter)).collect();
+    let others = listed.iter().filter(|node| !voters.contains(node));
+    let (removed, missing): (Vec<u32>, Vec<u32>) =
+        others.partition(|node| quorum.removed_voters.contains(&NodeId(**node)));
+
+    let mut remedies = Vec::new();
+    if !unlisted.is_empty() {
+        remedies.push(format!("add {unlisted:?} to the list, or call `Cluster::remove_voter` while they are running"));
+    }
+    if !removed.is_empty() {
+        remedies.push(format!("drop {removed:?} from the list, or undo their removal with `Cluster::add_voter`"));
+    }
+    if !missing.is_empty() {
+        remedies.push(format!("start the nodes {missing:?} and give every node the same list, to make them voters"));
+    }
+    if remedies.is_empty() {
+        return Ok(());
+    }
+    let remedies = remedies.join("; ");
+    Err(invalid_setting("voters", format!("this node lists {listed:?}, but the voters are {voters:?}; {remedies}")))
+}

@@ -1,0 +1,57 @@
+//! What a node has heard from *rivals*, the nodes of another cluster with the same cluster id.
+//!
+//! A node runs no call of a rival. It answers each with a rejection and with its own [`Roster`], from which the rival
+//! can tell whether its cluster must stop.
+
+use std::time::Duration;
+
+use crate::clock::MonotonicTime;
+use crate::ids::MetadataLogId;
+use crate::protocol::stored_struct;
+use crate::types::NodeId;
+use crate::util::collections::{SortedMap, SortedSet};
+
+/// The time for which a silent rival is remembered. A transport may pass on its frames only when it tries to reconnect.
+const MEMORY: Duration = Duration::from_secs(30);
+
+stored_struct! {
+    /// The nodes of a cluster that vote or can hold replicas.
+    #[derive(Clone, Debug)]
+    pub(crate) struct Roster {
+        pub(crate) log_id: MetadataLogId,
+        /// The nodes that belong to the cluster, or have left it.
+        pub(crate) members: SortedSet<NodeId>,
+        /// The members that have just responded as nodes of this cluster.
+        pub(crate) running: SortedSet<NodeId>,
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Rivals {
+    /// The roster with which this node answers. `None` unless it serves clients and knows of a rival.
+    pub(crate) own_roster: Option<Roster>,
+    last_contact: SortedMap<NodeId, MonotonicTime>,
+    /// The latest answer of each rival to a call of this process.
+    rosters: SortedMap<NodeId, Roster>,
+}
+
+impl Rivals {
+    pub(super) fn on_contact(&mut self, rival: NodeId, now: MonotonicTime) {
+        self.last_contact.insert(rival, now);
+    }
+
+    pub(super) fn on_roster(&mut self, rival: NodeId, roster: Roster) {
+        self.rosters.insert(rival, roster);
+    }
+
+    /// Forgets the rivals that have fallen silent, and returns the others.
+    pub(crate) fn recent(&mut self, now: MonotonicTime) -> SortedSet<NodeId> {
+        self.last_contact.retain(|_, time| now.since(*time) < MEMORY);
+        self.last_contact.keys().copied().collect()
+    }
+
+    /// Returns the rosters that have arrived since the last call.
+    pub(crate) fn take_rosters(&mut self) -> SortedMap<NodeId, Roster> {
+        std::mem::take(&mut self.rosters)
+    }
+}

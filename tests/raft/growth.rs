@@ -1,0 +1,235 @@
+//! Clusters that start with node 1 as their only node and voter. Every node sets `format_if_empty`.
+
+use std::time::Duration;
+
+use taffrail::error::LogDirProblem;
+use taffrail::{Error, NodeId, Record, Result, Timestamp, TopicConfig};
+
+use crate::support::cluster::TestCluster;
+
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_secs(60);
+
+fn one_node() -> TestCluster {
+    let builder = TestCluster::builder(1).voters([1]).config(|config| config.api_timeout(10 * SECOND));
+    let cluster = builder.customize(|_, builder| builder.format_if_empty(true)).start();
+    cluster.stop(0);
+    cluster
+}
+
+fn start(cluster: &TestCluster, node: u32, list: &[u32]) -> Result<()> {
+    cluster.try_restart(node, cluster.config().clone().voters(list.iter().copied().map(NodeId)))
+}
+
+/// Starts the nodes 2 and 3 with the list `[1]`, adds the `voters`, and writes the record "first".
+fn three_nodes(voters: &[u32]) -> TestCluster {
+    let cluster = one_node();
+    cluster.restart(2);
+    cluster.restart(3);
+    let admin = cluster.log(1).cluster().unwrap();
+    admin.wait_for_nodes(3, MINUTE).unwrap();
+    for &voter in voters {
+        admin.add_voter(NodeId(voter)).unwrap();
+    }
+    write(&cluster, 1, "first").unwrap();
+    cluster
+}
+
+fn write(cluster: &TestCluster, node: u32, value: &str) -> Result<u64> {
+    let log = cluster.log(node);
+    log.ensure_topic("t", TopicConfig::new())?;
+    Ok(log.producer().open()?.send("t", Record::new(value))?.wait()?.offset.0)
+}
+
+fn voters(cluster: &TestCluster, node: u32) -> Vec<u32> {
+    let quorum = cluster.log(node).cluster().unwrap().describe().unwrap().quorum;
+    quorum.voters.iter().map(|voter| voter.id.0).collect()
+}
+
+/// Returns the node's background error about its list of voters.
+fn report(cluster: &TestCluster, node: u32) -> Option<String> {
+    let errors = cluster.log(node).background_errors();
+    errors.iter().find(|error| matches!(error, Error::InvalidConfig { setting: "voters", .. })).map(Error::to_string)
+}
+
+fn lose_disk_and_start_cut_off(cluster: &TestCluster, node: u32) {
+    cluster.wipe(node);
+    cluster.isolate(node);
+    cluster.run_for(SECOND);
+    cluster.restart(node);
+}
+
+#[track_caller]
+fn assert_superseded<T: std::fmt::Debug>(result: &Result<T>) {
+    assert!(matches!(result, Err(Error::InvalidLogDir { reason: LogDirProblem::Superseded, .. })), "{result:?}");
+}
+
+#[test]
+fn first_node_that_lost_its_disk_waits_for_its_peers_and_rejoins() {
+    let cluster = three_nodes(&[2, 3]);
+    cluster.set_peers([1, 2, 3]);
+    lose_disk_and_start_cut_off(&cluster, 1);
+    let error = write(&cluster, 1, "refused").unwrap_err();
+    assert!(error.to_string().contains("peers [2, 3] have not responded"), "{error}");
+    cluster.heal();
+    assert_eq!(write(&cluster, 1, "second").unwrap(), 1);
+}
+
+#[test]
+fn second_cluster_stops_for_good_and_keeps_its_files_whatever_its_clock_says() {
+    for skew_ms in [0, -1_000_000_000, 1_000_000_000] {
+        let cluster = three_nodes(&[2, 3]);
+        lose_disk_and_start_cut_off(&cluster, 1);
+        cluster.clock_skew(1).set_wall(Timestamp(skew_ms));
+        assert_eq!(write(&cluster, 1, "astray").unwrap(), 0);
+        cluster.heal();
+        cluster.run_for(5 * SECOND);
+        assert_superseded(&write(&cluster, 1, "refused"));
+        assert_eq!(write(&cluster, 2, "second").unwrap(), 1);
+
+        cluster.power_loss(1);
+        assert_superseded(&start(&cluster, 1, &[1]));
+        let segment = cluster.storage(1).contents("/log/t-0/00000000000000000000.log").unwrap();
+        assert!(String::from_utf8_lossy(&segment).contains("astray"));
+
+        cluster.wipe(1);
+        cluster.restart(1);
+        assert_eq!(write(&cluster, 1, "third").unwrap(), 2);
+    }
+}
+
+#[test]
+fn second_cluster_stops_on_all_its_nodes_although_the_first_has_no_controller() {
+    let cluster = three_nodes(&[]);
+    cluster.wipe(1);
+    cluster.wipe(2);
+    cluster.isolate(3);
+    cluster.run_for(SECOND);
+    cluster.restart(1);
+    cluster.restart(2);
+    write(&cluster, 2, "astray").unwrap();
+    cluster.heal();
+    cluster.run_for(5 * SECOND);
+    assert_superseded(&write(&cluster, 1, "refused"));
+    assert_superseded(&write(&cluster, 2, "refused"));
+    assert_eq!(cluster.values(3, "t", 0), ["first"]);
+}
+
+#[test]
+fn second_cluster_stops_on_a_node_that_the_first_has_no_use_for() {
+    let cluster = three_nodes(&[2, 3]);
+    let admin = cluster.log(2).cluster().unwrap();
+    admin.remove_voter(NodeId(1)).unwrap();
+    cluster.log(2).delete_topic("t").unwrap();
+    lose_disk_and_start_cut_off(&cluster, 1);
+    write(&cluster, 1, "astray").unwrap();
+    cluster.run_for(10 * SECOND);
+    cluster.heal();
+    cluster.run_for(5 * SECOND);
+    assert_superseded(&write(&cluster, 1, "refused"));
+}
+
+#[test]
+fn node_that_is_left_of_a_second_cluster_does_not_stop_the_first() {
+    let cluster = three_nodes(&[2, 3]);
+    cluster.wipe(4);
+    lose_disk_and_start_cut_off(&cluster, 1);
+    cluster.isolate(4);
+    cluster.unblock(1, 4);
+    cluster.unblock(4, 1);
+    cluster.restart(4);
+    write(&cluster, 4, "astray").unwrap();
+
+    cluster.wipe(1);
+    cluster.heal();
+    cluster.isolate(4);
+    cluster.run_for(SECOND);
+    start(&cluster, 1, &[1, 2, 3]).unwrap();
+    assert_eq!(write(&cluster, 1, "second").unwrap(), 1);
+    cluster.heal();
+    cluster.run_for(5 * SECOND);
+    assert_superseded(&write(&cluster, 4, "refused"));
+    assert_eq!(write(&cluster, 1, "third").unwrap(), 2);
+}
+
+#[test]
+fn later_of_two_clusters_without_a_common_node_stops() {
+    let cluster = one_node();
+    start(&cluster, 2, &[2]).unwrap();
+    start(&cluster, 3, &[2]).unwrap();
+    cluster.isolate(1);
+    write(&cluster, 3, "astray").unwrap();
+    cluster.heal();
+    start(&cluster, 2, &[1, 2, 3]).unwrap();
+    cluster.run_for(10 * SECOND);
+    assert_superseded(&write(&cluster, 2, "refused"));
+    assert_superseded(&write(&cluster, 3, "refused"));
+    assert_eq!(write(&cluster, 1, "first").unwrap(), 0);
+}
+
+#[test]
+fn old_disk_that_returns_stops_no_cluster() {
+    for returning in [1, 3] {
+        let cluster = three_nodes(&[]);
+        let old_disk = cluster.storage(returning).snapshot();
+        (1..=3).for_each(|node| cluster.wipe(node));
+        cluster.run_for(SECOND);
+        (1..=3).for_each(|node| start(&cluster, node, &[1, 2, 3]).unwrap());
+        write(&cluster, 2, "new").unwrap();
+
+        cluster.restore(returning, old_disk);
+        cluster.restart(returning);
+        cluster.run_for(10 * SECOND);
+        assert_eq!(write(&cluster, 2, "newer").unwrap(), 1);
+        write(&cluster, returning, "refused").unwrap_err();
+    }
+}
+
+#[test]
+fn longer_list_adds_voters_and_its_rollback_removes_none() {
+    let cluster = one_node();
+    for node in [3, 2, 1] {
+        start(&cluster, node, &[1, 2, 3]).unwrap();
+    }
+    cluster.run_for(20 * SECOND);
+    assert_eq!(voters(&cluster, 2), [1, 2, 3]);
+    assert_eq!([1, 2, 3].map(|node| report(&cluster, node)), [None, None, None]);
+    write(&cluster, 1, "first").unwrap();
+    cluster.kill(1);
+    assert_eq!(write(&cluster, 2, "second").unwrap(), 1);
+
+    (1..=3).for_each(|node| start(&cluster, node, &[1]).unwrap());
+    cluster.run_for(20 * SECOND);
+    for node in 1..=3 {
+        assert_eq!(voters(&cluster, node), [1, 2, 3]);
+        assert!(report(&cluster, node).unwrap().contains("add [2, 3] to the list"));
+    }
+}
+
+#[test]
+fn longer_list_adds_no_voter_until_all_are_running_and_every_node_says_so() {
+    let cluster = one_node();
+    for node in [2, 1] {
+        start(&cluster, node, &[1, 2, 3]).unwrap();
+    }
+    cluster.run_for(20 * SECOND);
+    for node in [1, 2] {
+        assert_eq!(voters(&cluster, node), [1]);
+        assert!(report(&cluster, node).unwrap().contains("start the nodes [2, 3]"));
+    }
+}
+
+#[test]
+fn removed_voter_stays_removed_although_it_is_listed() {
+    let builder = TestCluster::builder(3).voters([1, 2, 3]).config(|config| config.metadata_snapshot_interval(3));
+    let cluster = builder.start();
+    cluster.log(1).cluster().unwrap().remove_voter(NodeId(3)).unwrap();
+    cluster.wipe(3);
+    (1..=4).for_each(|node| start(&cluster, node, &[1, 2, 3, 4]).unwrap());
+    cluster.run_for(20 * SECOND);
+    assert_eq!(voters(&cluster, 1), [1, 2, 4]);
+    assert!(report(&cluster, 3).unwrap().contains("drop [3] from the list"));
+
+    cluster.log(1).cluster().unwrap().add_voter(NodeId(3)).unwrap();
+    assert_eq!(voters(&cluster, 1), [1, 2, 3, 4]);
+}
