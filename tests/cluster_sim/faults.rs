@@ -437,6 +437,11 @@ pub(crate) fn start(world: &World, node: u32) {
         world.count("journal replays");
     }
     let mut config = cluster.config().clone();
+    // A third of the starts roll the longer list back.
+    if world.plan.grows_by_list() && !Rng::seeded(cluster.now().0).one_in(3) {
+        world.count("starts with a longer list of voters");
+        config = config.voters([0, 1, 2].map(NodeId));
+    }
     // If the node is configured as the only voter, give it the current voters instead. With an empty disk, it could
     // not find the cluster otherwise.
     if config.get_voters() == [NodeId(node)] {

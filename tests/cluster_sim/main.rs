@@ -27,6 +27,8 @@
 //!
 //! `lasting_faults` replaces the random faults with one disk that stays broken, for a quarter as many seeds.
 //!
+//! `growth` grows a cluster of its own from one node, and checks that no second cluster acknowledges writes beside it.
+//!
 //! `idle` keeps clients open for days and months without any calls, on a cluster of its own.
 //!
 //! `deploys` restarts a service with the default settings, and limits the time for which its partitions go unread.
@@ -58,6 +60,8 @@ mod episodes;
 mod faults;
 mod group_model;
 mod groups;
+#[cfg(feature = "raft")]
+mod growth;
 #[path = "../sim/handlers.rs"]
 #[expect(dead_code, reason = "only the other simulator can tell which records a poll must return")]
 mod handlers;
@@ -206,6 +210,18 @@ const RARE_EVENTS: &[&str] = &[
     "power losses after a vote",
     #[cfg(feature = "raft")]
     "truncated metadata logs",
+    #[cfg(feature = "raft")]
+    "starts with a longer list of voters",
+    #[cfg(feature = "raft")]
+    "clusters grown by a longer list",
+    #[cfg(feature = "raft")]
+    "clusters grown by adding voters",
+    #[cfg(feature = "raft")]
+    "rollbacks to one node",
+    #[cfg(feature = "raft")]
+    "voters removed from a grown cluster",
+    #[cfg(feature = "raft")]
+    "second clusters",
 ];
 
 /// Runs one simulation. Returns its trace, and the violation if there was one.

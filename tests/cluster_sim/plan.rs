@@ -167,6 +167,11 @@ impl Plan {
         0..self.data_node_count + u32::from(self.client_only_node.is_some())
     }
 
+    /// Returns whether the cluster has one initial voter, and its nodes sometimes restart with a list of three.
+    pub(crate) const fn grows_by_list(&self) -> bool {
+        self.initial_voters == 1 && self.changes_voters && self.seed.is_multiple_of(2)
+    }
+
     pub(crate) fn runs_clients(&self, node: u32) -> bool {
         self.lasting_fault != Some(LastingFault { node, kind: LastingFaultKind::Frozen })
     }

@@ -109,6 +109,8 @@ pub(crate) fn run(plan: Plan, model: &SharedModel) {
     drop(actors);
     outage::restart_majority(&world);
     scenarios::run(plan, model);
+    #[cfg(feature = "raft")]
+    crate::growth::run(plan, model);
     crate::idle::run(plan, model);
     crate::deploys::run(plan);
     crate::leases::run(plan);
