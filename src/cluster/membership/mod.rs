@@ -31,7 +31,6 @@ mod quorum_host;
 mod readiness;
 mod replica_jobs;
 mod replica_loader;
-mod rivalry;
 mod service;
 mod shutdown;
 mod succession;
@@ -39,7 +38,6 @@ mod succession;
 mod survivor;
 mod topic_admin;
 mod voter_changes;
-mod voter_list;
 mod voter_storage;
 
 use std::any::Any;
@@ -57,8 +55,8 @@ use self::locator::ControllerLocator;
 use self::publisher::MetadataPublisher;
 use self::quorum_host::QuorumHost;
 use self::replica_loader::ReplicaLoader;
-use self::rivalry::Rivalry;
 use self::succession::Retirement;
+use self::succession::rivalry::Rivalry;
 use self::topic_admin::TopicAdmin;
 use self::voter_storage::{LocalVoter, VoterStorage};
 use super::disk_monitor::DiskMonitor;
@@ -262,7 +260,7 @@ impl ClusterMember {
         };
         let host = Arc::clone(self.service.host());
         let _voter_list_task =
-            executor.spawn(voter_list::reconcile(Arc::clone(&self.connection), host, Arc::clone(&feed)));
+            executor.spawn(voter_changes::list::reconcile(Arc::clone(&self.connection), host, Arc::clone(&feed)));
         let superseded = race(retirement.until_required(), race(notify_lost_nodes, watch_rivals));
         let error = race(race(superseded, fetcher.run()), race(lifecycle, publish)).await;
         if retirement.is_required() {

@@ -6,9 +6,9 @@
 
 use std::sync::Arc;
 
-use super::connection::{ControllerConnection, is_unavailable};
-use super::quorum_host::QuorumHost;
-use super::voter_changes::{invite, is_member};
+use super::{invite, is_member};
+use crate::cluster::membership::connection::{ControllerConnection, is_unavailable};
+use crate::cluster::membership::quorum_host::QuorumHost;
 use crate::config::invalid_setting;
 use crate::error::Result;
 use crate::log::metadata::feed::MetadataFeed;
@@ -23,7 +23,11 @@ use crate::util::trace;
 const QUIET_TIMEOUTS: u32 = 10;
 
 /// Adds the listed voters, and reports a list that differs from the cluster's voters. Never returns.
-pub(super) async fn reconcile(connection: Arc<ControllerConnection>, host: Arc<QuorumHost>, feed: Arc<MetadataFeed>) {
+pub(in crate::cluster::membership) async fn reconcile(
+    connection: Arc<ControllerConnection>,
+    host: Arc<QuorumHost>,
+    feed: Arc<MetadataFeed>,
+) {
     let config = connection.config();
     let executor = connection.executor();
     let mut matched_at = executor.running_time();

@@ -3,14 +3,14 @@
 //! A node that has lost its disk and reaches no other node can create a second cluster. The nodes of the other cluster
 //! are *rivals*. The controller keeps calling the nodes that its cluster lacks, so that rivals notice each other. They
 //! then exchange [`Roster`]s, and each applies [`must_yield`] to its own cluster. The cluster that yields is
-//! [superseded](super::succession).
+//! [superseded](super).
 //!
 //! Only a node that has registered since it started takes part, because no other node can acknowledge a write. An old
 //! disk that finds no controller therefore stops nothing.
 //!
 //! `src/guide/design/replica_trust.md` explains the design.
 
-use super::connection::ControllerConnection;
+use crate::cluster::membership::connection::ControllerConnection;
 use crate::cluster::rpc::router::{Roster, Router};
 use crate::log::metadata::feed::MetadataFeed;
 use crate::log::metadata::state_machine::MetadataImage;
@@ -21,15 +21,15 @@ use crate::util::collections::SortedSet;
 use crate::util::trace;
 
 /// Looks for rivals, in rounds of one election timeout.
-pub(super) struct Rivalry<'a> {
-    pub(super) connection: &'a ControllerConnection,
-    pub(super) router: &'a Router,
-    pub(super) feed: &'a MetadataFeed,
+pub(in crate::cluster::membership) struct Rivalry<'a> {
+    pub(in crate::cluster::membership) connection: &'a ControllerConnection,
+    pub(in crate::cluster::membership) router: &'a Router,
+    pub(in crate::cluster::membership) feed: &'a MetadataFeed,
 }
 
 impl Rivalry<'_> {
     /// Returns once it has found that this node's cluster is superseded. Call this after the node has registered.
-    pub(super) async fn run(&self) {
+    pub(in crate::cluster::membership) async fn run(&self) {
         loop {
             let own = self.call_nodes().await;
             self.router.rivals().own_roster.clone_from(&own);

@@ -1,8 +1,10 @@
 //! Stops the nodes of a cluster that was *superseded*: its survivors were recovered into a new one, or it has
-//! [yielded](super::rivalry) to another cluster with the same id.
+//! [yielded](rivalry) to another cluster with the same id.
 //!
 //! A survivor names its former metadata logs whenever it rejects a frame, and also sends such rejections to the lost
 //! nodes unasked. A node that follows one of those logs marks its directory, stops, and tells the rest of its cluster.
+
+pub(super) mod rivalry;
 
 use std::sync::Arc;
 

@@ -9,6 +9,8 @@
 //!
 //! [`request`] runs on the caller's node, and [`handle`] on the active controller.
 
+pub(super) mod list;
+
 use super::connection::{ControllerConnection, is_unavailable};
 use super::quorum_host::QuorumHost;
 use crate::clock::MonotonicTime;
@@ -167,11 +169,7 @@ async fn check_remaining_voters(
 }
 
 /// Asks a node to create a metadata log, and returns its identity in the quorum: its node id and directory id.
-pub(super) async fn invite(
-    connection: &ControllerConnection,
-    image: &MetadataImage,
-    node_id: NodeId,
-) -> Result<ReplicaKey> {
+async fn invite(connection: &ControllerConnection, image: &MetadataImage, node_id: NodeId) -> Result<ReplicaKey> {
     let reject = |reason| Error::Other(OtherError::InvalidVoterChange { node: node_id, reason });
     if image.active_node_epoch(node_id).is_none() {
         return Err(reject("it is not an active node of the cluster; start it first".to_owned()));
