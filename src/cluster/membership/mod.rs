@@ -261,7 +261,7 @@ impl ClusterMember {
         let host = Arc::clone(self.service.host());
         let _voter_list_task =
             executor.spawn(voter_changes::list::reconcile(Arc::clone(&self.connection), host, Arc::clone(&feed)));
-        let superseded = race(retirement.until_required(), race(notify_lost_nodes, watch_rivals));
+        let superseded = race(retirement.until_required(), race(notify_lost_nodes, Box::pin(watch_rivals)));
         let error = race(race(superseded, fetcher.run()), race(lifecycle, publish)).await;
         if retirement.is_required() {
             retirement.retire().await;
