@@ -7,6 +7,7 @@ mod support;
 mod admin;
 mod background;
 mod backup;
+mod backup_order;
 mod consumer;
 mod conventions;
 mod error_messages;

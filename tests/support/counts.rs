@@ -73,6 +73,8 @@ pub(crate) const DISK_FAULT_CYCLES: Count = Count::new(1, 1, 10);
 pub(crate) const STRESS_ROUNDS: Count = Count::new(500, 6_000, 20_000);
 /// Backups under load.
 pub(crate) const BACKUPS: Count = Count::new(1, 5, 100);
+/// Generated pipelines beside which a backup runs.
+pub(crate) const BACKUP_PIPELINE_SEEDS: Count = Count::new(6, 200, 5_000);
 /// Records in the stress test of a consumer group.
 pub(crate) const GROUP_RECORDS: Count = Count::new(30_000, 400_000, 2_500_000);
 /// Changes of membership in the stress test of a consumer group.

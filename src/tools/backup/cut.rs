@@ -5,12 +5,18 @@
 //! previous one. The cut lies between the ends of the first and the second pass. A batch depends only on earlier
 //! writes, so after the third pass, all dependencies of the second are known.
 //!
-//! There are two kinds of dependency:
+//! There are four kinds of dependency:
 //!
 //! - The batches of a transactional producer form a sequence of [`Stage`]s across all partitions. Each batch depends on
 //!   all of that producer's batches in earlier stages.
 //! - An offset commit depends on the records below the committed offset. For a `read_committed` consumer, it also
 //!   depends on the markers of those records' transactions.
+//! - A coordinator's batch depends on those that any coordinator wrote at an earlier time.
+//! - A commit of offsets or of a transaction depends on all records that were acknowledged before it.
+//!
+//! The files do not show the last kind, but it needs no check. Each pass reads the coordinators' partitions first, so
+//! it finds all records that precede its commits. The cut leaves out a record of the second pass only if that record
+//! follows an excluded batch of a coordinator, and all included commits are older than such a batch.
 
 use bytes::Bytes;
 
@@ -26,7 +32,7 @@ use crate::log::transaction::state_machine::{
 use crate::record::batches::Batches;
 use crate::record::control::TransactionResult;
 use crate::record::header::BatchHeader;
-use crate::types::{IsolationLevel, Offset, ProducerId, TopicPartition};
+use crate::types::{IsolationLevel, Offset, ProducerId, Timestamp, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 
 /// The order of the writes that share a producer epoch. The epoch is bumped when a transaction is decided (KIP-890), so
@@ -59,6 +65,8 @@ pub(super) struct Dependencies {
     commits: Vec<(TopicPartition, Offset)>,
     /// The partitions for which the batch deletes a committed offset.
     deleted_commits: Vec<TopicPartition>,
+    /// The time at which a coordinator wrote the batch. Other batches have timestamps that their producers chose.
+    written_at: Option<Timestamp>,
 }
 
 impl Dependencies {
@@ -71,7 +79,11 @@ impl Dependencies {
             let phase = if header.is_control() { Phase::Markers } else { Phase::Records };
             found.stages.push((id, Stage { epoch: epoch.0, phase }));
         }
-        if header.is_control() || !is_internal(topic) {
+        if !is_internal(topic) {
+            return Ok(found);
+        }
+        found.written_at = header.max_timestamp();
+        if header.is_control() {
             return Ok(found);
         }
         let batches = Batches::parse(Bytes::copy_from_slice(bytes), PartitionConfig::new().max_decompressed_bytes)?;
@@ -95,8 +107,18 @@ impl Dependencies {
         Ok(found)
     }
 
-    pub(super) const fn count(&self) -> usize {
-        self.stages.len() + self.commits.len() + self.deleted_commits.len()
+    pub(super) fn count(&self) -> usize {
+        let entries = self.stages.len() + self.commits.len() + self.deleted_commits.len();
+        entries.max(usize::from(self.written_at.is_some()))
+    }
+
+    /// Returns whether a coordinator has written this batch after one with the timestamp `other`.
+    fn follows_time(&self, other: Option<Timestamp>, ties: EqualTimes) -> bool {
+        let (Some(own), Some(other)) = (self.written_at, other) else { return false };
+        match ties {
+            EqualTimes::Dependent => own >= other,
+            EqualTimes::Independent => own > other,
+        }
     }
 
     /// Returns whether, for any producer, this batch's stage is later than the producer's entry in `stages`.
@@ -134,6 +156,14 @@ impl Dependencies {
     }
 }
 
+/// What a search assumes about the batches that coordinators wrote in the same millisecond.
+#[derive(Clone, Copy)]
+enum EqualTimes {
+    /// Each may follow any other, so the cut does not separate them.
+    Dependent,
+    Independent,
+}
+
 /// A point between two batches, at which the copy of a partition can end.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Boundary {
@@ -148,7 +178,7 @@ pub(super) struct Boundary {
 // The indexes into `Window::ends`.
 const FIRST_PASS: usize = 0;
 pub(super) const SECOND_PASS: usize = 1;
-const THIRD_PASS: usize = 2;
+pub(super) const THIRD_PASS: usize = 2;
 
 /// The batches that a backup copied from one partition in its three final passes.
 #[derive(Debug, Default)]
@@ -161,16 +191,33 @@ pub(super) struct Window {
     pub(super) is_new: bool,
 }
 
+impl Window {
+    /// Returns the point beyond which no cut lies.
+    fn latest_end(&self) -> Boundary {
+        // Batches without dependencies need no later pass. They may be records that the application has moved here
+        // during the second pass, and has deleted from another partition before that was read.
+        if self.batches.is_empty() { self.ends[THIRD_PASS] } else { self.ends[SECOND_PASS] }
+    }
+}
+
 /// The point at which each partition ends in the backup.
 pub(super) type Cut = SortedMap<TopicPartition, Boundary>;
 
-/// Returns the latest cut between the first and the second pass that includes every dependency of its batches, or
-/// `None` if there is no such cut.
+/// Returns the latest cut that includes the first pass and every dependency of its batches, or `None` if there is no
+/// such cut.
 pub(super) fn find_cut(mut windows: SortedMap<TopicPartition, Window>) -> Option<Cut> {
     forget_commits_of_replaced_topics(&mut windows);
     // The log does not record the isolation level of consumers, so try the stricter level first. That search fails only
     // if a `read_uncommitted` consumer has committed an offset inside an open transaction.
-    search(&windows, IsolationLevel::ReadCommitted).or_else(|| search(&windows, IsolationLevel::ReadUncommitted))
+    for isolation_level in [IsolationLevel::ReadCommitted, IsolationLevel::ReadUncommitted] {
+        // The stricter assumption fails only if the writer's clock has not advanced since the first pass.
+        for ties in [EqualTimes::Dependent, EqualTimes::Independent] {
+            if let Some(cut) = search(&windows, isolation_level, ties) {
+                return Some(cut);
+            }
+        }
+    }
+    None
 }
 
 /// Removes the commits for deleted topics whose names were used again, because they do not depend on the new topic.
@@ -187,12 +234,17 @@ fn forget_commits_of_replaced_topics(windows: &mut SortedMap<TopicPartition, Win
     }
 }
 
-/// Starts at the ends of the second pass, and moves the cut back until no included batch depends on an excluded one.
+/// Starts at the latest ends, and moves the cut back until no included batch depends on an excluded one.
 /// Returns `None` if that would exclude a batch of the first pass.
-fn search(windows: &SortedMap<TopicPartition, Window>, isolation_level: IsolationLevel) -> Option<Cut> {
-    let mut cut: Cut = windows.iter().map(|(name, window)| (name.clone(), window.ends[SECOND_PASS])).collect();
+fn search(
+    windows: &SortedMap<TopicPartition, Window>,
+    isolation_level: IsolationLevel,
+    ties: EqualTimes,
+) -> Option<Cut> {
+    let mut cut: Cut = windows.iter().map(|(name, window)| (name.clone(), window.latest_end())).collect();
     loop {
         let first_excluded = first_excluded_stages(windows, &cut);
+        let first_excluded_time = excluded_batches(windows, &cut).filter_map(|batch| batch.written_at).min();
         let mut lowered = Vec::new();
         for ((name, window), end) in windows.iter().zip(cut.values()) {
             for (start, batch) in &window.batches {
@@ -200,11 +252,12 @@ fn search(windows: &SortedMap<TopicPartition, Window>, isolation_level: Isolatio
                     break;
                 }
                 let follows_excluded_stage = batch.follows_any(&first_excluded);
+                let follows_excluded_time = batch.follows_time(first_excluded_time, ties);
                 let commits_excluded_offset = batch
                     .commits
                     .iter()
                     .any(|(partition, offset)| is_ahead_of_cut(partition, *offset, windows, &cut, isolation_level));
-                if follows_excluded_stage || commits_excluded_offset {
+                if follows_excluded_stage || follows_excluded_time || commits_excluded_offset {
                     if start.offset < window.ends[FIRST_PASS].offset {
                         return None;
                     }
@@ -224,14 +277,21 @@ fn search(windows: &SortedMap<TopicPartition, Window>, isolation_level: Isolatio
 /// Returns, for each producer, the earliest stage that has a batch after the cut.
 fn first_excluded_stages(windows: &SortedMap<TopicPartition, Window>, cut: &Cut) -> SortedMap<ProducerId, Stage> {
     let mut first_excluded = SortedMap::new();
-    for (window, end) in windows.values().zip(cut.values()) {
-        let excluded = window.batches.iter().filter(|(start, _)| start.offset >= end.offset);
-        for &(producer, stage) in excluded.flat_map(|(_, batch)| &batch.stages) {
-            let first = first_excluded.entry(producer).or_insert(stage);
-            *first = stage.min(*first);
-        }
+    for &(producer, stage) in excluded_batches(windows, cut).flat_map(|batch| &batch.stages) {
+        let first = first_excluded.entry(producer).or_insert(stage);
+        *first = stage.min(*first);
     }
     first_excluded
+}
+
+/// Returns the dependencies of the batches after the cut.
+fn excluded_batches<'a>(
+    windows: &'a SortedMap<TopicPartition, Window>,
+    cut: &'a Cut,
+) -> impl Iterator<Item = &'a Dependencies> {
+    windows.values().zip(cut.values()).flat_map(|(window, end)| {
+        window.batches.iter().filter(|(start, _)| start.offset >= end.offset).map(|(_, batch)| batch)
+    })
 }
 
 /// Returns whether a committed `offset` depends on batches after the cut. An offset that is also beyond the end of the

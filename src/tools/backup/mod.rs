@@ -15,19 +15,23 @@
 //! the batches of the three passes. A consistent cut exists, because the log itself was in such a state between those
 //! passes.
 //!
+//! A commit also depends on the output that the application wrote before it, to any topic. The files do not show that
+//! dependency, so each pass reads the partitions in [`READ_ORDER`], which puts the commits first.
+//!
 //! If compaction changes a new batch before a pass has copied it, the backup synchronizes and tries again. Without that
 //! retry, compaction could remove a record in favor of a newer record that lies after the cut, and the backup would
 //! contain neither. A partition whose batches have no dependencies is instead synchronized alone, and ends there.
 //!
-//! Each pass starts by reading the metadata, and treats a new partition as having been empty in the earlier passes. The
-//! backup has the topics that exist when pass 2 starts, except those that are deleted before it ends.
+//! A pass reads the metadata before each kind of topic, and treats a new partition as having been empty until then. The
+//! backup has the topics that exist when pass 2 has read the commits, except those that are deleted before it ends.
 //!
 //! Such a late deletion could lose *old* records, those from before the backup. The application may have moved them to
 //! another topic after the cut. If a partition loses all its old records after pass 2 has started, the backup therefore
 //! tries again. That happens at most once for each partition.
 //!
 //! A node of a cluster is an exception. Its replicas lag independently, so a consistent cut may not exist. The copy of
-//! each replica simply ends at its high watermark, and the report lists the offsets above it.
+//! each replica ends at its high watermark, and the report lists the offsets above it. The replicas are still read in
+//! [`READ_ORDER`], and a running node first lets their high watermarks catch up, so that no commit lacks its output.
 
 mod cut;
 mod history_check;
@@ -42,16 +46,19 @@ use std::collections::BTreeMap;
 use std::mem;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::read_only::stored_log::StoredLog;
 use crate::error::{Error, LogDirProblem, Result};
+use crate::log::group::state_machine::OFFSETS_TOPIC;
 use crate::log::log::Log;
 use crate::log::manager::backup_dir::{BackupDir, BackupFile, FileList, PartitionEnd};
 use crate::log::manager::log_dir::{META_PROPERTIES_FILE, METADATA_DIR, NODE_STATE_FILE};
 use crate::log::metadata::metadata_log::has_credentials;
 use crate::log::metadata::state_machine::{MetadataImage, TopicImage};
 use crate::log::node::Node;
-use crate::partition::{CheckpointKind, LogSource, PartitionSource, Visibility};
+use crate::log::transaction::state_machine::STATE_TOPIC;
+use crate::partition::{CheckpointKind, LogSource, Partition, PartitionSource, Visibility};
 use crate::storage::checkpoint::{OffsetCheckpoint, line_checksum, properties};
 use crate::storage::directory::parent_of;
 use crate::tools::metadata_files::files_for_image;
@@ -69,14 +76,22 @@ pub use options::{BackupOptions, BackupReport};
 const MAX_ATTEMPTS: usize = 100;
 /// The maximum number of dependencies that the three passes may record. Limits their memory to about 200 MiB.
 const MAX_DEPENDENCIES: usize = 1 << 20;
+/// An offset commit can follow the commit of a transaction, and both can follow records. Whatever precedes a batch is
+/// found if it is read later than that batch.
+const READ_ORDER: [TopicKind; 3] = [TopicKind::Offsets, TopicKind::Transactions, TopicKind::Records];
+/// The interval at which the backup of a node checks whether the high watermarks have caught up.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Log {
     /// Copies the log to `directory`, which may be on another file system, without pausing producers or consumers.
     ///
     /// The backup has the topic configs, and all records, offset commits and transactions that were acknowledged before
     /// the call. Each transaction is restored entirely or not at all, and committed offsets are never ahead of the
-    /// records. If `directory` has an earlier backup, all of it is compared with the log. Only the differences are
-    /// copied, and they take effect atomically.
+    /// records. If the backup has a commit of offsets or of a transaction, it also has the records that were
+    /// acknowledged before that commit, in every topic.
+    ///
+    /// If `directory` has an earlier backup, all of it is compared with the log. Only the differences are copied, and
+    /// they take effect atomically.
     ///
     /// Topics may change during the call. One that is created or deleted meanwhile can be left out.
     ///
@@ -88,9 +103,10 @@ impl Log {
     ///
     /// To restore a backup, use [`ReadOnlyLog::restore`](super::ReadOnlyLog::restore).
     ///
-    /// In a cluster, the backup has only this node's replicas, and is not consistent across partitions. Each replica is
-    /// copied up to its high watermark, so it can lack acknowledged records. The [`BackupReport`] says what was left
-    /// out. See the [runbook](crate::guide::runbook#backup-and-restore).
+    /// In a cluster, the backup has only this node's replicas, each up to its high watermark. The call waits for the
+    /// high watermarks of the in-sync replicas, so that these have the records that precede the backup's commits. A
+    /// transaction that ends during the call can be incomplete. The [`BackupReport`] says what was left out. See the
+    /// [runbook](crate::guide::runbook#backup-and-restore).
     ///
     /// # Errors
     ///
@@ -209,6 +225,24 @@ fn all_partitions(image: &MetadataImage) -> impl Iterator<Item = (&TopicImage, T
     })
 }
 
+/// What a topic holds.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TopicKind {
+    Offsets,
+    Transactions,
+    Records,
+}
+
+impl TopicKind {
+    fn of(partition: &TopicPartition) -> Self {
+        match partition.topic.as_str() {
+            OFFSETS_TOPIC => Self::Offsets,
+            STATE_TOPIC => Self::Transactions,
+            _ => Self::Records,
+        }
+    }
+}
+
 /// The result of one attempt to copy the log.
 enum Attempt {
     Consistent(Box<MetadataImage>, Cut),
@@ -297,7 +331,8 @@ impl Backup<'_> {
         self.synchronize()?;
         let image = self.select_partitions(|_, _| {})?;
         self.synchronize()?;
-        let snapshot = if self.log.is_cluster_node { Some(self.cut_at_ends(image)) } else { self.run_passes(image)? };
+        let snapshot =
+            if self.log.is_cluster_node { self.cut_at_high_watermarks(image)? } else { self.run_passes(image)? };
         let Some(Snapshot { mut cut, image, copies_with_old_records }) = snapshot else { return Ok(Attempt::NoCut) };
         #[cfg(feature = "tiering")]
         self.update_copies(PartitionCopy::download)?;
@@ -324,9 +359,47 @@ impl Backup<'_> {
         })
     }
 
-    fn cut_at_ends(&self, image: sync::Arc<MetadataImage>) -> Snapshot {
+    /// Synchronizes the copies of a node's replicas once more, and ends them there. Returns `None` if the node has
+    /// received a replica of an internal topic after that topic's turn.
+    fn cut_at_high_watermarks(&mut self, mut image: sync::Arc<MetadataImage>) -> Result<Option<Snapshot>> {
+        for kind in READ_ORDER {
+            self.wait_for_high_watermarks(kind)?;
+            image = self.select_partitions(|_, _| {})?;
+            self.update_copies_of(&[kind], PartitionCopy::synchronize)?;
+        }
+        if !self.copies.values().all(PartitionCopy::has_been_synchronized) {
+            return Ok(None);
+        }
         let cut = self.copies.iter().map(|(name, copy)| (name.clone(), copy.end())).collect();
-        Snapshot { cut, image, copies_with_old_records: self.count_copies_with_old_records() }
+        Ok(Some(Snapshot { cut, image, copies_with_old_records: self.count_copies_with_old_records() }))
+    }
+
+    /// Waits until the records that have been acknowledged so far are below the high watermarks of a running node's
+    /// in-sync replicas. Such a replica has those records already, but a follower learns of their commit later.
+    ///
+    /// A timeout is no error, because the node may be the last one left. The report lists the unconfirmed offsets.
+    fn wait_for_high_watermarks(&self, kind: TopicKind) -> Result<()> {
+        let Some(node) = self.node else { return Ok(()) };
+        let image = node.metadata().image();
+        let mut lagging = Vec::new();
+        for (topic, name) in all_partitions(&image) {
+            if TopicKind::of(&name) == kind
+                && self.is_in_sync(&image, topic.id, name.partition)
+                && let Some(replica) = self.open_replica(topic.id, name.partition)
+            {
+                lagging.push((replica.log_end_offset(), replica));
+            }
+        }
+        let scheduler = node.scheduler();
+        let deadline = node.env().api_deadline();
+        loop {
+            // A truncation lowers the log end offset.
+            lagging.retain(|(end, replica)| replica.high_watermark() < replica.log_end_offset().min(*end));
+            if lagging.is_empty() || scheduler.executor().now() >= deadline {
+                return Ok(());
+            }
+            scheduler.block_on(scheduler.executor().sleep(POLL_INTERVAL))?;
+        }
     }
 
     /// Makes the three passes over the copies, which were synchronized with `image`. Returns `None` if they have no
@@ -338,12 +411,16 @@ impl Backup<'_> {
             copy.window = Window::default();
         }
         for pass in 0..3 {
-            let latest = self.select_partitions(PartitionCopy::start_empty)?;
-            if pass == SECOND_PASS {
-                image = latest;
-                copies_with_old_records = self.count_copies_with_old_records();
+            for kind in READ_ORDER {
+                let latest = self.select_partitions(PartitionCopy::start_empty)?;
+                if pass == SECOND_PASS {
+                    image = latest;
+                }
+                if pass == SECOND_PASS && kind == TopicKind::Offsets {
+                    copies_with_old_records = self.count_copies_with_old_records();
+                }
+                self.update_copies_of(&[kind], |copy, staging| copy.run_pass(pass, &mut budget, staging))?;
             }
-            self.update_copies(|copy, staging| copy.run_pass(pass, &mut budget, staging))?;
         }
         let mut windows = SortedMap::new();
         for (name, copy) in &mut self.copies {
@@ -356,12 +433,18 @@ impl Backup<'_> {
         self.copies.values().filter(|copy| !copy.old_offsets.is_empty()).count()
     }
 
-    /// Calls `update` on each copy. An error does not count if the partition has been deleted or moved away.
-    fn update_copies(
+    fn update_copies(&mut self, update: impl FnMut(&mut PartitionCopy, &mut Staging<'_>) -> Result<()>) -> Result<()> {
+        self.update_copies_of(&READ_ORDER, update)
+    }
+
+    /// Calls `update` on each copy whose topic is of one of `kinds`. An error does not count if the partition has been
+    /// deleted or moved away.
+    fn update_copies_of(
         &mut self,
+        kinds: &[TopicKind],
         mut update: impl FnMut(&mut PartitionCopy, &mut Staging<'_>) -> Result<()>,
     ) -> Result<()> {
-        let names: Vec<_> = self.copies.keys().cloned().collect();
+        let names: Vec<_> = self.copies.keys().filter(|name| kinds.contains(&TopicKind::of(name))).cloned().collect();
         for name in names {
             let Some(copy) = self.copies.get_mut(&name) else { continue };
             let Err(error) = update(copy, &mut self.staging) else { continue };
@@ -439,17 +522,17 @@ impl Backup<'_> {
 
     fn visibility(&self, topic_id: TopicId, partition: u32) -> Visibility {
         if self.log.is_cluster_node {
-            Visibility::Replicated(self.high_watermark(topic_id, partition).unwrap_or_default())
+            let high_watermark = self.open_replica(topic_id, partition).map(|replica| replica.high_watermark());
+            Visibility::Replicated(high_watermark.unwrap_or_default())
         } else {
             Visibility::Written
         }
     }
 
-    /// Returns the high watermark of a partition, if the node is running and has opened that partition.
-    fn high_watermark(&self, topic_id: TopicId, partition: u32) -> Option<Offset> {
+    /// Returns the node's replica of a partition, if the node is running and has opened it.
+    fn open_replica(&self, topic_id: TopicId, partition: u32) -> Option<Partition> {
         let topic = self.node?.local_topics().get_by_id(topic_id).ok()?;
-        let partition = topic.partition(partition).ok()?;
-        Some(partition.high_watermark())
+        topic.partition(partition).ok().cloned()
     }
 
     /// Returns the partitions of `image` that existed when the backup started. A node may not have created its replicas

@@ -17,7 +17,7 @@ use std::io;
 use std::ops::{ControlFlow, Range};
 use std::path::Path;
 
-use super::cut::{Boundary, Dependencies, Window};
+use super::cut::{Boundary, Dependencies, THIRD_PASS, Window};
 #[cfg(feature = "tiering")]
 use super::remote_copy::RemoteCopy;
 use super::segment_copy::{CopyReader, empty_segment, ending_with, parse_segment_name, segment_name};
@@ -144,6 +144,10 @@ impl PartitionCopy {
         Ok(())
     }
 
+    pub(super) const fn has_been_synchronized(&self) -> bool {
+        !self.metadata_files.is_empty()
+    }
+
     /// Adds the records that were only in the object store at the last `synchronize`.
     #[cfg(feature = "tiering")]
     pub(super) fn download(&mut self, staging: &mut Staging<'_>) -> Result<()> {
@@ -162,6 +166,8 @@ impl PartitionCopy {
     /// Returns [`Error::LogChanged`] if the dependencies of the new batches cannot be recorded.
     pub(super) fn run_pass(&mut self, pass: usize, budget: &mut usize, staging: &mut Staging<'_>) -> Result<()> {
         match self.copy_new_batches(budget, staging) {
+            // No included commit follows these batches. Synchronizing could drop records that one does follow.
+            Err(Error::LogChanged { .. }) if pass == THIRD_PASS && !self.may_have_dependencies() => {}
             // A partition that depends on no other can end later than the rest, so it need not repeat the attempt.
             Err(error @ Error::LogChanged { .. }) if !self.may_have_dependencies() => {
                 self.synchronize(staging)?;
