@@ -86,6 +86,8 @@ pub(crate) enum Variable {
 pub(crate) struct Model {
     pub(crate) partitions: BTreeMap<TopicPartition, PartitionModel>,
     pub(crate) transactions: Vec<Outcome>,
+    /// How the log has treated the records of damaged transactions since the latest loss was accepted.
+    accepted_outcomes: BTreeMap<RecordId, Outcome>,
     /// The last confirmed value of each variable, followed by those that were requested since.
     pub(crate) variables: BTreeMap<Variable, Vec<Option<u64>>>,
     pub(crate) next_id: RecordId,
@@ -117,6 +119,23 @@ impl Model {
 
     pub(crate) fn outcome(&self, sent: &Sent) -> Outcome {
         sent.transaction.map_or(Outcome::Committed, |index| self.transactions[index])
+    }
+
+    /// Returns the outcome that every reader and copy must give a record of a damaged transaction, if it is known.
+    pub(crate) fn accepted_outcome(&self, id: RecordId) -> Option<Outcome> {
+        self.accepted_outcomes.get(&id).copied()
+    }
+
+    /// Records that a loss may have changed the outcome of any transaction, and that `view` shows the result.
+    pub(crate) fn record_accepted_loss(&mut self, view: &View) {
+        self.transactions.fill(Outcome::Damaged);
+        self.accepted_outcomes.clear();
+        for seen in view.partitions.values() {
+            for (id, _) in seen.records.iter().filter(|(_, record)| record.offset < seen.stable_end) {
+                let outcome = if seen.committed.contains(id) { Outcome::Committed } else { Outcome::Aborted };
+                self.accepted_outcomes.insert(*id, outcome);
+            }
+        }
     }
 
     pub(crate) fn record_request(&mut self, variable: Variable, value: Option<u64>) {

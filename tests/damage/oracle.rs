@@ -112,8 +112,9 @@ impl Oracle<'_> {
             }
             let is_compacted = partition.cleanup == CleanupPolicy::Compact && self.is_obsolete(name, sent, seen);
             // Kafka would give a transaction without a marker the outcome of the next one.
-            let is_left_out = observer == Observer::Export
-                && (self.may_be_aborted(name, sent) || self.has_damaged_replacement(name, sent));
+            let is_served =
+                self.model.accepted_outcome(*id) == Some(Outcome::Committed) && !self.may_lack_markers(name);
+            let is_left_out = observer == Observer::Export && self.may_be_aborted(name, sent) && !is_served;
             assert!(
                 is_compacted || is_left_out || exemptions::may_lose_record(self, name, sent),
                 "{observer:?} silently lacks record {id} at offset {} of {name}, which was {:?}",
@@ -136,15 +137,6 @@ impl Oracle<'_> {
     fn may_lack_markers(&self, name: &TopicPartition) -> bool {
         self.model.partitions[name].durability == Durability::Os
             && (self.model.has_lost_power || exemptions::may_lose_unsynced_marker(self, name))
-    }
-
-    /// Returns whether compaction may have replaced `sent` with a record whose transaction has had an accepted loss.
-    fn has_damaged_replacement(&self, name: &TopicPartition, sent: &Sent) -> bool {
-        let partition = &self.model.partitions[name];
-        let mut replacements =
-            partition.records.values().filter(|other| other.key == sent.key && other.offset > sent.offset);
-        partition.cleanup == CleanupPolicy::Compact
-            && replacements.any(|other| self.model.outcome(other) == Outcome::Damaged)
     }
 
     fn is_obsolete(&self, name: &TopicPartition, sent: &Sent, seen: &PartitionView) -> bool {
@@ -173,6 +165,9 @@ impl Oracle<'_> {
                 let found = if seen.committed.contains(id) { Outcome::Committed } else { Outcome::Aborted };
                 let expected = match partition.records[id].transaction {
                     Some(_) if found == Outcome::Aborted && self.may_lack_markers(name) => continue,
+                    Some(index) if outcomes[index] == Outcome::Damaged => {
+                        &mut self.model.accepted_outcome(*id).unwrap_or(Outcome::Damaged)
+                    }
                     Some(index) => &mut outcomes[index],
                     None => &mut Outcome::Committed,
                 };

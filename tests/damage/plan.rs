@@ -65,6 +65,8 @@ pub(crate) enum Stop {
 pub(crate) enum Incident {
     None,
     DamagedFile,
+    /// A batch is damaged for good. It is often a transaction marker.
+    DamagedBatch,
     /// A batch is damaged while one process opens the log, and is intact again for the next.
     UndoneDamage,
     FullDisk,
@@ -157,7 +159,9 @@ impl Round {
         let incidents: &[_] = match workload {
             Workload::Replays => &[(1, Incident::None)],
             Workload::SoleVoter => &[(2, Incident::None), (1, Incident::DamagedFile)],
-            Workload::Transactions => &[(1, Incident::DamagedFile), (4, Incident::UndoneDamage)],
+            Workload::Transactions => {
+                &[(1, Incident::DamagedFile), (4, Incident::UndoneDamage), (4, Incident::DamagedBatch)]
+            }
             _ => &[
                 (5, Incident::None),
                 (12, Incident::DamagedFile),

@@ -12,7 +12,7 @@ use crate::damage::Damage;
 use crate::disk::{Blocks, Disk, Files};
 use crate::history::History;
 use crate::machine::Machine;
-use crate::model::{Model, Outcome};
+use crate::model::Model;
 use crate::observers::{Observer, Observers, Report, Subject, View};
 use crate::oracle::{Oracle, check_readers_reach_the_end};
 use crate::plan::{Incident, Plan, Round, Stop, Workload, one_in};
@@ -217,6 +217,7 @@ impl World {
                 self.current.damage = Some(damage);
                 self.backup_source = None;
             }
+            Incident::DamagedBatch => self.damage_batch(),
             Incident::UndoneDamage => self.open_with_passing_damage(),
             Incident::Copy => self.use_copy(Incident::None),
             Incident::CopyAndFullDisk => self.use_copy(Incident::FullDisk),
@@ -259,6 +260,15 @@ impl World {
             self.machine.pass_time(&log, Duration::from_secs(2));
         }
         Some(log)
+    }
+
+    fn damage_batch(&mut self) {
+        let Some(damage) = Damage::inflict_on_batch(&self.machine, &self.current.directory, &mut self.rng) else {
+            return;
+        };
+        self.note(&damage);
+        self.current.damage = Some(damage);
+        self.backup_source = None;
     }
 
     /// Damages a batch, lets a process open the log, and undoes the damage. The oracle then allows for no damage.
@@ -463,7 +473,7 @@ impl World {
         let oracle = self.oracle();
         let may_lack_marker = view.partitions.keys().any(|name| exemptions::may_lose_unsynced_marker(&oracle, name));
         if has_loss || may_lack_marker || exemptions::may_lose_outcome(&oracle) {
-            self.current.model.transactions.fill(Outcome::Damaged);
+            self.current.model.record_accepted_loss(&view);
         }
         if view.warns_of(&Subject::Log) {
             // As in the runbook, the settings are restored before the application starts.

@@ -217,7 +217,13 @@ impl Repairer {
                         restored_bytes += found.size_bytes();
                         next_patch = Some(found);
                     }
-                    Search::Discard(end) => repair.skip_to(end),
+                    Search::Discard(end) => {
+                        let discard = move || -> Result<SegmentRepair> {
+                            repair.discard(end)?;
+                            Ok(repair)
+                        };
+                        repair = self.executor.run_blocking(discard).await?;
+                    }
                     Search::NotFound => {
                         // This removes the unfinished copy.
                         self.executor.run_blocking(move || drop(repair)).await;

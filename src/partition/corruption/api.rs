@@ -71,7 +71,11 @@ impl Partition {
     ///
     /// Each affected segment is rewritten with all of its valid batches, which needs free space for one segment. The
     /// unreadable offsets become a gap that readers skip. **The corrupt bytes are deleted**, so copy the files first if
-    /// you want to examine them. A transaction that lost records or its marker is no longer atomic.
+    /// you want to examine them.
+    ///
+    /// A transaction whose marker is lost gets a new one, so that all readers, replicas and backups agree on its
+    /// outcome. It stays committed if the partition still knows that, and is aborted otherwise. A transaction that has
+    /// lost records, or is aborted in this way, is no longer atomic.
     ///
     /// A tiered partition first downloads what the object store has, and returns [`Error::Tier`] if the store is
     /// unavailable.
@@ -260,7 +264,7 @@ impl Repair<'_> {
                         offsets.start,
                         offsets.end
                     );
-                    repair.skip_to(offsets.end);
+                    repair.discard(offsets.end)?;
                 }
                 RepairStep::Complete => return repair.install(),
             }

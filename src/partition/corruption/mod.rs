@@ -2,6 +2,7 @@
 
 pub(super) mod api;
 pub(super) mod findings;
+mod lost_markers;
 #[cfg(feature = "log")]
 pub(super) mod scrub;
 pub(super) mod segment_repair;

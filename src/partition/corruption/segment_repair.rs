@@ -5,7 +5,7 @@
 //!
 //! The caller starts a [`SegmentRepair`] and calls `advance` until the copy is complete, and then `install`. Whenever
 //! `advance` reports an unreadable range, the caller either supplies its batches with `fill`, or gives them up with
-//! `skip_to`.
+//! `discard`.
 
 use std::io;
 use std::ops::Range;
@@ -13,14 +13,17 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::lost_markers::LostMarkers;
 use crate::error::{Error, Result};
 use crate::partition::Partition;
 use crate::partition::compaction::CleanedSegmentWriter;
+use crate::partition::producers::state::parse_control_record;
 use crate::partition::published::LogSegments;
 use crate::partition::replica::follower_append::parse_fetched_batches;
 use crate::partition::write::roll::{Roll, RollOutcome};
 use crate::partition::write::writer::Writer;
 use crate::record::header::BatchHeader;
+use crate::record::{ControlRecord, TransactionResult, marker_batch, set_base_offset, set_leader_epoch};
 use crate::segment::{Decoding, SegmentConfig, SegmentReader};
 use crate::types::{LeaderEpoch, Offset};
 use crate::util::sync::MutexGuard;
@@ -33,6 +36,7 @@ pub(crate) struct SegmentRepair {
     partition: Partition,
     original: Arc<SegmentReader>,
     output: CleanedSegmentWriter,
+    lost_markers: LostMarkers,
     /// The offsets that have not been copied yet.
     remaining: Range<Offset>,
     /// The end of the latest unreadable range.
@@ -42,7 +46,7 @@ pub(crate) struct SegmentRepair {
     /// Whether the copy has batches from another replica.
     is_patched: bool,
     /// Whether the state that was derived from the original must be rebuilt after the repair, because its transaction
-    /// index is missing or corrupt, or because a corrupt batch has become readable again.
+    /// index is missing or corrupt, a corrupt batch has become readable again, or a marker was replaced.
     needs_replay: bool,
     /// The number of truncations and reopens when the repair started. A later truncation or reopen invalidates the
     /// copy.
@@ -54,7 +58,7 @@ pub(crate) enum RepairStep {
     /// The repair made progress. Call `advance` again.
     Copied,
     /// The original cannot be read in this range. To continue, the caller must cover at least the start of the range
-    /// with `fill` or `skip_to`.
+    /// with `fill` or `discard`.
     Unreadable(WantedRange),
     /// The copy is complete and can be installed.
     Complete,
@@ -117,6 +121,7 @@ impl SegmentRepair {
             partition: partition.clone(),
             original,
             output,
+            lost_markers: LostMarkers::new(base),
             remaining: base..end,
             unreadable_end: base,
             has_gaps: false,
@@ -168,10 +173,22 @@ impl SegmentRepair {
         {
             self.output.restart_at(first.base_offset())?;
         }
+        if !self.needs_replay {
+            self.needs_replay = !self.matches_txn_index(patch)?;
+        }
         self.write(&patch.headers, &patch.records)?;
         self.skip_to(patch.next_offset);
         self.is_patched = true;
         Ok(())
+    }
+
+    /// Returns whether the original's transaction index has exactly the abort markers of `patch`. It may not, if the
+    /// other replica has replaced a lost marker.
+    fn matches_txn_index(&self, patch: &Patch) -> Result<bool> {
+        let covered = self.remaining.start..patch.next_offset;
+        let entries = self.original.aborted_transactions()?;
+        let indexed = entries.iter().map(|entry| entry.last_offset).filter(|offset| covered.contains(offset));
+        Ok(indexed.eq(patch.abort_offsets()))
     }
 
     /// Returns `true` if the copy of the log's first segment must begin with a batch that starts before that segment.
@@ -184,8 +201,29 @@ impl SegmentRepair {
         is_first_segment && self.output.next_offset() == base && header.base_offset() < base
     }
 
+    /// Gives up the unreadable offsets below `end`. The transactions whose markers were among them get new ones.
+    pub(crate) fn discard(&mut self, end: Offset) -> Result<()> {
+        let lost = self.remaining.start..end;
+        let view = self.partition.inner.published.view();
+        for marker in self.lost_markers.replacements(&self.partition, &lost)? {
+            let offset = self.remaining.start;
+            let mut bytes = marker_batch(&marker);
+            set_base_offset(&mut bytes, offset);
+            if let Some(epoch) = view.epoch_before(offset.plus(1)) {
+                set_leader_epoch(&mut bytes, epoch);
+            }
+            let header = BatchHeader::parse(&bytes).map_err(|reason| Error::InvalidBatch { position: 0, reason })?;
+            self.write(&[header], &bytes)?;
+            self.skip_to(header.next_offset());
+            // The transaction index must have the offset of the new marker.
+            self.needs_replay |= marker.result == TransactionResult::Aborted;
+        }
+        self.skip_to(end);
+        Ok(())
+    }
+
     /// Leaves the remaining offsets below `offset` out of the copy.
-    pub(crate) fn skip_to(&mut self, offset: Offset) {
+    pub(super) fn skip_to(&mut self, offset: Offset) {
         self.remaining.start = self.remaining.start.max(offset);
     }
 
@@ -230,6 +268,7 @@ impl SegmentRepair {
             }
             self.has_gaps |= header.base_offset() > expected;
             expected = header.next_offset();
+            self.lost_markers.track(header);
         }
         self.output.write_run(headers, bytes)
     }
@@ -277,6 +316,21 @@ impl Patch {
             return None;
         }
         Some(Self { headers, records, next_offset })
+    }
+
+    /// Returns the offsets of the abort markers.
+    fn abort_offsets(&self) -> Vec<Offset> {
+        let mut offsets = Vec::new();
+        let mut rest = &self.records[..];
+        for header in &self.headers {
+            let size = usize::try_from(header.size()).unwrap_or(usize::MAX);
+            let Some((bytes, later)) = rest.split_at_checked(size) else { break };
+            if matches!(parse_control_record(header, bytes), Some(ControlRecord::Abort { .. })) {
+                offsets.push(header.last_offset());
+            }
+            rest = later;
+        }
+        offsets
     }
 
     pub(crate) fn size_bytes(&self) -> u64 {

@@ -202,7 +202,7 @@ impl<'a> ProducerReplay<'a> {
     }
 
     /// Calls `visit` for each valid batch that overlaps `range`, and returns the corrupt ranges.
-    fn for_each_batch(
+    pub(crate) fn for_each_batch(
         &self,
         range: Range<Offset>,
         visit: &mut dyn FnMut(&BatchHeader, &[u8]),

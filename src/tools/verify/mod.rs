@@ -157,8 +157,8 @@ impl<'a> Verifier<'a> {
     /// at its original offset.
     ///
     /// The affected files are first copied to [`RepairReport::originals`], so the disk needs space for the copies and
-    /// for one more segment. If the corruption destroyed records or the marker of a transaction, the repair cannot make
-    /// that transaction atomic again.
+    /// for one more segment. A transaction that has lost records or its marker is treated as by
+    /// [`Partition::acknowledge_corruption`](crate::Partition::acknowledge_corruption), and may no longer be atomic.
     ///
     /// Records that may be uploaded need the object store. Without it, their problems remain.
     ///

@@ -6,6 +6,7 @@ mod concurrency;
 mod empty;
 mod input;
 mod leases;
+mod lost_markers;
 mod offset_tracking;
 mod offsets;
 mod rebuilt_state;

@@ -1,0 +1,196 @@
+//! Replaces the transaction markers that were in a range whose loss has been accepted.
+//!
+//! The log still knows the outcome of such a transaction from its producer state and its transaction indexes. But a
+//! backup, a new replica, an export and the log's own recovery derive the outcome from the batches, and would abort the
+//! transaction or give it the outcome of the producer's next one. A repair therefore stores the outcome that the log
+//! serves as a new marker, at one of the lost offsets.
+
+use std::io;
+use std::ops::Range;
+
+use crate::error::{Error, Result};
+use crate::partition::Partition;
+use crate::partition::producers::state::{ProducerState, parse_control_record};
+use crate::partition::published::LogSegments;
+use crate::partition::read::fetch::aborted_between;
+use crate::partition::recovery::producer_replay::ProducerReplay;
+use crate::record::control::{ControlRecord, EndTxnMarker, TransactionResult};
+use crate::record::header::BatchHeader;
+use crate::types::{Offset, ProducerEpoch, ProducerId, Timestamp};
+use crate::util::collections::SortedMap;
+use crate::util::sync;
+
+/// Follows the transactions in the copy of a segment, to find those that lack their marker.
+pub(super) struct LostMarkers {
+    /// The base offset of the segment.
+    base: Offset,
+    /// The latest transactional batch of each producer in the copy.
+    latest: SortedMap<ProducerId, BatchHeader>,
+}
+
+/// A transaction that has no marker in the batches before a lost range.
+#[derive(Clone, Copy)]
+struct UnendedTransaction {
+    producer_id: ProducerId,
+    epoch: ProducerEpoch,
+    /// The offset of any of its records.
+    offset: Offset,
+    /// The timestamp of its last batch. A later one for the marker would delay retention.
+    timestamp: Option<Timestamp>,
+}
+
+/// A producer's first readable batch after a lost range.
+struct NextBatch {
+    header: BatchHeader,
+    control: Option<ControlRecord>,
+}
+
+impl LostMarkers {
+    pub(super) const fn new(base: Offset) -> Self {
+        Self { base, latest: SortedMap::new() }
+    }
+
+    /// Records a batch that is added to the copy.
+    pub(super) fn track(&mut self, header: &BatchHeader) {
+        if header.is_transactional()
+            && let Some(producer_id) = header.producer_id()
+        {
+            self.latest.insert(producer_id, *header);
+        }
+    }
+
+    /// Returns the markers to put at the `lost` offsets, which follow the batches of the copy.
+    pub(super) fn replacements(&self, partition: &Partition, lost: &Range<Offset>) -> Result<Vec<EndTxnMarker>> {
+        let unended = self.unended_transactions(partition)?;
+        if unended.is_empty() {
+            return Ok(Vec::new());
+        }
+        let log = ServedLog::new(partition)?;
+        let mut markers = Vec::new();
+        for transaction in unended {
+            let UnendedTransaction { producer_id, epoch, offset, timestamp } = transaction;
+            // The coordinator ends a transaction that is still open.
+            let Some(result) = log.outcome(producer_id, offset)? else { continue };
+            let next = log.next_batch(producer_id, lost.end)?;
+            if let Some(next) = &next
+                && log.is_continued_by(transaction, result, next)?
+            {
+                continue;
+            }
+            let coordinator_epoch = log.producers.get(producer_id).and_then(|entry| entry.coordinator_epoch);
+            let marker = EndTxnMarker {
+                result,
+                producer_id,
+                producer_epoch: epoch,
+                coordinator_epoch: coordinator_epoch.unwrap_or(0),
+                timestamp: timestamp.unwrap_or_default(),
+            };
+            let needed_before = next.map_or(Offset::MAX, |next| next.header.base_offset());
+            markers.push((needed_before, marker));
+        }
+        // Each marker had an offset. If these offsets are too few, the markers that can wait were in a later range.
+        markers.sort_by_key(|(needed_before, _)| *needed_before);
+        let offsets = lost.start.0..lost.end.0;
+        Ok(offsets.zip(markers).map(|(_, (_, marker))| marker).collect())
+    }
+
+    fn unended_transactions(&self, partition: &Partition) -> Result<Vec<UnendedTransaction>> {
+        let mut unended = Vec::new();
+        for (producer_id, entry) in self.producers_before_segment(partition)?.iter() {
+            if let Some(offset) = entry.txn_first_offset
+                && !self.latest.contains_key(&producer_id)
+            {
+                let timestamp = entry.last_timestamp;
+                unended.push(UnendedTransaction { producer_id, epoch: entry.epoch, offset, timestamp });
+            }
+        }
+        for (&producer_id, header) in &self.latest {
+            if !header.is_control()
+                && let Some(epoch) = header.producer_epoch()
+            {
+                let timestamp = header.max_timestamp();
+                unended.push(UnendedTransaction { producer_id, epoch, offset: header.base_offset(), timestamp });
+            }
+        }
+        Ok(unended)
+    }
+
+    fn producers_before_segment(&self, partition: &Partition) -> Result<ProducerState> {
+        let inner = &*partition.inner;
+        let (snapshot_offset, mut producers) = inner.lock_writer()?.producers.read_snapshot(self.base)?;
+        let view = inner.published.view();
+        let replay = ProducerReplay::new(&inner.dir, &view, inner.clock.wall());
+        replay.apply_valid_batches(&mut producers, snapshot_offset..self.base)?;
+        Ok(producers)
+    }
+}
+
+/// The log as its readers see it.
+struct ServedLog<'a> {
+    partition: &'a Partition,
+    producers: ProducerState,
+    view: sync::Arc<LogSegments>,
+    end: Offset,
+}
+
+impl<'a> ServedLog<'a> {
+    fn new(partition: &'a Partition) -> Result<Self> {
+        let inner = &*partition.inner;
+        let _writer = inner.lock_writer()?;
+        let producers = inner.producers.lock().clone();
+        Ok(Self { partition, producers, view: inner.published.view(), end: inner.published.log_end() })
+    }
+
+    /// Returns the outcome of a producer's transactional record at `offset`, or `None` if its transaction is open.
+    fn outcome(&self, producer_id: ProducerId, offset: Offset) -> Result<Option<TransactionResult>> {
+        let open_from = self.producers.get(producer_id).and_then(|entry| entry.txn_first_offset);
+        if open_from.is_some_and(|first_offset| first_offset <= offset) {
+            return Ok(None);
+        }
+        let is_aborted = match aborted_between(&self.view, offset, offset.plus(1)) {
+            Ok(ranges) => ranges.iter().any(|range| range.producer_id == producer_id && offset < range.last_offset),
+            // Only an intact transaction index shows that a transaction has committed.
+            Err(Error::CorruptFile { .. }) => true,
+            Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => true,
+            Err(error) => return Err(error),
+        };
+        Ok(Some(if is_aborted { TransactionResult::Aborted } else { TransactionResult::Committed }))
+    }
+
+    /// Returns the producer's first readable batch at or after `from`.
+    fn next_batch(&self, producer_id: ProducerId, from: Offset) -> Result<Option<NextBatch>> {
+        let replay = ProducerReplay::new(&self.partition.inner.dir, &self.view, Timestamp::default());
+        let mut next = None;
+        let mut start = from;
+        while next.is_none() && start < self.end {
+            let end = self.view.next_base(self.view.segment_index(start)).unwrap_or(self.end);
+            replay.for_each_batch(start..end, &mut |header, bytes| {
+                if next.is_none() && header.producer_id() == Some(producer_id) {
+                    next = Some(NextBatch { header: *header, control: parse_control_record(header, bytes) });
+                }
+            })?;
+            start = end;
+        }
+        Ok(next)
+    }
+
+    /// Returns whether `transaction` still gets `result` if `next` is taken for its own marker or its next records.
+    fn is_continued_by(
+        &self,
+        transaction: UnendedTransaction,
+        result: TransactionResult,
+        next: &NextBatch,
+    ) -> Result<bool> {
+        let header = &next.header;
+        if header.is_control() {
+            // A marker has the epoch of its transaction's records, or that epoch plus one (KIP-890).
+            let is_own = header.producer_epoch() <= Some(ProducerEpoch(transaction.epoch.0.saturating_add(1)));
+            return Ok(is_own && next.control.and_then(ControlRecord::transaction_result) == Some(result));
+        }
+        if !header.is_transactional() || header.producer_epoch() != Some(transaction.epoch) {
+            return Ok(false);
+        }
+        // Before transaction version 2, a producer's transactions share an epoch.
+        Ok(self.outcome(transaction.producer_id, header.base_offset())? == Some(result))
+    }
+}
