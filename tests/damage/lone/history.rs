@@ -41,8 +41,8 @@ pub(super) struct History {
     /// Copies that were made earlier, while the partition was closed.
     pub(super) copies: Vec<MemoryStorage>,
     pub(super) records: Records,
-    /// Whether the log ends at its start offset.
-    pub(super) is_empty: bool,
+    /// Whether the log ends at its start offset, and has stopped without being closed.
+    pub(super) has_crashed_while_empty: bool,
 }
 
 impl History {
@@ -59,7 +59,7 @@ impl History {
             storage: MemoryStorage::new(rng.u64(..)),
             copies: Vec::new(),
             records: Records::new(),
-            is_empty: true,
+            has_crashed_while_empty: false,
         };
         let steps = [
             (20, Step::Append),
@@ -77,8 +77,9 @@ impl History {
             trace(format_args!("{step:?}: {}..{}", partition.log_start_offset(), partition.log_end_offset()));
         }
         assert_eq!(read(&partition).unwrap(), history.records);
-        history.is_empty = partition.log_start_offset() == partition.log_end_offset();
-        match rng.u8(..4) {
+        let stop = rng.u8(..4);
+        history.has_crashed_while_empty = stop < 2 && partition.log_start_offset() == partition.log_end_offset();
+        match stop {
             0 => history.storage = history.storage.kill(),
             1 => history.storage = reboot(&history.storage),
             _ => partition.close().unwrap(),

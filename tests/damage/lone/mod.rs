@@ -87,6 +87,13 @@ fn choose_change(history: &History, path: &Path, bytes: &[u8], rng: &mut Rng) ->
     }
 }
 
+/// If the last segment is missing after a crash, the log reports that it may have had unsynced records. If the file
+/// returns with only deleted records, it cannot show that it is the latest version, so that report stays.
+fn hides_unsynced_records(history: &History, path: &Path, change: Change) -> bool {
+    let last_segment = history.storage.paths().into_iter().filter(|path| is_segment(path)).max();
+    history.has_crashed_while_empty && matches!(change, Change::Delete) && last_segment.as_deref() == Some(path)
+}
+
 fn damage_and_undo(history: &History, path: &Path, rng: &mut Rng) {
     let storage = history.storage.snapshot();
     let original = storage.contents(path).unwrap().to_vec();
@@ -105,9 +112,9 @@ fn damage_and_undo(history: &History, path: &Path, rng: &mut Rng) {
         // No record has expired, so this must delete none, whether or not the damage makes it fail.
         let _outcome = damaged.partition.maintain();
     }
-    // The partition rebuilds its other files. A segment has nothing to restore if it has no batches, or only deleted
-    // ones. Its return cannot show that no record was appended before a kill.
-    let has_records_to_restore = is_reported_loss && !batch_ranges(&original).is_empty() && !history.is_empty;
+    // The partition rebuilds its other files, and a segment without batches has nothing to restore.
+    let has_records_to_restore =
+        is_reported_loss && !batch_ranges(&original).is_empty() && !hides_unsynced_records(history, path, change);
     if is_reported_loss && !has_records_to_restore {
         damaged.partition.acknowledge_corruption().unwrap();
     }
