@@ -16,6 +16,7 @@ use super::exemptions;
 use super::formats::{Record, Records, records_in};
 use super::nodes::SECOND;
 use super::plan::{Fault, Step, Topic, Who};
+use super::store::METADATA;
 use super::world::{INPUT, INPUT_RECORDS, World, report};
 use crate::damage::is_segment;
 use crate::machine::START;
@@ -285,6 +286,7 @@ impl World<'_> {
     }
 
     fn attach_each_node(&mut self) -> Result<()> {
+        let had_lost_catalog = !self.store.objects().contains_key(METADATA);
         let mut result = Ok(());
         for (node, log) in self.nodes.running.clone() {
             // The listing is the operator's consent, even if the second call fails halfway.
@@ -294,6 +296,9 @@ impl World<'_> {
                 self.oracle.release(|record, census| exemptions::given_up_by_attaching(record, census, node, &lost));
                 Ok(())
             });
+            if had_lost_catalog && attached.is_ok() {
+                self.oracle.adopt_deleted_tiers();
+            }
             result = result.and(attached);
         }
         // A log on an empty disk has nothing to attach.
@@ -377,6 +382,8 @@ impl World<'_> {
     pub(super) fn take_over(&mut self) {
         let disk = MemoryStorage::new(self.rng.u64(..));
         let Some((log, report)) = self.restore(&disk, RestoreMode::TakeOver) else { return };
+        let retention =
+            log.describe_topic(self.plan.topic.name()).ok().and_then(|it| it.config.get_retention().get_age());
         log.close().unwrap();
         // If the lost manifest returns, it describes another history at the same offsets.
         let may_return = self.plan.steps.iter().any(|step| matches!(step, Step::DamageBucket(_, Fault::Outdated)));
@@ -385,6 +392,11 @@ impl World<'_> {
         self.is_old_copy = false;
         self.has_old_metadata = false;
         self.oracle.foreign.clear();
+        // A user may have set this retention in an old copy of the log. It now applies to all restored records.
+        if let Some(age) = retention {
+            let last_expired = START.0 - i64::try_from(age.as_millis()).unwrap();
+            self.oracle.release(|record, _| record.timestamp <= last_expired);
+        }
         self.oracle.release(|record, census| exemptions::given_up_by_restore(record, census, &report));
         // The old log keeps running for a while.
         let stored_before = self.census().stored;

@@ -71,6 +71,17 @@ impl Oracle {
         self.foreign.retain(|record| record.offset >= tiered_offset);
     }
 
+    /// Records that an operator has made an old copy of the log the owner of a bucket without a catalog. The tiers that
+    /// its users have deleted are then deleted in full.
+    pub(super) fn adopt_deleted_tiers(&mut self) {
+        for record in self.foreign.clone().intersection(&self.released_foreign) {
+            if self.is_tier_disabled(record, &self.census) {
+                self.foreign.remove(record);
+                self.required.remove(record);
+            }
+        }
+    }
+
     /// Allows compaction to remove the records that `newer` overwrites.
     pub(super) fn overwrite_with(&mut self, newer: Record) {
         if self.topic != Topic::Plain {
