@@ -145,6 +145,7 @@ pub mod clock;
 pub mod config;
 pub mod error;
 mod ids;
+mod panic_guard;
 pub mod partition;
 pub mod record;
 pub mod segment;

@@ -16,6 +16,7 @@ const LAYERS: &[&[&str]] = &[
     &["util"],
     &["config", "clock"],
     &["record", "storage"],
+    &["panic_guard"],
     &["cluster::transport", "protocol", "segment", "partition::metadata::leader_epochs", "log::state_machine"],
     &["partition::journal", "tiering"],
     &[

@@ -27,7 +27,6 @@ mod kind;
 mod maintenance;
 pub(crate) mod metadata;
 mod open;
-mod panic_guard;
 mod producers;
 mod published;
 mod read;
@@ -99,7 +98,6 @@ pub use write::truncate::TruncateMode;
 
 pub(crate) use compaction::CloseBudget;
 pub(crate) use kind::PartitionKind;
-pub(crate) use panic_guard::PanicGuard;
 pub(crate) use producers::snapshot_codec::{fuzz as fuzz_snapshot, parse as parse_producer_snapshot};
 pub(crate) use producers::state::ProducerState;
 pub(crate) use recovery::journal_replay::{JournalContents, PendingReplays};

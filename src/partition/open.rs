@@ -14,12 +14,13 @@ use super::settings::AtomicSettings;
 use super::write::flush_scheduler::FlushListener;
 use super::write::index_checkpointer::Growth;
 use super::write::writer::Writer;
-use super::{ClockMonitor, Components, PanicGuard, Partition};
+use super::{ClockMonitor, Components, Partition};
 use crate::clock::{Clock, SystemClock};
 use crate::config::{CleanerConfig, CorruptionPolicy, HighWatermarkMode, PartitionConfig};
 #[cfg(doc)]
 use crate::error::Error;
 use crate::error::Result;
+use crate::panic_guard::PanicGuard;
 use crate::segment::SegmentConfig;
 use crate::storage::{FileStorage, Storage};
 use crate::types::{NodeId, TopicId};

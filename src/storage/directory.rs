@@ -10,6 +10,8 @@ use crate::error::{Error, LogDirProblem, Result, is_out_of_descriptors, is_out_o
 
 /// The name of a directory's lock file, which holds the owner's process id.
 pub(crate) const LOCK_FILE_NAME: &str = ".lock";
+/// Tells the next recovery of a partition that a sync has failed.
+pub(crate) const SYNC_FAILED_FILE: &str = "sync-failed.taffrail";
 /// The name of a file that every log directory has.
 pub(crate) const META_PROPERTIES_FILE: &str = "meta.properties";
 pub(crate) const NODE_STATE_FILE: &str = "node.taffrail";

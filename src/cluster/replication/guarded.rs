@@ -7,7 +7,7 @@ use super::{
     PartitionMetadata, Replication,
 };
 use crate::clock::MonotonicTime;
-use crate::partition::PanicGuard;
+use crate::panic_guard::PanicGuard;
 use crate::types::NodeId;
 
 /// Forwards all calls to the application's replication, which can also run on the application's own threads.

@@ -15,7 +15,7 @@ use crate::config::invalid_setting;
 use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Watchdog;
-use crate::partition::PanicGuard;
+use crate::panic_guard::PanicGuard;
 use crate::types::NodeId;
 use crate::util::sync::Mutex;
 

@@ -51,7 +51,7 @@ use super::worker_pool::{WorkerHost, WorkerLoop};
 use crate::clock::{Clock, ClockReading, MonotonicTime, Tick};
 use crate::error::{Error, Result};
 use crate::log::manager::flush_queue::FlushQueue;
-use crate::partition::PanicGuard;
+use crate::panic_guard::PanicGuard;
 use crate::util::sync::{self, Event, Mutex, Signal, disk_waits, signal_waker};
 use crate::util::trace;
 

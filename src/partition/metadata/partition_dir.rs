@@ -87,6 +87,7 @@ use crate::segment::{PENDING_LOG_SUFFIX, SegmentFileName};
 use crate::storage::checkpoint::{
     self, OffsetCheckpoint, clean_shutdown_file, framed, line_checksum, partition_metadata,
 };
+pub(crate) use crate::storage::directory::SYNC_FAILED_FILE;
 use crate::storage::directory::{
     LOCK_FILE_NAME, META_PROPERTIES_FILE, PROBE_FILE_NAME, acquire_lock, file_exists, list, list_or_create,
     list_or_create_unsynced, lock_if_log, lock_partition_in_log, lock_unmanaged_partition, parent_of, remove_if_exists,
@@ -104,7 +105,6 @@ pub(crate) const EPOCH_CHECKPOINT_FILE: &str = "leader-epoch-checkpoint";
 pub(crate) const FLAGS_FILE: &str = "flags.taffrail";
 pub(crate) const USER_METADATA_FILE: &str = "user-metadata.taffrail";
 pub(crate) const TXN_CHECKSUMS_FILE: &str = "aborted.taffrail";
-pub(crate) const SYNC_FAILED_FILE: &str = "sync-failed.taffrail";
 pub(crate) const FLAGS_VERSION: u16 = 1;
 /// Larger than the current format needs, so that a newer file is reported as unsupported rather than corrupt.
 pub(crate) const MAX_FLAGS_BYTES: u64 = 4096;

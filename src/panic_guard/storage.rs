@@ -13,7 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{PANICKED, PanicGuard};
-use crate::partition::metadata::partition_dir::SYNC_FAILED_FILE;
+use crate::storage::directory::SYNC_FAILED_FILE;
 use crate::storage::{BootId, DirEntry, FileStorage, LockMode, Storage, StorageFile, StorageLock};
 use crate::types::Timestamp;
 
