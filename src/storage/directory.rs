@@ -63,11 +63,17 @@ pub(crate) fn sync_directory(storage: &dyn Storage, directory: &Path) -> Result<
 /// Unlike an overwrite, a rename cannot be torn and needs no free space. The caller must sync the directory.
 pub(crate) fn store_in_name(storage: &dyn Storage, directory: &Path, previous: Option<&str>, name: &str) -> Result<()> {
     let path = directory.join(name);
-    match previous.map(|previous| directory.join(previous)) {
-        Some(from) if from == path => Ok(()),
-        Some(from) => storage.rename(&from, &path).map_err(|error| Error::io("rename", from, error)),
-        None => storage.create(&path, 0).map(drop).map_err(|error| Error::io("create", path, error)),
+    if let Some(from) = previous.map(|previous| directory.join(previous)) {
+        if from == path {
+            return Ok(());
+        }
+        match storage.rename(&from, &path) {
+            // Another program has deleted the file.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            result => return result.map_err(|error| Error::io("rename", from, error)),
+        }
     }
+    storage.create(&path, 0).map(drop).map_err(|error| Error::io("create", path, error))
 }
 
 /// Checks that `directory` accepts writes: creates a file, passes it to `write`, and removes it again.
