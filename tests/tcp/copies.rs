@@ -18,7 +18,7 @@ fn reserve_addresses() -> [SocketAddr; 4] {
     [(); 4].map(|()| TcpListener::bind(ANY_PORT).unwrap()).map(|listener| listener.local_addr().unwrap())
 }
 
-/// Opens a node, and waits until it is active. The `addresses` are indexed by node id.
+/// Opens a node. The `addresses` are indexed by node id.
 fn open(id: u32, disk: &MemoryStorage, addresses: &[SocketAddr], is_advertised: bool) -> (Log, Arc<TcpTransport>) {
     let address = addresses[id as usize];
     let listed = (0..ADDED).map(NodeId).zip(addresses);
@@ -30,7 +30,6 @@ fn open(id: u32, disk: &MemoryStorage, addresses: &[SocketAddr], is_advertised: 
     let config = ClusterConfig::new("shop", [NodeId(0)]).session_timeout(Duration::from_secs(1));
     let builder = Log::builder("/log").storage(disk.shared()).format_if_empty(true);
     let log = builder.cluster(NodeId(id), config, Arc::clone(&transport)).open().unwrap();
-    log.cluster().unwrap().wait_for_nodes(1, TIMEOUT).unwrap();
     (log, transport)
 }
 
@@ -53,6 +52,9 @@ fn copy_of_a_cluster_never_contacts_its_original() {
         let new_disk = MemoryStorage::new(3);
         for _ in 0..2 {
             let nodes = [start(0, &snapshot, &staging), start(3, &new_disk, &staging)];
+            for (log, _) in &nodes {
+                log.cluster().unwrap().wait_for_nodes(2, TIMEOUT).unwrap();
+            }
             for (log, transport) in nodes.iter().rev() {
                 assert!(!transport.status().peers.contains_key(&NodeId(ADDED)), "{}", transport.status());
                 log.clone().close().unwrap();
