@@ -35,7 +35,8 @@ impl Rivalry<'_> {
             self.router.rivals().own_roster.clone_from(&own);
             let rosters = self.router.rivals().take_rosters();
             let Some(own) = own else { continue };
-            if let Some((rival, _)) = rosters.iter().find(|(_, other)| must_yield(&own, other)) {
+            let configured = self.connection.locator().configured_nodes();
+            if let Some((rival, _)) = rosters.iter().find(|(_, other)| must_yield(&own, other, &configured)) {
                 trace::error!(
                     self.connection.env(),
                     "node {rival} belongs to another cluster with the same id, which takes precedence over this one"
@@ -64,7 +65,8 @@ impl Rivalry<'_> {
         let members = self.members(&self.feed.image());
         let running: SortedSet<_> = joined.into_iter().filter(|node| members.contains(node)).collect();
         let log_id = self.connection.locator().log_id()?;
-        if running.is_empty() { None } else { Some(Roster { log_id, members, running }) }
+        let has_one_voter = self.connection.locator().voters().len() == 1;
+        if running.is_empty() { None } else { Some(Roster { log_id, members, running, has_one_voter }) }
     }
 
     /// On the controller, returns the registered or configured nodes that are not active.
@@ -107,21 +109,39 @@ impl Rivalry<'_> {
 }
 
 /// Returns `true` if the cluster of `own` must stop for that of `other`. This never holds in both directions.
-fn must_yield(own: &Roster, other: &Roster) -> bool {
+/// `configured` has the nodes that this node's application lists as voters or peers.
+fn must_yield(own: &Roster, other: &Roster, configured: &SortedSet<NodeId>) -> bool {
     // If a node id is in use on both sides, these are separate deployments with a wrong address between them.
     if overlap(&own.running, &other.running) {
         return false;
     }
+    let has_node_moved = overlap(&own.running, &other.members) || overlap(&other.running, &own.members);
+    if !has_node_moved {
+        // Otherwise, one stray process with an old directory could stop a whole cluster that has never heard of it.
+        let is_stranger = other.running.len() < own.running.len() && !overlap(&other.running, configured);
+        return is_older(other, own) && !is_stranger;
+    }
+    // One lost or misplaced disk is enough to start a cluster with one voter, and its machine may have a wrong clock.
+    match (own.has_one_voter, other.has_one_voter) {
+        (false, false) => is_older(other, own),
+        (true, false) => true,
+        (false, true) => false,
+        (true, true) => has_started_by_mistake(own, other),
+    }
+}
+
+/// Judges two clusters that have a single voter each by the nodes that have moved between them.
+fn has_started_by_mistake(own: &Roster, other: &Roster) -> bool {
     let own_took_nodes = overlap(&own.running, &other.members);
     let other_took_nodes = overlap(&other.running, &own.members);
     match (own_took_nodes, other_took_nodes) {
-        // A node has moved from one cluster to the other, which suggests their order without any clock. However, it may
-        // have returned to the first cluster, from a second one that still has other nodes.
+        // The direction of the move suggests the order of the clusters. However, the node may have returned to the
+        // first cluster, from a second one that still has other nodes.
         (true, false) => !is_older_and_larger(own, other),
         (false, true) => is_older_and_larger(other, own),
-        // Nodes have moved in both directions, so some run on old or misplaced disks. Most are taken to be right.
-        (true, true) if own.running.len() != other.running.len() => own.running.len() < other.running.len(),
-        (true, true) | (false, false) => is_older(other, own),
+        // Some nodes run on old or misplaced disks. Most are taken to be right.
+        _ if own.running.len() != other.running.len() => own.running.len() < other.running.len(),
+        _ => is_older(other, own),
     }
 }
 
@@ -151,7 +171,9 @@ mod tests {
         let mut rosters = Vec::new();
         for members in 1..8 {
             for running in (1..8).filter(|running| running & members == *running) {
-                rosters.push(Roster { log_id, members: nodes(members), running: nodes(running) });
+                for has_one_voter in [false, true] {
+                    rosters.push(Roster { log_id, members: nodes(members), running: nodes(running), has_one_voter });
+                }
             }
         }
         rosters
@@ -159,10 +181,22 @@ mod tests {
 
     #[test]
     fn exactly_one_cluster_yields_unless_a_node_runs_in_both() {
+        let all_nodes = (0..3).map(NodeId).collect();
         for first in rosters(1) {
             for second in rosters(2) {
-                let count = u32::from(must_yield(&first, &second)) + u32::from(must_yield(&second, &first));
-                assert_eq!(count, u32::from(!overlap(&first.running, &second.running)), "{first:?} {second:?}");
+                let yields = [must_yield(&first, &second, &all_nodes), must_yield(&second, &first, &all_nodes)];
+                let count = yields.into_iter().filter(|yields| *yields).count();
+                assert_eq!(count, usize::from(!overlap(&first.running, &second.running)), "{first:?} {second:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn older_cluster_with_several_voters_never_yields() {
+        let all_nodes = (0..3).map(NodeId).collect();
+        for older in rosters(1).iter().filter(|roster| !roster.has_one_voter) {
+            for younger in rosters(2) {
+                assert!(!must_yield(older, &younger, &all_nodes), "{older:?} {younger:?}");
             }
         }
     }

@@ -23,6 +23,7 @@ stored_struct! {
         pub(crate) members: SortedSet<NodeId>,
         /// The members that have just responded as nodes of this cluster.
         pub(crate) running: SortedSet<NodeId>,
+        pub(crate) has_one_voter: bool,
     }
 }
 
