@@ -178,7 +178,8 @@ impl Log {
     /// Turns the closed standalone log in `directory` into the first node of a new cluster. This cannot be undone.
     ///
     /// Call this instead of [`Log::format`], and then open the directory with [`LogBuilder::cluster`]. `node_id` must
-    /// be the only voter in `cluster`, and all other nodes start with an empty directory.
+    /// be the first voter in `cluster`, and all other nodes start with an empty directory. Any further voters in the
+    /// list are added once they are running.
     ///
     /// Every node can call this at every start. If the directory is empty, or already belongs to this node of this
     /// cluster, there is nothing to convert, and the call succeeds whichever voters `cluster` lists.
@@ -208,8 +209,8 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// - [`Error::InvalidConfig`] or [`Error::InvalidName`] if `cluster` is invalid or has other voters, or a topic has
-    ///   a setting that clusters do not support. The log stays standalone.
+    /// - [`Error::InvalidConfig`] or [`Error::InvalidName`] if `cluster` is invalid or has another first voter, or a
+    ///   topic has a setting that clusters do not support. The log stays standalone.
     /// - [`Error::InvalidLogDir`] if the directory belongs to another node, or has partitions but is not a log.
     /// - A non-retriable error if it belongs to another cluster.
     /// - [`Error::Tier`] if the log is a read replica or a rehearsed restore.

@@ -34,10 +34,10 @@ pub(crate) fn convert_to_cluster(options: NodeOptions, node_id: NodeId, cluster:
     if !needs_conversion(&options, node_id, cluster)? {
         return Ok(());
     }
-    if cluster.voters != [node_id] {
+    if cluster.voters.first() != Some(&node_id) {
         let reason = format!(
-            "must be only node {node_id} when its log is converted, because two logs cannot be merged; add the other \
-             voters once the cluster is running"
+            "must start with node {node_id} if its log is to be converted; only the first voter can bring a log, \
+             because two logs cannot be merged, so start the other nodes on empty directories"
         );
         return Err(Error::InvalidConfig { setting: "voters", reason });
     }

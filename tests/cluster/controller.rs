@@ -93,15 +93,16 @@ fn voter_must_be_formatted_exactly_once() {
     let storage = MemoryStorage::new(1);
     assert_eq!(expect_log_dir_problem(open(&storage, 0, config())), LogDirProblem::NotFormatted);
     assert!(matches!(builder(&storage).format(NodeId(1), &config()), Err(Error::InvalidConfig { .. })));
-    let two_voters = ClusterConfig::new("test", [NodeId(0), NodeId(1)]);
     if cfg!(not(feature = "raft")) {
+        let two_voters = ClusterConfig::new("test", [NodeId(0), NodeId(1)]);
         let error = builder(&storage).format(NodeId(0), &two_voters).unwrap_err();
         assert!(matches!(error, Error::InvalidConfig { .. }));
         assert!(error.to_string().ends_with("`raft` feature; enable it for taffrail in Cargo.toml"), "{error}");
     }
     builder(&storage).format(NodeId(0), &config()).unwrap();
     assert_eq!(expect_log_dir_problem(builder(&storage).format(NodeId(0), &config())), LogDirProblem::AlreadyFormatted);
-    assert!(matches!(open(&storage, 0, two_voters), Err(Error::InvalidConfig { .. })));
+    let other_voter = ClusterConfig::new("test", [NodeId(1)]);
+    assert!(matches!(open(&storage, 0, other_voter), Err(Error::InvalidConfig { .. })));
     open(&storage, 0, config()).unwrap().create_topic("t", TopicConfig::new()).unwrap();
 }
 

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use taffrail::cluster::Readiness;
 use taffrail::error::LogDirProblem;
-use taffrail::{Error, NodeId, Record, Result, Timestamp, TopicConfig};
+use taffrail::{Error, Log, NodeId, Record, Result, Timestamp, TopicConfig};
 
-use crate::support::cluster::TestCluster;
+use crate::support::cluster::{DIRECTORY, TestCluster};
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -168,6 +169,38 @@ fn later_of_two_clusters_without_a_common_node_stops() {
 }
 
 #[test]
+fn first_cluster_continues_although_the_second_has_more_running_nodes() {
+    let cluster = three_nodes(&[2, 3]);
+    (4..=5).for_each(|node| start(&cluster, node, &[1, 2, 3]).unwrap());
+    cluster.log(1).cluster().unwrap().wait_for_nodes(5, MINUTE).unwrap();
+    (1..=5).for_each(|node| cluster.kill(node));
+    let real_disks = [1, 2].map(|node| (node, cluster.storage(node).snapshot()));
+    (1..=5).for_each(|node| cluster.wipe(node));
+    cluster.run_for(SECOND);
+    (1..=5).for_each(|node| start(&cluster, node, &[1, 2, 3]).unwrap());
+    cluster.log(1).cluster().unwrap().wait_for_nodes(5, MINUTE).unwrap();
+
+    for (node, disk) in real_disks {
+        cluster.restore(node, disk);
+        start(&cluster, node, &[1, 2, 3]).unwrap();
+    }
+    cluster.run_for(20 * SECOND);
+    (1..=2).for_each(|node| cluster.log(node).check_open().unwrap());
+    (3..=5).for_each(|node| assert_superseded(&cluster.log(node).check_open()));
+}
+
+#[test]
+fn older_stray_node_does_not_stop_a_cluster_that_has_never_listed_it() {
+    let cluster = one_node();
+    cluster.run_for(SECOND);
+    (2..=4).for_each(|node| start(&cluster, node, &[2, 3, 4]).unwrap());
+    write(&cluster, 2, "first").unwrap();
+    start(&cluster, 1, &[1, 2, 3, 4]).unwrap();
+    cluster.run_for(20 * SECOND);
+    assert_eq!(write(&cluster, 2, "second").unwrap(), 1);
+}
+
+#[test]
 fn old_disk_that_returns_stops_no_cluster() {
     for returning in [1, 3] {
         let cluster = three_nodes(&[]);
@@ -204,6 +237,36 @@ fn longer_list_adds_voters_and_its_rollback_removes_none() {
         assert_eq!(voters(&cluster, node), [1, 2, 3]);
         assert!(report(&cluster, node).unwrap().contains("add [2, 3] to the list"));
     }
+}
+
+#[test]
+fn nodes_are_not_all_ready_until_the_listed_voters_are_added() {
+    let cluster = one_node();
+    for node in [3, 2, 1] {
+        start(&cluster, node, &[1, 2, 3]).unwrap();
+    }
+    let is_ready = |node| cluster.log(node).cluster().unwrap().readiness().unwrap() == Readiness::Ready;
+    cluster.run_until("all nodes are ready", || (1..=3).all(is_ready));
+    assert_eq!(voters(&cluster, 1), [1, 2, 3]);
+}
+
+#[test]
+fn standalone_log_grows_to_three_voters_in_one_deploy() {
+    let cluster = one_node();
+    cluster.wipe(1);
+    let builder = || Log::builder(DIRECTORY).storage(cluster.storage(1).shared()).background_threads(false);
+    let standalone = builder().open().unwrap();
+    standalone.create_topic("t", TopicConfig::new()).unwrap();
+    standalone.producer().open().unwrap().send("t", Record::new("first")).unwrap().wait().unwrap();
+    standalone.close().unwrap();
+
+    let config = cluster.config().clone().voters([1, 2, 3].map(NodeId));
+    builder().convert_to_cluster(NodeId(1), &config).unwrap();
+    for node in [3, 2, 1] {
+        start(&cluster, node, &[1, 2, 3]).unwrap();
+    }
+    cluster.run_until("all nodes are voters", || voters(&cluster, 1) == [1, 2, 3]);
+    assert_eq!(write(&cluster, 3, "second").unwrap(), 1);
 }
 
 #[test]

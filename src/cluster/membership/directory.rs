@@ -127,24 +127,21 @@ impl ClusterDirectory {
             // *founder*: a node that created its cluster as the sole voter.
             let is_founder = voter.as_ref().is_some_and(|voter| voter.directory_id == self.state.directory_id);
             if is_founder {
-                self.check_founder_config(node_id, config)?;
+                Self::check_founder_config(node_id, config)?;
             }
         }
         Ok((storage, voter))
     }
 
-    /// Checks the configuration of a node that created its cluster and is still the only voter. A configuration with
-    /// different voters suggests an attempt to merge two clusters.
-    fn check_founder_config(&self, node_id: NodeId, config: &ClusterConfig) -> Result<()> {
-        let is_first_start = self.state.voters.is_empty();
-        // After the first start, the configuration may also list voters that are about to be added.
-        let is_valid = if is_first_start { config.voters == [node_id] } else { config.voters.contains(&node_id) };
-        if is_valid {
+    /// Checks the configuration of a node that created its cluster and is still the only voter. The list may have voters
+    /// that are about to be added. One that lacks this node suggests an attempt to merge two clusters.
+    fn check_founder_config(node_id: NodeId, config: &ClusterConfig) -> Result<()> {
+        if config.voters.contains(&node_id) {
             return Ok(());
         }
         let reason = format!(
-            "node {node_id} is the only voter of its own cluster, and cannot join another one; configure it as the \
-             only voter, and add others with `Cluster::add_voter`"
+            "node {node_id} is the only voter of its own cluster, and cannot join another one; list it as a voter, or \
+             start it on an empty directory"
         );
         Err(Error::InvalidConfig { setting: "voters", reason })
     }

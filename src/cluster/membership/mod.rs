@@ -326,6 +326,9 @@ impl ClusterMember {
         if voter_changes::is_joining(&quorum, node_id, self.service.host()) {
             return Readiness::JoiningQuorum;
         }
+        if !voter_changes::list::voters_to_add(&self.connection, self.service.host(), &image).is_empty() {
+            return Readiness::AddingVoters;
+        }
         Readiness::of_replicas(&image, node_id)
     }
 

@@ -20,6 +20,8 @@ pub enum Readiness {
     Fenced,
     /// The node is a new voter, or one that has lost its metadata log, and cannot vote yet.
     JoiningQuorum,
+    /// The node is the controller, and is adding the voters that its configuration lists.
+    AddingVoters,
     /// Some of the node's replicas are outside the ISR. Those that a running reassignment adds do not count.
     #[non_exhaustive]
     OutOfSync {
@@ -55,6 +57,7 @@ impl fmt::Display for Readiness {
             Self::NoController => f.write_str("no active controller is reachable"),
             Self::Fenced => f.write_str("the node is fenced, because it is starting, stopping or missing heartbeats"),
             Self::JoiningQuorum => f.write_str("the node cannot vote until it has copied the metadata log"),
+            Self::AddingVoters => f.write_str("the node is the controller, and is adding voters"),
             Self::OutOfSync { count: 1, example } => write!(f, "the replica of {example} is not in sync"),
             Self::OutOfSync { count, example } => write!(f, "{count} replicas are not in sync, such as {example}"),
         }

@@ -50,19 +50,11 @@ pub(in crate::cluster::membership) async fn reconcile(
 
 /// On the active controller, starts to add the voters that its list has in addition to the current ones.
 async fn add_listed_voters(connection: &ControllerConnection, host: &QuorumHost, image: &MetadataImage) -> Result<()> {
-    let Ok(quorum) = host.leadership() else { return Ok(()) };
-    let listed = &connection.config().voters;
-    // A list that lacks a voter is outdated, or only names a node through which to find the cluster.
-    if !quorum.voters.iter().all(|voter| listed.contains(&voter.node_id)) {
-        return Ok(());
-    }
     let is_new = |quorum: &QuorumState, node| !is_member(quorum, node) && !quorum.removed_voters.contains(&node);
-    let new_voters: Vec<_> = listed.iter().copied().filter(|node| is_new(&quorum, *node)).collect();
-    // Wait for all of them, because two voters fail more often than one.
-    if new_voters.iter().any(|node| image.active_node_epoch(*node).is_none()) {
-        return Ok(());
-    }
-    for node in new_voters {
+    for node in voters_to_add(connection, host, image) {
+        if !is_new(&host.leadership()?, node) {
+            continue;
+        }
         let key = invite(connection, image, node).await?;
         // An operator may have changed the voters in the meantime.
         if is_new(&host.leadership()?, node) {
@@ -73,9 +65,28 @@ async fn add_listed_voters(connection: &ControllerConnection, host: &QuorumHost,
     Ok(())
 }
 
-/// Fails if this node has joined a cluster whose voters are not the `listed` ones.
+/// On the active controller, returns the listed nodes that are about to become voters. Some may be learners already.
+pub(in crate::cluster::membership) fn voters_to_add(
+    connection: &ControllerConnection,
+    host: &QuorumHost,
+    image: &MetadataImage,
+) -> Vec<NodeId> {
+    let Ok(quorum) = host.leadership() else { return Vec::new() };
+    let mut nodes = connection.config().voters.clone();
+    // A list that lacks a voter is outdated, or only names a node through which to find the cluster.
+    if !quorum.voters.iter().all(|voter| nodes.contains(&voter.node_id)) {
+        return Vec::new();
+    }
+    nodes.retain(|node| quorum.voters.iter().all(|voter| voter.node_id != *node));
+    nodes.retain(|node| !quorum.removed_voters.contains(node));
+    // Wait for all of them, because two voters fail more often than one.
+    if nodes.iter().all(|node| image.active_node_epoch(*node).is_some()) { nodes } else { Vec::new() }
+}
+
+/// Fails if this node has joined a cluster whose voters are not the `listed` ones. Without a controller, nothing can
+/// change the voters, so that is the problem to report.
 fn check_list(listed: &[NodeId], quorum: &QuorumState) -> Result<()> {
-    if quorum.log_id.is_none() {
+    if quorum.log_id.is_none() || !quorum.is_active {
         return Ok(());
     }
     let listed: Vec<_> = listed.iter().map(|node| node.0).collect();
