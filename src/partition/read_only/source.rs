@@ -159,6 +159,12 @@ impl PartitionSource {
         self.log.directory.join(self.name.to_string())
     }
 
+    /// Returns the high watermark that the node has last written to its checkpoint.
+    #[cfg(feature = "tools")]
+    pub(crate) fn checkpointed_high_watermark(&self) -> Result<Option<Offset>> {
+        self.log.checkpoint(CheckpointKind::HighWatermark, &self.name)
+    }
+
     /// Runs `operation` on a listing, and repeats it if compaction, truncation or retention may have affected it.
     pub(crate) fn with_files<T>(&self, mut operation: impl FnMut(&PartitionFiles) -> Result<T>) -> Result<T> {
         let mut files = self.list()?;

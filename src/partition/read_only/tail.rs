@@ -79,6 +79,12 @@ impl Tail {
         self.set_log_end(header.next_offset());
     }
 
+    /// Records that the high watermark of a replica has reached `offset`.
+    pub(crate) fn confirm(&mut self, offset: Offset) {
+        self.visible_end = self.visible_end.map(|end| end.max(offset));
+        self.set_log_end(self.log_end);
+    }
+
     /// Returns the size in bytes of the batches in the active segment.
     pub(super) fn active_size(&self) -> u64 {
         match self.last_batch {

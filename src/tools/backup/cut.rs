@@ -156,6 +156,13 @@ impl Dependencies {
     }
 }
 
+/// How many clocks have supplied the timestamps of the coordinators' batches.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Clocks {
+    One,
+    OnePerNode,
+}
+
 /// What a search assumes about the batches that coordinators wrote in the same millisecond.
 #[derive(Clone, Copy)]
 enum EqualTimes {
@@ -205,14 +212,27 @@ pub(super) type Cut = SortedMap<TopicPartition, Boundary>;
 
 /// Returns the latest cut that includes the first pass and every dependency of its batches, or `None` if there is no
 /// such cut.
-pub(super) fn find_cut(mut windows: SortedMap<TopicPartition, Window>) -> Option<Cut> {
+pub(super) fn find_cut(mut windows: SortedMap<TopicPartition, Window>, clocks: Clocks) -> Option<Cut> {
     forget_commits_of_replaced_topics(&mut windows);
+    let cut = search_strictest(&windows);
+    if cut.is_some() || clocks == Clocks::One {
+        return cut;
+    }
+    // The clocks of two coordinators may differ by more than the passes have taken.
+    for (_, batch) in windows.values_mut().flat_map(|window| &mut window.batches) {
+        batch.written_at = None;
+    }
+    search_strictest(&windows)
+}
+
+/// Searches for a cut under ever weaker assumptions about what the batches depend on.
+fn search_strictest(windows: &SortedMap<TopicPartition, Window>) -> Option<Cut> {
     // The log does not record the isolation level of consumers, so try the stricter level first. That search fails only
     // if a `read_uncommitted` consumer has committed an offset inside an open transaction.
     for isolation_level in [IsolationLevel::ReadCommitted, IsolationLevel::ReadUncommitted] {
         // The stricter assumption fails only if the writer's clock has not advanced since the first pass.
         for ties in [EqualTimes::Dependent, EqualTimes::Independent] {
-            if let Some(cut) = search(&windows, isolation_level, ties) {
+            if let Some(cut) = search(windows, isolation_level, ties) {
                 return Some(cut);
             }
         }

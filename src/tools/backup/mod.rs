@@ -29,9 +29,9 @@
 //! another topic after the cut. If a partition loses all its old records after pass 2 has started, the backup therefore
 //! tries again. That happens at most once for each partition.
 //!
-//! A node of a cluster is an exception. Its replicas lag independently, so a consistent cut may not exist. The copy of
-//! each replica ends at its high watermark, and the report lists the offsets above it. The replicas are still read in
-//! [`READ_ORDER`], and a running node first lets their high watermarks catch up, so that no commit lacks its output.
+//! On a node of a cluster, a pass copies each replica up to its high watermark. The replicas lag independently, so the
+//! pass first waits until each high watermark has reached the current end of its log. It then finds everything that has
+//! been acknowledged, as it does in a standalone log. The report lists the replicas that do not catch up.
 
 mod cut;
 mod history_check;
@@ -49,6 +49,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::read_only::stored_log::StoredLog;
+use crate::clock::{Clock as _, SystemClock};
 use crate::error::{Error, LogDirProblem, Result};
 use crate::log::group::state_machine::OFFSETS_TOPIC;
 use crate::log::log::Log;
@@ -60,12 +61,13 @@ use crate::log::node::Node;
 use crate::log::transaction::state_machine::STATE_TOPIC;
 use crate::partition::{CheckpointKind, LogSource, Partition, PartitionSource, Visibility};
 use crate::storage::checkpoint::{OffsetCheckpoint, line_checksum, properties};
-use crate::storage::directory::parent_of;
+use crate::storage::directory::{lock_if_log, parent_of};
 use crate::tools::metadata_files::files_for_image;
 use crate::types::{NodeId, Offset, Timestamp, TopicId, TopicPartition};
-use crate::util::collections::SortedMap;
+use crate::util::collections::{SortedMap, SortedSet};
+use crate::util::sync::Signal;
 use crate::util::{sync, trace};
-use cut::{Cut, SECOND_PASS, Window, find_cut};
+use cut::{Clocks, Cut, SECOND_PASS, Window, find_cut};
 use history_check::{PreviousBackup, backup_point};
 use partition_copy::PartitionCopy;
 use staging::Staging;
@@ -81,6 +83,8 @@ const MAX_DEPENDENCIES: usize = 1 << 20;
 const READ_ORDER: [TopicKind; 3] = [TopicKind::Offsets, TopicKind::Transactions, TopicKind::Records];
 /// The interval at which the backup of a node checks whether the high watermarks have caught up.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The longest wait for another process to store its high watermarks. By default, that takes up to 10 s.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Log {
     /// Copies the log to `directory`, which may be on another file system, without pausing producers or consumers.
@@ -103,9 +107,9 @@ impl Log {
     ///
     /// To restore a backup, use [`ReadOnlyLog::restore`](super::ReadOnlyLog::restore).
     ///
-    /// In a cluster, the backup has only this node's replicas, each up to its high watermark. The call waits for the
-    /// high watermarks of the in-sync replicas, so that these have the records that precede the backup's commits. A
-    /// transaction that ends during the call can be incomplete. The [`BackupReport`] says what was left out. See the
+    /// In a cluster, the backup has only this node's replicas, each up to its high watermark. The call waits for those
+    /// high watermarks, so the guarantees above hold if the node has an in-sync replica of every partition. The
+    /// [`BackupReport`] says what was left out. See the
     /// [runbook](crate::guide::runbook#backup-and-restore).
     ///
     /// # Errors
@@ -164,7 +168,8 @@ pub(crate) fn backup(
     dir.restrict_access(&log.source.directory.join(METADATA_DIR))?;
     let previous = previous.map(PreviousBackup::new).unwrap_or_default();
     let staging = Staging::new(&dir, options);
-    let mut backup = Backup { log, node, node_id, first_image, previous, staging, copies: SortedMap::new() };
+    let (copies, stalled) = Default::default();
+    let mut backup = Backup { log, node, node_id, first_image, previous, staging, copies, stalled };
     let result = backup.copy_and_commit(cluster_id, now);
     match &result {
         Ok(report) => trace::info!(target, "completed a backup of {} bytes", report.size_bytes),
@@ -270,6 +275,8 @@ struct Backup<'a> {
     /// Writes the new bytes to temporary files, which the commit makes part of the backup.
     staging: Staging<'a>,
     copies: SortedMap<TopicPartition, PartitionCopy>,
+    /// The replicas whose high watermarks have not caught up in time. They are not waited for again.
+    stalled: SortedSet<TopicPartition>,
 }
 
 impl Backup<'_> {
@@ -331,8 +338,7 @@ impl Backup<'_> {
         self.synchronize()?;
         let image = self.select_partitions(|_, _| {})?;
         self.synchronize()?;
-        let snapshot =
-            if self.log.is_cluster_node { self.cut_at_high_watermarks(image)? } else { self.run_passes(image)? };
+        let snapshot = self.run_passes(image)?;
         let Some(Snapshot { mut cut, image, copies_with_old_records }) = snapshot else { return Ok(Attempt::NoCut) };
         #[cfg(feature = "tiering")]
         self.update_copies(PartitionCopy::download)?;
@@ -359,34 +365,39 @@ impl Backup<'_> {
         })
     }
 
-    /// Synchronizes the copies of a node's replicas once more, and ends them there. Returns `None` if the node has
-    /// received a replica of an internal topic after that topic's turn.
-    fn cut_at_high_watermarks(&mut self, mut image: sync::Arc<MetadataImage>) -> Result<Option<Snapshot>> {
-        for kind in READ_ORDER {
-            self.wait_for_high_watermarks(kind)?;
-            image = self.select_partitions(|_, _| {})?;
-            self.update_copies_of(&[kind], PartitionCopy::synchronize)?;
-        }
-        if !self.copies.values().all(PartitionCopy::has_been_synchronized) {
-            return Ok(None);
-        }
-        let cut = self.copies.iter().map(|(name, copy)| (name.clone(), copy.end())).collect();
-        Ok(Some(Snapshot { cut, image, copies_with_old_records: self.count_copies_with_old_records() }))
-    }
-
     /// Waits until the records that have been acknowledged so far are below the high watermarks of a running node's
     /// in-sync replicas. Such a replica has those records already, but a follower learns of their commit later.
     ///
     /// A timeout is no error, because the node may be the last one left. The report lists the unconfirmed offsets.
-    fn wait_for_high_watermarks(&self, kind: TopicKind) -> Result<()> {
-        let Some(node) = self.node else { return Ok(()) };
-        let image = node.metadata().image();
-        let mut lagging = Vec::new();
+    fn wait_for_high_watermarks(&mut self, kind: TopicKind) -> Result<()> {
+        if !self.log.is_cluster_node {
+            return Ok(());
+        }
+        let image = current_image(self.log, self.node)?;
+        let mut replicas = Vec::new();
         for (topic, name) in all_partitions(&image) {
-            if TopicKind::of(&name) == kind
-                && self.is_in_sync(&image, topic.id, name.partition)
-                && let Some(replica) = self.open_replica(topic.id, name.partition)
-            {
+            let is_in_sync = self.is_in_sync(&image, topic.id, name.partition);
+            if TopicKind::of(&name) == kind && is_in_sync && !self.stalled.contains(&name) {
+                replicas.push((topic.id, name));
+            }
+        }
+        let stalled = match self.node {
+            Some(node) => self.wait_for_open_replicas(node, replicas)?,
+            None => self.wait_for_checkpoints(replicas)?,
+        };
+        self.stalled.extend(stalled);
+        Ok(())
+    }
+
+    /// Returns the replicas whose high watermarks have not caught up in time.
+    fn wait_for_open_replicas(
+        &self,
+        node: &Node,
+        replicas: Vec<(TopicId, TopicPartition)>,
+    ) -> Result<Vec<TopicPartition>> {
+        let mut lagging = Vec::new();
+        for (topic_id, name) in replicas {
+            if let Some(replica) = self.open_replica(topic_id, name.partition) {
                 lagging.push((replica.log_end_offset(), replica));
             }
         }
@@ -396,10 +407,42 @@ impl Backup<'_> {
             // A truncation lowers the log end offset.
             lagging.retain(|(end, replica)| replica.high_watermark() < replica.log_end_offset().min(*end));
             if lagging.is_empty() || scheduler.executor().now() >= deadline {
-                return Ok(());
+                return Ok(lagging.iter().map(|(_, replica)| replica.name().clone()).collect());
             }
             scheduler.block_on(scheduler.executor().sleep(POLL_INTERVAL))?;
         }
+    }
+
+    /// Like [`Self::wait_for_open_replicas`], for a node that may be running in another process. Such a node stores its
+    /// high watermarks every few seconds, and not all of them at the same time.
+    fn wait_for_checkpoints(&self, replicas: Vec<(TopicId, TopicPartition)>) -> Result<Vec<TopicPartition>> {
+        let mut lagging = Vec::new();
+        for (_, name) in replicas {
+            let Some(copy) = self.copies.get(&name) else { continue };
+            // The pass that follows reports an error, unless the partition has been deleted or moved away.
+            let Ok(end) = copy.source_end() else { continue };
+            if copy.end().offset < end {
+                lagging.push((name, copy, end));
+            }
+        }
+        let is_running = !lagging.is_empty() && self.is_source_open();
+        let deadline = SystemClock.monotonic().after(if is_running { CHECKPOINT_TIMEOUT } else { Duration::ZERO });
+        let mut stalled = Vec::new();
+        for (name, copy, end) in lagging {
+            while copy.source.checkpointed_high_watermark()? < Some(end) {
+                if SystemClock.monotonic() >= deadline {
+                    stalled.push(name);
+                    break;
+                }
+                Signal::default().wait(POLL_INTERVAL);
+            }
+        }
+        Ok(stalled)
+    }
+
+    fn is_source_open(&self) -> bool {
+        let source = &self.log.source;
+        matches!(lock_if_log(&*source.storage, &source.directory), Err(Error::Locked { .. }))
     }
 
     /// Makes the three passes over the copies, which were synchronized with `image`. Returns `None` if they have no
@@ -412,6 +455,7 @@ impl Backup<'_> {
         }
         for pass in 0..3 {
             for kind in READ_ORDER {
+                self.wait_for_high_watermarks(kind)?;
                 let latest = self.select_partitions(PartitionCopy::start_empty)?;
                 if pass == SECOND_PASS {
                     image = latest;
@@ -426,7 +470,17 @@ impl Backup<'_> {
         for (name, copy) in &mut self.copies {
             windows.insert(name.clone(), mem::take(&mut copy.window));
         }
-        Ok(find_cut(windows).map(|cut| Snapshot { cut, image, copies_with_old_records }))
+        let mut clocks = Clocks::One;
+        if self.log.is_cluster_node {
+            clocks = Clocks::OnePerNode;
+            for ((name, copy), window) in self.copies.iter().zip(windows.values_mut()) {
+                // The batches of a replica that is out of sync may arrive too late for any cut. The report lists it.
+                if !self.is_in_sync(&image, copy.topic_id, name.partition) {
+                    window.batches.clear();
+                }
+            }
+        }
+        Ok(find_cut(windows, clocks).map(|cut| Snapshot { cut, image, copies_with_old_records }))
     }
 
     fn count_copies_with_old_records(&self) -> usize {

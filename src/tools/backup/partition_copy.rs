@@ -144,8 +144,10 @@ impl PartitionCopy {
         Ok(())
     }
 
-    pub(super) const fn has_been_synchronized(&self) -> bool {
-        !self.metadata_files.is_empty()
+    /// Returns the current log end offset of the source.
+    pub(super) fn source_end(&self) -> Result<Offset> {
+        let tail = self.source.with_files(|files| self.tail.advanced(files))?;
+        Ok(tail.log_end)
     }
 
     /// Adds the records that were only in the object store at the last `synchronize`.
@@ -186,7 +188,7 @@ impl PartitionCopy {
         self.has_transactions || is_internal(&self.source.name.topic)
     }
 
-    /// Copies the batches that were appended since the last call, and adds those that have dependencies to the window.
+    /// Copies the batches that were committed since the last call, and adds those that have dependencies to the window.
     /// Reduces `budget` by the number of those dependencies.
     ///
     /// Returns [`Error::LogChanged`] if the budget runs out, or if the batches were compacted, deleted or truncated.
@@ -205,6 +207,9 @@ impl PartitionCopy {
             }
             let segment_bytes = self.segment_bytes;
             let mut copy_batch = |batch: &BatchLocation, bytes: &[u8]| {
+                if files.high_watermark.is_some_and(|end| batch.header.next_offset() > end) {
+                    return Ok(ControlFlow::Break(()));
+                }
                 let is_copied = self.try_copy_batch(batch, bytes, budget, staging)?;
                 if !is_copied {
                     return Err(changed.clone());
@@ -216,7 +221,8 @@ impl PartitionCopy {
             }
             let log_end = files.scan(from.max(files.local_log_start), &mut hint, &mut copy_batch)?;
             self.metadata_files = files.metadata_files(self.topic_id, from, self.has_transactions).into();
-            if log_end == Some(self.end().offset) { Ok(()) } else { Err(changed.clone()) }
+            // The scan has no result if it has stopped at the high watermark of a replica.
+            if log_end.is_none_or(|end| end == self.end().offset) { Ok(()) } else { Err(changed.clone()) }
         })
     }
 
@@ -250,8 +256,12 @@ impl PartitionCopy {
         staging.append(&mut copy, bytes)?;
         self.segments.insert(batch.segment, ending_with(copy, batch));
         self.has_transactions |= header.is_transactional();
-        self.tail.push(header, bytes);
-        self.tail.last_batch = Some(*batch);
+        // The tail of a replica includes the batches that were above its high watermark.
+        if header.next_offset() > self.tail.log_end {
+            self.tail.push(header, bytes);
+            self.tail.last_batch = Some(*batch);
+        }
+        self.tail.confirm(header.next_offset());
         if dependencies.count() > 0 {
             self.window.batches.push((start, dependencies));
         }

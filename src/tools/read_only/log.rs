@@ -229,7 +229,8 @@ impl ReadOnlyLog {
         self.lag.lock().group_lag(&self.log, &topics, group, progress, self.clock.now())
     }
 
-    /// Backs up the log like [`Log::backup`], even while another process writes it.
+    /// Backs up the log like [`Log::backup`], even while another process writes it. For a running node of a cluster,
+    /// the call waits until that node has stored its high watermarks, which can add a minute or two.
     ///
     /// # Errors
     ///

@@ -136,6 +136,7 @@ impl RandomPipeline {
             self.send(&shared);
         }
         let output = self.new_output(&stage.output);
+        let previous_offset = committed_offset(&self.log, &stage.group);
         match stage.style {
             Style::FlushThenCommit => {
                 stage.consumer.poll(Duration::ZERO).unwrap();
@@ -162,7 +163,11 @@ impl RandomPipeline {
                 self.record(Write::Transaction(output));
             }
         }
-        self.record(Write::Commit { group: stage.group.clone(), offset: committed_offset(&self.log, &stage.group) });
+        let offset = committed_offset(&self.log, &stage.group);
+        // A restored log does not show whether it has a commit that repeats the previous offset.
+        if offset > previous_offset {
+            self.record(Write::Commit { group: stage.group.clone(), offset });
+        }
     }
 
     /// Asserts that `restored` has the first `count` writes, and each write that precedes one of its commits.

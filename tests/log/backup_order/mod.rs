@@ -2,6 +2,8 @@
 
 #[cfg(feature = "slow-tests")]
 mod generated;
+#[cfg(feature = "slow-tests")]
+mod other_process;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -9,7 +11,7 @@ use std::sync::Arc;
 use taffrail::clock::ManualClock;
 use taffrail::storage::MemoryStorage;
 use taffrail::tools::{BackupOptions, ReadOnlyLog};
-use taffrail::{Log, LogBuilder, Offset, Timestamp, TopicConfig};
+use taffrail::{Log, LogBuilder, Offset, Retention, Timestamp, TopicConfig};
 
 use crate::support::cluster::TestCluster;
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
@@ -122,7 +124,7 @@ fn backup_has_the_output_of_a_commit_although_the_next_stage_moves_it() {
 fn backup_of_a_node_has_the_output_of_a_commit_although_its_high_watermark_lags() {
     let cluster = TestCluster::builder(3).config(|config| config.offsets_topic_partitions(1)).start();
     for topic in ["orders", "Invoices"] {
-        cluster.create_topic(topic, TopicConfig::new());
+        cluster.create_topic(topic, TopicConfig::new().retention(Retention::forever()));
     }
     bill(&cluster.log(0), "Invoices");
     for node in 1..=3 {
