@@ -13,6 +13,10 @@
 //! copy finally replaces the segment. If no patch is available, the segment is *stalled* until a later round.
 //! A tiered replica then downloads what the object store has, before it resorts to a compacted patch or reports a loss.
 //!
+//! If no replica has a range, the operator acknowledges its loss on one replica. That replica replaces the transaction
+//! markers in the range, and the others copy the result. If it has had to rebuild its state without those markers, it
+//! could only guess their outcomes, so it passes the acknowledgement on to a replica that still knows them.
+//!
 //! Deleted batches are not repaired, but a producer can still retry one. After a start or a repair, a replica therefore
 //! asks the others for the sequence numbers of those batches. Asking after every start saves storing the answer.
 
@@ -266,6 +270,15 @@ impl Repairer {
         sources.sort_by_key(|node| !assignment.state.isr.contains(node));
         let log = replica.partition().clone();
         let is_compacted = self.executor.run_blocking(move || log.config().cleanup_policy.compacts()).await;
+        let corruption = replica.partition().corruption();
+        let request = RepairFetchRequest {
+            topic_id: replica.id().topic_id,
+            partition: replica.id().index,
+            leader_epoch: wanted.leader_epoch,
+            start_offset: wanted.offsets.start,
+            end_offset: wanted.offsets.end,
+            delegates_loss: corruption.is_loss_acknowledged(base) && corruption.has_suspect_producer_state(),
+        };
 
         // Every source so far lacks the range up to this offset. `None` once a source may have the start of it.
         let mut lost_end = Some(wanted.offsets.end);
@@ -277,7 +290,7 @@ impl Repairer {
                 continue;
             }
             let is_active = assignment.active_nodes.contains(node);
-            let answer = if is_active { self.ask(node, replica.id(), wanted).await } else { Answer::Unavailable };
+            let answer = if is_active { self.ask(node, &request, wanted).await } else { Answer::Unavailable };
             // The metadata may have changed during the request.
             let state = replica.assignment().map(|latest| latest.state).unwrap_or_default();
             match answer {
@@ -311,12 +324,9 @@ impl Repairer {
         report_loss(replica.partition(), base, wanted.offsets.start..lost_end)
     }
 
-    async fn ask(&mut self, node: NodeId, id: PartitionId, wanted: &WantedRange) -> Answer {
-        let PartitionId { topic_id, index: partition } = id;
+    async fn ask(&mut self, node: NodeId, request: &RepairFetchRequest, wanted: &WantedRange) -> Answer {
         let Range { start: start_offset, end: end_offset } = wanted.offsets;
-        let request =
-            RepairFetchRequest { topic_id, partition, leader_epoch: wanted.leader_epoch, start_offset, end_offset };
-        match self.call(node, &request).await {
+        match self.call(node, request).await {
             Ok(response) => match Patch::new(wanted, response.records, response.next_offset) {
                 Some(patch) => Answer::Has { patch, is_intact: response.is_intact },
                 None => Answer::InvalidPatch,
@@ -401,6 +411,19 @@ fn report_loss(partition: &Partition, base: Offset, lost: Range<Offset>) -> Sear
     if partition.corruption().is_loss_acknowledged(base) { Search::Discard(end) } else { Search::NotFound }
 }
 
+/// Handles a request that delegates the loss that `error` describes. Returns the error with which to answer it.
+fn take_over_loss(partition: &Partition, error: Error) -> Error {
+    let corruption = partition.corruption();
+    let Some(range) = corruption.repairable_range(&error) else { return error };
+    let Some(base) = range.segment() else { return error };
+    if corruption.has_suspect_producer_state() {
+        return error;
+    }
+    corruption.acknowledge_loss(base);
+    // This tells the sender to ask again.
+    Error::LogChanged { offset: range.offsets.start }
+}
+
 /// Returns `true` if `error` means that the other node did not handle the request in time, or is not running.
 const fn is_unreachable(error: &Error) -> bool {
     matches!(error, Error::Other(OtherError::RequestTimedOut { .. } | OtherError::NodeUnavailable { .. }))
@@ -430,7 +453,13 @@ pub(super) fn register_handlers(router: &Router, executor: &Arc<Executor>, regis
                 WantedRange { offsets: request.start_offset..request.end_offset, leader_epoch: request.leader_epoch };
             let read = move || {
                 let is_intact = scrubber.is_intact(&replica)?;
-                let (records, next_offset) = replica.partition().repair().read_for_repair(&wanted)?;
+                let partition = replica.partition();
+                let (records, next_offset) = match partition.repair().read_for_repair(&wanted) {
+                    Err(error @ Error::Corrupt { .. }) if request.delegates_loss => {
+                        return Err(take_over_loss(partition, error));
+                    }
+                    result => result?,
+                };
                 Ok(RepairFetchResponse { records, next_offset, is_intact })
             };
             executor.run_scan(read).await

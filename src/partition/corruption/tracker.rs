@@ -268,6 +268,20 @@ impl CorruptionTracker {
         })
     }
 
+    /// Returns whether the producer state and the transaction indexes were derived from a log with corruption.
+    pub(crate) fn has_suspect_producer_state(&self) -> bool {
+        self.findings().replay_from.is_some()
+    }
+
+    /// Accepts the loss in the segment at `base`, provided that no replica can repair it.
+    pub(crate) fn acknowledge_loss(&self, base: Offset) {
+        self.with_state(|state| {
+            if let Some(loss) = state.unrepairable.get_mut(&base) {
+                *loss = Loss::Acknowledged;
+            }
+        });
+    }
+
     /// Returns whether a repair of the segment at `base` may leave out the offsets that no replica has.
     pub(crate) fn is_loss_acknowledged(&self, base: Offset) -> bool {
         self.with_state(|state| state.unrepairable.get(&base) == Some(&Loss::Acknowledged))

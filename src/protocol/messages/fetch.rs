@@ -81,6 +81,9 @@ structs! {
         leader_epoch: Option<LeaderEpoch>,
         start_offset: Offset,
         end_offset: Offset,
+        /// Set if the loss of these offsets was acknowledged on the sender, which may not know the outcomes of the
+        /// transactions that ended there. A receiver that has lost the offsets but knows the outcomes discards first.
+        delegates_loss: bool [tag 10000],
     }
 
     struct RepairFetchResponse {

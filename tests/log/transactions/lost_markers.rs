@@ -194,3 +194,41 @@ fn new_replica_serves_a_transaction_whose_marker_all_replicas_have_lost() {
         assert_eq!(read_values(&mut reader.unwrap().partition(("t", 0)).unwrap(), 1000).unwrap(), ["first", "second"]);
     }
 }
+
+#[test]
+fn replica_that_has_rebuilt_its_state_leaves_the_lost_marker_to_one_that_knows_the_outcome() {
+    for later_values in [&[][..], &["second"]] {
+        let cluster = TestCluster::new(3);
+        cluster.create_topic("t", TopicConfig::new());
+        let replica = |node| cluster.log(node).raw_partition("t", 0).unwrap();
+        commit(&cluster.log(0), "key", "first");
+        cluster.run_until("the marker is replicated", || (1..=3).all(|node| replica(node).high_watermark().0 == 2));
+        (1..=3).for_each(|node| replica(node).roll().unwrap());
+        for value in later_values {
+            commit(&cluster.log(0), "key", value);
+        }
+        let follower = cluster.followers("t", 0)[0];
+        cluster.stop(follower);
+        for node in 1..=3 {
+            corrupt_markers(&cluster.storage(node), "/log/t-0/00000000000000000000.log");
+        }
+        let storage = cluster.storage(follower);
+        for path in storage.paths().iter().filter(|path| path.extension().is_some_and(|suffix| suffix == "snapshot")) {
+            storage.remove(path).unwrap();
+        }
+        cluster.restart(follower);
+        cluster.run_until("the loss is accepted", || {
+            let Ok(rebuilt) = cluster.log(follower).raw_partition("t", 0) else { return false };
+            rebuilt.acknowledge_corruption().unwrap();
+            (1..=3).all(|node| cluster.log(node).recovery_problems().is_empty())
+        });
+
+        let expected = [&["first"][..], later_values].concat();
+        for node in 1..=3 {
+            cluster.log(node).backup("backup").unwrap();
+            let backup = builder(&cluster.storage(node), "backup").open_read_only().unwrap();
+            assert_eq!(read_values(&mut backup.partition(("t", 0)).unwrap(), 1000).unwrap(), expected, "node {node}");
+            assert_eq!(replica(node).last_stable_offset(), replica(node).high_watermark(), "node {node}");
+        }
+    }
+}
