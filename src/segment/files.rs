@@ -284,6 +284,16 @@ impl SegmentFiles {
         Ok(created)
     }
 
+    /// Drops the handle of the transaction index if another program has deleted its file.
+    pub(super) fn forget_txn_index_if_deleted(&self) -> io::Result<()> {
+        let state = self.state.lock();
+        let modified = if_exists(self.storage.modified(&self.path_in_state(FileKind::TxnIndex, *state)))?;
+        if modified.is_none() {
+            *self.txn_index.lock() = None;
+        }
+        Ok(())
+    }
+
     /// Closes the files until they are next used.
     pub(super) fn release(&self) {
         self.log.release();

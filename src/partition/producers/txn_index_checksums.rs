@@ -44,6 +44,8 @@ pub(crate) struct TxnIndexChecksums {
     by_segment: SortedMap<Offset, IndexChecksum>,
     /// Whether there are changes that have not been written to the file.
     is_dirty: bool,
+    /// Whether the file was corrupt, so that a segment without a checksum may have lost its index.
+    was_corrupt: bool,
 }
 
 /// The result of comparing a transaction index with its recorded checksum.
@@ -83,7 +85,7 @@ impl TxnIndexChecksums {
         match Self::read_file(&*dir.storage, &dir.path) {
             Err(Error::CorruptFile { path, reason }) => {
                 trace::warn!(dir, path = &path, error = &reason, "ignoring corrupt transaction index checksums");
-                Ok(Self { is_dirty: true, ..Self::default() })
+                Ok(Self { is_dirty: true, was_corrupt: true, ..Self::default() })
             }
             result => result,
         }
@@ -97,7 +99,7 @@ impl TxnIndexChecksums {
 
     fn parse(bytes: &[u8]) -> Self {
         let (entries, _) = bytes.as_chunks::<ENTRY_BYTES>();
-        Self { by_segment: entries.iter().map(parse_entry).collect(), is_dirty: false }
+        Self { by_segment: entries.iter().map(parse_entry).collect(), ..Self::default() }
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -136,7 +138,7 @@ impl TxnIndexChecksums {
         };
         match self.by_segment.get(&reader.base_offset()) {
             Some(checksum) => Ok(*checksum == IndexChecksum::compute(&entries)),
-            None => Ok(entries.is_empty()),
+            None => Ok(entries.is_empty() && !self.was_corrupt),
         }
     }
 

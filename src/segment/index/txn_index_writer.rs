@@ -36,9 +36,10 @@ impl TxnIndexWriter {
 
     fn write_entry(&mut self, log: &LogFile, index: &TxnIndex, aborted: &AbortedTransaction) -> io::Result<()> {
         let position = (index.len() * ENTRY_BYTES) as u64;
+        log.files.forget_txn_index_if_deleted()?;
         let file = log.files.open_or_create_index(FileKind::TxnIndex)?;
         if file.len()? < position {
-            // Another program has shortened the file.
+            // Another program has shortened or deleted the file.
             file.write(0, &[IoSlice::new(&index.to_bytes())])?;
         }
         if self.may_have_stale_tail {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use taffrail::clock::ManualClock;
 use taffrail::partition::TruncateMode;
 use taffrail::record::{EndTxnMarker, TransactionResult, TransactionVersion};
-use taffrail::storage::MemoryStorage;
+use taffrail::storage::{MemoryStorage, Storage as _};
 use taffrail::types::{ProducerEpoch, ProducerId, Sequence};
 use taffrail::{
     BatchBuilder, CleanupPolicy, Offset, Partition, PartitionConfig, ReadOptions, Record, Retention, Timestamp,
@@ -113,6 +113,37 @@ fn transaction_index_that_is_damaged_while_idle_exposes_nothing_and_is_rebuilt()
     partition.close().unwrap();
     assert_eq!(committed_offsets(&fixture.open(), 0), [2, 4]);
     assert_eq!(fixture.contents(TXN_INDEX), original);
+}
+
+#[test]
+fn next_abort_writes_a_deleted_transaction_index_again() {
+    let fixture = Fixture::new();
+    let partition = fixture.open();
+    write_transactions(&partition);
+    let first_entry = fixture.contents(TXN_INDEX);
+    fixture.storage.remove(TXN_INDEX.as_ref()).unwrap();
+    let (producer_id, producer_epoch) = (ProducerId(8), ProducerEpoch(0));
+    let mut batch = batch(1);
+    batch.producer(producer_id, producer_epoch, Sequence(0));
+    batch.transactional(true);
+    partition.append(&mut batch).unwrap().wait().unwrap();
+    let result = TransactionResult::Aborted;
+    let marker = EndTxnMarker { result, producer_id, producer_epoch, coordinator_epoch: 0, timestamp: Timestamp(1) };
+    partition.append_marker(&marker, TransactionVersion::V1).unwrap().wait().unwrap();
+    let entries = fixture.contents(TXN_INDEX);
+    assert!(entries.starts_with(&first_entry));
+    assert_eq!(entries.len(), 2 * first_entry.len());
+}
+
+#[test]
+fn transaction_index_is_rebuilt_if_it_is_lost_and_its_checksum_is_corrupt() {
+    let fixture = Fixture::new();
+    let partition = fixture.open();
+    write_transactions(&partition);
+    partition.close().unwrap();
+    fixture.storage.remove(TXN_INDEX.as_ref()).unwrap();
+    fixture.flip("data/wal-0/aborted.taffrail", 18, 0);
+    assert_eq!(committed_offsets(&fixture.open(), 0), [2, 4]);
 }
 
 #[test]
