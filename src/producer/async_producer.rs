@@ -72,7 +72,8 @@ impl fmt::Debug for AsyncProducer {
 
 impl AsyncProducer {
     /// Wraps a producer that has no incomplete batches.
-    pub(super) fn new(producer: Producer, thread: ClientThread<()>) -> Self {
+    pub(super) fn new(mut producer: Producer, thread: ClientThread<()>) -> Self {
+        producer.failure_cursor.ignore_threads();
         producer.attach_thread(thread.clone(), ThreadRole::CallbacksAndAppends);
         Self { producer, thread }
     }

@@ -8,6 +8,7 @@ use super::buffer_pool::BufferPool;
 use super::builder::ProducerConfig;
 use super::sync_backlog::SyncBacklog;
 use super::sync_thread::{SyncJob, SyncThread};
+use super::thread_sends::ThreadSends;
 use super::transaction_manager::TransactionManager;
 use crate::error::{CloseReason, Error, OtherError, Result};
 use crate::log::node::Node;
@@ -124,6 +125,8 @@ pub(super) struct FailureCursor {
     start: Start,
     /// The failure count before the handle's first record since its last flush. No earlier failure affects its records.
     first_send: OnceLock<u64>,
+    /// `None` for an async handle, whose callers move between threads, and for a transactional one, which has one caller.
+    thread_sends: Option<ThreadSends>,
 }
 
 #[derive(Clone, Copy)]
@@ -146,36 +149,63 @@ pub(super) struct FlushPosition {
 impl FailureCursor {
     /// Returns a cursor that is past all failures so far.
     pub(super) fn new(context: &ProducerContext) -> Self {
-        Self::at(Start::Own(context.failure_count()))
-    }
-
-    const fn at(start: Start) -> Self {
-        Self { start, first_send: OnceLock::new() }
+        let thread_sends = context.txn_manager.is_none().then(ThreadSends::default);
+        Self { start: Start::Own(context.failure_count()), first_send: OnceLock::new(), thread_sends }
     }
 
     /// Returns the cursor for a clone of the handle. The clone may have been made only to flush the handle's records.
     pub(super) fn for_clone(&self, context: &ProducerContext) -> Self {
-        match (self.first_send.get().copied(), self.start) {
-            (Some(position), _) | (None, Start::Inherited(position)) => Self::at(Start::Inherited(position)),
-            (None, Start::Own(_)) => Self::new(context),
-        }
+        let start = match (self.first_send.get().copied(), self.start) {
+            (Some(position), _) | (None, Start::Inherited(position)) => Start::Inherited(position),
+            (None, Start::Own(_)) => Start::Own(context.failure_count()),
+        };
+        let thread_sends = self.thread_sends.as_ref().map(ThreadSends::for_clone);
+        Self { start, first_send: OnceLock::new(), thread_sends }
+    }
+
+    #[cfg(feature = "async")]
+    pub(super) fn ignore_threads(&mut self) {
+        self.thread_sends = None;
     }
 
     /// Must be called before the handle adds a record to a batch.
     #[inline]
     pub(super) fn before_send(&self, context: &ProducerContext) {
-        self.first_send.get_or_init(|| context.failure_count());
+        let position = context.failure_count();
+        self.first_send.get_or_init(|| position);
+        if let Some(thread_sends) = &self.thread_sends {
+            thread_sends.record_send(position);
+        }
     }
 
     /// Returns the position for a flush that starts now. The flush also reports the failures that no other flush has
     /// reported, because their handles may have been dropped.
     pub(super) fn flush_position(&self, context: &ProducerContext) -> FlushPosition {
         let reported = context.failures.lock().reported;
+        let earliest = self.thread_position().map_or(reported, |position| position.min(reported));
         match (self.first_send.get().copied(), self.start) {
             (Some(position), _) | (None, Start::Own(position)) => {
-                FlushPosition { own: position.min(reported), inherited: None }
+                FlushPosition { own: position.min(earliest), inherited: None }
             }
-            (None, Start::Inherited(position)) => FlushPosition { own: reported, inherited: Some(position) },
+            (None, Start::Inherited(position)) => FlushPosition { own: earliest, inherited: Some(position) },
+        }
+    }
+
+    /// Returns the position of the calling thread's first record that a flush of this handle is meant to cover.
+    fn thread_position(&self) -> Option<u64> {
+        let thread_sends = self.thread_sends.as_ref()?;
+        match self.first_send.get() {
+            Some(_) => thread_sends.first_through_handle(),
+            None => thread_sends.first_through_any_handle(),
+        }
+    }
+
+    /// Records that a flush has ended at `position`.
+    fn restart_at(&mut self, position: u64) {
+        self.start = Start::Own(position);
+        self.first_send = OnceLock::new();
+        if let Some(thread_sends) = &self.thread_sends {
+            thread_sends.clear();
         }
     }
 }
@@ -320,7 +350,7 @@ impl ProducerContext {
     pub(super) fn discard_failures(&self, cursor: &mut FailureCursor) {
         let mut failures = self.failures.lock();
         failures.reported = self.failure_count();
-        *cursor = FailureCursor::at(Start::Own(failures.reported));
+        cursor.restart_at(failures.reported);
     }
 
     /// Ends a flush like [`Self::discard_failures`], but returns the latest failure if it came after `position`, which
@@ -328,7 +358,7 @@ impl ProducerContext {
     pub(super) fn report_failures(&self, cursor: &mut FailureCursor, position: FlushPosition) -> Result<()> {
         let mut failures = self.failures.lock();
         failures.reported = self.failure_count();
-        *cursor = FailureCursor::at(Start::Own(failures.reported));
+        cursor.restart_at(failures.reported);
         failures.mark_seen(&self.node);
         let Some(last) = &failures.last else { return Ok(()) };
         if self.config.acks == Acks::None {

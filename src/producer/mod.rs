@@ -56,6 +56,7 @@ mod sync_backlog;
 mod sync_thread;
 #[cfg(test)]
 mod tests;
+mod thread_sends;
 mod transaction;
 mod transaction_manager;
 
@@ -337,8 +338,10 @@ impl Producer {
     /// Do not send through the shared producer and then call `shared.clone().flush()`. Such a clone cannot tell the
     /// caller's records from those of other callers. It never succeeds after a loss, but once any record of the shared
     /// producer has failed, every later flush of this kind returns a non-retriable error that says so. Callers that
-    /// share a producer without cloning it should wait for their deliveries instead. That includes callers that share
-    /// it through a mutex, and release the lock between a send and its flush: only the first flush reports a failure.
+    /// share a producer without cloning it should wait for their deliveries instead.
+    ///
+    /// Threads can also share one handle through a mutex. A flush then reports the failures since the calling thread's
+    /// first unflushed record, even if the flush of another thread has reported them too.
     ///
     /// # Errors
     ///

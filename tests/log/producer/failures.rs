@@ -21,6 +21,7 @@ local_and_remote!(
     every_clone_learns_of_its_own_failure,
     clone_that_only_flushes_reports_the_failure_of_its_original,
     clone_that_only_flushes_names_the_remedy_for_an_old_failure,
+    each_thread_learns_of_its_failure_however_it_shares_the_producer,
     reported_failure_does_not_fail_later_records
 );
 
@@ -142,6 +143,24 @@ fn clone_that_only_flushes_names_the_remedy_for_an_old_failure(mode: Mode) {
     let mut own = shared.clone();
     let _delivery = send(&own, "stored");
     own.flush().unwrap();
+}
+
+fn each_thread_learns_of_its_failure_however_it_shares_the_producer(mode: Mode) {
+    let fixture = Fixture::unsynced(mode, 1);
+    let mut locked = fixture.lingering_producer();
+    let cloned = fixture.lingering_producer();
+    with_full_disks(&fixture, || {
+        let _deliveries = [send(&locked, "lost"), send(&cloned.clone(), "lost")];
+        std::thread::scope(|scope| {
+            scope.spawn(|| [locked.flush().unwrap_err(), cloned.clone().flush().unwrap_err()]);
+        });
+    });
+    locked.flush().unwrap_err();
+    cloned.clone().flush().unwrap_err();
+
+    let _deliveries = [send(&locked, "stored"), send(&cloned.clone(), "stored")];
+    locked.flush().unwrap();
+    cloned.clone().flush().unwrap();
 }
 
 fn reported_failure_does_not_fail_later_records(mode: Mode) {
