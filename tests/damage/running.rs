@@ -319,7 +319,13 @@ impl Node {
                 Targets::Derived => is_derived(&kind),
                 Targets::AllButSegments => !kind.starts_with(".lo"),
             };
-            let is_spared = kind == "aborted.taffrail" && self.plan.expendable != Expendable::TxnChecksums;
+            let is_spared = match kind.as_str() {
+                "aborted.taffrail" => self.plan.expendable != Expendable::TxnChecksums,
+                // The log start offset is stored in these two files, so a run damages only one of them.
+                "inventory.taffrail" => self.plan.seed.is_multiple_of(2),
+                "log-start-offset-checkpoint" => !self.plan.seed.is_multiple_of(2),
+                _ => false,
+            };
             if is_target && !is_spared && is_index == wants_index {
                 by_kind.entry(kind).or_default().push(path);
             }
@@ -421,6 +427,11 @@ impl Twins {
         }
         let true_checksums = self.intact.index_checksums();
         for (sizes, checksum) in self.damaged.index_checksums() {
+            // A rebuilt transaction index is correct, but does not cover the aborted records that compaction has removed.
+            let has_aborts = !sizes.ends_with("-0");
+            if has_aborts && self.intact.plan.is_compacted {
+                continue;
+            }
             let is_wrong = true_checksums.get(&sizes).is_some_and(|expected| *expected != checksum);
             assert!(!is_wrong, "{step:?} has recorded damage in the checksum of {sizes}");
         }
