@@ -287,6 +287,13 @@ impl Node {
         parts.map(|(sizes, checksum)| (sizes.to_owned(), checksum.to_owned())).collect()
     }
 
+    /// The log never indexes a segment's first batch. A zeroed entry does, and is correct if that batch has one record.
+    fn has_index_entry_for_first_batch(&self) -> bool {
+        let mut indexes = files_in(&self.storage, PARTITION_DIRECTORY);
+        indexes.retain(|path| path.extension().is_some_and(|extension| extension == "index"));
+        indexes.iter().any(|path| self.storage.contents(path).unwrap().starts_with(&[0; 8]))
+    }
+
     fn damage(&self, targets: Targets, intact: &MemoryStorage, rng: &mut Rng) {
         let Some(path) = self.choose_file(targets, rng) else { return };
         let mut bytes = self.storage.contents(&path).unwrap().to_vec();
@@ -423,6 +430,9 @@ impl Twins {
 
         // Damage can make an open start another leader epoch, and the checksums cover that field of the last batches.
         if self.damaged.partition().leader_epoch() != self.intact.partition().leader_epoch() {
+            return;
+        }
+        if self.damaged.has_index_entry_for_first_batch() {
             return;
         }
         let true_checksums = self.intact.index_checksums();
