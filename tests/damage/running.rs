@@ -236,7 +236,11 @@ impl Node {
             transaction.abort()?;
         }
         // Neither call waits until its marker is committed.
-        self.partition().sync()
+        self.partition().sync()?;
+        // Until the coordinator has seen that, it would write the marker again after a truncation, at a time that
+        // depends on the background work.
+        self.pass_time(Duration::from_millis(30));
+        Ok(())
     }
 
     /// Lists the committed records of the batch at each offset.
