@@ -97,7 +97,7 @@ async fn run() -> AppResult<()> {
         serve(&log, &database, wait_until_caught_up(&log)).await
     };
     timeout(Duration::from_secs(35), async { tokio::try_join!(first, second) }).await??;
-    let dead_letters = usize::try_from(log.end_offset(("dead-letters", 0))?.0)?;
+    let dead_letters = usize::try_from(log.high_watermark(("dead-letters", 0))?.0)?;
     log.close()?;
 
     let Tables { stored, failed_calls, duplicates, out_of_order, .. } = &*database.tables.lock().await;

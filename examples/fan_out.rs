@@ -90,7 +90,7 @@ impl Simulation {
     /// Stops the loader for a day. Returns the time that it needs to catch up, as a fraction of that day.
     pub(crate) fn run_outage(&mut self) -> AppResult<f64> {
         // The monitor runs until it is dropped.
-        let _monitor = self.log.monitor().on_alert(|alert| println!("ALERT: {alert}")).start()?;
+        let _monitor = self.log.lag_monitor().on_alert(|alert| println!("ALERT: {alert}")).start()?;
         self.run_for(STEPS_PER_HOUR)?;
 
         println!("the loader stops");

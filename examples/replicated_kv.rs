@@ -45,7 +45,7 @@ impl Store {
 
     /// Returns a value that reflects every write that finished before this call, on any node.
     fn get(&mut self, key: &str) -> AppResult<u64> {
-        self.apply_to(self.log.end_offset(WAL)?)?;
+        self.apply_to(self.log.high_watermark(WAL)?)?;
         Ok(self.local_value(key))
     }
 

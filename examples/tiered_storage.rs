@@ -65,7 +65,7 @@ fn run(path: &str) -> AppResult<()> {
     println!("deleted the log's directory");
 
     // The store has the topic, its settings and the committed offsets. The flights stay there until they are read.
-    let (log, report) = Log::builder(&directory).object_store(store).restore(RestoreMode::TakeOver)?;
+    let (log, report) = Log::builder(&directory).object_store(store).restore_from_store(RestoreMode::TakeOver)?;
     for restored in &report.partitions {
         println!("restored {} with offsets {}..{}", restored.partition, restored.offsets.start, restored.offsets.end);
     }

@@ -39,11 +39,11 @@
 //! | Open a directory and manage its topics | [`Log`], [`TopicConfig`] |
 //! | Write records | [`Producer`], [`Record`] |
 //! | Write to several partitions atomically | [`Log::transactional_producer`] |
-//! | Write only if nobody else has, as a replicated database must | `Log::appender`, `Log::end_offset` |
+//! | Write only if nobody else has, as a replicated database must | `Log::appender`, `Log::high_watermark` |
 //! | Read in a consumer group | [`Consumer`] |
 //! | Read without a group | [`Reader`] |
 //! | Use futures or delivery callbacks | [Async services][guide::async_services] |
-//! | Monitor consumer lag | [`Log::lag`], [`Log::monitor`] |
+//! | Monitor consumer lag | [`Log::lag`], [`Log::lag_monitor`] |
 //! | Run a cluster | [`LogBuilder::cluster`], [`ClusterConfig`], [`cluster::Cluster`], [`Transport`] |
 //! | Decide the ISR and the commit rule, but not elections or messages | [`Replication`] |
 //! | Store the log of your own Raft, with its own elections and messages | [`Partition`] |
@@ -110,7 +110,7 @@
     doc = "[`Consumer`]: crate#cargo-features",
     doc = "[`Reader`]: crate#cargo-features",
     doc = "[`Log::lag`]: crate#cargo-features",
-    doc = "[`Log::monitor`]: crate#cargo-features",
+    doc = "[`Log::lag_monitor`]: crate#cargo-features",
     doc = "[`LogBuilder`]: crate#cargo-features"
 )]
 #![deny(unsafe_code)]

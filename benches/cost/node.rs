@@ -10,7 +10,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let address = |id| format!("127.0.0.1:1740{id}");
     let transport = TcpTransport::builder(id).peers(voters.map(|id| (id, address(id)))).bind(address(id))?;
     let config = ClusterConfig::new("shop", voters);
-    Log::format("data", id, &config)?;
+    Log::builder("data").format(id, &config)?;
     let log = Log::builder("data").cluster(id, config, transport).open()?;
     log.cluster()?.wait_for_nodes(3, Duration::from_secs(30))?;
 

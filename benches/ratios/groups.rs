@@ -126,7 +126,7 @@ pub(crate) fn commits_async(operations: usize) -> Result<Duration> {
         if !consumer.poll(timeout)?.is_empty() {
             count += 1;
             let completed = Arc::clone(&completed);
-            consumer.commit_async(move |result| {
+            consumer.commit_with_callback(move |result| {
                 result.expect("failed to commit offsets");
                 completed.fetch_add(1, Ordering::Release);
             });

@@ -68,7 +68,7 @@ pub(crate) fn all(arguments: &Arguments) -> Vec<Row> {
         group_read_row(records),
         commit_row("commit 1 member, synced", 1, sync_operations),
         commit_row("commit 32 threads, synced", 32, sync_operations * 8),
-        commit_async_row(sync_operations * 4),
+        commit_with_callback_row(sync_operations * 4),
         contention_row("append during scan", batches, Foreground::Append, [Background::Scan, Background::RawScan]),
         contention_row("tail during scan", batches, Foreground::Tail, [Background::Scan, Background::RawScan]),
         contention_row(
@@ -194,7 +194,7 @@ fn commit_row(name: &'static str, threads: usize, operations: usize) -> Row {
 }
 
 /// Compares an asynchronous commit after each poll with single synced writes.
-fn commit_async_row(count: usize) -> Row {
+fn commit_with_callback_row(count: usize) -> Row {
     let baseline = synced_writes(groups::COMMIT_BYTES, 1, count);
     Row::new("commit async, synced", (9, 3), Operations(count), move || groups::commits_async(count), baseline)
 }

@@ -34,7 +34,7 @@ pub fn node_builder(root: &Path, id: NodeId, kind: ClusterKind, transport: impl 
     }
     let directory = root.join(id.to_string());
     if voters.contains(&id.0) {
-        Log::format(&directory, id, &config)?;
+        Log::builder(&directory).format(id, &config)?;
     }
     Ok(Log::builder(directory).cluster(id, config, transport))
 }

@@ -1,7 +1,6 @@
 //! The methods of [`LogBuilder`] and [`Log`] that create, open and administer a node of a cluster.
 
 use std::any::Any;
-use std::path::Path;
 use std::sync::Arc;
 
 use super::admin::handle::Cluster;
@@ -25,7 +24,7 @@ use crate::types::NodeId;
 impl LogBuilder {
     /// Makes the log a node of a cluster, with the id `node_id` (Kafka: `node.id`). By default a log is standalone.
     ///
-    /// A new cluster forms only if its voters are formatted, by [`Self::format_if_empty`] or by [`Log::format`]. Other
+    /// A new cluster forms only if its voters are formatted, by [`Self::format_if_empty`] or by [`Self::format`]. Other
     /// nodes start with an empty directory.
     ///
     /// [`open`](Self::open) returns without waiting for other nodes, so they can start in any order. A call that needs
@@ -67,7 +66,7 @@ impl LogBuilder {
     /// joined the cluster, it formats nothing, and rejoins that cluster as soon as it has a controller.
     ///
     /// A new cluster thus forms only if all the listed voters and peers are running and empty, and no other node of an
-    /// earlier cluster reaches them. To have the nodes wait even then, call [`Log::format`] once for each voter
+    /// earlier cluster reaches them. To have the nodes wait even then, call [`Self::format`] once for each voter
     /// instead.
     pub fn format_if_empty(mut self, enabled: bool) -> Self {
         self.cluster_settings().format_if_empty = enabled;
@@ -130,38 +129,13 @@ impl LogBuilder {
         self
     }
 
-    /// Like [`Log::format`], but uses this builder's storage, clock and seed.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Log::format`].
-    pub fn format(mut self, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
-        self.cluster_settings().quorum.validate(node_id, cluster)?;
-        format_voter(&self.into_options(), node_id, cluster)
-    }
-
-    /// Like [`Log::convert_to_cluster`], but uses this builder's storage, clock and seed.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Log::convert_to_cluster`].
-    pub fn convert_to_cluster(self, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
-        convert_to_cluster(self.into_options(), node_id, cluster)
-    }
-
-    fn cluster_settings(&mut self) -> &mut ClusterSettings {
-        // `LogBuilder` belongs to a lower layer, so it stores `ClusterSettings` as a trait object.
-        let opener: &mut dyn Any = self.opener.get_or_insert_with(|| Box::<ClusterSettings>::default()).as_mut();
-        opener.downcast_mut().expect("`ClusterSettings` is the only opener")
-    }
-}
-
-impl Log {
     /// Prepares the directory of one of a new cluster's voters, like `kafka-storage format`.
     ///
-    /// Call this once for each voter in `cluster`, before it is first opened with [`LogBuilder::cluster`]. The cluster
+    /// Call this once for each voter in `cluster`, before it is first opened with [`Self::cluster`]. The cluster
     /// starts once all of them are running. Do not format a node that joins or rejoins an existing cluster. A program
-    /// that cannot tell whether it starts for the first time uses [`LogBuilder::format_if_empty`] instead.
+    /// that cannot tell whether it starts for the first time uses [`Self::format_if_empty`] instead.
+    ///
+    /// Only this builder's storage, clock and seed apply.
     ///
     /// # Errors
     ///
@@ -171,13 +145,15 @@ impl Log {
     ///   voters, or if it has several voters and the `raft` feature is disabled.
     /// - [`Error::Locked`] if the directory is open.
     /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. The call can be repeated.
-    pub fn format(directory: impl AsRef<Path>, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
-        Self::builder(directory).format(node_id, cluster)
+    pub fn format(mut self, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
+        self.cluster_settings().quorum.validate(node_id, cluster)?;
+        format_voter(&self.into_options(), node_id, cluster)
     }
 
-    /// Turns the closed standalone log in `directory` into the first node of a new cluster. This cannot be undone.
+    /// Turns the closed standalone log in this builder's directory into the first node of a new cluster. This cannot be
+    /// undone.
     ///
-    /// Call this instead of [`Log::format`], and then open the directory with [`LogBuilder::cluster`]. `node_id` must
+    /// Call this instead of [`Self::format`], and then open the directory with [`Self::cluster`]. `node_id` must
     /// be the first voter in `cluster`, and all other nodes start with an empty directory. Any further voters in the
     /// list are added once they are running.
     ///
@@ -200,7 +176,7 @@ impl Log {
     ///
     /// let (id, network) = (NodeId(1), InProcessNetwork::new());
     /// let cluster = ClusterConfig::new("shop", [id]);
-    /// Log::convert_to_cluster(&path, id, &cluster)?;
+    /// Log::builder(&path).convert_to_cluster(id, &cluster)?;
     /// let node = Log::builder(&path).cluster(id, cluster, network.join(id)).open()?;
     /// node.cluster()?.wait_for_nodes(1, Duration::from_secs(30))?;
     /// assert_eq!(node.list_topics()?, ["orders"]);
@@ -216,11 +192,19 @@ impl Log {
     /// - [`Error::Tier`] if the log is a read replica or a rehearsed restore.
     /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. After such an error or a crash, repeat the
     ///   call with the same arguments.
-    /// - The errors of [`LogBuilder::open`], such as [`Error::Locked`] if the log is open.
-    pub fn convert_to_cluster(directory: impl AsRef<Path>, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
-        Self::builder(directory).convert_to_cluster(node_id, cluster)
+    /// - The errors of [`Self::open`], such as [`Error::Locked`] if the log is open.
+    pub fn convert_to_cluster(self, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
+        convert_to_cluster(self.into_options(), node_id, cluster)
     }
 
+    fn cluster_settings(&mut self) -> &mut ClusterSettings {
+        // `LogBuilder` belongs to a lower layer, so it stores `ClusterSettings` as a trait object.
+        let opener: &mut dyn Any = self.opener.get_or_insert_with(|| Box::<ClusterSettings>::default()).as_mut();
+        opener.downcast_mut().expect("`ClusterSettings` is the only opener")
+    }
+}
+
+impl Log {
     /// Returns a handle for administering the cluster that this node belongs to.
     ///
     /// # Errors

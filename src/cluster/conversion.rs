@@ -28,7 +28,7 @@ use crate::partition::Partition;
 use crate::types::NodeId;
 use crate::util::{sync, trace};
 
-/// Implements [`Log::convert_to_cluster`](crate::Log::convert_to_cluster).
+/// Implements [`LogBuilder::convert_to_cluster`](crate::LogBuilder::convert_to_cluster).
 pub(crate) fn convert_to_cluster(options: NodeOptions, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
     check_arguments(node_id, cluster)?;
     if !needs_conversion(&options, node_id, cluster)? {

@@ -473,11 +473,11 @@ impl Consumer {
     /// One commit is in flight at a time. Commits made meanwhile are merged, and the log's background threads send
     /// them, even if the consumer is idle or dropped. [`Log::close`](crate::Log::close) waits for them. This call
     /// blocks only if 100,000 commits are waiting.
-    #[doc(alias = "commitAsync")]
-    pub fn commit_async(&mut self, callback: impl FnOnce(Result<()>) + Send + 'static) {
+    #[doc(alias = "commitAsync", alias = "commit_async")]
+    pub fn commit_with_callback(&mut self, callback: impl FnOnce(Result<()>) + Send + 'static) {
         let core = &mut *self.core;
         core.confirm_previous_poll();
-        core.commits.commit_async(&mut core.fetcher, &core.session, Box::new(callback));
+        core.commits.commit_with_callback(&mut core.fetcher, &core.session, Box::new(callback));
     }
 
     /// Commits explicit offsets, given as an [`Offset`](crate::Offset), a [`Position`] or a

@@ -218,7 +218,7 @@ impl Reader {
     /// limits only waiting: even `Duration::ZERO` skips aborted transactions to reach the available records after them.
     ///
     /// In a cluster, an unreachable leader or an election is not an error: the poll keeps waiting for records, as in
-    /// Kafka. To tell an idle partition from an unavailable one, call [`Log::end_offset`](crate::Log::end_offset). A
+    /// Kafka. To tell an idle partition from an unavailable one, call [`Log::high_watermark`](crate::Log::high_watermark). A
     /// zero timeout does not wait for records from other nodes.
     ///
     /// # Errors
@@ -259,7 +259,7 @@ impl Reader {
     /// # let log = taffrail::Log::open(directory.path())?;
     /// # log.ensure_topic("wal", taffrail::TopicConfig::new())?;
     /// let mut reader = log.reader().partitions([("wal", 0)]).open()?;
-    /// let end = log.end_offset(("wal", 0))?;
+    /// let end = log.high_watermark(("wal", 0))?;
     /// while let Some(records) = reader.poll_to(("wal", 0), end, Duration::from_secs(10))? {
     ///     for record in &records {
     ///         println!("{:?}", record.value_str());
@@ -275,7 +275,7 @@ impl Reader {
     /// - A non-retriable error if the partition is not assigned to this reader.
     /// - Any error of [`Reader::poll`]. [`Error::LogTruncation`] and a position beyond the log are reported even if the
     ///   position has reached `end`. After an election or a seek, that check needs the leader, and can fail like
-    ///   [`Log::end_offset`](crate::Log::end_offset).
+    ///   [`Log::high_watermark`](crate::Log::high_watermark).
     pub fn poll_to(
         &mut self,
         partition: impl Into<TopicPartition>,
@@ -292,7 +292,7 @@ impl Reader {
     /// Returns the next records of all partitions, or `None` once each one has been read up to the end that it had at
     /// the first call. Use this to load a compacted topic before a service starts.
     ///
-    /// The first call looks up the ends, like [`Log::end_offset`](crate::Log::end_offset), so the loop returns every
+    /// The first call looks up the ends, like [`Log::high_watermark`](crate::Log::high_watermark), so the loop returns every
     /// record that was acknowledged before it began. It waits for the outcome of transactions that were open then.
     /// Later records are left to later polls, so the loop finishes even while producers keep writing.
     ///

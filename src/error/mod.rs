@@ -205,7 +205,7 @@ pub enum LogDirProblem {
     /// The directory of a standalone log was used for a node in a cluster, or the node has lost `node.taffrail`.
     #[error(
         "it contains a standalone log, which cannot join a cluster; give the node another directory, or make the log \
-         the first node of a new cluster with `Log::convert_to_cluster`; if it was this node's directory before, \
+         the first node of a new cluster with `LogBuilder::convert_to_cluster`; if it was this node's directory before, \
          then `node.taffrail` is missing, so keep the directory and start the node on a new one"
     )]
     Standalone,
@@ -238,10 +238,10 @@ pub enum LogDirProblem {
          latest directory back, or keep this one and start the node on a new directory"
     )]
     OutdatedVoter,
-    /// `Log::convert_to_cluster` was interrupted.
-    #[error("its conversion to a cluster was interrupted; call `Log::convert_to_cluster` again")]
+    /// `LogBuilder::convert_to_cluster` was interrupted.
+    #[error("its conversion to a cluster was interrupted; call `LogBuilder::convert_to_cluster` again")]
     UnfinishedConversion,
-    /// `Log::convert_to_cluster` found partitions, but no standalone log.
+    /// `LogBuilder::convert_to_cluster` found partitions, but no standalone log.
     #[error("it contains partitions, but no standalone log to convert; check the path, or call `Log::open` first")]
     NothingToConvert,
     /// The log directory of a Kafka broker was opened as a log.

@@ -8,7 +8,7 @@
 //!
 //! [`Log::lag`](crate::Log::lag) returns a group's current lag as a [`GroupLag`].
 //!
-//! A [`LagMonitor`], created with [`Log::monitor`](crate::Log::monitor), checks lag periodically. It raises a
+//! A [`LagMonitor`], created with [`Log::lag_monitor`](crate::Log::lag_monitor), checks lag periodically. It raises a
 //! [`LagAlert`] when retention is about to delete unread records, and updates gauges if the `metrics` feature is
 //! enabled. Rates, and the estimates based on them, are available only while a monitor is running.
 //!

@@ -168,7 +168,7 @@ impl LagMonitorBuilder {
 /// use taffrail::Log;
 /// # let directory = tempfile::tempdir()?;
 /// # let log = Log::open(directory.path().join("data"))?;
-/// let monitor = log.monitor().on_alert(|alert: &LagAlert| eprintln!("{alert}")).start()?;
+/// let monitor = log.lag_monitor().on_alert(|alert: &LagAlert| eprintln!("{alert}")).start()?;
 /// // Dropping the monitor stops it.
 /// drop(monitor);
 /// # log.close()?;

@@ -429,7 +429,7 @@ impl Log {
 
     /// Returns a group's lag, its consume rate, and the time until retention deletes its unread records.
     ///
-    /// Rates and the estimates based on them are available only while a [monitor](Log::monitor) is running.
+    /// Rates and the estimates based on them are available only while a [monitor](Log::lag_monitor) is running.
     ///
     /// # Examples
     ///
@@ -454,7 +454,7 @@ impl Log {
     /// Returns a builder for a background monitor that raises an alert before retention deletes unread records.
     ///
     /// A partition is monitored for a group only after the group has committed an offset for it.
-    pub fn monitor(&self) -> LagMonitorBuilder {
+    pub fn lag_monitor(&self) -> LagMonitorBuilder {
         LagMonitorBuilder::new(Arc::clone(self.node()), Arc::clone(&self.inner.monitors))
     }
 
@@ -711,7 +711,7 @@ impl Log {
     /// was visible before the call. Otherwise it has at least one record. The call skips transaction markers and
     /// aborted records, and waits for downloads from an object store. The position can thus advance without records.
     ///
-    /// In a cluster, an empty result costs as much as [`Log::end_offset`], because the leader must confirm it. To wait
+    /// In a cluster, an empty result costs as much as [`Log::high_watermark`], because the leader must confirm it. To wait
     /// for new records, set [`ReadOptions::max_wait`] instead of calling this in a tight loop.
     ///
     /// # Examples
@@ -781,18 +781,21 @@ impl Log {
     /// [`Error::Closed`] if the log is closed. In a cluster, returns a retriable error if no leader confirms its offset
     /// within [`ClusterConfig::api_timeout()`].
     #[doc(alias = "endOffsets", alias = "ReadIndex")]
-    pub fn end_offset(&self, partition: impl Into<TopicPartition>) -> Result<Offset> {
-        self.node().scheduler().block_on(records::end_offset(Arc::clone(self.node()), partition.into()))?
+    pub fn high_watermark(&self, partition: impl Into<TopicPartition>) -> Result<Offset> {
+        self.node().scheduler().block_on(records::high_watermark(Arc::clone(self.node()), partition.into()))?
     }
 
-    /// Like [`Self::end_offset`], for `async` code. The future can be dropped at any time.
+    /// Like [`Self::high_watermark`], for `async` code. The future can be dropped at any time.
     ///
     /// # Errors
     ///
-    /// Returns the errors of [`Self::end_offset`], or [`Error::InvalidConfig`] without background threads.
+    /// Returns the errors of [`Self::high_watermark`], or [`Error::InvalidConfig`] without background threads.
     #[cfg(feature = "async")]
-    pub async fn end_offset_async(&self, partition: impl Into<TopicPartition>) -> Result<Offset> {
-        self.node().scheduler().run_for_client(records::end_offset(Arc::clone(self.node()), partition.into())).await?
+    pub async fn high_watermark_async(&self, partition: impl Into<TopicPartition>) -> Result<Offset> {
+        self.node()
+            .scheduler()
+            .run_for_client(records::high_watermark(Arc::clone(self.node()), partition.into()))
+            .await?
     }
 
     /// Deletes a partition's records below the offset `before`, and returns its new log start offset.
@@ -805,7 +808,7 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// Returns the errors of [`Self::end_offset`] and [`PartitionHandle::delete_records`]. The call also times out if a
+    /// Returns the errors of [`Self::high_watermark`] and [`PartitionHandle::delete_records`]. The call also times out if a
     /// follower has [pinned](PartitionHandle::pin) the records. After a timeout, they may still be deleted.
     #[doc(alias = "deleteRecords", alias = "trim")]
     pub fn delete_records(&self, partition: impl Into<TopicPartition>, before: Offset) -> Result<Offset> {

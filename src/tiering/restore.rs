@@ -6,7 +6,7 @@ use std::ops::Range;
 use crate::error::{Error, Result, TierProblem};
 use crate::types::{Offset, TopicPartition};
 
-/// How a log that [`LogBuilder::restore`](crate::LogBuilder::restore) creates uses the bucket. The log keeps its mode
+/// How a log that [`LogBuilder::restore_from_store`](crate::LogBuilder::restore_from_store) creates uses the bucket. The log keeps its mode
 /// when it is opened again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
@@ -29,7 +29,7 @@ pub enum RestoreMode {
     ReadReplica,
 }
 
-/// The result of [`LogBuilder::restore`](crate::LogBuilder::restore).
+/// The result of [`LogBuilder::restore_from_store`](crate::LogBuilder::restore_from_store).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RestoreReport {

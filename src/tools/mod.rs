@@ -4,7 +4,7 @@
 //! |---|---|
 //! | Read a log that another process has open | [`Log::open_read_only`](crate::Log::open_read_only) |
 //! | Back up a running log | [`Log::backup`](crate::Log::backup), [`ReadOnlyLog::backup`] |
-//! | Restore a backup | [`ReadOnlyLog::restore`] |
+//! | Restore a backup | [`ReadOnlyLog::restore_backup`] |
 //! | Find and repair corruption | [`verify::Verifier`] |
 //! | Move from or to a Kafka broker | [`KafkaImport`], [`KafkaExport`] |
 

@@ -16,14 +16,14 @@ impl LogBuilder {
     /// Turns the backup in the builder's directory into a log, and opens it. Retention then applies to its records, and
     /// it is no longer a backup.
     ///
-    /// Use this on a copy of a backup. Unlike [`ReadOnlyLog::restore`](super::ReadOnlyLog::restore), it needs no
+    /// Use this on a copy of a backup. Unlike [`ReadOnlyLog::restore_backup`](super::ReadOnlyLog::restore_backup), it needs no
     /// further space, and accepts a backup that is corrupt or whose files are not all in place.
     ///
     /// # Errors
     ///
     /// Returns [`Error::InvalidLogDir`] if the directory has no complete backup. Also fails like [`Self::open`], after
     /// the directory has become a log.
-    pub fn restore_in_place(self) -> Result<Log> {
+    pub fn restore_backup_in_place(self) -> Result<Log> {
         self.open_after(&mut |options| {
             let directory = &options.directory;
             if !backup_dir::is_backup(&list(&*options.storage, directory)?) {

@@ -67,7 +67,7 @@ impl Cluster {
         };
         cluster.set_port(CLIENT, Some(port));
         for node in SERVERS {
-            Log::format(cluster.directory(node), NodeId(node), &node::cluster_config()).unwrap();
+            Log::builder(cluster.directory(node)).format(NodeId(node), &node::cluster_config()).unwrap();
             cluster.spawn(node);
         }
         cluster.log.cluster().unwrap().wait_for_nodes(4, WATCHDOG).unwrap();

@@ -90,7 +90,7 @@ impl Client {
         let register = self.partition;
         let id = self.next_id();
         self.recorder.record(Event::Reading { register, id });
-        self.apply_to(reader, self.log.end_offset((TOPIC, register))?)?;
+        self.apply_to(reader, self.log.high_watermark((TOPIC, register))?)?;
         self.recorder.record(Event::Read { register, id, value: self.value });
         Ok(())
     }

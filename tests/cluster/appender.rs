@@ -97,7 +97,7 @@ fn reader_at_the_end_reports_lost_records() {
         append(&mut appender, "lost").wait().unwrap();
         let mut reader = cluster.log(CLIENT).reader().partitions([WAL]).open().unwrap();
         let mut read_to_end = || {
-            let end = cluster.log(CLIENT).end_offset(WAL)?;
+            let end = cluster.log(CLIENT).high_watermark(WAL)?;
             while reader.poll_to(WAL, end, 3 * SECOND)?.is_some() {}
             Ok(())
         };
@@ -143,9 +143,9 @@ fn timeout_fails_later_batches_and_ends_the_appender() {
 fn replaced_leader_draws_no_conclusion_from_its_own_end() {
     let (cluster, [leader, ..]) = start(TopicConfig::new());
     let successor = replace_leader(&cluster, leader);
-    let end = cluster.log(successor).end_offset(WAL).unwrap();
+    let end = cluster.log(successor).high_watermark(WAL).unwrap();
     let log = cluster.log(leader);
-    assert_eq!(log.end_offset(WAL).unwrap_err().kind(), ErrorKind::Retriable);
+    assert_eq!(log.high_watermark(WAL).unwrap_err().kind(), ErrorKind::Retriable);
     assert_eq!(log.delete_records(WAL, end).unwrap_err().kind(), ErrorKind::Retriable);
     let delivery = append(&mut log.appender(WAL).at(end).open().unwrap(), "c");
     assert!(delivery.wait_timeout(3 * SECOND).is_none());
@@ -158,7 +158,7 @@ fn followers_confirm_the_end_offset_without_a_controller() {
     let (cluster, _) = start(TopicConfig::new());
     take_over(&cluster, CLIENT);
     cluster.kill(0);
-    assert_eq!(cluster.log(CLIENT).end_offset(WAL).unwrap(), Offset(1));
+    assert_eq!(cluster.log(CLIENT).high_watermark(WAL).unwrap(), Offset(1));
 }
 
 #[test]

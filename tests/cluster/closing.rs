@@ -51,13 +51,13 @@ fn last_node_closes_soon_and_reports_what_is_unfinished() {
             let mut transactional = log.transactional_producer("id").open().unwrap();
             let transaction = transactional.begin().unwrap();
             transaction.send("t", Record::new("c").partition(2)).unwrap().wait().unwrap();
-            let monitor = log.monitor().start().unwrap();
+            let monitor = log.lag_monitor().start().unwrap();
             stop_others(&cluster, last, stop);
 
             let start = cluster.now();
             let mut reports = Vec::new();
             for mut consumer in consumers {
-                consumer.commit_async(|result| assert!(result.is_err()));
+                consumer.commit_with_callback(|result| assert!(result.is_err()));
                 reports.push((consumer.close(), "commit the offsets of"));
             }
             for _ in 0..3 {
@@ -131,7 +131,7 @@ fn slow_close_is_not_cut_short_even_without_a_controller() {
         }
         let start = cluster.now();
         close(cluster.log(4), producer).unwrap();
-        assert_eq!(cluster.log(leader).end_offset(("t", 1)).unwrap(), Offset(150));
+        assert_eq!(cluster.log(leader).high_watermark(("t", 1)).unwrap(), Offset(150));
         assert!(cluster.now().since(start) > 60 * SECOND);
     }
 }
@@ -168,7 +168,7 @@ fn closing_the_log_reports_a_commit_that_it_gives_up() {
     let log = cluster.log(1);
     let mut consumer = reading_consumer(&log, "g");
     stop_others(&cluster, 1, TestCluster::kill);
-    consumer.commit_async(|result| assert!(result.is_err()));
+    consumer.commit_with_callback(|result| assert!(result.is_err()));
 
     let start = cluster.now();
     let error = log.close().unwrap_err();

@@ -78,11 +78,11 @@ fn commit(consumer: &mut Consumer, offset: u64) -> Result<()> {
 
 /// Starts to commit `offset` for partition 0, and returns a receiver for the result. Pauses the consumer so that later
 /// polls do not move its position.
-fn commit_async(consumer: &mut Consumer, offset: u64) -> Receiver<Result<()>> {
+fn commit_with_callback(consumer: &mut Consumer, offset: u64) -> Receiver<Result<()>> {
     let (sender, receiver) = channel();
     consumer.seek((TOPIC, 0), Offset(offset)).unwrap();
     consumer.pause(PartitionSelector::All).unwrap();
-    consumer.commit_async(move |result| sender.send(result).unwrap());
+    consumer.commit_with_callback(move |result| sender.send(result).unwrap());
     receiver
 }
 
@@ -117,7 +117,7 @@ fn stalled_high_watermark_blocks_an_offset_commit() {
     for node in [0, coordinator] {
         let mut consumer = manual_consumer(&cluster, node);
         cluster.block(follower, coordinator);
-        let result = commit_async(&mut consumer, 7);
+        let result = commit_with_callback(&mut consumer, 7);
         consumer.poll(3 * SECOND).unwrap();
         let partition = cluster.log(coordinator).partition((OFFSETS, 0)).unwrap();
         assert!(partition.high_watermark() < partition.log_end_offset());
@@ -134,7 +134,7 @@ fn new_coordinator_waits_until_its_loaded_records_are_committed() {
     cluster.block(last, coordinator);
     cluster.block(last, successor);
     let mut writer = manual_consumer(&cluster, 0);
-    let _result = commit_async(&mut writer, 70);
+    let _result = commit_with_callback(&mut writer, 70);
     cluster.run_for(MOMENT);
     drop(writer);
     cluster.kill(coordinator);
@@ -193,7 +193,7 @@ fn commit_is_retried_when_the_coordinators_disk_fails() {
     };
     cluster.storage(coordinator).fail_when(fail_writes);
     let mut consumer = manual_consumer(&cluster, 0);
-    let result = commit_async(&mut consumer, 7);
+    let result = commit_with_callback(&mut consumer, 7);
     consumer.poll(SECOND).unwrap();
     cluster.storage(coordinator).clear_faults();
     consumer.close().unwrap();
@@ -219,7 +219,7 @@ fn isolated_coordinator_does_not_extend_a_members_session() {
     assert!(!can_read());
 
     commit(&mut replacement, 9).unwrap();
-    let result = commit_async(&mut zombie, 1);
+    let result = commit_with_callback(&mut zombie, 1);
     cluster.run_for(SECOND);
     cluster.heal();
     zombie.poll(5 * SECOND).unwrap();
@@ -287,7 +287,7 @@ fn commits_apply_in_order_across_retries_and_failover() {
         let mut results = Vec::new();
         let mut latest = None;
         for offset in 1..=60 {
-            results.push(commit_async(&mut consumer, offset));
+            results.push(commit_with_callback(&mut consumer, offset));
             cluster.run_for(MOMENT / 10);
             if offset == 32 {
                 cluster.kill(coordinator);
@@ -310,7 +310,7 @@ fn commits_queued_behind_an_in_flight_commit_are_merged() {
     let partition = cluster.log(coordinator).partition((OFFSETS, 0)).unwrap();
     let mut consumer = manual_consumer(&cluster, 0);
     let end = partition.log_end_offset();
-    let results: Vec<_> = (1..=50).map(|offset| commit_async(&mut consumer, offset)).collect();
+    let results: Vec<_> = (1..=50).map(|offset| commit_with_callback(&mut consumer, offset)).collect();
     consumer.poll(SECOND).unwrap();
     assert!(results.iter().all(|result| result.try_recv().unwrap().is_ok()));
     assert_eq!((committed(&cluster, 0), partition.log_end_offset().0), (Some(50), end.0 + 2));
@@ -372,7 +372,7 @@ fn coordinator_with_old_metadata_does_not_mistake_a_recreated_topic_for_the_old_
     cluster.create_topic(TOPIC, topic());
     assert_eq!(committed(&cluster, node), None);
     let mut consumer = manual_consumer(&cluster, node);
-    let result = commit_async(&mut consumer, 2);
+    let result = commit_with_callback(&mut consumer, 2);
     consumer.poll(SECOND).unwrap();
     assert!(result.try_recv().is_err());
     cluster.heal();
@@ -388,7 +388,7 @@ fn member_with_old_metadata_cannot_commit_to_a_recreated_topic() {
     cluster.block(0, node);
     cluster.log(0).delete_topic(TOPIC).unwrap();
     cluster.create_topic(TOPIC, topic());
-    let result = commit_async(&mut member, 7);
+    let result = commit_with_callback(&mut member, 7);
     member.poll(SECOND).unwrap();
     cluster.heal();
     member.poll(7 * SECOND).unwrap();

@@ -29,7 +29,7 @@ fn commit(cluster: &TestCluster, partition: u32, offset: u64) {
 /// Starts a lag monitor, and returns it with a receiver for its alerts.
 fn monitor(log: &Log) -> (LagMonitor, Receiver<LagAlert>) {
     let (sender, alerts) = channel();
-    let builder = log.monitor().on_alert(move |alert| {
+    let builder = log.lag_monitor().on_alert(move |alert| {
         // The test may have dropped the receiver.
         let _ = sender.send(alert.clone());
     });

@@ -408,7 +408,7 @@ fn cluster_handle_does_not_keep_the_log_open() {
     let directory = tempfile::tempdir().unwrap();
     let id = NodeId(1);
     let config = ClusterConfig::new("test", [id]);
-    Log::format(directory.path(), id, &config).unwrap();
+    Log::builder(directory.path()).format(id, &config).unwrap();
     let log = Log::builder(directory.path()).cluster(id, config, InProcessNetwork::new().join(id)).open().unwrap();
     let handle = log.cluster().unwrap();
     handle.wait_for_nodes(1, MINUTE).unwrap();

@@ -270,7 +270,7 @@ fn mapped_segment_that_was_truncated_is_repaired_without_a_bus_error() {
 
     let root = tempfile::tempdir().unwrap();
     let config = ClusterConfig::new("test", [NodeId(1)]);
-    Log::format(root.path().join("1"), NodeId(1), &config).unwrap();
+    Log::builder(root.path().join("1")).format(NodeId(1), &config).unwrap();
     let network = InProcessNetwork::new();
     // The voter is dropped last.
     let logs = [NodeId(2), NodeId(1)].map(|id| {

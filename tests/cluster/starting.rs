@@ -31,7 +31,7 @@ const CALLS: &[(&str, Call)] = &[
     ("describe_topic", |log| Ok(log.describe_topic("t")?.unavailable.is_empty())),
     ("list_topics", |log| Ok(log.list_topics()? == ["t"])),
     ("list_internal_topics", |log| Ok(!log.list_internal_topics()?.is_empty())),
-    ("end_offset", |log| Ok(log.end_offset(PARTITION)? == Offset(2))),
+    ("high_watermark", |log| Ok(log.high_watermark(PARTITION)? == Offset(2))),
     ("delete_records", |log| done(log.delete_records(PARTITION, Offset(1)))),
     ("partition", |log| done(log.partition(PARTITION))),
     ("reopen_partition", |log| done(log.reopen_partition(PARTITION))),
@@ -194,7 +194,7 @@ fn commit_shares_its_timeout_with_earlier_commits() {
     assert_eq!(consumer.poll(API_TIMEOUT).unwrap().len(), 1);
     cluster.isolate(0);
     let start = cluster.now();
-    consumer.commit_async(|result| assert!(result.is_err()));
+    consumer.commit_with_callback(|result| assert!(result.is_err()));
     consumer.commit().unwrap_err();
     let elapsed = cluster.now().since(start);
     assert!(elapsed.abs_diff(API_TIMEOUT) < SECOND, "{elapsed:?}");
@@ -231,7 +231,7 @@ fn replaced_disk_waits_for_a_majority_whether_or_not_it_was_formatted() {
         let error = cluster.log(1).ensure_topic("t", TopicConfig::new()).unwrap_err().to_string();
         assert!(error.contains("majority of the voters") && !error.contains("format"), "{error}");
         cluster.restart(3);
-        assert_eq!(cluster.log(1).end_offset(PARTITION).unwrap(), Offset(2));
+        assert_eq!(cluster.log(1).high_watermark(PARTITION).unwrap(), Offset(2));
     }
 }
 
@@ -244,7 +244,7 @@ fn replaced_disk_that_was_formatted_serves_while_a_peer_is_down() {
     cluster.format(1).unwrap();
     cluster.restart(1);
     let log = cluster.log(1);
-    assert_eq!(log.end_offset(PARTITION).unwrap(), Offset(2));
+    assert_eq!(log.high_watermark(PARTITION).unwrap(), Offset(2));
     assert!(!log.ensure_topic("t", TopicConfig::new()).unwrap().created);
     log.producer().open().unwrap().send("t", Record::new("c")).unwrap().wait().unwrap();
 }

@@ -138,7 +138,7 @@ fn conflict_fails_all_appends_of_a_shared_batch() {
     let [mut old, new] = [(); 2].map(|()| cluster.log(0).appender((TOPIC, 0)).open().unwrap());
     let deliveries: Vec<_> = (0..20).map(|_| append(&mut old, 2)).collect();
     assert!(deliveries.into_iter().all(|delivery| matches!(delivery.wait(), Err(Error::AppendConflict { .. }))));
-    assert_eq!(cluster.log(0).end_offset((TOPIC, 0)).unwrap(), new.next_offset());
+    assert_eq!(cluster.log(0).high_watermark((TOPIC, 0)).unwrap(), new.next_offset());
 }
 
 #[test]

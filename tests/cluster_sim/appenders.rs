@@ -197,7 +197,7 @@ fn committed_end(world: &World) -> Offset {
 fn end_offset(world: &World, process: &Process) -> Option<Offset> {
     world.model.lock().check();
     let visible_end = world.model.lock().partitions[&WAL].visible_end;
-    let end = world.success(process, format_args!("appender looks up the end"), process.log.end_offset(WAL))?;
+    let end = world.success(process, format_args!("appender looks up the end"), process.log.high_watermark(WAL))?;
     world.count("end offsets");
     let allowed = visible_end..=committed_end(world);
     assert!(allowed.contains(&end), "the end offset is {end}, not in {allowed:?}");

@@ -94,7 +94,7 @@ fn restart_under_load(cluster: &TestCluster, rng: &mut Rng) {
             read += count;
         }
         consumer.commit().unwrap();
-        let stored: u64 = (0..PARTITIONS).map(|partition| log.end_offset((EVENTS, partition)).unwrap().0).sum();
+        let stored: u64 = (0..PARTITIONS).map(|partition| log.high_watermark((EVENTS, partition)).unwrap().0).sum();
         assert_eq!(stored, sent as u64);
     }
 }

@@ -29,7 +29,7 @@ pub(crate) static LOG_WITH_SMALL_INTERNAL_TOPICS: LazyLock<Files> = LazyLock::ne
     log.reset_group_offsets("unused", "unused", taffrail::admin::OffsetResetTarget::Earliest).unwrap();
     log.delete_topic("unused").unwrap();
     log.backup(machine.path("backup")).unwrap();
-    machine.builder(&machine.path("backup")).open_read_only().unwrap().restore(machine.path("log")).unwrap();
+    machine.builder(&machine.path("backup")).open_read_only().unwrap().restore_backup(machine.path("log")).unwrap();
     machine.disk.files(&machine.path("log"))
 });
 

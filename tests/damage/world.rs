@@ -159,7 +159,12 @@ impl World {
     fn restore(&mut self, backup: &Instance) -> Log {
         self.note("restore");
         self.current = Instance { model: backup.model.clone(), ..self.new_instance("restored") };
-        self.machine.builder(&backup.directory).open_read_only().unwrap().restore(&self.current.directory).unwrap();
+        self.machine
+            .builder(&backup.directory)
+            .open_read_only()
+            .unwrap()
+            .restore_backup(&self.current.directory)
+            .unwrap();
         self.open().0.unwrap()
     }
 

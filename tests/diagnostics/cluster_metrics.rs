@@ -147,7 +147,7 @@ fn uploads_appear_in_metrics_and_on_other_nodes() {
         send("a");
         assert(&[("tiered_offset t 0", 1), ("remote_bytes t 0", 69), ("errors_total write", 0)]);
 
-        let monitor = log.monitor().window(Duration::from_secs(5)).start().unwrap();
+        let monitor = log.lag_monitor().window(Duration::from_secs(5)).start().unwrap();
         store.intercept(|_| Some(StoreFault::LoseReply));
         send("bc");
         assert(&[("upload_lag_records t 0", 1), ("upload_lag_bytes t 0", 70)]);

@@ -88,7 +88,7 @@ fn check_clients(log: &Log) {
     let delivery = producer.send("orders", record()).unwrap();
     assert_summaries(&[log, &producer, &delivery, &KeySpreadPartitioner::new(2).only_keys([SECRET])]);
     producer.flush().unwrap();
-    assert_summaries(&[&delivery, &log.appender(("orders", 0)).open().unwrap(), &log.monitor().start().unwrap()]);
+    assert_summaries(&[&delivery, &log.appender(("orders", 0)).open().unwrap(), &log.lag_monitor().start().unwrap()]);
 
     let mut reader = log.reader().topics(["orders"]).open().unwrap();
     assert!(!reader.poll(TIMEOUT).unwrap().is_empty());
@@ -212,7 +212,7 @@ fn builders_print_no_data_or_secrets() {
         &log.appender(("orders", 0)),
         &log.reader().topics(["orders"]),
         &log.consumer("billing").subscribe(["orders"]),
-        &log.monitor(),
+        &log.lag_monitor(),
         &TcpTransport::builder(NodeId(1)),
         &TestCluster::builder(3),
     ];

@@ -330,7 +330,7 @@ fn first_writes_to_synced_replicas_overlap_their_syncs() {
         log.create_topic("t", topic).unwrap();
         for index in 0..MANY_PARTITIONS {
             // This waits until the replica leads, which takes syncs too.
-            log.end_offset(("t", index)).unwrap();
+            log.high_watermark(("t", index)).unwrap();
         }
         assert_syncs_overlap(&storage, point, || write_everywhere(&log, MANY_PARTITIONS));
     }

@@ -133,7 +133,7 @@ fn quickstart_accepts_empty_and_tiny_files() {
 fn flights_survive_a_failover_and_can_be_replayed() {
     let root = tempfile::tempdir().unwrap();
     let flights = sample_flights();
-    Log::format(root.path().join("node-1"), NodeId(1), &cluster_config()).unwrap();
+    Log::builder(root.path().join("node-1")).format(NodeId(1), &cluster_config()).unwrap();
     for _ in 0..2 {
         publish_with_failover_and_replay(root.path(), &flights);
     }

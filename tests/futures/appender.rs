@@ -18,7 +18,7 @@ fn writer_takes_over_replays_and_trims(fixture: &Fixture) {
         let mut new = log.appender(wal).open_async().await?;
         assert!(matches!(old.append(&[Record::new("x")]).await?.await, Err(Error::AppendConflict { .. })));
 
-        let end = log.end_offset_async(wal).await?;
+        let end = log.high_watermark_async(wal).await?;
         assert_eq!([end, new.next_offset()], [Offset(4); 2]);
         new.append(&[Record::new("c")]).await?.await?;
         let mut reader = log.reader().partitions([wal]).open_async().await?;

@@ -18,7 +18,7 @@ fn last_node_gives_up_and_reports_what_is_unfinished() {
     for (id, listener) in listeners {
         let transport = TcpTransport::builder(id).peers(peers).listen(listener).unwrap();
         let directory = root.path().join(id.to_string());
-        Log::format(&directory, id, &config).unwrap();
+        Log::builder(&directory).format(id, &config).unwrap();
         logs.push(Log::builder(directory).cluster(id, config.clone(), transport).open().unwrap());
     }
     let log = logs.pop().unwrap();

@@ -44,7 +44,7 @@ fn assert_panic_fails_the_log(thread_name: &'static str) {
     for topic in ["idle", "busy", "lingering"] {
         log.create_topic(topic, TopicConfig::new()).unwrap();
     }
-    let _monitor = log.monitor().interval(MILLISECOND).start().unwrap();
+    let _monitor = log.lag_monitor().interval(MILLISECOND).start().unwrap();
     let busy = log.producer().acks(Acks::Leader).linger(MILLISECOND).open().unwrap();
     busy.send("busy", Record::new("acknowledged")).unwrap().wait().unwrap();
 

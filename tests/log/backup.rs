@@ -44,7 +44,7 @@ fn source(builder: LogBuilder) -> Log {
 
 /// Opens a copy of the directory `backup` as a log.
 fn restore(storage: &MemoryStorage) -> taffrail::Result<Log> {
-    builder(&storage.snapshot(), "backup").restore_in_place()
+    builder(&storage.snapshot(), "backup").restore_backup_in_place()
 }
 
 /// Returns the name, config and values of each topic.
@@ -262,7 +262,7 @@ fn restore_creates_a_log_and_keeps_the_backup() {
     let log = source(builder(&storage, "data"));
     let backed_up = log.backup("backup").unwrap();
     let backup = builder(&storage, "backup").open_read_only().unwrap();
-    assert_eq!(backup.restore("new").unwrap().end_offsets, backed_up.end_offsets);
+    assert_eq!(backup.restore_backup("new").unwrap().end_offsets, backed_up.end_offsets);
 
     assert!(backup.backup_info().unwrap().is_some());
     assert_eq!(builder(&storage, "new").open_read_only().unwrap().backup_info().unwrap(), None);
@@ -283,7 +283,7 @@ fn restore_rejects_a_wrong_source_or_target_and_changes_nothing() {
         ("backup", "data", LogDirProblem::InvalidRestoreTarget),
         ("backup", "other", LogDirProblem::InvalidRestoreTarget),
     ] {
-        let error = builder(&storage, from).open_read_only().unwrap().restore(to).unwrap_err();
+        let error = builder(&storage, from).open_read_only().unwrap().restore_backup(to).unwrap_err();
         assert!(matches!(&error, Error::InvalidLogDir { reason, .. } if *reason == expected), "{error}");
     }
     assert!(snapshot_storage(&storage) == before);
@@ -298,7 +298,7 @@ fn restore_rejects_a_corrupt_backup_and_changes_nothing() {
     *bytes.last_mut().unwrap() ^= 1;
     storage.set_contents(segment, &bytes).unwrap();
     let before = snapshot_storage(&storage);
-    let error = builder(&storage, "backup").open_read_only().unwrap().restore("new").unwrap_err();
+    let error = builder(&storage, "backup").open_read_only().unwrap().restore_backup("new").unwrap_err();
     assert!(snapshot_storage(&storage) == before, "after: {error}");
 }
 
@@ -464,7 +464,7 @@ fn verifier_accepts_only_complete_backups_and_never_modifies_them() {
     let error = verifier(&pending).verify().unwrap_err();
     assert!(matches!(error, Error::InvalidLogDir { reason: LogDirProblem::PendingBackup, .. }), "{error}");
 
-    builder(&storage, "backup").restore_in_place().unwrap().close().unwrap();
+    builder(&storage, "backup").restore_backup_in_place().unwrap().close().unwrap();
     assert_eq!(verifier(&storage).verify().unwrap().problems, []);
 }
 
@@ -475,7 +475,7 @@ fn backup_never_overwrites_other_data() {
     let other = source(builder(&storage, "other"));
     log.backup("backup").unwrap();
     assert!(matches!(other.backup("backup"), Err(Error::Other(OtherError::InconsistentClusterId { .. }))));
-    builder(&storage, "backup").restore_in_place().unwrap().close().unwrap();
+    builder(&storage, "backup").restore_backup_in_place().unwrap().close().unwrap();
     // `backup` has just been restored in place, so it is now a log like `other`.
     for target in ["other", "backup"] {
         assert!(matches!(log.backup(target), Err(Error::InvalidLogDir { reason: LogDirProblem::NotABackup, .. })));
@@ -497,7 +497,7 @@ fn backup_uses_hard_links_only_on_request() {
             let files = snapshot_directory(&target).into_keys().filter(|path| path.is_file());
             assert_eq!(files.filter(|path| path.metadata().unwrap().nlink() > 1).count(), usize::from(hard_links));
         }
-        assert_eq!(contents(&Log::builder(target).restore_in_place().unwrap()), contents(&log));
+        assert_eq!(contents(&Log::builder(target).restore_backup_in_place().unwrap()), contents(&log));
     }
 }
 

@@ -79,7 +79,7 @@ impl Machine {
 
     fn restore(&self, backup: &str) -> OpenLog {
         let directory = self.new_directory();
-        self.builder(backup).open_read_only().unwrap().restore(&directory).unwrap();
+        self.builder(backup).open_read_only().unwrap().restore_backup(&directory).unwrap();
         self.open(directory)
     }
 
@@ -343,7 +343,7 @@ fn position_from_a_rehearsal_is_rejected_after_the_takeover() {
     log.create_topic("t", topic().remote_storage(true)).unwrap();
     log.upload(Duration::from_secs(100)).unwrap();
     let [rehearsal, successor] =
-        [RestoreMode::Rehearsal, RestoreMode::TakeOver].map(|mode| builder().restore(mode).unwrap().0);
+        [RestoreMode::Rehearsal, RestoreMode::TakeOver].map(|mode| builder().restore_from_store(mode).unwrap().0);
     append(&rehearsal, &["a"]);
     append(&successor, &["x"]);
     let result = resume(&successor, PARTITION, read_to_end(&rehearsal, PARTITION));

@@ -135,7 +135,7 @@ fn queued_commit_succeeds_after_an_idle_period(mode: Mode) {
     for offset in [Offset(1), Offset(2)] {
         consumer.seek(TOPIC, offset).unwrap();
         let sender = sender.clone();
-        consumer.commit_async(move |result| sender.send(result).unwrap());
+        consumer.commit_with_callback(move |result| sender.send(result).unwrap());
     }
     for _ in 0..10 {
         fixture.tick();
@@ -151,7 +151,7 @@ fn lag_monitor_is_quiet_while_idle_and_alerts_afterwards(mode: Mode) {
     let mut consumer = fixture.log.consumer("g").assign([TOPIC]).open().unwrap();
     consumer.commit_offsets([(TOPIC, Offset(1))]).unwrap();
     let (sender, receiver) = mpsc::channel();
-    let builder = fixture.log.monitor().interval(Duration::from_secs(1));
+    let builder = fixture.log.lag_monitor().interval(Duration::from_secs(1));
     let _monitor = builder.on_alert(move |alert| sender.send(alert.clone()).unwrap()).start().unwrap();
     let next_alerts = || {
         for _ in 0..5 {

@@ -253,7 +253,7 @@ fn log_step(log: &Log, step: u32, model: &mut Model, rng: &mut Rng) -> Result<()
         }
         4 => transact(log, Outcome::NeverCommitted, model),
         5 => {
-            let end = log.end_offset(("t", 0))?;
+            let end = log.high_watermark(("t", 0))?;
             log.commit_offset("offsets", ("t", 0), end)?;
             model.committed_offset = Some(end);
             Ok(())
@@ -265,7 +265,7 @@ fn log_step(log: &Log, step: u32, model: &mut Model, rng: &mut Rng) -> Result<()
             consumer.close()
         }
         7 => {
-            let end = log.end_offset(("t", 2))?;
+            let end = log.high_watermark(("t", 2))?;
             model.forget(2, |offset| offset < end);
             log.delete_records(("t", 2), end).map(drop)
         }

@@ -341,7 +341,7 @@ fn settings_without_an_effect_survive_a_restart_and_a_backup() {
     log.create_topic("t", config.clone()).unwrap();
     log.backup("backup").unwrap();
     log.close().unwrap();
-    for log in [builder("data").open().unwrap(), builder("backup").restore_in_place().unwrap()] {
+    for log in [builder("data").open().unwrap(), builder("backup").restore_backup_in_place().unwrap()] {
         assert_eq!(log.describe_topic("t").unwrap().config, config);
         let effective = log.partition(("t", 0)).unwrap().config();
         assert_eq!(effective.get_retention(), &Retention::forever());

@@ -97,12 +97,12 @@ const CALLS: &[Call] = &[
     ("producer", LONG, |c| Some(c.log.producer().open().map(drop))),
     ("transactional_producer", LONG, |c| Some(c.log.transactional_producer("b").open().map(drop))),
     ("appender", LONG, |c| Some(c.log.appender(PARTITION).delivery_timeout(LONG).open().map(drop))),
-    ("end_offset", LONG, |c| Some(c.log.end_offset(PARTITION).map(drop))),
+    ("high_watermark", LONG, |c| Some(c.log.high_watermark(PARTITION).map(drop))),
     ("delete_records", LONG, |c| Some(c.log.delete_records(PARTITION, Offset(0)).map(drop))),
     ("fetch", LONG, |c| Some(c.log.fetch(PARTITION, Offset(0), ReadOptions::new()).map(drop))),
     ("commit_offset", LONG, |c| Some(c.log.commit_offset("remote", PARTITION, Offset(0)))),
     ("committed_offset", LONG, |c| Some(c.log.committed_offset("remote", PARTITION).map(drop))),
-    ("end_offset_async", SHORT, |c| poll_future(c.log.end_offset_async(PARTITION))),
+    ("high_watermark_async", SHORT, |c| poll_future(c.log.high_watermark_async(PARTITION))),
     ("delete_records_async", SHORT, |c| poll_future(c.log.delete_records_async(PARTITION, Offset(0)))),
     ("create_topic", LONG, |c| Some(c.log.create_topic("new", TopicConfig::new()).map(drop))),
     ("add_partitions", LONG, |c| Some(c.log.add_partitions("t", 2).map(drop))),
@@ -271,7 +271,7 @@ fn manual_clock_gives_the_results_of_the_system_clock() {
 fn manual_clock_lets_a_blocked_call_run_the_other_nodes() {
     let logs = start_manual_nodes(&InProcessNetwork::new());
     let expected =
-        ["poll_to", "send to an unknown topic", "end_offset_async", "delete_records_async", "wait_for_nodes"];
+        ["poll_to", "send to an unknown topic", "high_watermark_async", "delete_records_async", "wait_for_nodes"];
     assert_eq!(failing_calls(logs[1].clone()), expected);
 }
 

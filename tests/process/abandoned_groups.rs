@@ -49,7 +49,7 @@ fn measure(log: &Log, groups: usize, run_a_second: impl Fn(), traffic: impl Fn()
         }
         log.reset_group_offsets(&format!("deploy-{group}"), "t", OffsetResetTarget::Latest).unwrap();
     }
-    let monitor = log.monitor().start().unwrap();
+    let monitor = log.lag_monitor().start().unwrap();
     let mut run = |seconds| {
         for _ in 0..seconds {
             write();

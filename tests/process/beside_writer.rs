@@ -59,7 +59,7 @@ fn tailing_and_backups_work_beside_a_writer_process() {
         log.backup(&backup).unwrap();
         let restored = other_directory();
         copy_tree(backup.path(), restored.path());
-        assert!(check_restored(&Log::builder(&restored).restore_in_place().unwrap()) >= seen.len());
+        assert!(check_restored(&Log::builder(&restored).restore_backup_in_place().unwrap()) >= seen.len());
     }
     writer.kill().unwrap();
     writer.wait().unwrap();
@@ -72,5 +72,5 @@ fn tailing_and_backups_work_beside_a_writer_process() {
     let recovered = check_restored(&Log::open(&source).unwrap());
     seen.extend(read_values(&mut input, 4096).unwrap());
     assert_eq!(seen, numbers(0..recovered));
-    assert_eq!(check_restored(&Log::builder(&backup).restore_in_place().unwrap()), recovered);
+    assert_eq!(check_restored(&Log::builder(&backup).restore_backup_in_place().unwrap()), recovered);
 }

@@ -96,7 +96,7 @@ fn dropping_a_handle_runs_no_destructors() {
         let mut reader = log.reader().topics(["t"]).open().unwrap();
         reader.poll(WATCHDOG).unwrap();
         check("Reader", changes_heap(reader));
-        check("LagMonitor", changes_heap(log.monitor().on_alert(|_| {}).start().unwrap()));
+        check("LagMonitor", changes_heap(log.lag_monitor().on_alert(|_| {}).start().unwrap()));
         let mut producer = log.transactional_producer("id").open().unwrap();
         let transaction = producer.begin().unwrap();
         transaction.send("t", Record::new("b")).unwrap();

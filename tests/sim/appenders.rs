@@ -198,7 +198,7 @@ impl Appenders {
     }
 
     fn read_to_end(&mut self, log: &Log) -> Result<()> {
-        let end = log.end_offset(WAL)?;
+        let end = log.high_watermark(WAL)?;
         assert!(end >= self.acknowledged_end(), "the end offset {end} lacks acknowledged records");
         let mut reader = log.reader().partitions([WAL]).open()?;
         let mut read = BTreeMap::new();
@@ -214,7 +214,7 @@ impl Appenders {
     }
 
     fn delete_records(&mut self, log: &Log) -> Result<()> {
-        let before = Offset(log.end_offset(WAL)?.0.saturating_sub(self.rng.pick(&[0, 1, 10])));
+        let before = Offset(log.high_watermark(WAL)?.0.saturating_sub(self.rng.pick(&[0, 1, 10])));
         self.deleted_below = self.deleted_below.max(before);
         assert!(log.delete_records(WAL, before)? >= before);
         Ok(())

@@ -149,7 +149,7 @@ impl World {
                 if self.rng.one_in(5) {
                     self.commit_blocking(group_index, member_index);
                 } else {
-                    self.commit_async(group_index, member_index);
+                    self.commit_with_callback(group_index, member_index);
                 }
             }
             CommitMode::Transactional => self.end_member_txn(group_index, member_index),
@@ -222,14 +222,14 @@ impl World {
         self.on_commit_result(group_index, member_index, &commit, &outcome, /* has offsets */ true);
     }
 
-    fn commit_async(&mut self, group_index: usize, member_index: usize) {
+    fn commit_with_callback(&mut self, group_index: usize, member_index: usize) {
         self.groups[group_index].members[member_index].confirm_records();
         let member = &mut self.groups[group_index].members[member_index];
         let listener = member.listener.clone();
         let id_slot = Arc::new(OnceLock::new());
         let id = Arc::clone(&id_slot);
         let on_result = move |outcome| listener.push(MemberEvent::Committed(*id.get().unwrap(), outcome));
-        member.consumer().commit_async(on_result);
+        member.consumer().commit_with_callback(on_result);
         // The consumer handles the results of earlier commits first, and sends the offsets of the failed ones again.
         let earlier_events = member.listener.take_events();
         for event in earlier_events {

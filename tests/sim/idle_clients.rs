@@ -187,7 +187,7 @@ impl Clients<'_> {
     }
 
     fn delete_records(&self) {
-        let end = self.log.end_offset(WAL).unwrap();
+        let end = self.log.high_watermark(WAL).unwrap();
         self.log.delete_records(WAL, end).unwrap();
     }
 
@@ -225,7 +225,7 @@ impl Clients<'_> {
             let member = &mut self.members[index];
             member.read(self.host, &self.events);
             if is_async {
-                member.commit_async();
+                member.commit_with_callback();
             } else {
                 member.consumer.commit().expect("the consumer was only idle");
             }
@@ -299,9 +299,9 @@ impl Member {
         self.read_count = events.len();
     }
 
-    fn commit_async(&mut self) {
+    fn commit_with_callback(&mut self) {
         let (sender, receiver) = mpsc::channel();
-        self.consumer.commit_async(move |result| drop(sender.send(result)));
+        self.consumer.commit_with_callback(move |result| drop(sender.send(result)));
         self.commits.push(receiver);
     }
 

@@ -40,7 +40,7 @@ fn attach(log: &Log, mode: AttachMode) -> Vec<u64> {
 
 fn restored(store: &Arc<MemoryObjectStore>) -> Vec<u64> {
     let fixture = Fixture { store: Arc::clone(store), ..Fixture::new() };
-    read_all(&fixture.builder("/restored").restore(RestoreMode::Rehearsal).unwrap().0)
+    read_all(&fixture.builder("/restored").restore_from_store(RestoreMode::Rehearsal).unwrap().0)
 }
 
 #[test]
@@ -186,7 +186,7 @@ fn attach_recovers_a_partition_that_a_partial_takeover_has_skipped() {
     let (fixture, log) = uploaded(tiered_topic());
     log.close().unwrap();
     delete(&fixture.store, "manifest");
-    let (log, _) = fixture.builder("/new").restore_partial(RestoreMode::TakeOver).unwrap();
+    let (log, _) = fixture.builder("/new").restore_from_store_partially(RestoreMode::TakeOver).unwrap();
     assert_eq!(attach(&log, AttachMode::Write), [0; 0]);
     fixture.run(&log, 10);
     append(&log, 60..62);
@@ -232,7 +232,7 @@ fn attach_leaves_the_bucket_of_another_log_or_a_successor_alone() {
     let result = other.attach_store(AttachMode::Write);
     assert!(matches!(result, Err(Error::Tier { problem: TierProblem::OtherLog, .. })), "{result:?}");
 
-    let _successor = fixture.builder("/new").restore(RestoreMode::TakeOver).unwrap();
+    let _successor = fixture.builder("/new").restore_from_store(RestoreMode::TakeOver).unwrap();
     for pattern in ["nothing", "metadata"] {
         delete(&fixture.store, pattern);
         let result = log.attach_store(AttachMode::Write);

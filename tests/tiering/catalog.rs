@@ -249,7 +249,7 @@ fn catalog_follows_the_topics_while_the_clock_stands_still() {
         log.add_partitions(TOPIC, 2).unwrap();
         log.upload(HOUR).unwrap();
 
-        let (copy, _) = fixture.builder("/copy").restore(RestoreMode::Rehearsal).unwrap();
+        let (copy, _) = fixture.builder("/copy").restore_from_store(RestoreMode::Rehearsal).unwrap();
         assert_eq!(copy.describe_topic(TOPIC).unwrap().config, tiered_topic().partitions(2));
         assert_eq!(copy.describe_topic("local").unwrap().config, local);
     }
@@ -429,7 +429,7 @@ fn corrupt_catalog_stops_uploads_until_it_is_recovered() {
 fn fenced_log_deletes_nothing() {
     let fixture = Fixture::new();
     let log = uploaded_log(&fixture);
-    let _successor = fixture.builder("/new").restore(RestoreMode::TakeOver).unwrap();
+    let _successor = fixture.builder("/new").restore_from_store(RestoreMode::TakeOver).unwrap();
     log.set_topic_config(TOPIC, disabled_topic()).unwrap();
     assert_refuses_bucket(&fixture, &log, TierProblem::Fenced);
 }

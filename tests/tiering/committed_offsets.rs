@@ -62,7 +62,7 @@ impl Restored {
 
     fn rehearse(fixture: &Fixture) -> Self {
         let builder = Fixture::new().builder("/new").object_store(Arc::new(fixture.store.connect()));
-        Self::new(builder.restore(RestoreMode::Rehearsal).unwrap())
+        Self::new(builder.restore_from_store(RestoreMode::Rehearsal).unwrap())
     }
 
     const fn exactly(count: u64) -> Self {
@@ -200,7 +200,8 @@ fn rehearsal_of_a_running_log_skips_no_input() {
         }
         None
     });
-    let (log, _) = fixture.builder("/new").object_store(Arc::new(store)).restore(RestoreMode::Rehearsal).unwrap();
+    let (log, _) =
+        fixture.builder("/new").object_store(Arc::new(store)).restore_from_store(RestoreMode::Rehearsal).unwrap();
     let committed = log.describe_group("group").unwrap().offsets[0].committed.offset;
     assert!(committed <= log.partition(("Output", 0)).unwrap().high_watermark());
 }

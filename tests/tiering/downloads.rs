@@ -67,7 +67,7 @@ fn set_outage(fixture: &Fixture, is_down: bool) {
 
 fn restored(fixture: &Fixture) -> Log {
     let builder = fixture.builder("/restored").storage(Arc::new(MemoryStorage::new(2)));
-    builder.restore(RestoreMode::Rehearsal).unwrap().0
+    builder.restore_from_store(RestoreMode::Rehearsal).unwrap().0
 }
 
 fn verifier(fixture: &Fixture) -> Verifier<'static> {

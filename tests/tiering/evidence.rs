@@ -245,7 +245,7 @@ fn deleted_catalog_stops_the_uploads() {
 #[test]
 fn fenced_log_evicts_nothing() {
     let (fixture, log) = uploaded(keeping_all());
-    let _successor = fixture.builder("/new").restore(RestoreMode::TakeOver).unwrap();
+    let _successor = fixture.builder("/new").restore_from_store(RestoreMode::TakeOver).unwrap();
     log.set_topic_config(TOPIC, tiered_topic()).unwrap();
     fixture.run(&log, 10);
     assert_eq!(local_start(&log), 0);

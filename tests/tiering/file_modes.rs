@@ -33,6 +33,6 @@ fn log_that_is_restored_from_a_store_is_private() {
     let root = tempfile::tempdir().unwrap();
     let path = root.path().join("data");
     let store = Arc::new(DirectoryStore::open(&bucket).unwrap());
-    Log::builder(&path).object_store(store).restore(RestoreMode::Rehearsal).unwrap();
+    Log::builder(&path).object_store(store).restore_from_store(RestoreMode::Rehearsal).unwrap();
     assert_eq!(mode(&path), 0o700);
 }

@@ -300,7 +300,7 @@ fn backup_keeps_the_log_start() {
             log.backup("/backup").unwrap();
             let storage = fixture.storage.snapshot();
             assert_eq!(Verifier::new("/backup").storage(storage.shared()).verify().unwrap().problems, []);
-            let restored = fixture.builder("/backup").storage(storage.shared()).restore_in_place().unwrap();
+            let restored = fixture.builder("/backup").storage(storage.shared()).restore_backup_in_place().unwrap();
             assert_eq!(read_all(&restored), (start..20).collect::<Vec<_>>());
         }
     }

@@ -29,8 +29,8 @@ fn bucket_is_refused() {
     let before = snapshot_directory(root.path());
     let builder = |fixture: &Fixture| fixture.builder("/log").object_store(store.clone());
     for mode in [RestoreMode::TakeOver, RestoreMode::Rehearsal, RestoreMode::ReadReplica] {
-        assert_refused(builder(&Fixture::new()).restore(mode));
-        assert_refused(builder(&Fixture::new()).restore_partial(mode));
+        assert_refused(builder(&Fixture::new()).restore_from_store(mode));
+        assert_refused(builder(&Fixture::new()).restore_from_store_partially(mode));
     }
     let first_upload = builder(&Fixture::new()).open().and_then(|log| {
         log.create_topic(TOPIC, tiered_topic())?;

@@ -229,6 +229,6 @@ fn tools_finish_although_some_requests_fail() {
 
     let (fixture, _log) = uploaded(compacted());
     fail_three_times(&fixture);
-    let (restored, _) = fixture.builder("/restored").restore(RestoreMode::Rehearsal).unwrap();
+    let (restored, _) = fixture.builder("/restored").restore_from_store(RestoreMode::Rehearsal).unwrap();
     assert_eq!(read_all(&restored), (0..RECORDS).collect::<Vec<_>>());
 }

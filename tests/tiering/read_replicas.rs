@@ -18,7 +18,7 @@ use crate::restore::{
 use crate::support::sample;
 
 fn read_replica(fixture: &Fixture) -> Log {
-    read_only_builder(fixture, "/replica").restore(RestoreMode::ReadReplica).unwrap().0
+    read_only_builder(fixture, "/replica").restore_from_store(RestoreMode::ReadReplica).unwrap().0
 }
 
 /// Lets the owner upload, and then the replica poll.
@@ -49,7 +49,7 @@ fn follows_records_and_keeps_its_own_groups_across_restarts() {
     propagate(&fixture, &owner, &replica);
     assert_eq!(read_all(&replica), numbers(33..50));
 
-    let (successor, _) = fixture.builder("/new").restore(RestoreMode::TakeOver).unwrap();
+    let (successor, _) = fixture.builder("/new").restore_from_store(RestoreMode::TakeOver).unwrap();
     append(&successor, 50..60);
     propagate(&fixture, &successor, &replica);
     assert_eq!(drain(&fixture, &replica, &mut member(&replica)), numbers(50..60));
@@ -157,7 +157,7 @@ fn reports_a_bad_bucket_and_drops_nothing() {
     let old_manifest = fixture.store.get(&key, None).unwrap().unwrap().bytes;
     append(&owner, 10..20);
     fixture.run(&owner, 5);
-    let (replica, _) = fixture.builder("/replica").restore(RestoreMode::ReadReplica).unwrap();
+    let (replica, _) = fixture.builder("/replica").restore_from_store(RestoreMode::ReadReplica).unwrap();
     let assert_reports = |expected| {
         fixture.run(&replica, 20);
         assert!(background_problems(&replica).contains(&expected), "{:?}", replica.background_errors());
@@ -213,7 +213,7 @@ fn recovers_from_a_crash_or_disk_error_at_any_step_of_a_poll() {
 fn blocked_reader_wakes_up() {
     let (fixture, owner) = uploaded(tiered_topic(), 0);
     let builder = read_only_builder(&fixture, "/replica").clock(Arc::new(SystemClock)).background_threads(true);
-    let (replica, _) = builder.restore(RestoreMode::ReadReplica).unwrap();
+    let (replica, _) = builder.restore_from_store(RestoreMode::ReadReplica).unwrap();
     let mut reader = replica.reader().topics([TOPIC]).open().unwrap();
     std::thread::scope(|scope| {
         let poll = scope.spawn(|| reader.poll(Duration::from_secs(60)).unwrap().len());

@@ -441,7 +441,7 @@ fn read_replica_drops_cached_chunks_when_a_compacted_partition_is_uploaded_again
     let log = fixture.open(tiered_topic().cleanup_policy(CleanupPolicy::Compact));
     append(&log, 0..10);
     fixture.run(&log, 5);
-    let (replica, _) = fixture.builder("/replica").restore(RestoreMode::ReadReplica).unwrap();
+    let (replica, _) = fixture.builder("/replica").restore_from_store(RestoreMode::ReadReplica).unwrap();
     assert_eq!(read_all(&replica), (0..10).collect::<Vec<_>>());
 
     append(&log, 10..100);

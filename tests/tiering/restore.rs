@@ -135,7 +135,7 @@ pub(crate) fn upload_without_markers(fixture: &Fixture, log: &Log, commits: bool
 }
 
 fn take_over(fixture: &Fixture, directory: &str) -> (Log, RestoreReport) {
-    fixture.builder(directory).object_store(Arc::new(fixture.store.connect())).restore(TakeOver).unwrap()
+    fixture.builder(directory).object_store(Arc::new(fixture.store.connect())).restore_from_store(TakeOver).unwrap()
 }
 
 fn committed(log: &Log) -> Option<u64> {
@@ -250,7 +250,7 @@ fn restore_with_race(
         }
         None
     });
-    builder.restore(mode).unwrap().0
+    builder.restore_from_store(mode).unwrap().0
 }
 
 #[test]
@@ -339,7 +339,7 @@ fn group_resumes_at_once_and_skips_no_new_record() {
 
     // The first restored log uploads new records, but not the lowered offsets.
     reject_writes(&fixture, |is_topic| !is_topic);
-    let (log, first_report) = fixture.builder("/new").restore(TakeOver).unwrap();
+    let (log, first_report) = fixture.builder("/new").restore_from_store(TakeOver).unwrap();
     let lowered =
         first_report.lowered_offsets.iter().map(|entry| (&*entry.partition.topic, entry.committed.0, entry.lowered.0));
     assert_eq!(lowered.collect::<Vec<_>>(), [(TOPIC, 25, 20), ("local", 1, 0)]);
@@ -445,7 +445,7 @@ fn cluster_is_restored_and_becomes_a_cluster_again() {
 #[test]
 fn rehearsal_never_writes_and_keeps_its_own_records() {
     let (fixture, owner) = uploaded(tiered_topic(), 30);
-    let (log, report) = read_only_builder(&fixture, "/new").restore(Rehearsal).unwrap();
+    let (log, report) = read_only_builder(&fixture, "/new").restore_from_store(Rehearsal).unwrap();
     assert_eq!(report.owner_epoch, 0);
     append(&log, 30..70);
     append(&owner, 1000..1060);
@@ -475,19 +475,19 @@ fn wrong_arguments_are_rejected_before_the_bucket_is_changed() {
     let (fixture, old) = uploaded(tiered_topic(), 10);
     old.close().unwrap();
     let in_use = read_only_builder(&fixture, "/log");
-    assert_eq!(directory_problem(in_use.restore(TakeOver)), LogDirProblem::InvalidRestoreTarget);
+    assert_eq!(directory_problem(in_use.restore_from_store(TakeOver)), LogDirProblem::InvalidRestoreTarget);
     let transport = InProcessNetwork::new().join(NodeId(1));
     let node =
         read_only_builder(&fixture, "/new").cluster(NodeId(1), ClusterConfig::new("test", [NodeId(1)]), transport);
-    assert!(matches!(node.restore(TakeOver), Err(Error::InvalidConfig { setting: "cluster", .. })));
+    assert!(matches!(node.restore_from_store(TakeOver), Err(Error::InvalidConfig { setting: "cluster", .. })));
     let without_store = Log::builder("/new").storage(MemoryStorage::new(1).shared());
-    assert_eq!(problem(without_store.restore(TakeOver)), TierProblem::NoStore);
-    let error = read_only_builder(&Fixture::new(), "/new").restore(TakeOver).unwrap_err().to_string();
+    assert_eq!(problem(without_store.restore_from_store(TakeOver)), TierProblem::NoStore);
+    let error = read_only_builder(&Fixture::new(), "/new").restore_from_store(TakeOver).unwrap_err().to_string();
     assert!(error.starts_with("memory://bucket/metadata: there is no log to restore (a wrong bucket looks empty)"));
 
     let before = contents(&fixture.store);
     fixture.store.intercept(|_| Some(StoreFault::IgnoreCondition));
-    assert_eq!(problem(fixture.builder("/new").restore(TakeOver)), TierProblem::Unsupported);
+    assert_eq!(problem(fixture.builder("/new").restore_from_store(TakeOver)), TierProblem::Unsupported);
     assert_eq!(contents(&fixture.store), before);
 }
 
@@ -498,9 +498,9 @@ fn damaged_bucket_is_rejected_before_it_is_changed() {
     for key in ["metadata".to_owned(), manifest_key(&original), last_object] {
         let fixture = copy_bucket(&original);
         fixture.store.put(&key, &["damaged".into()], &PutCondition::Always).unwrap();
-        assert_eq!(problem(read_only_builder(&fixture, "/new").restore(TakeOver)), TierProblem::Corrupt);
+        assert_eq!(problem(read_only_builder(&fixture, "/new").restore_from_store(TakeOver)), TierProblem::Corrupt);
         fixture.store.delete(&[key]).unwrap();
-        assert_eq!(problem(read_only_builder(&fixture, "/new").restore(TakeOver)), TierProblem::Missing);
+        assert_eq!(problem(read_only_builder(&fixture, "/new").restore_from_store(TakeOver)), TierProblem::Missing);
     }
 }
 
@@ -527,7 +527,7 @@ fn takeover_downloads_everything_before_it_fences() {
     for topic in ["__consumer_offsets", TOPIC] {
         let fixture = copy_bucket(&original);
         fixture.store.delete(&[listed(&fixture, topic).objects[0].key.clone()]).unwrap();
-        assert_eq!(problem(read_only_builder(&fixture, "/new").restore(TakeOver)), TierProblem::Missing);
+        assert_eq!(problem(read_only_builder(&fixture, "/new").restore_from_store(TakeOver)), TierProblem::Missing);
     }
 }
 
@@ -535,7 +535,7 @@ fn takeover_downloads_everything_before_it_fences() {
 fn takeover_does_not_fence_if_the_disk_is_too_small() {
     let fixture = copy_bucket(&bucket_with_groups(compacted_topic()));
     fixture.storage.fail_when(|operation| operation.path.starts_with("/new/events-0").then_some(Fault::NoSpace));
-    assert!(read_only_builder(&fixture, "/new").restore(TakeOver).unwrap_err().is_disk_full());
+    assert!(read_only_builder(&fixture, "/new").restore_from_store(TakeOver).unwrap_err().is_disk_full());
 }
 
 #[test]
@@ -544,7 +544,7 @@ fn failed_restore_names_every_unreadable_object() {
     let objects = listed(&fixture, TOPIC).objects;
     let keys = [objects[0].key.clone(), objects[2].key.clone(), listed(&fixture, "history").key];
     fixture.store.delete(&keys).unwrap();
-    let error = read_only_builder(&fixture, "/new").restore(TakeOver).unwrap_err().to_string();
+    let error = read_only_builder(&fixture, "/new").restore_from_store(TakeOver).unwrap_err().to_string();
     assert!(keys.iter().all(|key| error.contains(key)), "{error}");
     assert!(error.contains("offsets 12..18 of events-0") && error.contains("history-0"), "{error}");
 }
@@ -568,7 +568,7 @@ fn partial_restore_lacks_only_the_records_of_the_unreadable_object() {
                 TierProblem::Corrupt
             };
             let keys = fixture.store.keys();
-            let (log, report) = fixture.builder("/new").restore_partial(TakeOver).unwrap();
+            let (log, report) = fixture.builder("/new").restore_from_store_partially(TakeOver).unwrap();
             let [object] = &report.unreadable_objects[..] else { panic!("{key}: {report:?}") };
             assert_eq!((&object.key, &object.offsets, object.problem), (&key, &offsets, expected));
             assert_eq!(log.partition(("history", 0)).unwrap().high_watermark(), Offset(3));
@@ -607,7 +607,7 @@ fn transactions_keep_their_outcomes_if_any_object_is_lost() {
     for object in listed(&original, TOPIC).objects {
         let fixture = copy_bucket(&original);
         fixture.store.delete(&[object.key]).unwrap();
-        let (log, _) = read_only_builder(&fixture, "/new").restore_partial(Rehearsal).unwrap();
+        let (log, _) = read_only_builder(&fixture, "/new").restore_from_store_partially(Rehearsal).unwrap();
         append(&log, 10..11);
         let mut expected = vec![0, 2, 10];
         expected.retain(|number| !object.offsets.contains(&Offset(number * 2)));
@@ -639,7 +639,7 @@ fn commit_is_kept_if_its_gap_is_too_short_for_all_open_transactions() {
 
     let lost = listed(&fixture, TOPIC).objects.into_iter().find(|object| object.offsets.contains(&Offset(3)));
     fixture.store.delete(&[lost.unwrap().key]).unwrap();
-    let (log, _) = read_only_builder(&fixture, "/new").restore_partial(Rehearsal).unwrap();
+    let (log, _) = read_only_builder(&fixture, "/new").restore_from_store_partially(Rehearsal).unwrap();
     assert_eq!(read_all(&log), [0, 1, 2]);
 }
 
@@ -649,14 +649,14 @@ fn takeover_without_a_manifest_reuses_no_uploaded_offset() {
     {
         let fixture = copy_bucket(&bucket_with_groups(config));
         fixture.store.delete(&[listed(&fixture, topic).key]).unwrap();
-        let (log, _) = fixture.builder("/new").restore_partial(TakeOver).unwrap();
+        let (log, _) = fixture.builder("/new").restore_from_store_partially(TakeOver).unwrap();
         assert_eq!(log.partition((TOPIC, 0)).unwrap().log_end_offset(), Offset(40));
         append(&log, 40..42);
         fixture.run(&log, 5);
         assert_eq!(log.describe_group("group").is_ok(), topic == TOPIC);
         assert!(log.attach_store(AttachMode::Write).unwrap().lost_offsets.is_empty());
         fixture.run(&log, 35);
-        let (copy, _) = read_only_builder(&fixture, "/copy").restore(Rehearsal).unwrap();
+        let (copy, _) = read_only_builder(&fixture, "/copy").restore_from_store(Rehearsal).unwrap();
         for log in [log, copy] {
             assert!(read_all(&log).ends_with(&numbers(32..42)), "{topic}: {:?}", log.background_errors());
             assert_eq!(committed(&log), Some(5), "{topic}");
@@ -669,12 +669,12 @@ fn attached_log_that_has_lost_its_leader_epochs_stays_restorable() {
     let (fixture, first) = uploaded(compacted_topic(), 3);
     first.close().unwrap();
     // A takeover raises the epoch of the next records.
-    let (second, _) = fixture.builder("/second").restore(TakeOver).unwrap();
+    let (second, _) = fixture.builder("/second").restore_from_store(TakeOver).unwrap();
     append(&second, 3..6);
     fixture.run(&second, 5);
     second.close().unwrap();
     fixture.store.delete(&[manifest_key(&fixture)]).unwrap();
-    let (third, _) = fixture.builder("/third").restore_partial(TakeOver).unwrap();
+    let (third, _) = fixture.builder("/third").restore_from_store_partially(TakeOver).unwrap();
     third.close().unwrap();
     for path in files_in(&fixture.storage, "/third/events-0") {
         fixture.storage.remove(&path).unwrap();
@@ -687,7 +687,7 @@ fn attached_log_that_has_lost_its_leader_epochs_stays_restorable() {
     log.attach_store(AttachMode::Write).unwrap();
     append(&log, 6..8);
     fixture.run(&log, 35);
-    let (copy, _) = read_only_builder(&fixture, "/copy").restore(Rehearsal).unwrap();
+    let (copy, _) = read_only_builder(&fixture, "/copy").restore_from_store(Rehearsal).unwrap();
     assert_eq!(read_all(&copy), numbers(0..8));
     assert_eq!(read_all(&log), numbers(0..8));
 }
@@ -709,7 +709,7 @@ fn manifest_from_before_a_takeover_does_not_replace_newer_records() {
         lost.retain(|other| other.starts_with(key.trim_end_matches("manifest")));
         fixture.store.delete(&lost).unwrap();
 
-        let (log, _) = fixture.builder("/new").restore_partial(TakeOver).unwrap();
+        let (log, _) = fixture.builder("/new").restore_from_store_partially(TakeOver).unwrap();
         for number in 10..13 {
             append(&log, number..number + 1);
             fixture.run(&log, 5);
@@ -739,7 +739,7 @@ fn faulty_download_is_not_taken_for_damage() {
         let is_short = request.key.contains(".data") && is_first.swap(false, Ordering::Relaxed);
         is_short.then_some(StoreFault::ShortRead)
     });
-    let (log, report) = original.builder("/new").restore_partial(TakeOver).unwrap();
+    let (log, report) = original.builder("/new").restore_from_store_partially(TakeOver).unwrap();
     assert_eq!(report.unreadable_objects, []);
     assert_complete(&original, &log);
 }
@@ -755,7 +755,7 @@ fn topic_name_from_the_bucket_is_not_used_as_a_path() {
     catalog[4..8].copy_from_slice(&checksum.to_be_bytes());
     fixture.store.put("metadata", &[catalog.into()], &PutCondition::Always).unwrap();
     for mode in [TakeOver, Rehearsal, ReadReplica] {
-        let error = read_only_builder(&fixture, "/new").restore(mode).unwrap_err().to_string();
+        let error = read_only_builder(&fixture, "/new").restore_from_store(mode).unwrap_err().to_string();
         assert!(error.contains("topic \"../nts\" is invalid"), "{error}");
     }
 }
@@ -790,10 +790,10 @@ fn restore_can_be_repeated_after_a_crash_or_disk_error_at_any_step() {
                 Some(fault) => fixture.storage.fail_at(step, fault),
                 None => fixture.storage.crash_at(step),
             }
-            let _outcome = fixture.builder("/new").restore(TakeOver);
+            let _outcome = fixture.builder("/new").restore_from_store(TakeOver);
             fixture.storage = Arc::new(fixture.storage.crash(step));
             println!("{fault:?} at step {step}");
-            let log = match fixture.builder("/new").restore(TakeOver) {
+            let log = match fixture.builder("/new").restore_from_store(TakeOver) {
                 Ok((log, _)) => log,
                 finished => {
                     assert_eq!(directory_problem(finished), LogDirProblem::InvalidRestoreTarget);
@@ -822,7 +822,7 @@ fn restore_can_be_repeated_after_a_store_error_at_any_step() {
     for step in 0.. {
         let fixture = copy_bucket(&original);
         fail_request(&fixture, step, StoreFault::Fail(ErrorKind::PermissionDenied), |_| true);
-        let result = fixture.builder("/new").restore(TakeOver);
+        let result = fixture.builder("/new").restore_from_store(TakeOver);
         if result.is_ok() {
             assert!(step > 20);
             break;
@@ -843,7 +843,7 @@ fn takeover_tolerates_lost_replies_and_late_writes() {
         for fault in [StoreFault::LoseReply, StoreFault::Delay] {
             let fixture = copy_bucket(&original);
             fail_request(&fixture, step, fault, |method| method == StoreMethod::Put);
-            let (log, report) = fixture.builder("/new").restore(TakeOver).unwrap();
+            let (log, report) = fixture.builder("/new").restore_from_store(TakeOver).unwrap();
             assert_eq!(report.owner_epoch, 1);
             if fault == StoreFault::Delay {
                 fixture.store.complete_delayed(0);
@@ -890,7 +890,7 @@ fn refused_restore_changes_nothing_on_the_disk() {
         fixture.storage.create_directory(Path::new("/mount/lost+found")).unwrap();
         let before = snapshot_storage(&fixture.storage);
         for directory in ["/missing", "/empty", "/mount"] {
-            let error = fixture.builder(directory).restore(TakeOver).unwrap_err();
+            let error = fixture.builder(directory).restore_from_store(TakeOver).unwrap_err();
             assert_eq!(snapshot_storage(&fixture.storage), before, "after: {error}");
         }
         assert!(fixture.storage.list(Path::new("/missing")).is_err());
@@ -907,7 +907,7 @@ fn refused_restore_keeps_the_files_that_others_have_added() {
         }
         Some(StoreFault::IgnoreCondition)
     });
-    assert_eq!(problem(fixture.builder("/new").restore(TakeOver)), TierProblem::Unsupported);
+    assert_eq!(problem(fixture.builder("/new").restore_from_store(TakeOver)), TierProblem::Unsupported);
     assert_eq!(fixture.storage.paths(), [Path::new("/new/notes.txt")]);
 }
 
@@ -915,9 +915,9 @@ fn refused_restore_keeps_the_files_that_others_have_added() {
 fn refused_restore_keeps_the_mark_of_an_unfinished_one() {
     let fixture = copy_bucket(&bucket_with_groups(compacted_topic()));
     fixture.storage.fail_when(|operation| operation.path.starts_with("/new/events-0").then_some(Fault::NoSpace));
-    fixture.builder("/new").restore(TakeOver).unwrap_err();
+    fixture.builder("/new").restore_from_store(TakeOver).unwrap_err();
     fixture.storage.clear_faults();
     fixture.store.delete(&[listed(&fixture, TOPIC).objects[0].key.clone()]).unwrap();
-    assert_eq!(problem(fixture.builder("/new").restore(TakeOver)), TierProblem::Missing);
+    assert_eq!(problem(fixture.builder("/new").restore_from_store(TakeOver)), TierProblem::Missing);
     assert_eq!(directory_problem(fixture.builder("/new").open()), LogDirProblem::UnfinishedRestore);
 }

@@ -135,7 +135,7 @@ fn future_timestamp_delays_deletion_but_not_eviction() {
 fn pins_and_holds_protect_remote_records_but_allow_eviction() {
     let (fixture, log) = uploaded(keeping_local(20));
     let (sender, losses) = mpsc::channel();
-    let monitor = log.monitor().on_alert(move |alert| {
+    let monitor = log.lag_monitor().on_alert(move |alert| {
         if let LagAlert::HoldExceeded { lost, .. } = alert {
             sender.send(lost.clone()).unwrap();
         }
@@ -483,7 +483,7 @@ fn uploads_resume_after_lost_segments_are_acknowledged() {
 #[test]
 fn crash_during_a_restart_from_the_tier_leaves_the_old_log_or_the_new_one() {
     let (mut fixture, owner) = uploaded(tiered_topic());
-    let (replica, _) = fixture.builder("/replica").restore(RestoreMode::ReadReplica).unwrap();
+    let (replica, _) = fixture.builder("/replica").restore_from_store(RestoreMode::ReadReplica).unwrap();
     replica.close().unwrap();
     append(&owner, 60..70);
     fixture.run(&owner, 5);
@@ -552,7 +552,7 @@ fn monitor_reports_each_outage_once() {
     let (fixture, log) = uploaded(tiered_topic());
     let (sender, alerts) = mpsc::channel();
     let monitor =
-        log.monitor().window(Duration::from_secs(10)).on_alert(move |alert| sender.send(alert.clone()).unwrap());
+        log.lag_monitor().window(Duration::from_secs(10)).on_alert(move |alert| sender.send(alert.clone()).unwrap());
     let _monitor = monitor.start().unwrap();
     for (error, early_count) in [(ErrorKind::TimedOut, 0), (ErrorKind::PermissionDenied, 1)] {
         set_outage(&fixture, Some(error));

@@ -260,7 +260,8 @@ fn bucket_of_release_0_1_can_be_restored() {
     assert_eq!(listing.keys, store.list("", None).unwrap());
     assert_eq!(listing.deleted_tiers, 1);
 
-    let (log, report) = Fixture::new().builder("/log").object_store(store).restore(RestoreMode::Rehearsal).unwrap();
+    let (log, report) =
+        Fixture::new().builder("/log").object_store(store).restore_from_store(RestoreMode::Rehearsal).unwrap();
     assert_eq!(report.partitions[0].offsets, Offset(0)..Offset(12));
     assert_eq!(log.describe_topic("untiered").unwrap().config.get_partitions(), 2);
     assert_eq!(log.describe_topic(TOPIC).unwrap().config.partition_config().get_segment_bytes(), 2048);

@@ -115,7 +115,7 @@ fn restored_numbers(fixture: &Fixture) -> Vec<u64> {
     let storage = fixture.storage.snapshot();
     assert_eq!(Verifier::new("/backup").storage(storage.shared()).verify().unwrap().problems, []);
     let backup = without_store(fixture, "/backup").storage(storage.shared()).open_read_only().unwrap();
-    backup.restore("/restored").unwrap();
+    backup.restore_backup("/restored").unwrap();
     let log = without_store(fixture, "/restored").storage(storage.shared()).open().unwrap();
     assert!(log.recovery_problems().is_empty());
     read_all(&log)
@@ -234,7 +234,7 @@ fn backup_has_all_records_and_is_detached() {
     assert!(files_with(&fixture, "/backup/events-0/tier").is_empty());
 
     fixture.store.intercept(|request| panic!("{request:?}"));
-    let copy = fixture.builder("/backup").restore_in_place().unwrap();
+    let copy = fixture.builder("/backup").restore_backup_in_place().unwrap();
     assert!(!copy.describe_topic(TOPIC).unwrap().config.get_remote_storage());
     let added = append_transactions(&copy, 7..9);
     fixture.run(&copy, 10);
@@ -502,10 +502,13 @@ fn compacted_topic_is_copied_from_its_owner_and_from_a_read_replica() {
     log.partition((TOPIC, 0)).unwrap().roll().unwrap();
     fixture.run(&log, 60);
     without_store(&fixture, "/log").open_read_only().unwrap().backup("/other").unwrap();
-    assert_eq!(read_all(&without_store(&fixture, "/other").restore_in_place().unwrap()), (90..100).collect::<Vec<_>>());
+    assert_eq!(
+        read_all(&without_store(&fixture, "/other").restore_backup_in_place().unwrap()),
+        (90..100).collect::<Vec<_>>()
+    );
     assert_eq!(verifier(&fixture).verify().unwrap().problems, []);
 
-    let (replica, _) = fixture.builder("/replica").restore(RestoreMode::ReadReplica).unwrap();
+    let (replica, _) = fixture.builder("/replica").restore_from_store(RestoreMode::ReadReplica).unwrap();
     assert_eq!(numbers_in(&fixture.builder("/replica").open_read_only().unwrap()), (90..100).collect::<Vec<_>>());
     replica.backup("/backup").unwrap();
     assert_eq!(restored_numbers(&fixture), (90..100).collect::<Vec<_>>());
@@ -515,7 +518,7 @@ fn compacted_topic_is_copied_from_its_owner_and_from_a_read_replica() {
 fn backup_of_a_restored_log_hides_aborted_records() {
     let (fixture, log, committed) = transactional_log();
     evict(&fixture, &log);
-    let (rehearsal, _) = fixture.builder("/rehearsal").restore(RestoreMode::Rehearsal).unwrap();
+    let (rehearsal, _) = fixture.builder("/rehearsal").restore_from_store(RestoreMode::Rehearsal).unwrap();
     append(&log, 500..510);
     evict(&fixture, &log);
     append(&rehearsal, 900..901);

@@ -179,7 +179,7 @@ fn quotas_survive_a_crash_and_a_backup() {
     assert_eq!(describe(&broker.server, &[], false).unwrap(), ["client-id=test 2"]);
     let builder = |path: &str| Log::builder(path).storage(broker.storage.shared());
     builder("/log").open_read_only().unwrap().backup("/backup").unwrap();
-    let copy = builder("/backup").advertised_address("copy", 9092).restore_in_place().unwrap();
+    let copy = builder("/backup").advertised_address("copy", 9092).restore_backup_in_place().unwrap();
     assert_eq!(describe(&Server::builder(&copy).build().unwrap(), &[], false).unwrap(), ["client-id=test 2"]);
 }
 

@@ -46,7 +46,7 @@ fn credentials_are_private_in_a_log_and_its_copies() {
     store_user(&log);
     log.backup(&backup).unwrap();
     log.close().unwrap();
-    Log::open_read_only(&backup).unwrap().restore(&restored).unwrap();
+    Log::open_read_only(&backup).unwrap().restore_backup(&restored).unwrap();
     for directory in [data, backup, restored] {
         assert_private(&directory);
         // Earlier versions and careless copies leave everything readable.
@@ -54,7 +54,7 @@ fn credentials_are_private_in_a_log_and_its_copies() {
             fs::set_permissions(path, fs::Permissions::from_mode(if path.is_dir() { 0o755 } else { 0o644 })).unwrap();
         }
         let builder = Log::builder(&directory);
-        let log = if directory.ends_with("backup") { builder.restore_in_place() } else { builder.open() };
+        let log = if directory.ends_with("backup") { builder.restore_backup_in_place() } else { builder.open() };
         log.unwrap().close().unwrap();
         assert_private(&directory);
     }
@@ -71,7 +71,7 @@ fn credentials_are_private_on_all_voters_and_in_the_backup_of_another_node() {
     let logs = [0, 1, 2, 3].map(NodeId).map(|id| {
         let path = root.path().join(id.to_string());
         if id.0 < 3 {
-            Log::format(&path, id, &config).unwrap();
+            Log::builder(&path).format(id, &config).unwrap();
         }
         let builder = Log::builder(path).advertised_address("broker", 9092);
         builder.cluster(id, config.clone(), network.join(id)).open().unwrap()

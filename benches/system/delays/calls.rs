@@ -98,7 +98,11 @@ pub(super) fn lookups(arguments: &Arguments) -> Result<()> {
     // An answer that must be current needs a round trip, which confirms the leadership.
     let confirmed = arguments.round_trip();
     with_log(arguments, |log| {
-        arguments.repeat("end_offset", confirmed, || Ok(log.end_offset((TOPIC, next_partition(arguments)))?))?;
+        arguments.repeat(
+            "high_watermark",
+            confirmed,
+            || Ok(log.high_watermark((TOPIC, next_partition(arguments)))?),
+        )?;
         arguments.repeat("describe_topic", Duration::ZERO, || Ok(log.describe_topic(TOPIC)?))?;
         arguments.repeat("partition_states", Duration::ZERO, || Ok(log.partition_states(TOPIC)?))?;
         arguments.repeat("list_topics", Duration::ZERO, || Ok(log.list_topics()?))?;

@@ -35,7 +35,7 @@ fn run_row(groups: u32) -> Result<()> {
     }
     let producer = log.producer().open()?;
     let without = measure(&cluster, &producer)?;
-    let monitor = log.monitor().start()?;
+    let monitor = log.lag_monitor().start()?;
     let with = measure(&cluster, &producer)?;
     let heap_mib_with_monitor = resources::heap_mib();
     drop(monitor);

@@ -85,7 +85,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
             Err(Error::InvalidLogDir { reason: LogDirProblem::PendingBackup, .. }) => {}
             Err(error) => return Err(error.into()),
         }
-        PausedLog::open_with(dir, &arguments.store, LogBuilder::restore_in_place)?
+        PausedLog::open_with(dir, &arguments.store, LogBuilder::restore_backup_in_place)?
     };
     let topics = paused.log.list_topics()?;
     let corrupt: Vec<_> = paused.log.recovery_problems().iter().map(|(name, _)| name.to_string()).collect();
@@ -146,7 +146,8 @@ fn rehearse_takeover(arguments: &Arguments) -> Result<(Vec<String>, RestoreRepor
 fn restore_to(dir: &Path, mode: RestoreMode, arguments: &Arguments) -> Result<(Vec<String>, RestoreReport)> {
     // The clock stands still, so that retention deletes nothing.
     let builder = directory::builder(dir, &arguments.store)?.clock(Arc::new(ManualClock::at(SystemClock.wall())));
-    let result = if arguments.partial { builder.restore_partial(mode) } else { builder.restore(mode) };
+    let result =
+        if arguments.partial { builder.restore_from_store_partially(mode) } else { builder.restore_from_store(mode) };
     let (log, report) = match result {
         Err(Error::InvalidLogDir { reason: LogDirProblem::InvalidRestoreTarget, .. }) => {
             return Err(not_empty(dir).into());
@@ -247,7 +248,7 @@ fn copy(source: &Path, target: &Path) -> Result<()> {
     let log = Log::open_read_only(source)?;
     check_is_backup(&log, source)?;
     let options = backup::options_with_progress_bar()?;
-    match log.restore_with(target, &options) {
+    match log.restore_backup_with(target, &options) {
         Ok(_) => Ok(()),
         Err(Error::InvalidLogDir { reason: LogDirProblem::InvalidRestoreTarget, .. }) => Err(not_empty(target).into()),
         Err(error) => Err(error.into()),

@@ -44,7 +44,8 @@ pub struct Cluster {
 impl Cluster {
     pub(crate) fn new(node: &Arc<Node>) -> Result<Self> {
         let Some(member) = ClusterMember::of(node.controller()) else {
-            let reason = "a standalone log is not part of a cluster; call `Log::convert_to_cluster` first".to_owned();
+            let reason =
+                "a standalone log is not part of a cluster; call `LogBuilder::convert_to_cluster` first".to_owned();
             return Err(Error::InvalidConfig { setting: "cluster", reason });
         };
         Ok(Self { node: Arc::clone(node), member })

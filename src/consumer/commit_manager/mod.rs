@@ -36,7 +36,7 @@ use crate::types::{TopicId, TopicPartition};
 
 pub(super) type CommitCallback = Box<dyn FnOnce(Result<()>) + Send>;
 
-/// Maximum number of pending commits. Once there are this many, the next `commit_async` blocks until all of them have
+/// Maximum number of pending commits. Once there are this many, the next `commit_with_callback` blocks until all of them have
 /// finished.
 const MAX_PENDING_COMMITS: usize = 100_000;
 
@@ -143,7 +143,12 @@ impl CommitManager {
     }
 
     /// Invokes the callbacks of completed commits, then starts a new one.
-    pub(super) fn commit_async(&mut self, fetcher: &mut Fetcher, session: &GroupSession, callback: CommitCallback) {
+    pub(super) fn commit_with_callback(
+        &mut self,
+        fetcher: &mut Fetcher,
+        session: &GroupSession,
+        callback: CommitCallback,
+    ) {
         if self.pending.len() >= MAX_PENDING_COMMITS {
             self.wait_for_pending(fetcher, session);
         } else {

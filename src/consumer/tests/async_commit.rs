@@ -53,7 +53,7 @@ fn seek_all(consumer: &mut Consumer, offset: u64) {
 
 fn commit_at(consumer: &mut Consumer, offset: u64, events: &Events) {
     seek_all(consumer, offset);
-    consumer.commit_async(record_result(offset, events));
+    consumer.commit_with_callback(record_result(offset, events));
 }
 
 /// Returns a commit callback that records its result in `events`.
@@ -144,7 +144,7 @@ fn retry_does_not_overwrite_later_commit() {
     seek_all(&mut consumer, 6);
     // Let the member learn its new epoch, but do not let the scheduler retry the first commit.
     consumer.core.session.membership().unwrap().wait_for_responses();
-    consumer.commit_async(record_result(6, &events));
+    consumer.commit_with_callback(record_result(6, &events));
     consumer.poll(Duration::ZERO).unwrap();
     consumer.close().unwrap();
     assert_eq!(events.take(), ["5 committed", "6 committed", "2 revoked"]);

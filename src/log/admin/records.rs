@@ -10,8 +10,8 @@ use crate::log::fetch::read_service::{OffsetSpec, PartitionQuery};
 use crate::log::node::Node;
 use crate::types::{IsolationLevel, Offset, TopicId, TopicPartition};
 
-/// Implements [`crate::Log::end_offset`].
-pub(crate) async fn end_offset(node: Arc<Node>, partition: TopicPartition) -> Result<Offset> {
+/// Implements [`crate::Log::high_watermark`].
+pub(crate) async fn high_watermark(node: Arc<Node>, partition: TopicPartition) -> Result<Offset> {
     let deadline = node.env().api_deadline();
     let topic_id = node.find_topic_async(&partition.topic, Some(partition.partition), deadline).await?.id;
     let result = look_up_end(&node, topic_id, partition.partition, IsolationLevel::ReadUncommitted, deadline).await;

@@ -44,17 +44,17 @@ impl LogBuilder {
     /// - [`Error::InvalidConfig`] if the builder has cluster options.
     /// - [`Error::Tier`] if there is no store, the store has no log, or a request keeps failing for 30 seconds.
     /// - [`Error::Tier`] if objects that the restore needs are missing or corrupt. The error names them, and
-    ///   [`Self::restore_partial`] does without them.
+    ///   [`Self::restore_from_store_partially`] does without them.
     /// - The errors of [`Self::open`].
     ///
     /// A restore that refuses the store, or that the store refuses, removes the files that it has added. After another
     /// error or a crash, repeat the call: a partly written directory cannot be opened as a log. A takeover downloads
     /// and writes everything before it fences the old log, and keeps its files if it fails after that.
-    pub fn restore(self, mode: RestoreMode) -> Result<(Log, RestoreReport)> {
+    pub fn restore_from_store(self, mode: RestoreMode) -> Result<(Log, RestoreReport)> {
         self.restore_and_open(mode, OnDamage::Fail)
     }
 
-    /// Restores like [`Self::restore`], but accepts the loss of the [missing and corrupt
+    /// Restores like [`Self::restore_from_store`], but accepts the loss of the [missing and corrupt
     /// objects](RestoreReport::unreadable_objects). It removes nothing from the bucket.
     ///
     /// - A compacted topic lacks their records, so keys and committed offsets can have earlier values again.
@@ -64,8 +64,8 @@ impl LogBuilder {
     ///
     /// # Errors
     ///
-    /// Returns the other errors of [`Self::restore`]. The object `metadata` must be intact.
-    pub fn restore_partial(self, mode: RestoreMode) -> Result<(Log, RestoreReport)> {
+    /// Returns the other errors of [`Self::restore_from_store`]. The object `metadata` must be intact.
+    pub fn restore_from_store_partially(self, mode: RestoreMode) -> Result<(Log, RestoreReport)> {
         self.restore_and_open(mode, OnDamage::Skip)
     }
 

@@ -217,7 +217,7 @@ impl TestClusterBuilder {
     ///
     /// # Errors
     ///
-    /// Returns the errors of [`Log::format`] and [`LogBuilder::open`].
+    /// Returns the errors of [`LogBuilder::format`] and [`LogBuilder::open`].
     ///
     /// # Panics
     ///

@@ -105,7 +105,7 @@ impl Log {
     /// Records that are only in the object store are downloaded. The backup is independent of that store, and has
     /// remote storage disabled for all topics.
     ///
-    /// To restore a backup, use [`ReadOnlyLog::restore`](super::ReadOnlyLog::restore).
+    /// To restore a backup, use [`ReadOnlyLog::restore_backup`](super::ReadOnlyLog::restore_backup).
     ///
     /// In a cluster, the backup has only this node's replicas, each up to its high watermark. The call waits for those
     /// high watermarks, so the guarantees above hold if the node has an in-sync replica of every partition. The

@@ -9,7 +9,7 @@ use crate::tools::progress::Progress;
 use crate::types::{Offset, TopicPartition};
 
 /// Options for [`Log::backup_with`](crate::Log::backup_with) and
-/// [`ReadOnlyLog::restore_with`](crate::tools::ReadOnlyLog::restore_with).
+/// [`ReadOnlyLog::restore_backup_with`](crate::tools::ReadOnlyLog::restore_backup_with).
 #[derive(Clone, Default)]
 #[must_use]
 pub struct BackupOptions {
@@ -58,7 +58,7 @@ impl fmt::Debug for BackupOptions {
     }
 }
 
-/// The result of [`Log::backup`](crate::Log::backup) or [`ReadOnlyLog::restore`](crate::tools::ReadOnlyLog::restore).
+/// The result of [`Log::backup`](crate::Log::backup) or [`ReadOnlyLog::restore_backup`](crate::tools::ReadOnlyLog::restore_backup).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BackupReport {

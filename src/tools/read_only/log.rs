@@ -259,7 +259,7 @@ impl ReadOnlyLog {
     /// ```no_run
     /// use taffrail::Log;
     ///
-    /// Log::open_read_only("/backups/monday")?.restore("data")?;
+    /// Log::open_read_only("/backups/monday")?.restore_backup("data")?;
     /// let log = Log::open("data")?;
     /// # Ok::<(), taffrail::Error>(())
     /// ```
@@ -271,16 +271,16 @@ impl ReadOnlyLog {
     ///
     /// If the backup is refused as corrupt, the call removes what it has added. After another error or a crash, a
     /// partial copy cannot be opened as a log. It counts as empty, so the call can be repeated.
-    pub fn restore(&self, directory: impl AsRef<Path>) -> Result<BackupReport> {
-        self.restore_with(directory, &BackupOptions::new())
+    pub fn restore_backup(&self, directory: impl AsRef<Path>) -> Result<BackupReport> {
+        self.restore_backup_with(directory, &BackupOptions::new())
     }
 
-    /// Like [`restore`](Self::restore), with options.
+    /// Like [`Self::restore_backup`], with options.
     ///
     /// # Errors
     ///
-    /// Fails like [`restore`](Self::restore).
-    pub fn restore_with(&self, directory: impl AsRef<Path>, options: &BackupOptions) -> Result<BackupReport> {
+    /// Fails like [`Self::restore_backup`].
+    pub fn restore_backup_with(&self, directory: impl AsRef<Path>, options: &BackupOptions) -> Result<BackupReport> {
         restore(&self.log, directory.as_ref(), options, self.clock.wall())
     }
 

@@ -167,6 +167,6 @@ pub(super) fn restore(cluster: &TestCluster, store: &Store) -> Log {
         .disk_reserve_bytes(0)
         .background_threads(false)
         .seed(0);
-    let (log, _report) = builder.restore(RestoreMode::TakeOver).unwrap();
+    let (log, _report) = builder.restore_from_store(RestoreMode::TakeOver).unwrap();
     log
 }

@@ -340,10 +340,10 @@ impl World<'_> {
     /// Restores the bucket to `disk`. A failure must be due to damage, and change nothing.
     fn restore(&mut self, disk: &MemoryStorage, mode: RestoreMode) -> Option<(Log, RestoreReport)> {
         let before = self.store.objects();
-        let mut restored = self.nodes.builder(disk).restore(mode);
+        let mut restored = self.nodes.builder(disk).restore_from_store(mode);
         if restored.is_err() && (self.rng.bool() || self.is_old_copy) {
             trace(format_args!("    in part"));
-            restored = self.nodes.builder(disk).restore_partial(mode);
+            restored = self.nodes.builder(disk).restore_from_store_partially(mode);
         }
         if restored.is_err() || mode == RestoreMode::Rehearsal {
             let mut after = self.store.objects();

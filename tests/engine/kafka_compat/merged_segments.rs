@@ -81,7 +81,7 @@ fn assert_has_offsets(storage: &MemoryStorage, expected: &[u64]) {
     assert_eq!(report.problems, []);
     assert_eq!(report.partitions[0].records, expected.len() as u64);
     builder(storage, "data").open_read_only().unwrap().backup("backup").unwrap();
-    builder(storage, "backup").open_read_only().unwrap().restore("restored").unwrap();
+    builder(storage, "backup").open_read_only().unwrap().restore_backup("restored").unwrap();
     assert_opens_with(storage, "restored", expected);
     assert_opens_with(storage, "data", expected);
     assert_opens_with(storage, "data", expected);

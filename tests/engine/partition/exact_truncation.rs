@@ -420,7 +420,7 @@ fn read_only_logs_and_backups_never_miss_a_remaining_record() {
             let values: Vec<_> = fetched.records().map(|record| record.value_str().unwrap().to_owned()).collect();
             assert!(values.starts_with(&expected), "step {step}: {values:?}");
             log.backup("backup").unwrap();
-            let restored = builder("backup").disk_reserve_bytes(0).restore_in_place().unwrap();
+            let restored = builder("backup").disk_reserve_bytes(0).restore_backup_in_place().unwrap();
             assert_eq!(values_below(&restored, "t", 0, Offset::MAX), values, "step {step}");
             if is_complete {
                 assert_eq!(read_values(&mut log.partition(("t", 0)).unwrap(), 1).unwrap(), expected);

@@ -91,7 +91,7 @@ fn read_partition(partition: &Partition) -> Result<Vec<Offset>> {
 fn open_contents(storage: &MemoryStorage, directory: &str) -> Option<Vec<(TopicConfig, Vec<Offset>)>> {
     let is_backup = storage.contents(format!("{directory}/backup.taffrail")).is_some();
     let builder = builder(storage, directory);
-    let log = if is_backup { builder.restore_in_place().ok()? } else { builder.open().ok()? };
+    let log = if is_backup { builder.restore_backup_in_place().ok()? } else { builder.open().ok()? };
     let mut contents = Vec::new();
     for topic in TOPICS {
         let offsets = read_partition(&log.raw_partition(topic, 0).unwrap()).ok()?;

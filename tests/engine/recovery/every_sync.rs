@@ -251,7 +251,7 @@ impl Subject for Log {
     fn facts(&self, storage: &MemoryStorage) -> Result<BTreeSet<String>> {
         let mut facts = log_facts(self)?;
         if storage.list(Path::new(BACKUP)).is_ok() {
-            let backup = log_builder(storage, BACKUP).restore_in_place()?;
+            let backup = log_builder(storage, BACKUP).restore_backup_in_place()?;
             facts.extend(log_facts(&backup)?.iter().map(|fact| format!("backup of {fact}")));
         }
         Ok(facts)

@@ -192,7 +192,7 @@ impl Case<'_> {
     fn check_open_log(&mut self) {
         let storage = self.storage.snapshot();
         let builder = builder(&storage, self.directory);
-        let log = if self.directory == "backup" { builder.restore_in_place() } else { builder.open() }.unwrap();
+        let log = if self.directory == "backup" { builder.restore_backup_in_place() } else { builder.open() }.unwrap();
         let partition = log.raw_partition("t", 0).unwrap();
         for start in self.starts() {
             self.check_read("an open log", start, read_live(&partition, start));

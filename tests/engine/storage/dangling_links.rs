@@ -79,7 +79,7 @@ fn only_the_linked_topic_is_unavailable_and_it_returns_intact() {
     assert_names_link::<()>(Err(log.background_errors().remove(0)));
     assert_eq!(log.describe_topic("t").unwrap().unavailable.len(), 2);
     log.close().unwrap();
-    assert_names_link(Log::convert_to_cluster(&linked.path, NodeId(1), &ClusterConfig::new("c", [NodeId(1)])));
+    assert_names_link(Log::builder(&linked.path).convert_to_cluster(NodeId(1), &ClusterConfig::new("c", [NodeId(1)])));
 
     linked.mount();
     let log = linked.open();

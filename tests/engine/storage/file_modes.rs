@@ -85,7 +85,7 @@ fn backup_and_restored_log_are_as_private_as_the_source() {
         assert_private(&backup);
         assert_eq!(mode(&backup.join("t-0")), 0o700);
 
-        let restored = Log::builder(&backup).restore_in_place().unwrap();
+        let restored = Log::builder(&backup).restore_backup_in_place().unwrap();
         restored.partition(("t", 0)).unwrap().roll().unwrap();
         send(&restored, SECRET).unwrap();
         assert_eq!(values(&restored).len(), 3);

@@ -113,7 +113,7 @@ fn replica_behind_a_link_can_be_deleted_and_recreated() {
         let path = root.path().join("data");
         let target = root.path().join("other-disk");
         let config = ClusterConfig::new("cluster", [NodeId(1)]);
-        Log::format(&path, NodeId(1), &config).unwrap();
+        Log::builder(&path).format(NodeId(1), &config).unwrap();
         fs::create_dir(&target).unwrap();
         symlink(&target, path.join("t-0")).unwrap();
         let log = Log::builder(&path).cluster(NodeId(1), config, InProcessNetwork::new().join(NodeId(1)));
@@ -137,7 +137,7 @@ fn replica_behind_a_link_can_be_deleted_and_recreated() {
 /// Formats `path` as the only node of a cluster, and opens it.
 fn open_new_node(path: &Path) -> Log {
     let config = ClusterConfig::new("cluster", [NodeId(1)]);
-    Log::format(path, NodeId(1), &config).unwrap();
+    Log::builder(path).format(NodeId(1), &config).unwrap();
     let builder = Log::builder(path).cluster(NodeId(1), config, InProcessNetwork::new().join(NodeId(1)));
     let log = builder.open().unwrap();
     log.cluster().unwrap().wait_for_nodes(1, WATCHDOG).unwrap();
@@ -184,7 +184,7 @@ fn backup_keeps_foreign_files_when_it_drops_a_topic() {
     log.delete_topic("t").unwrap();
     log.backup(&backup).unwrap();
     assert_eq!(names(&backup.join("t-0")), FOREIGN_NAMES);
-    assert!(Log::builder(&backup).restore_in_place().unwrap().list_topics().unwrap().is_empty());
+    assert!(Log::builder(&backup).restore_backup_in_place().unwrap().list_topics().unwrap().is_empty());
 }
 
 #[test]

@@ -79,7 +79,7 @@ fn cluster_repairs_a_bad_block_from_the_other_replicas() {
     for scrub_interval in [Some(Duration::ZERO), None] {
         let disks = [32, 64, 64].map(|size| tempfile::tempdir_in(format!("{mounts}/{size}")).unwrap());
         let config = ClusterConfig::new("test", [NodeId(3)]);
-        Log::format(&disks[2], NodeId(3), &config).unwrap();
+        Log::builder(&disks[2]).format(NodeId(3), &config).unwrap();
         let network = InProcessNetwork::new();
         let start = |id: u32, scrub_interval| {
             let builder = Log::builder(&disks[id as usize - 1]).scrub_interval(scrub_interval);

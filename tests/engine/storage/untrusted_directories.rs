@@ -70,7 +70,7 @@ fn backup_with_a_link_or_a_special_file_is_refused() {
     let backup = root.path().join("backup");
     log.backup(&backup).unwrap();
     replace_each_entry(&backup, |path| {
-        assert_refused(Log::builder(&backup).restore_in_place(), path);
+        assert_refused(Log::builder(&backup).restore_backup_in_place(), path);
         assert_refused(Log::open_read_only(&backup), path);
         assert_refused(Verifier::new(&backup).repair(RepairMode::DryRun), path);
         assert_refused(log.backup(&backup), path);
@@ -91,7 +91,7 @@ fn restored_backup_does_not_write_through_hard_links() {
         fs::hard_link(path, outside.join(number.to_string())).unwrap();
     }
     let before = snapshot_directory(&outside);
-    let log = Log::builder(&backup).restore_in_place().unwrap();
+    let log = Log::builder(&backup).restore_backup_in_place().unwrap();
     send(&log, "more").unwrap();
     log.close().unwrap();
     assert_eq!(snapshot_directory(&outside), before);
@@ -106,7 +106,7 @@ fn stored_names_cannot_lead_out_of_the_directory() {
     let start = list.windows(3).position(|name| name == b"t-0").unwrap();
     list[start..start + 3].copy_from_slice(b"../");
     fs::write(backup.join("backup.taffrail"), framed(1, &list[10..])).unwrap();
-    let error = Log::builder(&backup).restore_in_place().unwrap_err().to_string();
+    let error = Log::builder(&backup).restore_backup_in_place().unwrap_err().to_string();
     assert!(error.contains("invalid path ../"), "{error}");
 
     let data = root.path().join("data");

@@ -111,7 +111,7 @@ fn change_files_under_readers(builder: impl Fn(&str) -> LogBuilder, copy: &Path,
     log.close().unwrap();
 
     assert_eq!(values(&builder("data").open().unwrap()), ["new"]);
-    assert_eq!(values(&builder("copy").background_threads(false).restore_in_place().unwrap()).len(), 6);
+    assert_eq!(values(&builder("copy").background_threads(false).restore_backup_in_place().unwrap()).len(), 6);
     for (fetched, value) in fetches.iter().zip(["a", "b", "c"]) {
         assert_eq!(fetched.iter().next().unwrap().value_str(), Some(value));
     }

@@ -123,7 +123,7 @@ fn produce_rate_requires_a_lag_monitor() {
     let clock = Arc::new(ManualClock::at(Timestamp(0)));
     let log = open(&storage, &clock);
     log.create_topic("orders", TopicConfig::new().partitions(2)).unwrap();
-    let monitor = log.monitor().start().unwrap();
+    let monitor = log.lag_monitor().start().unwrap();
     log.tick();
     for _ in 0..10 {
         clock.advance(Duration::from_secs(1));

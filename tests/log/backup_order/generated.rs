@@ -74,7 +74,7 @@ fn storage_with_several_coordinators() -> MemoryStorage {
     bill(&cluster.log(0), "orders");
     cluster.log(1).backup("node").unwrap();
     let storage = cluster.storage(1).snapshot();
-    builder(&storage, "node").open_read_only().unwrap().restore("data").unwrap();
+    builder(&storage, "node").open_read_only().unwrap().restore_backup("data").unwrap();
     storage
 }
 

@@ -25,7 +25,7 @@ fn builder(storage: &MemoryStorage, directory: &str) -> LogBuilder {
 }
 
 fn restore(storage: &MemoryStorage) -> Log {
-    builder(&storage.snapshot(), "backup").restore_in_place().unwrap()
+    builder(&storage.snapshot(), "backup").restore_backup_in_place().unwrap()
 }
 
 /// Opens `data` read-only, and calls `before_read` whenever one of its segments is about to be read.

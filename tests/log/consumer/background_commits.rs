@@ -42,7 +42,7 @@ fn commit_twice(consumer: &mut Consumer) -> mpsc::Receiver<taffrail::Result<()>>
     for offset in [1, 2] {
         let sender = sender.clone();
         consumer.seek(("t", 0), Offset(offset)).unwrap();
-        consumer.commit_async(move |result| sender.send(result).unwrap());
+        consumer.commit_with_callback(move |result| sender.send(result).unwrap());
     }
     results
 }

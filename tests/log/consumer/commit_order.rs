@@ -62,7 +62,7 @@ fn last_async_commit_wins_across_epoch_changes() {
                 consumer.seek(partition, Offset(offset)).unwrap();
             }
             let successes = Arc::clone(&successes);
-            consumer.commit_async(move |result| successes.lock().unwrap().push(result.is_ok()));
+            consumer.commit_with_callback(move |result| successes.lock().unwrap().push(result.is_ok()));
         }
         // A synchronous commit waits for all asynchronous ones.
         let result = consumer.commit();

@@ -215,7 +215,7 @@ fn async_commit_callbacks_run_in_later_calls(mode: Mode) {
     let results: Arc<Mutex<Vec<(u32, bool)>>> = Arc::default();
     let commit = |consumer: &mut Consumer, id| {
         let results = Arc::clone(&results);
-        consumer.commit_async(move |result| results.lock().unwrap().push((id, result.is_ok())));
+        consumer.commit_with_callback(move |result| results.lock().unwrap().push((id, result.is_ok())));
     };
     let count = || results.lock().unwrap().len();
     fixture.poll(&mut consumer).unwrap();
@@ -252,7 +252,7 @@ fn next_commit_resends_failed_offsets() {
     let succeeded: Arc<Mutex<Option<bool>>> = Arc::default();
     fixture.storage.fail_from(fixture.storage.operation_count(), Fault::NoSpace);
     let callback_succeeded = Arc::clone(&succeeded);
-    consumer.commit_async(move |result| *callback_succeeded.lock().unwrap() = Some(result.is_ok()));
+    consumer.commit_with_callback(move |result| *callback_succeeded.lock().unwrap() = Some(result.is_ok()));
     assert!(consumer.commit().is_err());
     assert_eq!(*succeeded.lock().unwrap(), Some(false));
     fixture.storage.clear_faults();

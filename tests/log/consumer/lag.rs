@@ -60,7 +60,7 @@ fn stopped_group_reports_lag_and_keeps_held_records(mode: Mode) {
     assert_eq!(log.stats().unwrap().groups, Some(if fixture.is_remote() { 0 } else { 2 }));
 
     let (alert_tx, alerts) = mpsc::channel();
-    let monitor = log.monitor().margin(RetentionMargin::Duration(DAY / 2)).on_alert(move |alert| {
+    let monitor = log.lag_monitor().margin(RetentionMargin::Duration(DAY / 2)).on_alert(move |alert| {
         // The test may have dropped the receiver.
         let _ = alert_tx.send(alert.clone());
     });
@@ -98,7 +98,7 @@ fn monitor_runs_in_background() {
     produce(&log, 5, Timestamp(now.0 - NEARLY_EXPIRED_AGE_MS));
     consume(&log, "billing", 2);
     let (alert_tx, alerts) = mpsc::channel();
-    let monitor = log.monitor().interval(Duration::from_millis(20)).on_alert(move |alert| {
+    let monitor = log.lag_monitor().interval(Duration::from_millis(20)).on_alert(move |alert| {
         // The test may have dropped the receiver.
         let _ = alert_tx.send(alert.clone());
     });
@@ -129,7 +129,7 @@ fn alert_callback_can_close_log() {
     consume(&log, "billing", 2);
     let (closed_tx, closed_rx) = mpsc::channel();
     let mut handle = Some(log.clone());
-    let monitor = log.monitor().interval(Duration::from_millis(20)).on_alert(move |_| {
+    let monitor = log.lag_monitor().interval(Duration::from_millis(20)).on_alert(move |_| {
         if let Some(log) = handle.take() {
             closed_tx.send(log.close()).unwrap();
         }
@@ -156,7 +156,7 @@ fn alert_callback_can_close_log_during_concurrent_close() {
     let (alerted_tx, alerted_rx) = mpsc::channel();
     let (closed_tx, closed_rx) = mpsc::channel();
     let mut handle = Some(log.clone());
-    let monitor = log.monitor().interval(Duration::from_millis(20)).on_alert(move |_| {
+    let monitor = log.lag_monitor().interval(Duration::from_millis(20)).on_alert(move |_| {
         if let Some(log) = handle.take() {
             alerted_tx.send(()).unwrap();
             while log.describe_topic("orders").is_ok() {
@@ -181,7 +181,7 @@ fn blocked_alert_callback_does_not_delay_lingering_batches() {
     consume(&log, "billing", 2);
     let (alerted_tx, alerted_rx) = mpsc::channel();
     let (release_tx, release_rx) = mpsc::channel::<()>();
-    let monitor = log.monitor().on_alert(move |_| {
+    let monitor = log.lag_monitor().on_alert(move |_| {
         alerted_tx.send(std::thread::current().name().map(str::to_owned)).unwrap();
         let _ = release_rx.recv();
     });

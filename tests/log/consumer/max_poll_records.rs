@@ -133,7 +133,7 @@ fn commit_covers_only_returned_records(mode: Mode) {
     consumer.commit().unwrap();
     assert_eq!(committed_offset(&consumer, "t", 0), Some(3));
     expect_poll(&fixture, &mut consumer, 3..6);
-    consumer.commit_async(Result::unwrap);
+    consumer.commit_with_callback(Result::unwrap);
     expect_poll(&fixture, &mut consumer, 6..9);
     consumer.close().unwrap();
     expect_poll(&fixture, &mut member(&fixture), 6..9);

@@ -125,7 +125,7 @@ fn every_kind_of_commit_stops_at_the_first_unfinished_record(mode: Mode) {
     consumer.commit().unwrap();
     assert_eq!(committed(&fixture), [1]);
     records.remove(0).done();
-    consumer.commit_async(Result::unwrap);
+    consumer.commit_with_callback(Result::unwrap);
     assert_eq!(committed(&fixture), [2]);
     records.remove(0).done();
     fixture.poll_for(&mut [&mut consumer], 61);

@@ -104,7 +104,7 @@ fn commit_retries_with_new_member_epoch(mode: Mode) {
             first.commit().unwrap();
         } else {
             let callback_result = Arc::clone(&commit_result);
-            first.commit_async(move |result| *callback_result.lock().unwrap() = Some(result));
+            first.commit_with_callback(move |result| *callback_result.lock().unwrap() = Some(result));
             fixture.poll_for(&mut [&mut first], 3);
             assert!(matches!(*commit_result.lock().unwrap(), Some(Ok(()))), "{commit_result:?}");
         }

@@ -42,7 +42,7 @@ fn revocation_finishes_while_other_partitions_are_committed(mode: Mode) {
         // Two commits keep the queue from running empty.
         for offset in [2 * round, 2 * round + 1] {
             consumer.seek(("staying", 0), Offset(offset)).unwrap();
-            consumer.commit_async(Result::unwrap);
+            consumer.commit_with_callback(Result::unwrap);
         }
         consumer.try_poll().unwrap();
         if consumer.assignment().len() == 1 {

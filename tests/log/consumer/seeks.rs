@@ -76,7 +76,7 @@ fn every_commit_stores_every_seek(mode: Mode) {
             seek(&mut consumer).unwrap();
             match commit {
                 Commit::Blocking => consumer.commit().unwrap(),
-                Commit::Background => consumer.commit_async(Result::unwrap),
+                Commit::Background => consumer.commit_with_callback(Result::unwrap),
                 Commit::Automatic => {}
                 Commit::Transactional => {
                     let mut producer = fixture.log.transactional_producer("p").open().unwrap();

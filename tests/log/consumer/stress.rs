@@ -230,7 +230,7 @@ fn process(
 /// Commits asynchronously for workers with odd ids, and synchronously for the others.
 fn commit(consumer: &mut Consumer, worker_id: usize) -> Result<()> {
     if !worker_id.is_multiple_of(2) {
-        consumer.commit_async(|_| {});
+        consumer.commit_with_callback(|_| {});
         return Ok(());
     }
     match consumer.commit() {

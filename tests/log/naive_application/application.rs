@@ -261,7 +261,7 @@ impl<D: Deployment> Application<D> {
             }
         }
         for index in 0..topic.partition_count() {
-            assert!(Some(log.end_offset((name, index))?) > topic.last_offset(index), "an end offset is too low");
+            assert!(Some(log.high_watermark((name, index))?) > topic.last_offset(index), "an end offset is too low");
         }
         let result = log.ensure_topic(name, TopicConfig::new())?;
         assert!(!result.created, "a topic has disappeared");
@@ -478,7 +478,7 @@ impl<D: Deployment> Application<D> {
             backup.belongs_to_log = restore_from == Some(directory);
         }
         if let Some((directory, backup)) = self.backups.iter().find(|(_, backup)| backup.belongs_to_log) {
-            self.open_backup(node, directory)?.restore(DIRECTORY)?;
+            self.open_backup(node, directory)?.restore_backup(DIRECTORY)?;
             self.model = backup.model.clone();
         }
         self.deployment.start(node)

@@ -55,7 +55,7 @@ fn pipelined_batches_land_in_order(mode: Mode) {
     assert_eq!(appender.next_offset(), Offset(12));
     drop(appender);
     assert_eq!(deliveries.map(|delivery| delivery.wait().unwrap().offset.0), [2, 3, 4, 7, 8, 9, 10, 11]);
-    assert_eq!(fixture.log.end_offset(WAL).unwrap(), Offset(12));
+    assert_eq!(fixture.log.high_watermark(WAL).unwrap(), Offset(12));
     assert_eq!(read(&fixture).0, "abcdefghijk");
 }
 
@@ -71,7 +71,7 @@ fn takeover_ends_the_previous_appender(mode: Mode) {
     // Recovery keeps a batch without records at the end of the log.
     fixture.log.appender(WAL).open().unwrap();
     let fixture = fixture.kill_and_reopen();
-    assert_eq!(fixture.log.end_offset(WAL).unwrap(), Offset(5));
+    assert_eq!(fixture.log.high_watermark(WAL).unwrap(), Offset(5));
     assert_eq!(read(&fixture).0, "ab");
 }
 
@@ -135,13 +135,13 @@ fn unknown_and_internal_partitions_are_rejected(mode: Mode) {
         [
             log.appender(partition).open().unwrap_err(),
             log.appender(partition).at(Offset(0)).open().unwrap_err(),
-            log.end_offset(partition).unwrap_err(),
+            log.high_watermark(partition).unwrap_err(),
             log.delete_records(partition, Offset(0)).unwrap_err(),
         ]
     };
     assert!(errors(("wal", 1)).iter().all(|error| matches!(error, Error::UnknownPartition { .. })));
     assert!(errors(("other", 0)).iter().all(|error| matches!(error, Error::UnknownTopic { .. })));
-    assert_eq!(log.end_offset(WAL).unwrap(), Offset(0));
+    assert_eq!(log.high_watermark(WAL).unwrap(), Offset(0));
 
     log.transactional_producer("id").open().unwrap();
     let internal = ("__transaction_state", 0);

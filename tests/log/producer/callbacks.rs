@@ -245,7 +245,7 @@ fn callback_closes_the_log_while_a_lag_alert_flushes_its_producer() {
             let _ = producer.flush();
         }
     };
-    let _monitor = log.monitor().on_alert(on_alert).start().unwrap();
+    let _monitor = log.lag_monitor().on_alert(on_alert).start().unwrap();
     let action = move || {
         barrier.wait();
         log.close().unwrap();

@@ -43,7 +43,7 @@ fn assert_all_find(storage: &MemoryStorage, log: Log, expected: &[&str]) {
     let reader = builder(storage, "data").open_read_only().unwrap();
     assert_eq!(read_values(&mut reader.partition(("t", 0)).unwrap(), 1000).unwrap(), expected, "a read-only log");
     log.backup("backup").unwrap();
-    let restored = builder(&storage.snapshot(), "backup").restore_in_place().unwrap();
+    let restored = builder(&storage.snapshot(), "backup").restore_backup_in_place().unwrap();
     assert_eq!(values_below(&restored, "t", 0, Offset::MAX), expected, "a backup");
     log.close().unwrap();
     assert_verifies(storage, "data", "after the loss");

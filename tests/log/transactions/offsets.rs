@@ -178,7 +178,7 @@ fn timers_do_not_spin_while_a_marker_waits() {
     for step in 0..30 {
         fixture.clock.advance(Duration::from_millis(500));
         consumer.seek(("orders", 0), Offset(step % 2)).unwrap();
-        consumer.commit_async(|_| {});
+        consumer.commit_with_callback(|_| {});
         for _ in 0..10 {
             fixture.log.tick();
         }
@@ -199,7 +199,7 @@ fn concurrent_commits_stay_within_a_lowered_batch_limit() {
     for consumer in &mut consumers {
         consumer.seek(("orders", 0), Offset(1)).unwrap();
         let sender = sender.clone();
-        consumer.commit_async(move |result| sender.send(result).unwrap());
+        consumer.commit_with_callback(move |result| sender.send(result).unwrap());
     }
     for consumer in &mut consumers {
         consumer.commit().unwrap();

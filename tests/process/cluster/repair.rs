@@ -18,7 +18,7 @@ fn node_whose_directory_is_removed_is_fenced() {
     let network = InProcessNetwork::new();
     let directory = |id: NodeId| root.path().join(format!("node-{id}"));
     let open = |id| Log::builder(directory(id)).cluster(id, cluster_config(), network.join(id)).open().unwrap();
-    Log::format(directory(VOTER), VOTER, &cluster_config()).unwrap();
+    Log::builder(directory(VOTER)).format(VOTER, &cluster_config()).unwrap();
     let [first, second, _third] = [VOTER, NodeId(2), NodeId(3)].map(open);
     first.cluster().unwrap().wait_for_nodes(3, WATCHDOG).unwrap();
     first.create_topic("input", topic_config()).unwrap();
@@ -38,7 +38,7 @@ fn replicas_whose_files_are_removed_while_in_use_are_copied_again() {
     let network = InProcessNetwork::new();
     let directory = |id: NodeId| root.path().join(format!("node-{id}"));
     let open = |id| Log::builder(directory(id)).cluster(id, cluster_config(), network.join(id)).open().unwrap();
-    Log::format(directory(VOTER), VOTER, &cluster_config()).unwrap();
+    Log::builder(directory(VOTER)).format(VOTER, &cluster_config()).unwrap();
     let [first, second, third] = [VOTER, NodeId(2), NodeId(3)].map(open);
     first.cluster().unwrap().wait_for_nodes(3, WATCHDOG).unwrap();
     // The first segment must still be the active one when it is removed.
@@ -71,7 +71,7 @@ fn replicas_restore_real_files_under_load() {
     let directory = |id: NodeId| root.path().join(format!("node-{id}"));
     let first_segment = |id, index: u32| directory(id).join(format!("input-{index}/{:020}.log", 0));
     let open = |id| Log::builder(directory(id)).cluster(id, cluster_config(), network.join(id)).open().unwrap();
-    Log::format(directory(VOTER), VOTER, &cluster_config()).unwrap();
+    Log::builder(directory(VOTER)).format(VOTER, &cluster_config()).unwrap();
     let [first, second, third] = [VOTER, NodeId(2), NodeId(3)].map(open);
     first.cluster().unwrap().wait_for_nodes(3, WATCHDOG).unwrap();
     first.create_topic("input", topic_config()).unwrap();

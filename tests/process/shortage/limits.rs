@@ -116,7 +116,7 @@ impl Program {
             ClusterConfig::new("cluster", [NODE])
         }
         let directory = tempfile::tempdir().unwrap();
-        Log::format(directory.path(), NODE, &config()).unwrap();
+        Log::builder(directory.path()).format(NODE, &config()).unwrap();
         let builder = |directory: &TempDir| {
             let transport = InProcessNetwork::new().join(NODE);
             Log::builder(directory.path()).disk_reserve_bytes(0).cluster(NODE, config(), transport)
@@ -146,7 +146,7 @@ impl Program {
             count += records.iter().count() as u64;
         }
 
-        drop(log.monitor().start()?);
+        drop(log.lag_monitor().start()?);
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         drop(runtime.block_on(log.producer().open_async())?);
         log.create_topic("scratch", TopicConfig::new().partitions(9))?;

@@ -78,7 +78,7 @@ impl World {
         let bucket = &self.tier().bucket;
         let change_count = bucket.store().change_count();
         // A restore retries in real time, so it gets no faults.
-        let (log, report) = bucket.without_faults(|| builder.restore(mode)).expect("failed to restore");
+        let (log, report) = bucket.without_faults(|| builder.restore_from_store(mode)).expect("failed to restore");
         let is_unchanged = bucket.store().change_count() == change_count;
         assert!(is_unchanged || mode == RestoreMode::TakeOver, "a {mode:?} changed the bucket");
         let is_flagged = self.tier().model.listing().partitions.iter().any(|listed| listed.may_skip_input);

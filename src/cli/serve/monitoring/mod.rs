@@ -47,7 +47,7 @@ pub(super) struct Monitoring {
 impl Monitoring {
     /// Starts to report on `log`, which can now serve clients.
     pub(super) fn watch(&mut self, log: &Log) -> Result<()> {
-        self.lag_monitor = Some(log.monitor().interval(LAG_INTERVAL).start()?);
+        self.lag_monitor = Some(log.lag_monitor().interval(LAG_INTERVAL).start()?);
         self.status.set_log(Some(log.clone()));
         Ok(())
     }

@@ -224,7 +224,9 @@ fn locked_log_names_the_tool_that_works_while_it_is_served() {
 fn backups_cluster_nodes_and_brokers_are_not_opened_for_writing() {
     let workspace = Workspace::with_orders(2);
     workspace.ok("backup data copy");
-    Log::convert_to_cluster(workspace.path("data"), NodeId(1), &ClusterConfig::new("shop", [NodeId(1)])).unwrap();
+    Log::builder(workspace.path("data"))
+        .convert_to_cluster(NodeId(1), &ClusterConfig::new("shop", [NodeId(1)]))
+        .unwrap();
     workspace.extract_broker();
     fs::create_dir(workspace.path("zookeeper")).unwrap();
     copy_fixture(&workspace.path("zookeeper"), /* with_broker_files */ true);

@@ -37,7 +37,7 @@ impl Cluster {
             .heartbeat_interval(Duration::from_millis(400))
             .session_timeout(Duration::from_secs(2));
         for node in SERVERS {
-            Log::format(disk(node).join("log"), NodeId(node), &config).unwrap();
+            Log::builder(disk(node).join("log")).format(NodeId(node), &config).unwrap();
         }
         let builder = Log::builder(root.path().join("client")).cluster(CLIENT, config, transport);
         let client = builder.client_only(true).open().unwrap();

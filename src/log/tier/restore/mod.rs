@@ -54,7 +54,7 @@ pub(super) enum OnDamage {
     Skip,
 }
 
-/// Implements [`LogBuilder::restore`](crate::LogBuilder::restore), but leaves the log closed.
+/// Implements [`LogBuilder::restore_from_store`](crate::LogBuilder::restore_from_store), but leaves the log closed.
 pub(super) fn restore(options: &NodeOptions, mode: RestoreMode, on_damage: OnDamage) -> Result<RestoreReport> {
     let NodeOptions { clock, directory, .. } = options;
     options.validate()?;
@@ -166,7 +166,7 @@ impl Restore<'_> {
             names.push(format!("and {omitted} more, which a partial rehearsal lists"));
         }
         let detail = format!(
-            "only a partial restore (`restore_partial`, or `--partial`) is possible, because {}",
+            "only a partial restore (`restore_from_store_partially`, or `--partial`) is possible, because {}",
             names.join(", ")
         );
         Err(self.source.bucket.raise(&first.key, first.problem, detail))

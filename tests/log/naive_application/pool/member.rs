@@ -93,7 +93,7 @@ impl Member {
     fn commit(&mut self) {
         if self.health == Health::Failing {
             // The members share one thread, so a commit that waits for an unreachable node would stop them all.
-            self.consumer.commit_async(|_| {});
+            self.consumer.commit_with_callback(|_| {});
         } else {
             check_result(self.health, self.consumer.commit());
         }
