@@ -1,7 +1,6 @@
 //! Topic configuration: topic-wide settings, and the settings applied to each partition.
 
 use std::fmt;
-use std::hash::{Hash, Hasher};
 use std::time::Duration;
 
 use super::{CleanupPolicy, Durability, PartitionConfig, Ratio, Retention, TimestampType};
@@ -21,11 +20,14 @@ pub(crate) type SettingValues = SortedMap<&'static str, String>;
 /// of 7 days.
 ///
 /// Read values with the `get_` methods of this type and of its [`partition_config`](Self::partition_config),
-/// or as Kafka-style key-value pairs from [`settings`](Self::settings). A
-/// configuration also records which values were set on the topic and which are defaults, and `==` compares that too.
+/// or as Kafka-style key-value pairs from [`settings`](Self::settings).
 ///
 /// Calling a setter *names* its setting, even if the value is the default.
-/// [`Log::set_topic_config`](crate::Log::set_topic_config) changes only the named settings.
+/// [`Log::set_topic_config`](crate::Log::set_topic_config) changes only the named settings. A configuration that a log
+/// returns names none.
+///
+/// Two configurations are equal if they have the same values and name the same settings, so equal ones have the same
+/// effect in every call. To compare only the values, use [`to_description`](Self::to_description).
 ///
 /// ```
 /// use taffrail::{Compression, Retention, TopicConfig};
@@ -74,6 +76,7 @@ impl fmt::Debug for TopicConfig {
             .field("partitions", &self.partitions)
             .field("replication_factor", &self.replication_factor)
             .field("settings", &self.settings())
+            .field("named", &self.named)
             .finish_non_exhaustive()
     }
 }
@@ -97,7 +100,7 @@ impl TopicConfig {
             min_insync_replicas: None,
             defaults: SettingValues::new(),
             overrides: SettingValues::new(),
-            named: NamedSettings(SortedMap::new()),
+            named: NamedSettings::new(),
             unclean_leader_election: false,
             compression: None,
             partition,
@@ -120,7 +123,7 @@ impl TopicConfig {
     #[doc(alias = "num.partitions")]
     pub fn partitions(mut self, count: u32) -> Self {
         self.partitions = count;
-        self.named.0.insert(PARTITIONS, Change::Set);
+        self.named.insert(PARTITIONS, Change::Set);
         self
     }
 
@@ -136,7 +139,7 @@ impl TopicConfig {
     pub fn replication_factor(mut self, replicas: u32) -> Self {
         self.replication_factor = Some(replicas);
         self.has_reduced_default_factor = false;
-        self.named.0.insert(REPLICATION_FACTOR, Change::Set);
+        self.named.insert(REPLICATION_FACTOR, Change::Set);
         self
     }
 
@@ -511,7 +514,7 @@ pub(super) const PARTITIONS: &str = "num.partitions";
 pub(super) const REPLICATION_FACTOR: &str = "replication.factor";
 
 /// What the application has asked for.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Change {
     /// The value in the configuration, even if that is the default.
     Set,
@@ -521,21 +524,8 @@ pub(super) enum Change {
 
 /// The settings that the application has named, by key.
 ///
-/// They describe a request rather than a topic, so they are neither stored nor compared.
-#[derive(Clone, Debug)]
-pub(super) struct NamedSettings(pub(super) SortedMap<&'static str, Change>);
-
-impl PartialEq for NamedSettings {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}
-
-impl Eq for NamedSettings {}
-
-impl Hash for NamedSettings {
-    fn hash<H: Hasher>(&self, _: &mut H) {}
-}
+/// They describe a request rather than a topic, so they are not stored.
+pub(super) type NamedSettings = SortedMap<&'static str, Change>;
 
 #[cfg(test)]
 mod tests {

@@ -262,7 +262,7 @@ fn topics_are_administered_from_any_node() {
         assert_eq!(one.add_partitions("t", 3).unwrap().previous_count, 3);
         let changed = one.describe_topic("t").unwrap().config.segment_bytes(1 << 24);
         three.set_topic_config("t", changed.clone()).unwrap();
-        assert_eq!(three.describe_topic("t").unwrap().config, changed);
+        assert_eq!(three.describe_topic("t").unwrap().config, changed.to_description());
 
         let too_many = one.create_topic("u", config().replication_factor(4));
         assert!(matches!(

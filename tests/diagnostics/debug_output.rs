@@ -191,7 +191,10 @@ fn server_prints_no_credentials() {
 #[test]
 fn topic_config_prints_the_settings_that_differ_from_the_defaults() {
     let config = TopicConfig::new().partitions(4).set("retention.ms", "7").unwrap();
-    let expected = r#"TopicConfig { partitions: 4, replication_factor: None, settings: [("retention.ms", "7")], .. }"#;
+    let expected = concat!(
+        r#"TopicConfig { partitions: 4, replication_factor: None, settings: [("retention.ms", "7")], "#,
+        r#"named: {"num.partitions": Set, "retention.ms": Set}, .. }"#
+    );
     assert_eq!(format!("{config:?}"), expected);
 }
 

@@ -1,5 +1,6 @@
 //! Tests of settings that are given as text under Kafka's property names.
 
+use std::collections::HashMap;
 use std::fmt::{Debug, Display};
 use std::str::FromStr;
 use std::time::Duration;
@@ -316,6 +317,31 @@ fn enums_use_kafka_spellings() {
 }
 
 #[test]
+fn equal_configs_change_a_topic_alike() {
+    let log = memory_log();
+    let existing = topic("retention.ms=5 max.message.bytes=5000");
+    log.create_topic("described", existing.clone()).unwrap();
+    let described = log.describe_topic("described").unwrap().config;
+    let mut configs = vec![TopicConfig::new(), existing.clone(), described];
+    for config in configs.clone() {
+        configs.push(config.clone().set("retention.ms", "604800000").unwrap());
+        configs.push(config.clone().set("retention.ms", "5").unwrap());
+        configs.push(config.clone().reset("retention.ms").unwrap());
+        configs.push(config.partitions(1));
+    }
+    let mut effects = HashMap::new();
+    for (index, config) in configs.into_iter().enumerate() {
+        let name = format!("topic-{index}");
+        log.create_topic(&name, existing.clone()).unwrap();
+        let is_accepted = log.ensure_topic(&name, config.clone()).is_ok();
+        let is_changed = log.set_topic_config(&name, config.clone()).is_ok();
+        let effect = (is_accepted, is_changed, log.describe_topic(&name).unwrap().config.settings());
+        let effect_of_equal = effects.entry(config.clone()).or_insert(effect.clone());
+        assert_eq!(effect, *effect_of_equal, "{config:?}");
+    }
+}
+
+#[test]
 fn every_pair_of_settings_is_read_back() {
     let log = memory_log();
     log.create_topic("t", TopicConfig::new()).unwrap();
@@ -342,7 +368,7 @@ fn settings_without_an_effect_survive_a_restart_and_a_backup() {
     log.backup("backup").unwrap();
     log.close().unwrap();
     for log in [builder("data").open().unwrap(), builder("backup").restore_backup_in_place().unwrap()] {
-        assert_eq!(log.describe_topic("t").unwrap().config, config);
+        assert_eq!(log.describe_topic("t").unwrap().config, config.to_description());
         let effective = log.partition(("t", 0)).unwrap().config();
         assert_eq!(effective.get_retention(), &Retention::forever());
         assert_eq!(effective.get_max_timestamp_before(), None);

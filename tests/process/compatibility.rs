@@ -59,10 +59,13 @@ fn topics_keep_their_configs_and_records() {
         assert_eq!(log.cluster_id(), "fixture");
         assert_eq!(log.list_topics().unwrap(), ["orders", "profiles"]);
         let retention = Retention::forever().age(Duration::from_secs(86_400)).hold_for_groups(["billing"], 1 << 20);
-        assert_eq!(log.describe_topic("orders").unwrap().config, TopicConfig::new().partitions(2).retention(retention));
+        assert_eq!(
+            log.describe_topic("orders").unwrap().config,
+            TopicConfig::new().partitions(2).retention(retention).to_description()
+        );
         let compacted =
             TopicConfig::new().cleanup_policy(CleanupPolicy::Compact).durability(Durability::Os).segment_bytes(1 << 20);
-        assert_eq!(log.describe_topic("profiles").unwrap().config, compacted);
+        assert_eq!(log.describe_topic("profiles").unwrap().config, compacted.to_description());
         assert_eq!(read_committed(log, "orders", 1), ["1:order-3", "2:order-5"]);
         assert_eq!(read_committed(log, "profiles", 0), ["1:b1", "2:a2"]);
     });

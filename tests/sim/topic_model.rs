@@ -108,7 +108,7 @@ impl TopicModel {
         assert!(!description.imported, "{name} was imported from a directory that should have been deleted");
         assert!(self.id.is_some() || self.may_be_new, "{name} exists with id {} after it was deleted", description.id);
         self.mark_created(name, description.id);
-        let is_expected = self.configs.contains(&description.config);
+        let is_expected = self.configs.iter().any(|config| config.to_description() == description.config);
         assert!(is_expected, "{name} has config {:?}, expected one of {:?}", description.config, self.configs);
     }
 

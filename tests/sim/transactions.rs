@@ -164,7 +164,7 @@ impl World {
             .segment_bytes(segment_bytes)
             .min_cleanable_dirty_ratio(taffrail::config::Ratio::new(0.1));
         let config = config.delete_retention(Duration::from_secs(1));
-        if config != description.config {
+        if config.to_description() != description.config {
             let result = self.log().set_topic_config(topic, config);
             self.trace.log(format_args!("reduces the segment size of {topic}: {result:?}"));
         }

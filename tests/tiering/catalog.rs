@@ -161,7 +161,7 @@ fn changes_that_would_lose_uploaded_records_are_rejected() {
     assert_eq!(rejected_setting(log.set_topic_config(TOPIC, unconfirmed)), "remote.storage.enable");
     let compacted = tiered_topic().cleanup_policy(CleanupPolicy::Compact);
     assert_eq!(rejected_setting(log.set_topic_config(TOPIC, compacted)), "cleanup.policy");
-    assert_eq!(log.describe_topic(TOPIC).unwrap().config, tiered_topic());
+    assert_eq!(log.describe_topic(TOPIC).unwrap().config, tiered_topic().to_description());
 }
 
 #[test]
@@ -250,8 +250,8 @@ fn catalog_follows_the_topics_while_the_clock_stands_still() {
         log.upload(HOUR).unwrap();
 
         let (copy, _) = fixture.builder("/copy").restore_from_store(RestoreMode::Rehearsal).unwrap();
-        assert_eq!(copy.describe_topic(TOPIC).unwrap().config, tiered_topic().partitions(2));
-        assert_eq!(copy.describe_topic("local").unwrap().config, local);
+        assert_eq!(copy.describe_topic(TOPIC).unwrap().config, tiered_topic().partitions(2).to_description());
+        assert_eq!(copy.describe_topic("local").unwrap().config, local.to_description());
     }
 }
 

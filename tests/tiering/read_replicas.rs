@@ -67,7 +67,7 @@ fn follows_changes_to_topics() {
     owner.producer().open().unwrap().send(TOPIC, Record::new("20").partition(1)).unwrap().wait().unwrap();
     propagate(&fixture, &owner, &replica);
     assert_eq!(replica.list_topics().unwrap(), [TOPIC, "other"]);
-    assert_eq!(replica.describe_topic(TOPIC).unwrap().config, config);
+    assert_eq!(replica.describe_topic(TOPIC).unwrap().config, config.to_description());
     let mut consumer = member(&replica);
     assert_eq!(drain(&fixture, &replica, &mut consumer).len(), 21);
     consumer.commit().unwrap();

@@ -424,7 +424,7 @@ fn cluster_is_restored_and_becomes_a_cluster_again() {
     old.run_for(Duration::from_secs(5));
 
     let (log, _) = take_over(&fixture, DIRECTORY);
-    assert_eq!(log.describe_topic(TOPIC).unwrap().config, tiered_topic());
+    assert_eq!(log.describe_topic(TOPIC).unwrap().config, tiered_topic().to_description());
     log.close().unwrap();
     let store = Arc::clone(&fixture.store);
     let customize = move |_, builder: LogBuilder| builder.client_only(false).object_store(Arc::clone(&store) as _);

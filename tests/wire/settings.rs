@@ -357,7 +357,7 @@ fn application_can_restore_the_default_of_a_setting_that_only_clients_set() {
     let broker = Broker::new();
     create(&mut broker.connect(), &[("segment.jitter.ms", "10")]);
     let config = broker.log.describe_topic("t").unwrap().config;
-    assert_eq!(config.set("segment.jitter.ms", "0").unwrap(), TopicConfig::new());
+    assert_eq!(config.set("segment.jitter.ms", "0").unwrap().to_description(), TopicConfig::new());
 }
 
 #[test]

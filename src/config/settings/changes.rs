@@ -4,7 +4,6 @@ use super::table::{self, MIN_INSYNC_REPLICAS};
 use crate::config::topic::{Change, NamedSettings, PARTITIONS, REPLICATION_FACTOR};
 use crate::config::{TopicConfig, default_min_isr, invalid_setting};
 use crate::error::Result;
-use crate::util::collections::SortedMap;
 
 impl TopicConfig {
     /// Returns a setting to its default. [`Log::set_topic_config`](crate::Log::set_topic_config) then does the same for
@@ -29,18 +28,28 @@ impl TopicConfig {
         if setting.key == MIN_INSYNC_REPLICAS {
             self.min_insync_replicas = self.requested_min_insync_replicas();
         }
-        self.named.0.insert(setting.key, Change::Reset);
+        self.named.insert(setting.key, Change::Reset);
         Ok(self)
     }
 
-    /// Returns the same values in a configuration that names no setting.
-    pub(crate) fn to_description(&self) -> Self {
-        Self { named: NamedSettings(SortedMap::new()), ..self.clone() }
+    /// Returns the same values in a configuration that names no setting, as a log would describe them.
+    ///
+    /// ```
+    /// use taffrail::TopicConfig;
+    /// # let directory = tempfile::tempdir()?;
+    /// # let log = taffrail::Log::open(directory.path())?;
+    /// let config = TopicConfig::new().partitions(4);
+    /// log.create_topic("orders", config.clone())?;
+    /// assert_eq!(log.describe_topic("orders")?.config, config.to_description());
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn to_description(&self) -> Self {
+        Self { named: NamedSettings::new(), ..self.clone() }
     }
 
     /// Returns this topic's configuration with the settings that `changes` names. The result is not validated.
     pub(crate) fn with_changes(&self, changes: &Self) -> Result<Self> {
-        if changes.named.0.is_empty() && changes != self {
+        if changes.named.is_empty() && changes != self {
             let reason = "it names no setting, so nothing would change; call the setter of each setting to change, \
                           or `TopicConfig::reset`";
             return Err(invalid_setting("config", reason));
@@ -48,7 +57,7 @@ impl TopicConfig {
         // The values are copied as text, which must not alter them.
         changes.validate_representable()?;
         let mut config = self.clone();
-        for (&key, change) in &changes.named.0 {
+        for (&key, change) in &changes.named {
             config = match (key, change) {
                 (PARTITIONS, _) => config.partitions(changes.partitions),
                 (REPLICATION_FACTOR, _) => config.replication_factor(changes.replication_factor.unwrap_or(1)),

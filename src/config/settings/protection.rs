@@ -15,7 +15,7 @@ impl TopicConfig {
 
     /// Returns whether the application has set `key`, or a setting that `key` can defeat.
     fn names(&self, key: &str) -> bool {
-        let is_set = |key: &str| self.named.0.contains_key(key) || self.overrides.contains_key(key);
+        let is_set = |key: &str| self.named.contains_key(key) || self.overrides.contains_key(key);
         let is_implied = match key {
             "replication.factor" => self.replication_factor.is_some(),
             "cleanup.policy" => is_set("retention.ms") || is_set("retention.bytes"),

@@ -121,7 +121,7 @@ impl TopicConfig {
     /// Updates the overrides after the application has set the field of `setting`. This also replaces an override from
     /// a Kafka client that would hide the new value.
     pub(super) fn record_change(&mut self, setting: &Setting) {
-        self.named.0.insert(setting.key, Change::Set);
+        self.named.insert(setting.key, Change::Set);
         if setting.key == "segment.bytes" {
             self.overrides.remove(INTERNAL_SEGMENT_BYTES);
         }

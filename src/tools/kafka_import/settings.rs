@@ -87,5 +87,5 @@ fn apply(config: TopicConfig, name: &str, value: &str) -> Result<TopicConfig, St
 }
 
 fn is_default(name: &str, value: &str) -> bool {
-    TopicConfig::new().set(name, value).is_ok_and(|config| config == TopicConfig::new())
+    TopicConfig::new().set(name, value).is_ok_and(|config| config.to_description() == TopicConfig::new())
 }

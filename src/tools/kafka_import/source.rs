@@ -118,7 +118,8 @@ impl<'a> Source<'a> {
             } else {
                 topic_config(metadata, node_id, name, &mut report.skipped_settings)
             };
-            report.topics.push(ImportedTopic { name: name.clone(), id, config: config.partitions(count) });
+            let config = config.partitions(count).to_description();
+            report.topics.push(ImportedTopic { name: name.clone(), id, config });
             for index in 0..count {
                 let partition = TopicPartition { topic: name.clone(), partition: index };
                 if !self.partitions.contains_key(&partition) {

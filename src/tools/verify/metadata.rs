@@ -273,7 +273,7 @@ impl RecoveredMetadata {
             return Event::TopicCreated { name, id, config, imported: known.imported };
         }
         if !is_internal(&name) {
-            let last_known = known.map(|known| known.config.clone().partitions(count));
+            let last_known = known.map(|known| known.config.clone().partitions(count).to_description());
             lost.push(LostSettings { topic: name.clone(), last_known });
         }
         let config = TopicConfig::with_unlimited_retention().partitions(count);

@@ -223,7 +223,7 @@ impl World<'_> {
     /// Fails if a local record does not reach the bucket.
     fn judge_uploads(&self) -> Result<(), String> {
         let config = self.nodes.running[&0].describe_topic(self.plan.topic.name()).unwrap().config;
-        let is_paused = config.clone().set("remote.log.copy.disable", "false").unwrap() != config;
+        let is_paused = config.clone().set("remote.log.copy.disable", "false").unwrap().to_description() != config;
         let is_tiered = self.plan.topic == Topic::Offsets || config.get_remote_storage();
         if is_paused || !is_tiered {
             return Ok(());

@@ -151,7 +151,7 @@ fn assert_internal_topics_have_default_settings(log: &Log) {
     native.join_and_drain(&mut native.member("a").open().unwrap());
     native.log.transactional_producer("a").open().unwrap();
     for (topic, partitions) in [(OFFSETS, 50), (TRANSACTIONS, 4)] {
-        assert_eq!(config(log, topic), config(&native.log, topic).partitions(partitions));
+        assert_eq!(config(log, topic), config(&native.log, topic).partitions(partitions).to_description());
         assert!(!log.describe_topic(topic).unwrap().imported);
     }
 }
@@ -228,9 +228,12 @@ fn settings_are_carried_over_or_reported() {
         );
         let log = builder(&storage, "data").open().unwrap();
         let base = || TopicConfig::new().retention(Retention::forever()).max_message_bytes(2_000_000);
-        assert_eq!(config(&log, "orders"), base().partitions(3).retention(Retention::forever().age(30 * DAY)));
-        assert_eq!(config(&log, "payments"), base());
-        assert_eq!(config(&log, "recreated"), base().cleanup_policy(CleanupPolicy::CompactAndDelete));
+        assert_eq!(
+            config(&log, "orders"),
+            base().partitions(3).retention(Retention::forever().age(30 * DAY)).to_description()
+        );
+        assert_eq!(config(&log, "payments"), base().to_description());
+        assert_eq!(config(&log, "recreated"), base().cleanup_policy(CleanupPolicy::CompactAndDelete).to_description());
         assert_eq!(config(&log, "profiles").get_cleanup_policy(), CleanupPolicy::Compact);
         assert_internal_topics_have_default_settings(&log);
     }

@@ -217,7 +217,7 @@ fn check_damage(intact: &MemoryStorage, expected: &[BTreeMap<u64, String>], path
         );
         append_keys(&partition, &[9]);
         let is_lost = report.lost_settings.iter().any(|lost| lost.topic == topic);
-        assert_eq!(log.describe_topic(topic).unwrap().config != config(topic), is_lost);
+        assert_eq!(log.describe_topic(topic).unwrap().config != config(topic).to_description(), is_lost);
     }
 }
 
@@ -278,7 +278,10 @@ fn one_flipped_bit_in_the_metadata_loses_no_settings() {
         let report = repair(&storage);
         assert!(!report.repaired.is_empty() && report.lost_settings.is_empty(), "byte {position}: {report:?}");
         let log = builder(&storage).open().unwrap();
-        assert_eq!(TOPICS.map(|topic| log.describe_topic(topic).unwrap().config), TOPICS.map(config));
+        assert_eq!(
+            TOPICS.map(|topic| log.describe_topic(topic).unwrap().config),
+            TOPICS.map(|topic| config(topic).to_description())
+        );
     }
 }
 
@@ -302,11 +305,11 @@ fn log_with_lost_change() -> MemoryStorage {
 fn settings_that_may_be_outdated_are_listed_and_not_applied() {
     let storage = log_with_lost_change();
     let [lost] = &repair(&storage).lost_settings[..] else { panic!("expected one topic") };
-    assert_eq!((&*lost.topic, &lost.last_known), ("orders", &Some(config("orders"))));
+    assert_eq!((&*lost.topic, &lost.last_known), ("orders", &Some(config("orders").to_description())));
     assert!(lost.to_string().contains("retention.bytes was last known to be 1073741824"), "{lost}");
     let log = builder(&storage).open().unwrap();
     assert!(log.describe_topic("orders").unwrap().imported);
-    assert_eq!(log.describe_topic("state").unwrap().config, config("state").max_message_bytes(5000));
+    assert_eq!(log.describe_topic("state").unwrap().config, config("state").max_message_bytes(5000).to_description());
 }
 
 #[test]
@@ -364,7 +367,10 @@ fn metadata_snapshot_is_recovered() {
         damage.apply(&storage, "data/__taffrail_metadata-0/snapshot.taffrail");
         assert_eq!((repair(&storage).lost_settings.len(), problems(&storage)), (lost, vec![]));
         let log = builder(&storage).open().unwrap();
-        assert_eq!(log.describe_topic("state").unwrap().config, config("state").max_message_bytes(6010));
+        assert_eq!(
+            log.describe_topic("state").unwrap().config,
+            config("state").max_message_bytes(6010).to_description()
+        );
         assert_eq!(records(&log, "orders").0.len(), 8);
     }
 }
@@ -407,7 +413,10 @@ fn interrupted_repair_can_be_repeated() {
             [0, 2, 3, 5, 6, 7, 8],
             "operation {operation}"
         );
-        assert_eq!(log.describe_topic("state").unwrap().config, config("state").max_message_bytes(5000));
+        assert_eq!(
+            log.describe_topic("state").unwrap().config,
+            config("state").max_message_bytes(5000).to_description()
+        );
     }
 }
 

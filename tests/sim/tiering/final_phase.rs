@@ -261,7 +261,7 @@ impl World {
         for name in self.topic_names() {
             let Ok(topic) = owner.describe_topic(name) else { continue };
             let config = topic.config.clone().set("remote.log.copy.disable", "false").unwrap();
-            if config != topic.config {
+            if config.to_description() != topic.config {
                 owner.set_topic_config(name, config).unwrap();
                 self.trace.log(format_args!("enables the copying of {name}"));
             }

@@ -129,7 +129,11 @@ impl World {
         );
         for name in self.log().list_topics().unwrap() {
             let expected = self.log().describe_topic(&name).unwrap().config;
-            assert_eq!(restored.describe_topic(&name).unwrap().config, expected, "{name} has another config");
+            assert_eq!(
+                restored.describe_topic(&name).unwrap().config,
+                expected.to_description(),
+                "{name} has another config"
+            );
         }
         let manifests = self.user_manifests();
         if manifests.is_empty() {

@@ -275,7 +275,7 @@ fn set_topic_config(image: &MetadataImage, topic: &TopicImage, config: TopicConf
     tier_commands::check_config_change(image, topic, &config)?;
     // An unchanged configuration needs no event, except on a topic that was found on disk: the event clears its
     // `imported` flag.
-    if config == topic.config && !topic.imported {
+    if config.to_description() == topic.config && !topic.imported {
         return Ok((Vec::new(), Reply::Done));
     }
     let new_min_isr = config.min_insync_replicas;

@@ -122,7 +122,7 @@ impl SyncHistory {
 }
 
 impl TopicImage {
-    pub(super) fn new(name: String, id: TopicId, config: TopicConfig, imported: bool) -> Self {
+    pub(super) fn new(name: String, id: TopicId, config: &TopicConfig, imported: bool) -> Self {
         let mut topic = Self::INITIAL;
         topic.name = name;
         topic.id = id;
@@ -131,9 +131,9 @@ impl TopicImage {
         topic
     }
 
-    fn set_config(&mut self, config: TopicConfig) {
-        self.config_bytes = stored::size(&config);
-        self.config = config;
+    fn set_config(&mut self, config: &TopicConfig) {
+        self.config_bytes = stored::size(config);
+        self.config = config.to_description();
     }
 
     pub(crate) fn replication_factor(&self) -> u32 {
@@ -451,7 +451,7 @@ impl MetadataImage {
             if self.is_cluster() {
                 config.reset_replica_counts();
             }
-            image.insert(TopicImage::new(topic.name.clone(), topic.id, config, topic.imported));
+            image.insert(TopicImage::new(topic.name.clone(), topic.id, &config, topic.imported));
         }
         image
     }
@@ -466,7 +466,7 @@ impl MetadataImage {
         match event {
             Event::Formatted { cluster_id } => self.cluster_id = Some(cluster_id.clone()),
             Event::TopicCreated { name, id, config, imported } => {
-                let mut topic = TopicImage::new(name.clone(), *id, config.clone(), *imported);
+                let mut topic = TopicImage::new(name.clone(), *id, config, *imported);
                 if self.is_cluster() {
                     topic.sync_history = topic.configured_syncs();
                 }
@@ -474,7 +474,7 @@ impl MetadataImage {
             }
             Event::PartitionsAdded { id, total } => self.update(*id, |topic| topic.config.partitions = *total),
             Event::ConfigChanged { id, config } => self.update(*id, |topic| {
-                topic.set_config(config.clone());
+                topic.set_config(config);
                 topic.imported = false;
                 topic.sync_history = topic.sync_history.min(topic.configured_syncs());
             }),
@@ -521,7 +521,7 @@ impl MetadataImage {
         // A standalone log can import a deleted topic again, whereas a cluster removes its directories.
         self.recently_deleted.clear();
         for topic in self.topics.values_mut().map(Arc::make_mut) {
-            topic.set_config(topic.config.clone().with_replica_counts(1, 1));
+            topic.set_config(&topic.config.clone().with_replica_counts(1, 1));
             topic.sync_history = topic.configured_syncs();
         }
     }

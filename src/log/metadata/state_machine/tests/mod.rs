@@ -202,7 +202,7 @@ fn ensure_creates_topic_or_reports_differences() {
         panic!("expected AlreadyExists, got {reply:?}")
     };
     assert_eq!((existing_id, differences.len(), differences[0].setting), (id(1), 1, "segment.bytes"));
-    assert_eq!(image.topic("a").unwrap().config, config);
+    assert_eq!(image.topic("a").unwrap().config, config.to_description());
     let error = expect_rejected(&image, ensure("a", 2, TopicConfig::new().partitions(5)));
     assert!(matches!(error, Error::InvalidPartitions { partitions: 4, requested: 5, .. }));
 }
@@ -220,7 +220,7 @@ fn partition_count_only_increases() {
     }
     assert!(matches!(expect_rejected(&image, add("b", 9)), Error::UnknownTopic { .. }));
     assert!(matches!(run(&mut image, add("a", 4)).unwrap(), Reply::PartitionsAdded { .. }));
-    assert_eq!(image.topic("a").unwrap().config, TopicConfig::new().partitions(4));
+    assert_eq!(image.topic("a").unwrap().config, TopicConfig::new().partitions(4).to_description());
 }
 
 #[test]
