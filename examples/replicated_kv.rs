@@ -131,7 +131,8 @@ fn load_snapshot(directory: &Path, log_start: Offset) -> AppResult<(Position, St
     let offset = offsets.into_iter().filter(|offset| *offset >= log_start).min().ok_or("a snapshot is missing")?;
     let bytes = fs::read(directory.join(format!("{offset}.json")))?;
     let (epoch, topic_id, state): (Option<i32>, Option<[u8; 16]>, State) = serde_json::from_slice(&bytes)?;
-    Ok((Position { offset, leader_epoch: epoch.map(LeaderEpoch), topic_id: topic_id.map(TopicId) }, state))
+    let position = Position::from(offset).leader_epoch(epoch.map(LeaderEpoch)).topic_id(topic_id.map(TopicId));
+    Ok((position, state))
 }
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];

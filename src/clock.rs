@@ -37,11 +37,20 @@ impl MonotonicTime {
 
 /// A reading of both clocks, passed to functions that take the current time as an argument.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub struct ClockReading {
     /// Wall-clock time, for timestamps and retention.
     pub wall: Timestamp,
     /// Monotonic time, for intervals and timeouts.
     pub monotonic: MonotonicTime,
+}
+
+impl ClockReading {
+    /// Creates a reading from the times of the two clocks.
+    #[must_use]
+    pub const fn new(wall: Timestamp, monotonic: MonotonicTime) -> Self {
+        Self { wall, monotonic }
+    }
 }
 
 /// Measures *running time*, which excludes pauses of the process. Whoever waits for others uses it, so that they are not

@@ -61,7 +61,7 @@ fn settings_are_flattened_to_text() {
 
 #[test]
 fn value_types_round_trip() {
-    let position = Position { offset: Offset(7), leader_epoch: Some(LeaderEpoch(2)), topic_id: None };
+    let position = Position::from(Offset(7)).leader_epoch(Some(LeaderEpoch(2)));
     let values = (TopicPartition::from(("orders", 1)), position, TopicId([0; 16]), Acks::All);
     let expected = json!([
         { "topic": "orders", "partition": 1 },

@@ -46,7 +46,7 @@ pub(crate) fn append(params: AppendParams, producer: Option<ProducerId>) -> Resu
     for _ in 0..params.batches {
         fill(&mut batch, &mut source, params.batch_records)?;
         if let Some(id) = producer {
-            batch.producer(id, ProducerEpoch(0), next_sequence);
+            batch.set_producer(id, ProducerEpoch(0), next_sequence);
             next_sequence = next_sequence.plus(u32::try_from(params.batch_records)?);
         }
         let _append = partition.append(&mut batch)?;

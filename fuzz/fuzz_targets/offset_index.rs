@@ -40,7 +40,7 @@ fn build_log() -> Vec<u8> {
     let mut builder = BatchBuilder::new();
     for i in 0..4 {
         builder.clear();
-        builder.base_offset(Offset(BASE_OFFSET + i * 2));
+        builder.set_base_offset(Offset(BASE_OFFSET + i * 2));
         for _ in 0..2 {
             builder.push(&Record::new("value").timestamp(Timestamp(5))).expect("the record fits in a batch");
         }

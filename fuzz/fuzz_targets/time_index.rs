@@ -28,7 +28,7 @@ fuzz_target!(|data: &[u8]| {
         let result = segment.reader().offset_for_timestamp(Timestamp(timestamp), Offset(0), &ReadBounds::default());
         // Record n has the timestamp 2n, and the last one has the timestamp 6.
         let expected = (timestamp <= 6).then(|| Offset(BASE_OFFSET + timestamp.cast_unsigned().div_ceil(2)));
-        assert_eq!(result.expect("searching a valid log should succeed").map(|(_, offset, _)| offset), expected);
+        assert_eq!(result.expect("searching a valid log should succeed").map(|found| found.offset), expected);
     }
 });
 
@@ -38,7 +38,7 @@ fn build_log() -> Vec<u8> {
     let mut builder = BatchBuilder::new();
     for i in 0..4 {
         builder.clear();
-        builder.base_offset(Offset(BASE_OFFSET + i));
+        builder.set_base_offset(Offset(BASE_OFFSET + i));
         let record = Record::new("value").timestamp(Timestamp(2 * i.cast_signed()));
         builder.push(&record).expect("the record fits in a batch");
         bytes.extend_from_slice(builder.encode().expect("the batch is not empty"));

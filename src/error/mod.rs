@@ -650,7 +650,7 @@ pub enum Error {
     /// The requested partition count conflicts with the topic's current count, which can only increase.
     #[error(
         "cannot set the partition count of topic {topic:?} to {requested}: it is {partitions}, and can only grow, \
-         through `Log::add_partitions`; to keep it, name the current count"
+         through `Log::increase_partitions_to`; to keep it, name the current count"
     )]
     #[non_exhaustive]
     InvalidPartitions {

@@ -509,7 +509,7 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// - [`Error::InvalidPartitions`] if the topic exists with fewer partitions. Use [`Log::add_partitions`].
+    /// - [`Error::InvalidPartitions`] if the topic exists with fewer partitions. Use [`Log::increase_partitions_to`].
     /// - [`Error::InvalidConfig`] if it exists and keeps or protects less than `config` asks for. Change it with
     ///   [`Log::set_topic_config`], or accept it by passing its value.
     /// - The other errors of [`Log::create_topic`].
@@ -586,7 +586,8 @@ impl Log {
     /// # Errors
     ///
     /// Returns [`Error::UnknownTopic`] if the topic does not exist. See [`Log::create_topic`] for the other errors.
-    pub fn add_partitions(&self, name: &str, total: u32) -> Result<PartitionsAdded> {
+    #[doc(alias = "add_partitions", alias = "createPartitions")]
+    pub fn increase_partitions_to(&self, name: &str, total: u32) -> Result<PartitionsAdded> {
         let command = Command::AddPartitions { name: name.to_owned(), total, assignments: Vec::new() };
         match self.node().admin().execute(name, command) {
             Ok(Reply::PartitionsAdded { previous_count }) => Ok(PartitionsAdded { previous_count, new_count: total }),

@@ -77,11 +77,12 @@ use write::flusher::Flusher;
 use write::index_checkpointer::{Growth, IndexCheckpointState, IndexCheckpointer};
 use write::writer::Writer;
 
+pub use crate::segment::OffsetAndTimestamp;
 pub use compaction::{CompactionReport, CompactionStatus, CompactionStopReason};
 pub use maintenance::{MaintenanceReport, PartitionStats};
 pub use open::PartitionBuilder;
 pub use published::ReadLimit;
-pub use read::fetch::{FetchData, FetchedRecords, IntoFetchedRecords, OffsetAndTimestamp, ReadOptions};
+pub use read::fetch::{FetchData, FetchedRecords, IntoFetchedRecords, ReadOptions};
 pub use read::record_range::RecordRange;
 #[cfg(all(feature = "tools", feature = "tiering"))]
 pub use read_only::TierStatus;

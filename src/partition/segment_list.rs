@@ -403,7 +403,7 @@ mod tests {
         storage.create_directory(Path::new("/log")).unwrap();
         let mut segment = Segment::create_unsynced(&storage, Path::new("/log"), base, &config, Timestamp(0)).unwrap();
         let mut batch = BatchBuilder::new();
-        batch.base_offset(base);
+        batch.set_base_offset(base);
         batch.push(&Record::new(&vec![0; random.usize(..50)]).timestamp(Timestamp(random.i64(0..100)))).unwrap();
         let bytes = batch.encode().unwrap();
         segment.append_unchecked(bytes, &[BatchHeader::parse(bytes).unwrap()]).unwrap();

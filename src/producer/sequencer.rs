@@ -81,7 +81,7 @@ impl Sequencer {
     /// have written the batch.
     fn assign_sequence(&mut self, builder: &mut BatchBuilder) -> Sequence {
         let base_sequence = self.next_sequence;
-        builder.producer(self.producer_id, EPOCH, base_sequence);
+        builder.set_producer(self.producer_id, EPOCH, base_sequence);
         // A batch has fewer than 2^31 records.
         let record_count = u32::try_from(builder.len()).unwrap_or(u32::MAX);
         self.next_sequence = base_sequence.plus(record_count);

@@ -267,25 +267,25 @@ impl BatchBuilder {
     }
 
     /// Sets the id and epoch of the idempotent producer, and the sequence number of the batch's first record.
-    pub fn producer(&mut self, id: ProducerId, epoch: ProducerEpoch, base_sequence: Sequence) {
+    pub fn set_producer(&mut self, id: ProducerId, epoch: ProducerEpoch, base_sequence: Sequence) {
         self.batch.producer = Some(ProducerFields { id, epoch, base_sequence });
         self.encoder.unseal();
     }
 
     /// Sets whether the batch is part of its producer's transaction. Defaults to `false`.
-    pub fn transactional(&mut self, transactional: bool) {
+    pub fn set_transactional(&mut self, transactional: bool) {
         self.batch.transactional = transactional;
         self.encoder.unseal();
     }
 
     /// Sets the offset of the first record. Defaults to 0; the partition assigns the actual offset on append.
-    pub fn base_offset(&mut self, offset: Offset) {
+    pub fn set_base_offset(&mut self, offset: Offset) {
         self.batch.base_offset = offset;
         self.encoder.unseal();
     }
 
     /// Sets the leader epoch. Unset by default; the partition assigns it on append.
-    pub fn leader_epoch(&mut self, epoch: LeaderEpoch) {
+    pub fn set_leader_epoch(&mut self, epoch: LeaderEpoch) {
         self.batch.leader_epoch = Some(epoch);
         self.encoder.unseal();
     }
@@ -534,8 +534,8 @@ mod tests {
 
     fn two_records() -> BatchBuilder {
         let mut builder = BatchBuilder::new();
-        builder.base_offset(Offset(10));
-        builder.leader_epoch(LeaderEpoch(1));
+        builder.set_base_offset(Offset(10));
+        builder.set_leader_epoch(LeaderEpoch(1));
         builder.push(&Record::new("1").key("a").timestamp(Timestamp(T0))).unwrap();
         builder.push(&Record::new("2").key("b").timestamp(Timestamp(T0 + 9))).unwrap();
         builder
@@ -600,11 +600,11 @@ mod tests {
     fn encode_rejects_invalid_batches() {
         assert!(matches!(BatchBuilder::new().encode(), Err(Error::InvalidRecord { .. })));
         let mut builder = two_records();
-        builder.transactional(true);
+        builder.set_transactional(true);
         assert!(matches!(builder.encode(), Err(Error::InvalidRecord { .. })));
-        builder.producer(ProducerId(7), ProducerEpoch(0), Sequence(-1));
+        builder.set_producer(ProducerId(7), ProducerEpoch(0), Sequence(-1));
         assert!(matches!(builder.encode(), Err(Error::InvalidRecord { .. })));
-        builder.producer(ProducerId(7), ProducerEpoch(0), Sequence(0));
+        builder.set_producer(ProducerId(7), ProducerEpoch(0), Sequence(0));
         assert!(builder.encode().is_ok());
     }
 

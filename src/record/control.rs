@@ -125,6 +125,7 @@ impl TransactionVersion {
 
 /// A marker that commits or aborts a transaction in a partition (Kafka: `EndTransactionMarker`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub struct EndTxnMarker {
     /// Whether the transaction committed or aborted.
     pub result: TransactionResult,
@@ -138,6 +139,20 @@ pub struct EndTxnMarker {
     pub timestamp: Timestamp,
 }
 
+impl EndTxnMarker {
+    /// Creates a marker from the values of its fields.
+    #[must_use]
+    pub const fn new(
+        result: TransactionResult,
+        producer_id: ProducerId,
+        producer_epoch: ProducerEpoch,
+        coordinator_epoch: i32,
+        timestamp: Timestamp,
+    ) -> Self {
+        Self { result, producer_id, producer_epoch, coordinator_epoch, timestamp }
+    }
+}
+
 /// Encodes a transaction marker as a 78-byte control batch.
 ///
 /// The batch has base offset 0 and no leader epoch. The partition assigns both on append.
@@ -146,13 +161,9 @@ pub struct EndTxnMarker {
 /// use taffrail::record::{BatchHeader, EndTxnMarker, TransactionResult, marker_batch};
 /// use taffrail::types::{ProducerEpoch, ProducerId};
 /// use taffrail::Timestamp;
-/// let bytes = marker_batch(&EndTxnMarker {
-///     result: TransactionResult::Committed,
-///     producer_id: ProducerId(1000),
-///     producer_epoch: ProducerEpoch(5),
-///     coordinator_epoch: 9,
-///     timestamp: Timestamp(1_700_000_000_100),
-/// });
+/// let timestamp = Timestamp(1_700_000_000_100);
+/// let marker = EndTxnMarker::new(TransactionResult::Committed, ProducerId(1000), ProducerEpoch(5), 9, timestamp);
+/// let bytes = marker_batch(&marker);
 /// assert!(BatchHeader::parse(&bytes)?.is_control());
 /// # Ok::<(), taffrail::error::Corruption>(())
 /// ```

@@ -57,7 +57,7 @@ const DELETE_HORIZON: i16 = 1 << 6;
 /// use taffrail::record::BatchHeader;
 /// use taffrail::{BatchBuilder, Offset, Record};
 /// let mut builder = BatchBuilder::new();
-/// builder.base_offset(Offset(7));
+/// builder.set_base_offset(Offset(7));
 /// builder.push(&Record::new("placed"))?;
 /// builder.push(&Record::new("paid"))?;
 /// let header = BatchHeader::parse(builder.encode()?)?;
@@ -574,7 +574,7 @@ mod tests {
     fn skipping_stops_at_the_target_and_before_any_unconfirmed_batch() {
         let encode = |offset| {
             let mut builder = BatchBuilder::new();
-            builder.base_offset(Offset(offset));
+            builder.set_base_offset(Offset(offset));
             builder.push(&Record::new("a")).unwrap();
             builder.push(&Record::new("b")).unwrap();
             builder.encode().unwrap().to_vec()

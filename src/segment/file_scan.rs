@@ -72,6 +72,7 @@ impl fmt::Debug for FileScan<'_> {
 
 /// A part of a `.log` file, returned by [`FileScan::next_region`].
 #[derive(Debug)]
+#[non_exhaustive]
 pub enum Region<'a> {
     /// A valid batch: its header and all of its bytes.
     Batch(BatchHeader, &'a [u8]),

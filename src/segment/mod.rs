@@ -77,3 +77,4 @@ pub(crate) use recovery::{
 pub(crate) use roll::RollParams;
 pub(crate) use segment::DiskSpace;
 pub use segment::Segment;
+pub use timestamp_search::OffsetAndTimestamp;

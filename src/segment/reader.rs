@@ -21,7 +21,7 @@ use super::log_file::LogFile;
 use super::offset_search::{BatchLocation, OffsetSearch};
 use super::read_batches::read_batches_strict;
 use super::recovery::SegmentCorruption;
-use super::timestamp_search::TimestampSearch;
+use super::timestamp_search::{OffsetAndTimestamp, TimestampSearch};
 use super::usage::Activity;
 use super::validator::{BatchValidator, ExpectedOffset};
 use crate::error::{Corruption, Error, OtherError, Result};
@@ -199,8 +199,7 @@ impl SegmentReader {
 
     /// Finds the first record at or after offset `from` whose timestamp is at or after `timestamp`.
     ///
-    /// Returns the record's timestamp, offset and leader epoch, or `None` if there is no such record below
-    /// `bounds.up_to`. Control records are included in the search.
+    /// Returns `None` if there is no such record below `bounds.up_to`. Control records are included in the search.
     ///
     /// # Errors
     ///
@@ -210,7 +209,7 @@ impl SegmentReader {
         timestamp: Timestamp,
         from: Offset,
         bounds: &ReadBounds<'_>,
-    ) -> Result<Option<(Timestamp, Offset, Option<LeaderEpoch>)>> {
+    ) -> Result<Option<OffsetAndTimestamp>> {
         TimestampSearch { log: &self.log, indexes: &self.indexes }.find(timestamp, from, bounds)
     }
 

@@ -318,7 +318,7 @@ impl Segment {
     /// Returns the errors of [`BatchBuilder::encode`] and [`Segment::append_encoded`]. The builder keeps its records.
     pub fn append(&mut self, batch: &mut BatchBuilder) -> Result<Range<Offset>> {
         self.make_writable()?;
-        batch.base_offset(self.end_offset()?);
+        batch.set_base_offset(self.end_offset()?);
         let offsets = self.append_encoded(batch.encode()?)?;
         batch.clear();
         Ok(offsets)

@@ -14,6 +14,18 @@ use super::validator::BatchValidator;
 use crate::error::Result;
 use crate::types::{LeaderEpoch, Offset, Timestamp};
 
+/// The record found by a search for a timestamp.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub struct OffsetAndTimestamp {
+    /// The record's timestamp, which is at or after the requested one.
+    pub timestamp: Timestamp,
+    /// The record's offset.
+    pub offset: Offset,
+    /// The leader epoch of the record's batch, if it has one.
+    pub leader_epoch: Option<LeaderEpoch>,
+}
+
 /// Finds records by timestamp, using both indexes.
 pub(super) struct TimestampSearch<'a> {
     pub(super) log: &'a LogFile,
@@ -29,7 +41,7 @@ impl TimestampSearch<'_> {
         timestamp: Timestamp,
         from: Offset,
         bounds: &ReadBounds<'_>,
-    ) -> Result<Option<(Timestamp, Offset, Option<LeaderEpoch>)>> {
+    ) -> Result<Option<OffsetAndTimestamp>> {
         let validator = BatchValidator::with_bounds(self.log.base_offset, bounds);
         let from = from.max(self.log.base_offset);
         let mut next_offset = self.search_start_offset(timestamp, &validator)?.max(from);
@@ -49,7 +61,12 @@ impl TimestampSearch<'_> {
                         && record_timestamp >= timestamp
                         && record.offset() >= from
                     {
-                        return Ok(Some((record_timestamp, record.offset(), batch.header().leader_epoch())));
+                        let leader_epoch = batch.header().leader_epoch();
+                        return Ok(Some(OffsetAndTimestamp {
+                            timestamp: record_timestamp,
+                            offset: record.offset(),
+                            leader_epoch,
+                        }));
                     }
                 }
             }

@@ -214,7 +214,7 @@ fn run_if_child() {
     let transport = TcpTransport::builder(NodeId(node)).peers(peers).bind(address(node)).unwrap();
     let log = open_node(NodeId(node), transport).unwrap();
     log.ensure_topic("orders", TopicConfig::new().partitions(OLD.partitions)).unwrap();
-    log.add_partitions("orders", partitions).unwrap();
+    log.increase_partitions_to("orders", partitions).unwrap();
 
     spawn_client(&log, &recorder, move |log, recorder| produce(log, recorder, process));
     spawn_client(&log, &recorder, consume);

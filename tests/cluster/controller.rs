@@ -258,8 +258,8 @@ fn topics_are_administered_from_any_node() {
         let existing = three.ensure_topic("t", config().segment_bytes(1 << 24)).unwrap();
         assert_eq!((existing.created, existing.differences.len()), (false, 1));
 
-        assert_eq!(two.add_partitions("t", 3).unwrap().previous_count, 1);
-        assert_eq!(one.add_partitions("t", 3).unwrap().previous_count, 3);
+        assert_eq!(two.increase_partitions_to("t", 3).unwrap().previous_count, 1);
+        assert_eq!(one.increase_partitions_to("t", 3).unwrap().previous_count, 3);
         let changed = one.describe_topic("t").unwrap().config.segment_bytes(1 << 24);
         three.set_topic_config("t", changed.clone()).unwrap();
         assert_eq!(three.describe_topic("t").unwrap().config, changed.to_description());
@@ -477,7 +477,7 @@ fn old_version_starts_after_a_new_one_has_given_a_topic_more() {
     assert!(cluster.log(1).ensure_topic("t", old.clone()).unwrap().created);
 
     let log = cluster.log(2);
-    log.add_partitions("t", 4).unwrap();
+    log.increase_partitions_to("t", 4).unwrap();
     log.cluster().unwrap().set_replication_factor("t", 3).unwrap();
     log.cluster().unwrap().wait_for_reassignments(MINUTE).unwrap();
     let new_settings = [("min.insync.replicas", "2"), ("retention.ms", "-1"), ("taffrail.durability", "sync")];

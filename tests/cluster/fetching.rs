@@ -135,7 +135,7 @@ fn long_poll_does_not_delay_a_partition_that_becomes_fetchable() {
     assert!(poll(&mut reader, SHORT).is_empty());
     append(&cluster, 1, 1);
     assert_eq!(poll(&mut reader, SHORT), [3]);
-    cluster.log(1).add_partitions("t", 3).unwrap();
+    cluster.log(1).increase_partitions_to("t", 3).unwrap();
     cluster.run_for(SHORT);
     append(&cluster, 2, 1);
     assert_eq!(poll(&mut reader, SHORT), [0]);
@@ -218,9 +218,7 @@ fn truncation_is_detected_on_every_node_even_without_the_controller() {
     cluster.kill(0);
     for node in survivors {
         let mut reader = reader(&cluster, node).offset_reset_policy(OffsetResetPolicy::Earliest).open().unwrap();
-        reader
-            .seek(("t", 0), Position { offset: Offset(4), leader_epoch: Some(LeaderEpoch(0)), topic_id: None })
-            .unwrap();
+        reader.seek(("t", 0), Position::from(Offset(4)).leader_epoch(Some(LeaderEpoch(0)))).unwrap();
         let error = reader.poll(LONG).unwrap_err();
         assert!(matches!(error, Error::LogTruncation { divergent_offset: Offset(2), .. }), "{error}");
     }
@@ -244,7 +242,7 @@ fn replaced_leader_neither_rejects_newer_offsets_nor_returns_its_stale_end_offse
     for node in [old_leader, client] {
         for leader_epoch in [None, Some(cluster.state("t", 0).leader_epoch)] {
             let mut reader = reader(&cluster, node).open().unwrap();
-            reader.seek(("t", 0), Position { offset: Offset(4), leader_epoch, topic_id: None }).unwrap();
+            reader.seek(("t", 0), Position::from(Offset(4)).leader_epoch(leader_epoch)).unwrap();
             assert!(poll(&mut reader, LONG / 4).is_empty());
             assert_eq!(reader.seek_to_end("t").unwrap_err().kind(), ErrorKind::Retriable);
             readers.push(reader);

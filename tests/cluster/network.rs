@@ -44,7 +44,7 @@ fn admin_calls_run_once_and_deterministically_on_a_lossy_network() {
         let log = cluster.log(1);
         for _ in 0..3 {
             log.create_topic("orders", TopicConfig::new()).unwrap();
-            assert_eq!(log.add_partitions("orders", 2).unwrap().previous_count, 1);
+            assert_eq!(log.increase_partitions_to("orders", 2).unwrap().previous_count, 1);
             log.delete_topic("orders").unwrap();
         }
         cluster.run_for(Duration::from_secs(1));

@@ -507,7 +507,7 @@ fn send_follows_topic_changes_made_on_another_node() {
     admin.create_topic(TOPIC, TopicConfig::new()).unwrap();
     produce(&producer, "a");
     admin.set_topic_config(TOPIC, TopicConfig::new().max_message_bytes(200)).unwrap();
-    admin.add_partitions(TOPIC, 2).unwrap();
+    admin.increase_partitions_to(TOPIC, 2).unwrap();
     producer.send(TOPIC, Record::new("b").partition(1)).unwrap().wait().unwrap();
     let result = producer.send(TOPIC, Record::new(&"v".repeat(200)).partition(0));
     assert!(matches!(result, Err(Error::BatchTooLarge { limit: 200, .. })));

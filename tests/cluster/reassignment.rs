@@ -422,7 +422,7 @@ fn cluster_handle_does_not_keep_the_log_open() {
 fn cluster_grows_to_three_nodes_and_shrinks_to_two() {
     let cluster = cluster_with_records(1, 1);
     let log = cluster.log(0);
-    log.add_partitions("t", 3).unwrap();
+    log.increase_partitions_to("t", 3).unwrap();
     log.consumer("g").assign([("t", 0)]).open().unwrap().commit_offsets([(("t", 0), Offset(7))]).unwrap();
     for node in [2, 3] {
         cluster.block(node, 1);

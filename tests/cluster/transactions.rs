@@ -119,13 +119,13 @@ impl Fixture {
     /// of `transaction` plus `epochs_ahead`.
     fn append_marker(&self, transaction: &Transaction<'_>, epochs_ahead: i16, coordinator_epoch: i32) {
         let (producer_id, epoch) = transaction.identity();
-        let marker = EndTxnMarker {
-            result: TransactionResult::Aborted,
+        let marker = EndTxnMarker::new(
+            TransactionResult::Aborted,
             producer_id,
-            producer_epoch: ProducerEpoch(epoch.0 + epochs_ahead),
+            ProducerEpoch(epoch.0 + epochs_ahead),
             coordinator_epoch,
-            timestamp: self.cluster.clock().wall(),
-        };
+            self.cluster.clock().wall(),
+        );
         let leader_log = self.leader_log(TOPIC, self.remote_partition);
         // The append is deliberately not awaited.
         let _ = leader_log.append_marker(&marker, TransactionVersion::V2).unwrap();

@@ -92,6 +92,7 @@ impl Replication for Observer {
             FetchDecision::Serve => return action,
             FetchDecision::Diverging { .. } => "diverging followers",
             FetchDecision::OutOfRange => "followers out of range",
+            other => panic!("unknown decision {other:?}"),
         };
         let trace = &mut self.model.lock().trace;
         trace.log(format_args!(

@@ -49,8 +49,8 @@ impl Destination<'_> {
 
     fn batch(&self, offset: u64) -> Vec<u8> {
         let mut batch = BatchBuilder::new();
-        batch.base_offset(Offset(offset));
-        batch.leader_epoch(self.partition.leader_epoch());
+        batch.set_base_offset(Offset(offset));
+        batch.set_leader_epoch(self.partition.leader_epoch());
         batch.push(&Record::new("forged").key("forged").timestamp(START)).unwrap();
         batch.encode().unwrap().to_vec()
     }

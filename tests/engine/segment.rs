@@ -67,7 +67,7 @@ fn sealed_index_of_several_blocks_finds_the_closest_entry() {
     let value = [7; 2100];
     for offset in 0..3000 {
         let mut batch = BatchBuilder::new();
-        batch.base_offset(Offset(offset));
+        batch.set_base_offset(Offset(offset));
         batch.push(&Record::new(&value)).unwrap();
         let bytes = batch.encode().unwrap();
         segment.append_encoded(bytes).unwrap();
@@ -92,7 +92,7 @@ fn batch() -> BatchBuilder {
 
 fn encoded_batch(base_offset: u64) -> Vec<u8> {
     let mut batch = batch();
-    batch.base_offset(Offset(base_offset));
+    batch.set_base_offset(Offset(base_offset));
     batch.encode().unwrap().to_vec()
 }
 

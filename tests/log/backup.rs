@@ -131,7 +131,7 @@ impl TopicChurn {
         self.jobs.push(self.log.describe_topic(&job).unwrap().id);
         let newest = u32::try_from(number / 3).unwrap().min(6);
         if self.log.partition(("ledger", newest)).is_err() {
-            self.log.add_partitions("ledger", newest + 1).unwrap();
+            self.log.increase_partitions_to("ledger", newest + 1).unwrap();
         }
         let transaction = self.producer.begin().unwrap();
         for (topic, partition) in [("ledger", newest), (&job, 0)] {

@@ -372,7 +372,7 @@ fn position_is_rejected_by_a_partition_that_was_added_again() {
     log.backup("backup").unwrap();
     let restored = machine.restore("backup");
     for (log, value) in [(&log, "a"), (&restored, "x")] {
-        log.add_partitions("t", 2).unwrap();
+        log.increase_partitions_to("t", 2).unwrap();
         append_to(log, 1, &[value]);
     }
     let result = resume(&restored, ("t", 1), read_to_end(&log, ("t", 1)));

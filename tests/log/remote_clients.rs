@@ -104,7 +104,7 @@ fn fetch_rejects_positions_outside_the_log(mode: Mode) {
         };
         assert_eq!([requested, log_start_offset, log_end_offset], [offset, Offset(1), Offset(3)]);
     }
-    let diverged = Position { offset: Offset(2), leader_epoch: Some(LeaderEpoch(i32::MAX)), topic_id: None };
+    let diverged = Position::from(Offset(2)).leader_epoch(Some(LeaderEpoch(i32::MAX)));
     let error = fetch(log, diverged, DEFAULTS).unwrap_err();
     assert!(matches!(error, Error::LogTruncation { .. }), "{error}");
     let error = fetch(log, Offset(1), DEFAULTS.up_to(ReadLimit::LogEnd)).unwrap_err();
@@ -155,7 +155,7 @@ fn committed_offset_survives_a_restart_and_is_used_by_consumers(mode: Mode) {
 
     let fixture = fixture.crash_and_reopen(1);
     let stored = fixture.log.committed_offset("g", PARTITION).unwrap().unwrap();
-    assert_eq!(stored.position(), Position { topic_id: None, ..position });
+    assert_eq!(stored.position(), position.topic_id(None));
     assert_eq!(stored.metadata, "note");
     assert_eq!(fixture.log.committed_offset("other", PARTITION).unwrap(), None);
     let mut consumer = fixture.member("t").open().unwrap();

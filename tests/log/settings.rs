@@ -82,7 +82,7 @@ fn assert_same_builder(from_text: Result<impl Debug>, typed: impl Debug) {
 fn every_kafka_topic_property_is_accepted_at_its_default() {
     assert_eq!(pairs(KAFKA_TOPIC_DEFAULTS).count(), 37);
     let config = topic(KAFKA_TOPIC_DEFAULTS);
-    assert_eq!(config, TopicConfig::new().min_insync_replicas(1));
+    assert_eq!(config.to_description(), TopicConfig::new().min_insync_replicas(1).to_description());
     let log = memory_log();
     log.create_topic("plain", config.clone()).unwrap();
     log.create_topic("compacted", config.clone().set("cleanup.policy", "compact").unwrap()).unwrap();

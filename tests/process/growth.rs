@@ -56,12 +56,12 @@ fn fetch_does_not_copy_the_transaction_index() {
             let producer_epoch = ProducerEpoch(0);
             let result = TransactionResult::Aborted;
             let timestamp = Timestamp(1);
-            let marker = EndTxnMarker { result, producer_id, producer_epoch, coordinator_epoch: 0, timestamp };
+            let marker = EndTxnMarker::new(result, producer_id, producer_epoch, 0, timestamp);
             let mut last = partition.log_end_offset();
             for sequence in 0..aborts {
                 let mut batch = wal::batch(1, "value");
-                batch.producer(producer_id, producer_epoch, Sequence(sequence.into()));
-                batch.transactional(true);
+                batch.set_producer(producer_id, producer_epoch, Sequence(sequence.into()));
+                batch.set_transactional(true);
                 last = partition.append(&mut batch).unwrap().offsets.start;
                 partition.append_marker(&marker, TransactionVersion::V1).unwrap().wait().unwrap();
             }

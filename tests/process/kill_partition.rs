@@ -132,8 +132,8 @@ fn batches_after(offset: u64) -> Vec<u8> {
     let mut value = Vec::new();
     for next in offset + 1..offset + 100 {
         let mut batch = BatchBuilder::new();
-        batch.base_offset(Offset(next));
-        batch.leader_epoch(LeaderEpoch(0));
+        batch.set_base_offset(Offset(next));
+        batch.set_leader_epoch(LeaderEpoch(0));
         batch.push(&Record::new(&[1; 10_000]).timestamp(Timestamp(1))).unwrap();
         value.extend_from_slice(batch.encode().unwrap());
     }

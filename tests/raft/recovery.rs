@@ -352,7 +352,7 @@ fn replicas_that_stale_metadata_lacks_are_set_aside_despite_crashes() {
     create(&cluster, "moved", &[1, 2]);
     cluster.stop(1);
     create(&cluster, "created", &[4]);
-    cluster.log(0).add_partitions("grown", 2).unwrap();
+    cluster.log(0).increase_partitions_to("grown", 2).unwrap();
     let admin = cluster.log(0).cluster().unwrap();
     let moves = ReassignmentPlan::new().assign(("moved", 0), [4, 2].map(NodeId)).assign(("grown", 1), [NodeId(4)]);
     admin.reassign(&moves).unwrap();

@@ -125,7 +125,7 @@ fn pause_is_bounded_if_the_controller_can_send_but_not_receive() {
 fn admin_calls_succeed_if_the_controller_fails_before_it_responds() {
     let calls: [fn(&Log) -> Result<()>; 3] = [
         |log| log.create_topic("u", TopicConfig::new()).map(drop),
-        |log| log.add_partitions("u", 2).map(drop),
+        |log| log.increase_partitions_to("u", 2).map(drop),
         |log| log.delete_topic("u"),
     ];
     let cluster = Arc::new(three_voters(3).start());

@@ -109,7 +109,7 @@ impl World {
         if total > 6 {
             return;
         }
-        let result = self.log().add_partitions(name, total);
+        let result = self.log().increase_partitions_to(name, total);
         self.trace.log(format_args!("grows {name} to {total} partitions: {result:?}"));
         match result {
             Ok(added) if added.previous_count == added.new_count => {

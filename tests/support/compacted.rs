@@ -89,20 +89,14 @@ pub fn put_from_producer(
     for row in rows {
         push(&mut batch, *row);
     }
-    batch.producer(ProducerId(producer_id), ProducerEpoch(0), Sequence(sequence));
-    batch.transactional(transactional);
+    batch.set_producer(ProducerId(producer_id), ProducerEpoch(0), Sequence(sequence));
+    batch.set_transactional(transactional);
     append(partition, &mut batch)
 }
 
 /// Appends a transaction marker for the given producer.
 pub fn append_marker(partition: &Partition, id: i64, result: TransactionResult, timestamp_ms: i64) -> Offset {
-    let marker = EndTxnMarker {
-        result,
-        producer_id: ProducerId(id),
-        producer_epoch: ProducerEpoch(0),
-        coordinator_epoch: 1,
-        timestamp: Timestamp(timestamp_ms),
-    };
+    let marker = EndTxnMarker::new(result, ProducerId(id), ProducerEpoch(0), 1, Timestamp(timestamp_ms));
     append_bytes(partition, marker_batch(&marker))
 }
 

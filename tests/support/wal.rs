@@ -26,7 +26,7 @@ pub fn open(storage: &MemoryStorage, config: PartitionConfig) -> Partition {
 
 /// Returns a clock reading that is past every maintenance deadline.
 pub fn far_future() -> ClockReading {
-    ClockReading { monotonic: MonotonicTime(u64::MAX / 2), ..Default::default() }
+    ClockReading::new(Timestamp(0), MonotonicTime(u64::MAX / 2))
 }
 
 pub fn batch(record_count: u64, value: &str) -> BatchBuilder {
@@ -55,8 +55,8 @@ pub fn append_unsynced(partition: &Partition, record_count: u64, value: &str) {
 /// Encodes a one-record batch as a leader would send it to a follower.
 pub fn leader_batch(base_offset: u64, value: &str, leader_epoch: i32) -> Vec<u8> {
     let mut batch = batch(1, value);
-    batch.base_offset(Offset(base_offset));
-    batch.leader_epoch(LeaderEpoch(leader_epoch));
+    batch.set_base_offset(Offset(base_offset));
+    batch.set_leader_epoch(LeaderEpoch(leader_epoch));
     batch.encode().unwrap().to_vec()
 }
 

@@ -246,7 +246,7 @@ fn catalog_follows_the_topics_while_the_clock_stands_still() {
         log.upload(HOUR).unwrap();
         let local = TopicConfig::new().segment_bytes(4096);
         log.create_topic("local", local.clone()).unwrap();
-        log.add_partitions(TOPIC, 2).unwrap();
+        log.increase_partitions_to(TOPIC, 2).unwrap();
         log.upload(HOUR).unwrap();
 
         let (copy, _) = fixture.builder("/copy").restore_from_store(RestoreMode::Rehearsal).unwrap();
@@ -440,7 +440,7 @@ fn old_copy_of_the_directory_never_takes_over() {
     let cases: [(fn(&Log), _); 4] = [
         (|log| log.set_topic_config(TOPIC, tiered_topic().segment_bytes(4096)).unwrap(), [0, 1]),
         (|log| assert!(log.create_topic("later", tiered_topic()).is_ok()), [0, 5]),
-        (|log| assert!(log.add_partitions(TOPIC, 2).is_ok()), [0, 5]),
+        (|log| assert!(log.increase_partitions_to(TOPIC, 2).is_ok()), [0, 5]),
         (|log| log.delete_topic(TOPIC).unwrap(), [0, 5]),
     ];
     for (change, counts) in cases {

@@ -26,7 +26,7 @@ fn never_evicted(policy: CleanupPolicy) -> TopicConfig {
 /// Appends the only batch of `producer`, which has four records. A second call is a retry.
 fn append_batch(log: &Log, producer: u8) {
     let mut batch = BatchBuilder::new();
-    batch.producer(ProducerId(producer.into()), ProducerEpoch(0), Sequence(0));
+    batch.set_producer(ProducerId(producer.into()), ProducerEpoch(0), Sequence(0));
     for number in producer * 4..(producer + 1) * 4 {
         let number = number.to_string();
         batch.push(&Record::new(&number).key(&number).timestamp(Timestamp(1_700_000_000_000))).unwrap();

@@ -33,7 +33,7 @@ impl ObjectStore for DefectiveStore {
             | (Defect::RejectsIfNoneMatch, PutCondition::IfAbsent) => Ok(PutOutcome::ConditionFailed),
             (Defect::WriteReturnsWrongVersion, _) => match self.0.put(key, parts, condition)? {
                 PutOutcome::Written(_) => Ok(PutOutcome::Written(ObjectVersion("wrong".to_owned()))),
-                PutOutcome::ConditionFailed => Ok(PutOutcome::ConditionFailed),
+                outcome => Ok(outcome),
             },
             _ => self.0.put(key, parts, condition),
         }

@@ -61,7 +61,7 @@ fn follows_changes_to_topics() {
     let replica = read_replica(&fixture);
     owner.create_topic("other", tiered_topic()).unwrap();
     owner.create_topic("local", TopicConfig::new()).unwrap();
-    owner.add_partitions(TOPIC, 2).unwrap();
+    owner.increase_partitions_to(TOPIC, 2).unwrap();
     let config = tiered_topic().partitions(2).segment_bytes(4096);
     owner.set_topic_config(TOPIC, config.clone()).unwrap();
     owner.producer().open().unwrap().send(TOPIC, Record::new("20").partition(1)).unwrap().wait().unwrap();
@@ -117,7 +117,7 @@ fn rejects_changes_and_applies_no_retention() {
         problem(replica.partition((TOPIC, 0)).unwrap().delete_records(None)),
         problem(replica.create_topic("other", TopicConfig::new())),
         problem(replica.set_topic_config(TOPIC, TopicConfig::new().segment_bytes(4096))),
-        problem(replica.add_partitions(TOPIC, 2)),
+        problem(replica.increase_partitions_to(TOPIC, 2)),
         problem(replica.delete_topic(TOPIC)),
         problem(replica.upload(Duration::ZERO)),
     ];

@@ -26,7 +26,7 @@ const KAFKA_STORAGE_ERROR: i16 = 56;
 
 fn send(client: &mut Client, producer: i64, epoch: i16, sequence: i32, value: &str) -> Result<i64, i16> {
     let mut builder = BatchBuilder::new();
-    builder.producer(ProducerId(producer), ProducerEpoch(epoch), Sequence(sequence));
+    builder.set_producer(ProducerId(producer), ProducerEpoch(epoch), Sequence(sequence));
     produce(client, "orders", &batch_with(builder, value))
 }
 

@@ -38,7 +38,7 @@ fn batch_of_a_new_producer_cannot_overtake_a_rejected_one() {
     let mut client = broker.connect();
     let mut send = |id, sequence| {
         let mut builder = BatchBuilder::new();
-        builder.producer(ProducerId(id), ProducerEpoch(0), Sequence(sequence));
+        builder.set_producer(ProducerId(id), ProducerEpoch(0), Sequence(sequence));
         produce(&mut client, "new", &batch_with(builder, "a"))
     };
     assert_eq!([(1, 0), (1, 1), (2, 7), (3, 7)].map(|(id, sequence)| send(id, sequence)), [Err(3); 4]);
@@ -142,7 +142,7 @@ fn retried_batch_is_stored_once() {
     let epoch = ProducerEpoch(response.i16());
     let results = [0, 1, 0, 5].map(|sequence| {
         let mut builder = BatchBuilder::new();
-        builder.producer(id, epoch, Sequence(sequence));
+        builder.set_producer(id, epoch, Sequence(sequence));
         produce(&mut client, "orders", &batch_with(builder, "v"))
     });
     assert_eq!(results, [Ok(0), Ok(1), Ok(0), Err(45)]);

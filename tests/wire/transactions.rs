@@ -41,8 +41,8 @@ impl Producer {
 
     fn batch(self, sequence: i32, value: &str) -> Vec<u8> {
         let mut builder = BatchBuilder::new();
-        builder.producer(ProducerId(self.id), ProducerEpoch(self.epoch), Sequence(sequence));
-        builder.transactional(true);
+        builder.set_producer(ProducerId(self.id), ProducerEpoch(self.epoch), Sequence(sequence));
+        builder.set_transactional(true);
         batch_with(builder, value)
     }
 
@@ -355,8 +355,8 @@ fn operator_aborts_a_transaction_that_no_coordinator_knows() {
     let producer = Producer { id: 1 << 40, epoch: 3 };
     let partition = Partition::builder("/log/orders-0").storage(broker.storage.shared()).open().unwrap();
     let mut builder = BatchBuilder::new();
-    builder.producer(ProducerId(producer.id), ProducerEpoch(producer.epoch), Sequence(0));
-    builder.transactional(true);
+    builder.set_producer(ProducerId(producer.id), ProducerEpoch(producer.epoch), Sequence(0));
+    builder.set_transactional(true);
     builder.push(&taffrail::Record::new("hanging").timestamp(NOW)).unwrap();
     partition.append(&mut builder).unwrap().wait().unwrap();
     partition.close().unwrap();

@@ -77,7 +77,7 @@ fn producer_ids_are_limited() {
     let broker = small_broker();
     let send = |client: &mut Client, index: i32| {
         let mut builder = BatchBuilder::new();
-        builder.producer(ProducerId(index.into()), ProducerEpoch(0), Sequence(0));
+        builder.set_producer(ProducerId(index.into()), ProducerEpoch(0), Sequence(0));
         produce(client, "orders", &batch_with(builder, "a")).err().unwrap_or(0)
     };
     let mut client = exhaust(&broker, POLICY_VIOLATION, send);

@@ -69,12 +69,12 @@ impl<'a> Fixture<'a> {
         let offset = self.partition.log_end_offset();
         let producer_id = ProducerId(1);
         let producer_epoch = ProducerEpoch(0);
-        batch.producer(producer_id, producer_epoch, self.sequence);
-        batch.transactional(true);
+        batch.set_producer(producer_id, producer_epoch, self.sequence);
+        batch.set_transactional(true);
         self.sequence.0 += 1;
         self.partition.append(&mut batch).map(drop)?;
         let timestamp = timestamp_of(offset);
-        let marker = EndTxnMarker { result, producer_id, producer_epoch, coordinator_epoch: 0, timestamp };
+        let marker = EndTxnMarker::new(result, producer_id, producer_epoch, 0, timestamp);
         self.partition.append_marker(&marker, TransactionVersion::V1).map(|_| offset)
     }
 
@@ -182,7 +182,7 @@ pub(crate) fn producer_ids(directory: &Path, count: u32) -> Result<Costs> {
     let mut next_id = 0;
     let mut append = |log: &Fixture<'_>| {
         let mut batch = log.batch()?;
-        batch.producer(ProducerId(next_id), ProducerEpoch(0), Sequence(0));
+        batch.set_producer(ProducerId(next_id), ProducerEpoch(0), Sequence(0));
         next_id += 1;
         log.partition.append(&mut batch).map(drop)
     };
@@ -243,8 +243,8 @@ pub(crate) fn leader_epochs(directory: &Path, count: u32) -> Result<Costs> {
     let append = |epoch: u32| {
         let mut batch = log.batch()?;
         let epoch = LeaderEpoch(epoch.cast_signed());
-        batch.base_offset(log.partition.log_end_offset());
-        batch.leader_epoch(epoch);
+        batch.set_base_offset(log.partition.log_end_offset());
+        batch.set_leader_epoch(epoch);
         log.partition.append_as_follower(batch.encode()?, epoch).map(drop)
     };
     (1..=count).try_for_each(append)?;

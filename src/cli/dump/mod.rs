@@ -263,6 +263,7 @@ fn scan_segment(
                 on_event(Event::Corrupt { bytes, reason: "unsupported legacy message format".to_owned() })?;
             }
             Region::Zeros => on_event(Event::Zeros { bytes })?,
+            _ => on_event(Event::Corrupt { bytes, reason: "unrecognized data".to_owned() })?,
         }
     }
     Ok(())

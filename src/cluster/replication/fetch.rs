@@ -38,6 +38,7 @@ pub struct FetchPosition {
 
 /// The leader's decision on how to respond to a fetch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub enum FetchDecision {
     /// Send the records from the fetch offset onwards, as soon as there are any.
     Serve,
@@ -90,6 +91,7 @@ impl FetchResponse {
 
 /// The action that a follower takes on a response before it fetches again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub enum FollowerAction {
     /// Append the response's records, if any, and then advance the high watermark and the log start offset.
     #[non_exhaustive]

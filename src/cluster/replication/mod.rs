@@ -253,7 +253,10 @@ impl IsrChange {
 }
 
 /// The outcome of an [`IsrChange`]. It implies nothing about earlier changes whose outcome is unknown.
+///
+/// Treat a variant that you do not know like [`Self::Unknown`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub enum IsrOutcome {
     /// The controller made the change. The new state arrives through [`Replication::on_metadata`].
     Accepted,

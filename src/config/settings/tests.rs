@@ -107,15 +107,16 @@ proptest! {
         let mut parsed = TopicConfig::new().partitions(config.partitions);
         parsed.replication_factor = config.replication_factor;
         let parsed = parsed.set_all(config.settings()).unwrap();
-        prop_assert_eq!(&TopicConfig::from_stored(config.to_stored()).unwrap(), &config);
-        prop_assert_eq!(&parsed, &config);
+        prop_assert_eq!(TopicConfig::from_stored(config.to_stored()).unwrap(), config.to_description());
+        prop_assert_eq!(parsed.to_description(), config.to_description());
         prop_assert_eq!(config.differences(&parsed), []);
     }
 
     #[test]
     fn arbitrary_value_round_trips_or_is_rejected(index in 0..SETTINGS.len(), text in ".{0,24}|-?[0-9]{1,20}") {
         if let Ok(config) = TopicConfig::new().set(SETTINGS[index].key, &text) {
-            prop_assert_eq!(TopicConfig::new().set_all(config.settings()).unwrap(), config);
+            let parsed = TopicConfig::new().set_all(config.settings()).unwrap();
+ prop_assert_eq!(parsed.to_description(), config.to_description());
         }
     }
 
@@ -129,7 +130,7 @@ proptest! {
         let mut config = defaults.to_defaults().unwrap().with_overrides(overrides).unwrap();
         for change in changes {
             config = (change.0)(config);
-            prop_assert_eq!(&TopicConfig::from_stored(config.to_stored()).unwrap(), &config);
+            prop_assert_eq!(TopicConfig::from_stored(config.to_stored()).unwrap(), config.to_description());
         }
     }
 }

@@ -23,8 +23,8 @@ fn zero_timeout_poll_skips_large_aborted_transactions() {
     for producer in 0..3 {
         let mut batch = BatchBuilder::new();
         batch.push(&Record::new(&"x".repeat(300_000))).unwrap();
-        batch.producer(ProducerId(producer), ProducerEpoch(0), Sequence(0));
-        batch.transactional(true);
+        batch.set_producer(ProducerId(producer), ProducerEpoch(0), Sequence(0));
+        batch.set_transactional(true);
         let _ = partition.append(&mut batch).unwrap();
         end_transaction(&partition, producer, TransactionResult::Aborted);
     }

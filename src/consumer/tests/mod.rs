@@ -112,8 +112,8 @@ fn append_at(partition: &Partition, records: u64, timestamp: Timestamp) {
 
 fn append_transactional(partition: &Partition, producer: i64, records: u64, timestamp: Timestamp) {
     let mut batch = batch(records, timestamp);
-    batch.producer(ProducerId(producer), ProducerEpoch(0), Sequence(0));
-    batch.transactional(true);
+    batch.set_producer(ProducerId(producer), ProducerEpoch(0), Sequence(0));
+    batch.set_transactional(true);
     let _ = partition.append(&mut batch).unwrap();
 }
 

@@ -18,8 +18,8 @@ fn position_at(offset: u64, epoch: i32) -> Position {
 fn append_as_follower(partition: &Partition, offset: u64, epoch: i32) {
     let mut batch = BatchBuilder::new();
     batch.push(&Record::new(&[0_u8; 500]).timestamp(Timestamp(1))).unwrap();
-    batch.base_offset(Offset(offset));
-    batch.leader_epoch(LeaderEpoch(epoch));
+    batch.set_base_offset(Offset(offset));
+    batch.set_leader_epoch(LeaderEpoch(epoch));
     let bytes = batch.encode().unwrap();
     let _ = partition.append_as_follower(bytes, LeaderEpoch(epoch)).unwrap();
 }

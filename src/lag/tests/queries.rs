@@ -203,8 +203,8 @@ fn time_lag_skips_uncommitted_and_aborted_records() {
     let partition = fixture.partition("t", 0);
     let mut batch = BatchBuilder::new();
     batch.push(&Record::new("value").timestamp(Timestamp(super::START_TIME_MS - 7_000))).unwrap();
-    batch.producer(ProducerId(7), ProducerEpoch(0), Sequence(0));
-    batch.transactional(true);
+    batch.set_producer(ProducerId(7), ProducerEpoch(0), Sequence(0));
+    batch.set_transactional(true);
     partition.append(&mut batch).unwrap().wait().unwrap();
     fixture.commit("billing", "t", 0, 0);
     let lag = fixture.lag("billing").unwrap().partitions.remove(0);

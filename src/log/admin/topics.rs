@@ -47,7 +47,7 @@ pub struct EnsureTopicResult {
     pub differences: Vec<ConfigDifference>,
 }
 
-/// The result of [`Log::add_partitions`](crate::Log::add_partitions).
+/// The result of [`Log::increase_partitions_to`](crate::Log::increase_partitions_to).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct PartitionsAdded {

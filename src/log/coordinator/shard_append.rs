@@ -82,8 +82,8 @@ fn encode(batch: &EventBatch, now: ClockReading, builder: &mut BatchBuilder) -> 
     builder.clear();
     builder.default_timestamp(now.wall);
     if let Some(producer) = batch.producer {
-        builder.producer(producer.id, producer.epoch, Sequence(0));
-        builder.transactional(true);
+        builder.set_producer(producer.id, producer.epoch, Sequence(0));
+        builder.set_transactional(true);
     }
     for CoordinatorRecord { key, value } in &batch.records {
         let record = match value {

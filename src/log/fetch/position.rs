@@ -13,14 +13,20 @@ use crate::types::{LeaderEpoch, Offset, TopicId};
 ///
 /// A position cannot tell a log from an older copy of its files, such as one made with `cp`.
 ///
+/// To store a position, serialize it with the feature `serde`, or store its fields and put them together again:
+///
 /// ```
 /// use taffrail::consumer::Position;
-/// use taffrail::Offset;
+/// use taffrail::types::{LeaderEpoch, Offset, TopicId};
+/// let saved = Position::from(Offset(40)).leader_epoch(Some(LeaderEpoch(2))).topic_id(Some(TopicId([7; 16])));
+/// assert_eq!(saved.leader_epoch, Some(LeaderEpoch(2)));
+///
 /// let unchecked = Position::from(Offset(40));
 /// assert_eq!((unchecked.leader_epoch, unchecked.topic_id), (None, None));
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[non_exhaustive]
 pub struct Position {
     /// The next offset to read. If it falls in a gap, reading continues at the following record.
     pub offset: Offset,
@@ -37,6 +43,18 @@ impl Position {
     /// Creates a position without a topic id. Clients use those internally, because they know their topics.
     pub(crate) const fn new(offset: Offset, leader_epoch: Option<LeaderEpoch>) -> Self {
         Self { offset, leader_epoch, topic_id: None }
+    }
+
+    /// Sets the leader epoch of the preceding record.
+    #[must_use]
+    pub const fn leader_epoch(self, leader_epoch: Option<LeaderEpoch>) -> Self {
+        Self { leader_epoch, ..self }
+    }
+
+    /// Sets the id of the topic.
+    #[must_use]
+    pub const fn topic_id(self, topic_id: Option<TopicId>) -> Self {
+        Self { topic_id, ..self }
     }
 
     /// Fails if the position was saved from another topic than the one with `name` and `id`.

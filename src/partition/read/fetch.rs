@@ -22,6 +22,7 @@ use crate::record::batches::{Batch, BatchIter, Batches};
 use crate::record::control::ControlRecord;
 use crate::record::decode::{RecordView, Records};
 use crate::record::owned::{OwnedRecord, OwnedRecords};
+use crate::segment::OffsetAndTimestamp;
 use crate::segment::{AbortedRange, AbortedTransaction, Decoding, ReadBounds, SegmentReader};
 use crate::types::{IsolationLevel, LeaderEpoch, Offset, ProducerId, Timestamp, TopicPartition};
 use crate::util::sync;
@@ -106,18 +107,6 @@ impl ReadOptions {
             (ReadLimit::HighWatermark, IsolationLevel::ReadUncommitted) => offsets.high_watermark,
         }
     }
-}
-
-/// The record found by [`Partition::offset_for_timestamp`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub struct OffsetAndTimestamp {
-    /// The record's timestamp, which is at or after the requested one.
-    pub timestamp: Timestamp,
-    /// The record's offset.
-    pub offset: Offset,
-    /// The leader epoch of the record's batch, if it has one.
-    pub leader_epoch: Option<LeaderEpoch>,
 }
 
 /// The batches returned by [`Partition::read`] and `Log::fetch`.
@@ -1079,10 +1068,9 @@ fn search_by_timestamp(
     {
         let limits = ReadBounds { log_end_offset: offsets.log_end, ..view.read_bounds(index, max_offset) };
         if segment.largest_timestamp()?.is_some_and(|largest| largest >= timestamp)
-            && let Some((timestamp, offset, leader_epoch)) =
-                segment.offset_for_timestamp(timestamp, view.local_log_start, &limits)?
+            && let Some(found) = segment.offset_for_timestamp(timestamp, view.local_log_start, &limits)?
         {
-            return Ok(Some(OffsetAndTimestamp { timestamp, offset, leader_epoch }));
+            return Ok(Some(found));
         }
         segment.check_complete(view.local_log_start, &limits)?;
         index = view.segments.skip_older(index + 1, timestamp)?;

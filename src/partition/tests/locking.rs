@@ -7,7 +7,7 @@ use crate::storage::OperationKind;
 
 fn append(partition: &Partition, sequence: i32) {
     let mut batch = BatchBuilder::new();
-    batch.producer(ProducerId(1), ProducerEpoch(0), Sequence(sequence));
+    batch.set_producer(ProducerId(1), ProducerEpoch(0), Sequence(sequence));
     batch.push(&Record::new(&[0; 400])).unwrap();
     // Do not wait for the acknowledgement.
     let _ticket = partition.append(&mut batch).unwrap();

@@ -83,14 +83,14 @@ fn batch(records: usize) -> BatchBuilder {
 /// Returns a one-record batch from idempotent producer 1.
 fn idempotent_batch(sequence: i32) -> BatchBuilder {
     let mut batch = batch(1);
-    batch.producer(ProducerId(1), ProducerEpoch(0), Sequence(sequence));
+    batch.set_producer(ProducerId(1), ProducerEpoch(0), Sequence(sequence));
     batch
 }
 
 /// Returns a one-record transactional batch from producer 1.
 fn transactional(sequence: i32) -> BatchBuilder {
     let mut batch = idempotent_batch(sequence);
-    batch.transactional(true);
+    batch.set_transactional(true);
     batch
 }
 
@@ -107,8 +107,8 @@ fn end_transaction(partition: &Partition, result: TransactionResult) -> Result<(
 
 /// Encodes a batch as a leader stores it.
 fn encoded_at(mut batch: BatchBuilder, base: u64, epoch: i32) -> Vec<u8> {
-    batch.base_offset(Offset(base));
-    batch.leader_epoch(LeaderEpoch(epoch));
+    batch.set_base_offset(Offset(base));
+    batch.set_leader_epoch(LeaderEpoch(epoch));
     batch.encode().unwrap().to_vec()
 }
 

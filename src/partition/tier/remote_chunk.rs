@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use bytes::Bytes;
 
 use crate::error::{Corruption, Error, Result};
-use crate::partition::read::fetch::OffsetAndTimestamp;
+use crate::partition::OffsetAndTimestamp;
 use crate::partition::read::raw_fetch::RawFetch;
 use crate::record::batches::Batches;
 use crate::record::header::BatchHeader;

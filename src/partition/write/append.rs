@@ -125,7 +125,7 @@ impl Partition {
 
     /// Appends a batch at the log end offset and clears the builder, keeping its buffer.
     ///
-    /// Appends with a producer id ([`BatchBuilder::producer`]) are idempotent (KIP-98). Sequence numbers must be
+    /// Appends with a producer id ([`BatchBuilder::set_producer`]) are idempotent (KIP-98). Sequence numbers must be
     /// consecutive, and a retry of one of the producer's last five batches is not written again.
     ///
     /// # Errors

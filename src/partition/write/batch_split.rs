@@ -137,7 +137,7 @@ mod tests {
         let mut bytes = Vec::new();
         for offset in offsets {
             let mut batch = BatchBuilder::new();
-            batch.base_offset(Offset(*offset));
+            batch.set_base_offset(Offset(*offset));
             batch.push(&Record::new("value")).unwrap();
             bytes.extend_from_slice(batch.encode().unwrap());
         }

@@ -217,7 +217,7 @@ impl ClusterSender {
             batch.buffer.detach_compression_buffer();
         }
         let ProducerContext { config, txn_manager, .. } = &*queue.context;
-        batch.buffer.builder.transactional(txn_manager.is_some());
+        batch.buffer.builder.set_transactional(txn_manager.is_some());
         // The delivery timeout starts when the batch becomes due, even if the linger timer is late.
         let linger_expiry = batch.completion.id.opened_at().after(config.linger);
         let deadline = due_at.min(linger_expiry).after(config.delivery_timeout);

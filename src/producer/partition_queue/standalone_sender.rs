@@ -180,8 +180,8 @@ impl StandaloneSender {
     ) -> Result<AppendInfo<'_>> {
         let record_count = u32::try_from(builder.len()).unwrap_or(u32::MAX);
         let sequence = self.join_transaction(txn_manager, state)?;
-        builder.producer(sequence.producer.id, sequence.producer.epoch, sequence.next_sequence);
-        builder.transactional(true);
+        builder.set_producer(sequence.producer.id, sequence.producer.epoch, sequence.next_sequence);
+        builder.set_transactional(true);
         let appended = match self.leader.append(builder) {
             Ok(appended) => appended,
             // The batch would start a transaction in the partition, but the partition has no record that the

@@ -155,8 +155,8 @@ fn skips_producer_ids_already_in_partition() {
     for id in 0..3 {
         let mut batch = BatchBuilder::new();
         batch.push(&Record::new("theirs")).unwrap();
-        batch.producer(ProducerId(id), ProducerEpoch(4), Sequence(0));
-        batch.transactional(id == 2);
+        batch.set_producer(ProducerId(id), ProducerEpoch(4), Sequence(0));
+        batch.set_transactional(id == 2);
         fixture.partition(0).append(&mut batch).unwrap().wait().unwrap();
     }
     let producer = fixture.lingering_producer();

@@ -19,9 +19,9 @@ fn golden(name: &str) -> Vec<u8> {
 /// records starting at offset `base` and time `T0`. The third record is a tombstone.
 fn uncompacted_batch(base: u64, count: usize, base_sequence: Sequence) -> Vec<u8> {
     let mut builder = BatchBuilder::new();
-    builder.base_offset(Offset(base));
-    builder.leader_epoch(LeaderEpoch(2));
-    builder.producer(ProducerId(77), ProducerEpoch(0), base_sequence);
+    builder.set_base_offset(Offset(base));
+    builder.set_leader_epoch(LeaderEpoch(2));
+    builder.set_producer(ProducerId(77), ProducerEpoch(0), base_sequence);
     for (key, time) in ["k0", "k1", "k2", "k3", "k4", "k5", "k6", "k7", "k8", "k9"].iter().zip(T0..).take(count) {
         let record = if *key == "k2" { Record::tombstone(key) } else { Record::new("v5").key(key) };
         // Match the golden batches. In `L_compacted_gap_delete_horizon`, record `k5` has the time `T0 + 7`.

@@ -105,7 +105,7 @@ fn invalid_index_files_are_rebuilt() {
                 let result = read_all(segment.reader(), Offset(BASE), 400, &bounds(40)).unwrap();
                 assert_eq!(result, batches, "{} {extension} {case}", dir.name);
                 let result = segment.reader().offset_for_timestamp(Timestamp(1030), Offset(0), &bounds(40)).unwrap();
-                assert_eq!(result.unwrap().1, Offset(BASE + 30 * 3), "{} {extension} {case}", dir.name);
+                assert_eq!(result.unwrap().offset, Offset(BASE + 30 * 3), "{} {extension} {case}", dir.name);
                 assert_eq!(segment.reader().largest_timestamp().unwrap(), Some(Timestamp(1039)), "{extension} {case}");
                 drop(segment);
                 assert_eq!(dir.read_file(BASE, extension).unwrap(), original, "{} {extension} {case}", dir.name);
@@ -287,8 +287,8 @@ fn batch_embedded_in_record_value_is_ignored() {
     let dir = memory_dir();
     let inner = batch(BASE + 4, 2, 100, 5);
     let mut builder = BatchBuilder::new();
-    builder.base_offset(Offset(BASE + 3));
-    builder.leader_epoch(EPOCH);
+    builder.set_base_offset(Offset(BASE + 3));
+    builder.set_leader_epoch(EPOCH);
     for _ in 0..3 {
         builder.push(&Record::new(&inner).timestamp(Timestamp(1))).unwrap();
     }
@@ -396,7 +396,7 @@ fn randomly_corrupted_batches_are_never_returned() {
                 next = header.next_offset();
             }
             let result = segment.reader().offset_for_timestamp(Timestamp(1010), Offset(0), &read_bounds);
-            assert!(!matches!(result, Ok(Some((timestamp, ..))) if timestamp < Timestamp(1010)));
+            assert!(!matches!(result, Ok(Some(found)) if found.timestamp < Timestamp(1010)));
         }
         segment.recover(&RecoveryOptions::sealed(Offset(BASE + 60)), &mut ()).unwrap();
         let recovery = segment.recover(&RecoveryOptions::active(), &mut ()).unwrap();

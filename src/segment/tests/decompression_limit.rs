@@ -12,7 +12,7 @@ fn segment_with_raised_limit() -> Segment {
     let mut segment = memory_dir().create_segment(0, &config);
     for offset in 0..2 {
         let mut batch = BatchBuilder::new().compression(Compression::Gzip);
-        batch.base_offset(Offset(offset));
+        batch.set_base_offset(Offset(offset));
         batch.push(&Record::new(&[0_u8; 1000])).unwrap();
         append(&mut segment, batch.encode().unwrap());
     }

@@ -195,7 +195,7 @@ fn assert_finds_record(reader: &SegmentReader, offset: u64) {
     let bounds = ReadBounds::default();
     assert_eq!(reader.read(Offset(offset), 1, &bounds).unwrap().next_offset, Offset(offset + 1));
     let found = reader.offset_for_timestamp(Timestamp(T0 + offset as i64), Offset(0), &bounds).unwrap();
-    assert_eq!(found.unwrap().1, Offset(offset));
+    assert_eq!(found.unwrap().offset, Offset(offset));
 }
 
 #[test]

@@ -144,7 +144,7 @@ fn timestamp_lookups_match_kafka() {
                 assert_eq!(largest, reader.scan_largest_timestamp().unwrap());
                 let actual = reader.offset_for_timestamp(target, Offset(0), &bounds).unwrap();
                 assert_eq!(actual.is_some(), largest >= Some(target), "{} {target}", dir.name);
-                actual
+                actual.map(|found| (found.timestamp, found.offset, found.leader_epoch))
             });
             let expected = lookup["found"].as_object().map(|record| {
                 let epoch = LeaderEpoch(as_u64(&record["leader_epoch"]) as i32);

@@ -87,8 +87,8 @@ pub(super) fn config(interval: u32) -> SegmentConfig {
 /// bytes.
 pub(super) fn batch(base: u64, records: u64, size: usize, timestamp: i64) -> Vec<u8> {
     let mut builder = BatchBuilder::new();
-    builder.base_offset(Offset(base));
-    builder.leader_epoch(EPOCH);
+    builder.set_base_offset(Offset(base));
+    builder.set_leader_epoch(EPOCH);
     for i in 1..=records {
         // A record has 7 bytes of overhead, or up to 9 if its two length varints need a second byte.
         let padding = if i == records { size.saturating_sub(builder.size_bytes() + 7) } else { 0 };

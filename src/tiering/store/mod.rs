@@ -85,6 +85,8 @@ impl Object {
 pub struct ObjectVersion(pub String);
 
 /// The condition under which [`ObjectStore::put`] writes. Checking it and writing are one atomic step.
+///
+/// The enum is exhaustive on purpose: a store that ignored a condition could overwrite the objects of another log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum PutCondition {
     /// Write in any case.
@@ -97,6 +99,7 @@ pub enum PutCondition {
 
 /// The result of [`ObjectStore::put`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub enum PutOutcome {
     /// The object was written, and now has this version. The version may be empty for [`PutCondition::Always`].
     Written(ObjectVersion),

@@ -305,8 +305,8 @@ mod tests {
         let mut abandoned = AbandonedTransactions::default();
         let headers = [(0, 1, 5), (1, 2, 5), (2, 1, 5), (3, 1, 6)].map(|(offset, id, epoch)| {
             let mut builder = BatchBuilder::new();
-            builder.producer(ProducerId(id), ProducerEpoch(epoch), Sequence(0));
-            builder.transactional(true);
+            builder.set_producer(ProducerId(id), ProducerEpoch(epoch), Sequence(0));
+            builder.set_transactional(true);
             builder.push(&Record::new("value")).unwrap();
             let mut bytes = builder.encode().unwrap().to_vec();
             set_base_offset(&mut bytes, Offset(offset));

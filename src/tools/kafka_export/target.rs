@@ -228,8 +228,8 @@ pub(super) fn encode_batches<'a>(
     let mut bytes = Vec::new();
     while records.peek().is_some() {
         let mut batch = BatchBuilder::new();
-        batch.base_offset(offset);
-        batch.leader_epoch(epoch);
+        batch.set_base_offset(offset);
+        batch.set_leader_epoch(epoch);
         while batch.size_bytes() < BATCH_BYTES {
             let Some(record) = records.next() else { break };
             batch.push(&record.timestamp(now))?;

@@ -453,7 +453,7 @@ fn maintenance_compacts_unmanaged_partition() {
         put(&partition, &[(Some("a"), Some("v"), time)]);
         partition.roll().unwrap();
     }
-    let now = |millis| ClockReading { wall: Timestamp(millis), ..clock.now() };
+    let now = |millis| ClockReading::new(Timestamp(millis), clock.monotonic());
     let report = partition.maintain_at(now(40)).unwrap();
     assert_eq!(report.compaction.map(|report| report.records_dropped), Some(2));
     assert_eq!((record_lines(&partition), partition.log_start_offset()), (vec!["2 a v".to_owned()], Offset(0)));

@@ -201,7 +201,7 @@ fn topic_creation_on_a_full_disk_does_not_prevent_opening(disk: &Disk) {
     log.create_topic("t", topic()).unwrap();
     send_until_full(&log, "t");
     disk.fill(0);
-    assert!(log.add_partitions("t", 40).unwrap_err().is_disk_full());
+    assert!(log.increase_partitions_to("t", 40).unwrap_err().is_disk_full());
     disk.fill(0);
     assert!(log.create_topic("new", topic().partitions(40)).unwrap_err().is_disk_full());
     log.close().unwrap();

@@ -153,8 +153,8 @@ fn settings(storage: &MemoryStorage, topic: &str) -> BTreeMap<String, String> {
 /// Appends a record to `t-0` with a producer id that the log has not assigned.
 fn append_as(log: &Log, id: i64, is_transactional: bool) {
     let mut batch = BatchBuilder::new();
-    batch.producer(ProducerId(id), ProducerEpoch(0), Sequence(0));
-    batch.transactional(is_transactional);
+    batch.set_producer(ProducerId(id), ProducerEpoch(0), Sequence(0));
+    batch.set_transactional(is_transactional);
     batch.push(&Record::new("direct").timestamp(NOW)).unwrap();
     log.raw_partition("t", 0).unwrap().append(&mut batch).unwrap().wait().unwrap();
 }
@@ -219,7 +219,7 @@ fn kafka_continues_above_all_leader_and_coordinator_epochs() {
         let producer_id = ProducerId(5);
         let producer_epoch = ProducerEpoch(1);
         let result = TransactionResult::Committed;
-        let marker = EndTxnMarker { result, producer_id, producer_epoch, coordinator_epoch, timestamp: NOW };
+        let marker = EndTxnMarker::new(result, producer_id, producer_epoch, coordinator_epoch, NOW);
         partition.append_marker(&marker, TransactionVersion::V2).unwrap().wait().unwrap();
         log.close().unwrap();
         export(&storage);
@@ -263,7 +263,7 @@ fn transaction_whose_marker_was_lost_is_left_out() {
     let producer_id = ProducerId(5);
     let producer_epoch = ProducerEpoch(2);
     let result = TransactionResult::Aborted;
-    let marker = EndTxnMarker { result, producer_id, producer_epoch, coordinator_epoch: 0, timestamp: NOW };
+    let marker = EndTxnMarker::new(result, producer_id, producer_epoch, 0, NOW);
     log.raw_partition("t", 0).unwrap().append_marker(&marker, TransactionVersion::V2).unwrap().wait().unwrap();
     log.close().unwrap();
     export(&storage);

@@ -169,7 +169,9 @@ fn expect_log_dir_problem<T>(result: Result<T>) -> LogDirProblem {
 fn append_metadata(storage: &MemoryStorage, record_type: u8, version: u8, fields: &[u8]) {
     let segment = storage.contents(METADATA_SEGMENT).unwrap();
     let mut batch = BatchBuilder::new();
-    batch.base_offset(Batches::parse(segment.clone(), 0).unwrap().iter().next_back().unwrap().header().next_offset());
+    batch.set_base_offset(
+        Batches::parse(segment.clone(), 0).unwrap().iter().next_back().unwrap().header().next_offset(),
+    );
     batch.push(&Record::new(&[&[1, record_type, version], fields].concat())).unwrap();
     storage.set_contents(METADATA_SEGMENT, &[&segment[..], batch.encode().unwrap()].concat()).unwrap();
 }

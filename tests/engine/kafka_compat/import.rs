@@ -430,10 +430,10 @@ fn conflicting_path_is_reported_before_metadata_changes() {
     assert!(is_conflict(&error, "files-1"), "{error}");
     let error = log.ensure_topic("files", TopicConfig::new().partitions(2)).unwrap_err();
     assert!(is_conflict(&error, "files-1"), "{error}");
-    let error = log.add_partitions("orders", 4).unwrap_err();
+    let error = log.increase_partitions_to("orders", 4).unwrap_err();
     assert!(is_conflict(&error, "orders-3"), "{error}");
     assert_eq!(log.list_topics().unwrap(), ["bills", "orders"]);
-    assert_eq!(log.add_partitions("orders", 3).unwrap().previous_count, 2);
+    assert_eq!(log.increase_partitions_to("orders", 3).unwrap().previous_count, 2);
     log.close().unwrap();
     std::fs::remove_dir_all(path.join("orders-3")).unwrap();
     assert_eq!(Log::open(&path).unwrap().list_topics().unwrap(), ["bills", "orders"]);

@@ -114,8 +114,8 @@ fn source_with_compacted_records_is_set_aside() {
 fn merged_batch_may_have_fewer_records_than_its_source() {
     let encode = |values: &[&str]| {
         let mut batch = BatchBuilder::new();
-        batch.base_offset(Offset(100));
-        batch.leader_epoch(LeaderEpoch(0));
+        batch.set_base_offset(Offset(100));
+        batch.set_leader_epoch(LeaderEpoch(0));
         for value in values {
             batch.push(&Record::new(value).key(value).timestamp(Timestamp(1))).unwrap();
         }

@@ -15,7 +15,7 @@ use crate::support::wal;
 /// Appends the batch for `offset`. A segment holds three of them.
 fn append(partition: &Partition, offset: u64) -> Result<AppendInfo<'_>> {
     let mut batch = wal::batch(1, &format!("{offset:400}"));
-    batch.producer(ProducerId(1), ProducerEpoch(0), Sequence(offset.try_into().unwrap()));
+    batch.set_producer(ProducerId(1), ProducerEpoch(0), Sequence(offset.try_into().unwrap()));
     partition.append(&mut batch)
 }
 

@@ -31,7 +31,7 @@ fn segment_file_count(storage: &MemoryStorage) -> usize {
 }
 
 fn at_nanos(nanoseconds: u64) -> ClockReading {
-    ClockReading { monotonic: MonotonicTime(nanoseconds), wall: Timestamp(1_000_000) }
+    ClockReading::new(Timestamp(1_000_000), MonotonicTime(nanoseconds))
 }
 
 /// Makes every rename of a `.log` file fail. The cleanup of a deleted segment renames its file before removing it.

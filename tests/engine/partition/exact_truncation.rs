@@ -45,8 +45,8 @@ fn append(partition: &Partition, offsets: Range<u64>) {
 
 fn producer_batch(offsets: Range<u64>, sequence: i32, is_transactional: bool) -> BatchBuilder {
     let mut batch = batch(offsets);
-    batch.producer(ProducerId(1), ProducerEpoch(0), Sequence(sequence));
-    batch.transactional(is_transactional);
+    batch.set_producer(ProducerId(1), ProducerEpoch(0), Sequence(sequence));
+    batch.set_transactional(is_transactional);
     batch
 }
 
@@ -304,8 +304,8 @@ fn truncation_after_a_gap_survives_a_crash_at_every_operation() {
     let partition = open(&storage, config());
     append(&partition, 0..5);
     let mut after_gap = batch(10..20);
-    after_gap.base_offset(Offset(10));
-    after_gap.leader_epoch(LeaderEpoch(0));
+    after_gap.set_base_offset(Offset(10));
+    after_gap.set_leader_epoch(LeaderEpoch(0));
     append_as_follower(&partition, after_gap.encode().unwrap()).unwrap();
     partition.close().unwrap();
     interrupt_everywhere(
@@ -401,8 +401,8 @@ fn read_only_logs_and_backups_never_miss_a_remaining_record() {
         let mut expected: Vec<_> = (0..target).map(|offset| offset.to_string()).collect();
         if has_gap {
             let mut batch = batch(65..70);
-            batch.base_offset(Offset(65));
-            batch.leader_epoch(partition.leader_epoch());
+            batch.set_base_offset(Offset(65));
+            batch.set_leader_epoch(partition.leader_epoch());
             append_as_follower(&partition, batch.encode().unwrap()).unwrap();
             expected.drain(60..65);
         }

@@ -171,8 +171,8 @@ fn failure_to_restart_empty_log_at_another_offset_poisons_partition() {
     append(&partition, 10, "v");
     partition.advance_log_start_offset(Offset(10)).unwrap();
     let mut spanning = wal::batch(4, "v");
-    spanning.base_offset(Offset(8));
-    spanning.leader_epoch(LeaderEpoch(0));
+    spanning.set_base_offset(Offset(8));
+    spanning.set_leader_epoch(LeaderEpoch(0));
     let bytes = spanning.encode().unwrap().to_vec();
     storage.fail_when(|operation| {
         let is_segment = operation.path.extension().is_some_and(|extension| extension == "log");

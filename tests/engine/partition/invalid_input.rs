@@ -313,8 +313,8 @@ fn rejects_policy_violations() {
 fn follower_append_validates_before_writing() {
     let partition = open(PartitionConfig::new());
     let mut builder = batch(&[Record::new("a").timestamp(NOW), Record::new("b").timestamp(NOW)]);
-    builder.base_offset(Offset(0));
-    builder.leader_epoch(LeaderEpoch(0));
+    builder.set_base_offset(Offset(0));
+    builder.set_leader_epoch(LeaderEpoch(0));
     let valid = builder.encode().unwrap().to_vec();
     for byte in 0..valid.len() {
         for bit in 0..8 {

@@ -317,12 +317,12 @@ fn read_finds_segment_for_offset() {
     // its last.
     for (base, next) in [(0, 1_000_000), (1_000_000, 2_000_000), (2_000_000, 3_000_000), (3_000_000, 3_000_010)] {
         let mut builder = batch(1, 10, 1);
-        builder.base_offset(Offset(base));
-        builder.leader_epoch(LeaderEpoch(0));
+        builder.set_base_offset(Offset(base));
+        builder.set_leader_epoch(LeaderEpoch(0));
         let _ = partition.append_as_follower(builder.encode().unwrap(), LeaderEpoch(0)).unwrap();
         let mut last = batch(1, 10, 1);
-        last.base_offset(Offset(next - 1));
-        last.leader_epoch(LeaderEpoch(0));
+        last.set_base_offset(Offset(next - 1));
+        last.set_leader_epoch(LeaderEpoch(0));
         let _ = partition.append_as_follower(last.encode().unwrap(), LeaderEpoch(0)).unwrap();
         if next % 1_000_000 == 0 {
             partition.roll().unwrap();

@@ -129,7 +129,7 @@ fn vector_a_has_empty_and_null_keys_and_values() {
     );
 
     let mut builder = BatchBuilder::new();
-    builder.leader_epoch(LeaderEpoch(0));
+    builder.set_leader_epoch(LeaderEpoch(0));
     let empty = "";
     builder.push(&Record::new(empty).key(empty).timestamp(Timestamp(T0))).unwrap();
     builder.push(&Record::null().timestamp(Timestamp(T0 + 1))).unwrap();
@@ -158,8 +158,8 @@ fn vector_b_keeps_header_order_and_duplicates() {
     assert_eq!(record.headers().last().unwrap().name_str(), Some("é"));
 
     let mut builder = BatchBuilder::new();
-    builder.base_offset(Offset(100));
-    builder.leader_epoch(LeaderEpoch(7));
+    builder.set_base_offset(Offset(100));
+    builder.set_leader_epoch(LeaderEpoch(7));
     let record = Record::new("value").key("key").timestamp(Timestamp(T0)).header("h1", "x").header("empty", "");
     builder.push(&record.null_header("null").header("h1", "dup").header("é", &[0, 0xff])).unwrap();
     assert!(vector.matches_java_client);
@@ -183,7 +183,7 @@ fn check_compressed(letter: char, compression: Compression) {
     }
 
     let mut builder = BatchBuilder::new().compression(compression);
-    builder.leader_epoch(LeaderEpoch(0));
+    builder.set_leader_epoch(LeaderEpoch(0));
     for record in &expected {
         let key = record.key.as_ref().unwrap();
         let value = record.value.as_ref().unwrap();
@@ -238,13 +238,8 @@ fn vectors_g_and_h_are_transaction_markers() {
         };
         assert_eq!(decoded, result);
 
-        let mut bytes = marker_batch(&EndTxnMarker {
-            result,
-            producer_id: ProducerId(1000),
-            producer_epoch: ProducerEpoch(5),
-            coordinator_epoch: 9,
-            timestamp: Timestamp(timestamp),
-        });
+        let mut bytes =
+            marker_batch(&EndTxnMarker::new(result, ProducerId(1000), ProducerEpoch(5), 9, Timestamp(timestamp)));
         set_base_offset(&mut bytes, Offset(offset));
         set_leader_epoch(&mut bytes, LeaderEpoch(3));
         assert!(vector.matches_java_client);
@@ -262,9 +257,9 @@ fn vector_i_has_sequences_that_wrap_to_zero() {
     assert_eq!(single_batch(&batches).header().last_sequence(), Some(Sequence(0)));
 
     let mut builder = BatchBuilder::new();
-    builder.base_offset(Offset(500));
-    builder.leader_epoch(LeaderEpoch(4));
-    builder.producer(ProducerId(4242), ProducerEpoch(1), Sequence(i32::MAX - 1));
+    builder.set_base_offset(Offset(500));
+    builder.set_leader_epoch(LeaderEpoch(4));
+    builder.set_producer(ProducerId(4242), ProducerEpoch(1), Sequence(i32::MAX - 1));
     assert!(reencodes_identically(&mut builder, &vector));
 }
 
@@ -278,10 +273,10 @@ fn vector_j_has_transactional_data() {
     assert_eq!(single_batch(&batches).control(), None);
 
     let mut builder = BatchBuilder::new();
-    builder.base_offset(Offset(40));
-    builder.leader_epoch(LeaderEpoch(3));
-    builder.producer(ProducerId(1000), ProducerEpoch(5), Sequence(0));
-    builder.transactional(true);
+    builder.set_base_offset(Offset(40));
+    builder.set_leader_epoch(LeaderEpoch(3));
+    builder.set_producer(ProducerId(1000), ProducerEpoch(5), Sequence(0));
+    builder.set_transactional(true);
     assert!(reencodes_identically(&mut builder, &vector));
 }
 

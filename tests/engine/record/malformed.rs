@@ -23,8 +23,8 @@ fn parse_error(bytes: &[u8]) -> Corruption {
 
 fn builder(codec: Compression) -> BatchBuilder {
     let mut builder = BatchBuilder::new().compression(codec);
-    builder.base_offset(Offset(100));
-    builder.producer(ProducerId(7), ProducerEpoch(1), Sequence(0));
+    builder.set_base_offset(Offset(100));
+    builder.set_producer(ProducerId(7), ProducerEpoch(1), Sequence(0));
     for value in ["some value", "some other value"] {
         builder.push(&Record::new(value).key("key").header("name", "x").timestamp(Timestamp(1_000))).unwrap();
     }

@@ -91,8 +91,8 @@ proptest! {
         let mut next = base;
         for records in &inputs {
             builder.clear();
-            builder.base_offset(Offset(next));
-            builder.leader_epoch(LeaderEpoch(3));
+            builder.set_base_offset(Offset(next));
+            builder.set_leader_epoch(LeaderEpoch(3));
             for record in records {
                 builder.push(&record.as_record()).unwrap();
             }
@@ -130,7 +130,7 @@ proptest! {
 #[test]
 fn sequences_increment_and_wrap() {
     let mut builder = BatchBuilder::new();
-    builder.producer(ProducerId(9), ProducerEpoch(2), Sequence(i32::MAX));
+    builder.set_producer(ProducerId(9), ProducerEpoch(2), Sequence(i32::MAX));
     for value in ["a", "b"] {
         builder.push(&Record::new(value)).unwrap();
     }
@@ -142,10 +142,10 @@ fn sequences_increment_and_wrap() {
 #[test]
 fn cleared_builder_matches_new_builder() {
     let mut used = BatchBuilder::new();
-    used.producer(ProducerId(9), ProducerEpoch(2), Sequence(5));
-    used.transactional(true);
-    used.base_offset(Offset(77));
-    used.leader_epoch(LeaderEpoch(6));
+    used.set_producer(ProducerId(9), ProducerEpoch(2), Sequence(5));
+    used.set_transactional(true);
+    used.set_base_offset(Offset(77));
+    used.set_leader_epoch(LeaderEpoch(6));
     for _ in 0..50 {
         used.push(&Record::new(&[7; 5000]).key("key").header("name", "value")).unwrap();
     }

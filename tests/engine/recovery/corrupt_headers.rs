@@ -31,8 +31,8 @@ fn append(partition: &Partition, records: u64) {
 /// Appends a one-record batch at `base` as a follower, which may leave an offset gap.
 fn append_after_gap(partition: &Partition, base: u64) {
     let mut builder = batch(1);
-    builder.base_offset(Offset(base));
-    builder.leader_epoch(LeaderEpoch(0));
+    builder.set_base_offset(Offset(base));
+    builder.set_leader_epoch(LeaderEpoch(0));
     let bytes = builder.encode().unwrap().to_vec();
     partition.append_as_follower(&bytes, LeaderEpoch(0)).unwrap().wait().unwrap();
 }

@@ -39,8 +39,8 @@ fn append_keys(partition: &Partition, keys: &[&str]) {
 
 fn append_aborted(partition: &Partition, producer: i64) {
     let mut batch = BatchBuilder::new();
-    batch.producer(ProducerId(producer), ProducerEpoch(0), Sequence(0));
-    batch.transactional(true);
+    batch.set_producer(ProducerId(producer), ProducerEpoch(0), Sequence(0));
+    batch.set_transactional(true);
     append(partition, batch, "aborted");
     append_marker(partition, producer, TransactionResult::Aborted, 1);
 }

@@ -55,8 +55,8 @@ fn delete_files(storage: &MemoryStorage, extension: &str) {
 
 fn begin(partition: &Partition, epoch: i16) {
     let mut batch = wal::batch(1, "v");
-    batch.producer(ProducerId(7), ProducerEpoch(epoch), Sequence(0));
-    batch.transactional(true);
+    batch.set_producer(ProducerId(7), ProducerEpoch(epoch), Sequence(0));
+    batch.set_transactional(true);
     partition.append(&mut batch).unwrap().wait().unwrap();
 }
 
@@ -65,13 +65,7 @@ fn write_transactions(storage: &MemoryStorage, results: &[TransactionResult]) ->
     let partition = open(storage);
     for (epoch, &result) in (0..).zip(results) {
         begin(&partition, epoch);
-        let marker = EndTxnMarker {
-            result,
-            producer_id: ProducerId(7),
-            producer_epoch: ProducerEpoch(epoch + 1),
-            coordinator_epoch: 0,
-            timestamp: Timestamp(1),
-        };
+        let marker = EndTxnMarker::new(result, ProducerId(7), ProducerEpoch(epoch + 1), 0, Timestamp(1));
         partition.append_marker(&marker, TransactionVersion::V2).unwrap().wait().unwrap();
     }
     for _ in 0..4 {

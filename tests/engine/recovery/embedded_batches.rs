@@ -24,8 +24,8 @@ fn builder(value: &[u8]) -> BatchBuilder {
 
 fn encode(offset: u64, value: &[u8]) -> Vec<u8> {
     let mut batch = builder(value);
-    batch.base_offset(Offset(offset));
-    batch.leader_epoch(LeaderEpoch(0));
+    batch.set_base_offset(Offset(offset));
+    batch.set_leader_epoch(LeaderEpoch(0));
     batch.encode().unwrap().to_vec()
 }
 
@@ -174,7 +174,7 @@ fn flipped_bit_in_the_last_batch_is_told_from_a_torn_write() {
         batches.push(builder(&[7; 500]).compression(Compression::Zstd));
     }
     for mut batch in batches {
-        batch.leader_epoch(LeaderEpoch(0));
+        batch.set_leader_epoch(LeaderEpoch(0));
         let bytes = batch.encode().unwrap().to_vec();
         let last_nonzero = bytes.iter().rposition(|byte| *byte != 0).unwrap();
         for zeros in [&[][..], &[0; 1000]] {

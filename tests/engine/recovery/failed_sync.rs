@@ -287,7 +287,7 @@ fn retried_switch_to_sync_durability_syncs_visible_records() {
     let partition = open(&storage, os_config());
     let mut batch = BatchBuilder::new();
     batch.push(&Record::new("v").key("k")).unwrap();
-    batch.producer(ProducerId(1), ProducerEpoch(0), Sequence(0));
+    batch.set_producer(ProducerId(1), ProducerEpoch(0), Sequence(0));
     partition.append(&mut batch).and_then(AppendInfo::wait).unwrap();
     let disk_full = |operation: &Operation| operation.path.ends_with("flags.taffrail.tmp").then_some(Fault::NoSpace);
     storage.fail_when(disk_full);

@@ -61,13 +61,13 @@ fn files_with_extension(storage: &MemoryStorage, extension: &str) -> Vec<PathBuf
 
 fn end_transaction(partition: &Partition, producer_id: ProducerId, result: TransactionResult) {
     let producer_epoch = ProducerEpoch(1);
-    let marker = EndTxnMarker { result, producer_id, producer_epoch, coordinator_epoch: 0, timestamp: Timestamp(1) };
+    let marker = EndTxnMarker::new(result, producer_id, producer_epoch, 0, Timestamp(1));
     let _ = partition.append_marker(&marker, TransactionVersion::V2).unwrap();
 }
 
 fn begin_transaction(partition: &Partition, producer_id: ProducerId, mut batch: BatchBuilder) {
-    batch.producer(producer_id, ProducerEpoch(0), Sequence(0));
-    batch.transactional(true);
+    batch.set_producer(producer_id, ProducerEpoch(0), Sequence(0));
+    batch.set_transactional(true);
     let _ = partition.append(&mut batch).unwrap();
 }
 

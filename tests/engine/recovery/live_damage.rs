@@ -74,12 +74,11 @@ fn write_transactions(partition: &Partition) {
     for (id, result) in [(6, TransactionResult::Aborted), (7, TransactionResult::Committed)] {
         let producer_id = ProducerId(id);
         let mut batch = batch(1);
-        batch.producer(producer_id, ProducerEpoch(0), Sequence(0));
-        batch.transactional(true);
+        batch.set_producer(producer_id, ProducerEpoch(0), Sequence(0));
+        batch.set_transactional(true);
         partition.append(&mut batch).unwrap().wait().unwrap();
         let producer_epoch = ProducerEpoch(1);
-        let marker =
-            EndTxnMarker { result, producer_id, producer_epoch, coordinator_epoch: 0, timestamp: Timestamp(1) };
+        let marker = EndTxnMarker::new(result, producer_id, producer_epoch, 0, Timestamp(1));
         partition.append_marker(&marker, TransactionVersion::V2).unwrap().wait().unwrap();
     }
     append(partition, &[1]);
@@ -124,11 +123,11 @@ fn next_abort_writes_a_deleted_transaction_index_again() {
     fixture.storage.remove(TXN_INDEX.as_ref()).unwrap();
     let (producer_id, producer_epoch) = (ProducerId(8), ProducerEpoch(0));
     let mut batch = batch(1);
-    batch.producer(producer_id, producer_epoch, Sequence(0));
-    batch.transactional(true);
+    batch.set_producer(producer_id, producer_epoch, Sequence(0));
+    batch.set_transactional(true);
     partition.append(&mut batch).unwrap().wait().unwrap();
     let result = TransactionResult::Aborted;
-    let marker = EndTxnMarker { result, producer_id, producer_epoch, coordinator_epoch: 0, timestamp: Timestamp(1) };
+    let marker = EndTxnMarker::new(result, producer_id, producer_epoch, 0, Timestamp(1));
     partition.append_marker(&marker, TransactionVersion::V1).unwrap().wait().unwrap();
     let entries = fixture.contents(TXN_INDEX);
     assert!(entries.starts_with(&first_entry));

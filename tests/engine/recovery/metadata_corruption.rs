@@ -45,7 +45,7 @@ fn populated_log(config_changes: u64) -> (MemoryStorage, Log) {
     for step in 0..config_changes {
         log.set_topic_config("audit", config(2_000 + step)).unwrap();
     }
-    log.add_partitions("billing", 3).unwrap();
+    log.increase_partitions_to("billing", 3).unwrap();
     log.delete_topic("claims").unwrap();
     log.create_topic("drafts", config(3_000)).unwrap();
     (storage, log)

@@ -157,8 +157,8 @@ impl Damage {
 fn replicate_one_record(partition: &Partition, offset: u64) {
     let mut batch = BatchBuilder::new();
     batch.push(&Record::new("v").key("k")).unwrap();
-    batch.base_offset(Offset(offset));
-    batch.leader_epoch(LeaderEpoch(0));
+    batch.set_base_offset(Offset(offset));
+    batch.set_leader_epoch(LeaderEpoch(0));
     partition.append_as_follower(batch.encode().unwrap(), LeaderEpoch(0)).unwrap().wait().unwrap();
 }
 

@@ -103,16 +103,10 @@ fn small_log() -> (MemoryStorage, Log) {
     let producer_id = ProducerId(1 << 40);
     let producer_epoch = ProducerEpoch(0);
     let mut batch = BatchBuilder::new();
-    batch.producer(producer_id, producer_epoch, Sequence(0));
-    batch.transactional(true);
+    batch.set_producer(producer_id, producer_epoch, Sequence(0));
+    batch.set_transactional(true);
     append(&orders, batch, 3);
-    let marker = EndTxnMarker {
-        result: TransactionResult::Aborted,
-        producer_id,
-        producer_epoch,
-        coordinator_epoch: 0,
-        timestamp: NOW,
-    };
+    let marker = EndTxnMarker::new(TransactionResult::Aborted, producer_id, producer_epoch, 0, NOW);
     orders.append_marker(&marker, TransactionVersion::V1).unwrap().wait().unwrap();
     append_keys(&orders, &[5]);
     orders.roll().unwrap();
@@ -320,7 +314,7 @@ fn transaction_that_has_lost_its_marker_ends_after_the_metadata_was_reconstructe
     log.create_topic("orders", config.clone()).unwrap();
     let mut batch = BatchBuilder::new();
     // The log skips the ids that its partitions have, as it skips many after a restore from a backup.
-    batch.producer(ProducerId(1 << 40), ProducerEpoch(0), Sequence(0));
+    batch.set_producer(ProducerId(1 << 40), ProducerEpoch(0), Sequence(0));
     append(&log.raw_partition("orders", 0).unwrap(), batch, 0);
     log.close().unwrap();
     let log = builder(&storage).open().unwrap();

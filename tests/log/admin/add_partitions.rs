@@ -97,7 +97,7 @@ fn partitions_can_be_added_under_load() {
             })
             .collect();
         wait_for_records(&log, INITIAL_PARTITIONS);
-        let added = log.add_partitions("orders", FINAL_PARTITIONS).unwrap();
+        let added = log.increase_partitions_to("orders", FINAL_PARTITIONS).unwrap();
         assert_eq!((added.previous_count, added.new_count), (INITIAL_PARTITIONS, FINAL_PARTITIONS));
         wait_for_records(&log, FINAL_PARTITIONS);
         stop.store(true, Ordering::Relaxed);
@@ -111,7 +111,7 @@ fn partitions_can_be_added_under_load() {
     });
     assert_eq!(received[0], received[1], "both readers must receive the same records");
     check(&sent, &received[0]);
-    let added = log.add_partitions("orders", FINAL_PARTITIONS).unwrap();
+    let added = log.increase_partitions_to("orders", FINAL_PARTITIONS).unwrap();
     assert_eq!((added.previous_count, added.new_count), (FINAL_PARTITIONS, FINAL_PARTITIONS));
     log.close().unwrap();
     let log = Log::open(temp_dir.path()).unwrap();

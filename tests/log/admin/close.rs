@@ -123,7 +123,7 @@ fn concurrent_add_partitions_calls_are_serialized() {
                 let log = log.clone();
                 let name = name.clone();
                 scope.spawn(move || {
-                    let added = log.add_partitions(&name, total).unwrap();
+                    let added = log.increase_partitions_to(&name, total).unwrap();
                     (added.previous_count, added.new_count)
                 })
             };

@@ -136,10 +136,10 @@ fn rejects_invalid_partition_counts(mode: Mode) {
         assert!(matches!(&error, Error::InvalidConfig { setting: "partitions", .. }), "{error}");
     }
     for total in [0, 1, 2, 3] {
-        let added = fixture.log.add_partitions("orders", total).unwrap();
+        let added = fixture.log.increase_partitions_to("orders", total).unwrap();
         assert_eq!((added.previous_count, added.new_count), (3, 3));
     }
-    let error = assert_rejected(&fixture, |log| log.add_partitions("orders", 100_001));
+    let error = assert_rejected(&fixture, |log| log.increase_partitions_to("orders", 100_001));
     assert!(matches!(&error, Error::InvalidConfig { setting: "partitions", .. }), "{error}");
     for partitions in [1, 2, 4] {
         let config = TopicConfig::new().partitions(partitions);
@@ -186,7 +186,7 @@ fn rejects_unknown_topics_and_partitions(mode: Mode) {
     unknown_topic(assert_rejected(&fixture, |log| log.partition(("none", 0))));
     unknown_topic(assert_rejected(&fixture, |log| log.describe_topic("none")));
     unknown_topic(assert_rejected(&fixture, |log| log.delete_topic("none")));
-    unknown_topic(assert_rejected(&fixture, |log| log.add_partitions("none", 3)));
+    unknown_topic(assert_rejected(&fixture, |log| log.increase_partitions_to("none", 3)));
     unknown_topic(assert_rejected(&fixture, |log| log.set_topic_config("none", TopicConfig::new())));
     unknown_topic(assert_rejected(&fixture, |log| log.reopen_partition(("none", 0))));
     unknown_topic(assert_rejected(&fixture, |_| producer.send("none", Record::new("v"))));
@@ -355,7 +355,7 @@ fn handles_reject_use_after_close(mode: Mode) {
         ("create", &|log| log.create_topic("other", config()).map(drop)),
         ("ensure", &|log| log.ensure_topic("orders", config()).map(drop)),
         ("delete", &|log| log.delete_topic("orders")),
-        ("add", &|log| log.add_partitions("orders", 4).map(drop)),
+        ("add", &|log| log.increase_partitions_to("orders", 4).map(drop)),
         ("configure", &|log| log.set_topic_config("orders", config())),
         ("describe", &|log| log.describe_topic("orders").map(drop)),
         ("partition", &|log| log.partition(("orders", 0)).map(drop)),

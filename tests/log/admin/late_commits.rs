@@ -49,7 +49,7 @@ fn producer_id_allocation_applies_a_late_deletion() {
 
 #[test]
 fn producer_id_allocation_opens_partitions_that_were_added_late() {
-    let logs = after_failed_change(|log| log.add_partitions("orders", 3).is_ok());
+    let logs = after_failed_change(|log| log.increase_partitions_to("orders", 3).is_ok());
     let topics = logs.map(|log| log.describe_topic("orders").unwrap());
     let grown: Vec<_> = topics.filter(|topic| topic.config.get_partitions() == 3).collect();
     assert!(!grown.is_empty());

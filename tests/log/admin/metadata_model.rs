@@ -146,7 +146,7 @@ fn run(log: &Log, model: &Model, command: &Command) -> Result<Option<TopicId>> {
         Command::Delete { name } => log.delete_topic(name).map(|()| None),
         Command::AddPartitions { name, count } => {
             let before = model[name].partitions;
-            let added = log.add_partitions(name, before + count)?;
+            let added = log.increase_partitions_to(name, before + count)?;
             assert_eq!((added.previous_count, added.new_count), (before, before + count));
             Ok(None)
         }

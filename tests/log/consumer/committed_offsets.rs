@@ -114,8 +114,7 @@ fn commits_explicit_offsets_with_metadata(mode: Mode) {
     let mut consumer = fixture.member("orders").open().unwrap();
     fixture.join_and_drain(&mut consumer);
     let with_metadata =
-        CommittedOffset::from(Position { offset: Offset(2), leader_epoch: Some(LeaderEpoch(0)), topic_id: None })
-            .metadata("as far as May");
+        CommittedOffset::from(Position::from(Offset(2)).leader_epoch(Some(LeaderEpoch(0)))).metadata("as far as May");
     consumer.commit_offsets([(("orders", 0), with_metadata.clone())]).unwrap();
     assert_eq!(
         consumer.committed([("orders", 0), ("orders", 1)]).unwrap(),

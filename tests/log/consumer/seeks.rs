@@ -201,7 +201,7 @@ fn reset_without_offsets_fails(mode: Mode) {
 fn reset_of_all_partitions_covers_added_partitions(mode: Mode) {
     let fixture = ClientFixture::with_topic(mode, "t", 1);
     fixture.log.reset_group_offsets("g", "t", OffsetResetTarget::Earliest).unwrap();
-    fixture.log.add_partitions("t", 2).unwrap();
+    fixture.log.increase_partitions_to("t", 2).unwrap();
     fixture.send("t", 1, 3);
     let reset = |target| fixture.log.reset_group_offsets("g", All, target).unwrap();
     assert_eq!(reset(OffsetResetTarget::Shift(1)), [(PARTITION.into(), Offset(0))]);

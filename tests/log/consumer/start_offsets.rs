@@ -47,7 +47,7 @@ fn closed_group_reads_added_partitions_and_recreated_topics(mode: Mode) {
         let fixture = ClientFixture::with_topic(mode, "t", 1);
         fixture.send("t", 0, 1);
         assert_eq!(run_job(&fixture, start), 0);
-        fixture.log.add_partitions("t", 2).unwrap();
+        fixture.log.increase_partitions_to("t", 2).unwrap();
         fixture.send("t", 1, 2);
         assert_eq!(run_job(&fixture, start), 2);
 

@@ -60,7 +60,7 @@ fn added_partitions_are_assigned_and_read(mode: Mode) {
     let fixture = ClientFixture::with_topic(mode, "orders", 1);
     let mut consumer = fixture.member("orders").open().unwrap();
     fixture.join_and_drain(&mut consumer);
-    fixture.log.add_partitions("orders", 3).unwrap();
+    fixture.log.increase_partitions_to("orders", 3).unwrap();
     fixture.send("orders", 2, 2);
     let received = fixture.poll_for(&mut [&mut consumer], 8);
     assert_eq!(
@@ -169,7 +169,7 @@ fn latest_reads_new_partitions_from_beginning(mode: Mode) {
     fixture.send("orders", 0, 3);
     let mut consumer = fixture.member("orders").start_offset(StartOffset::Latest).open().unwrap();
     assert!(fixture.join_and_drain(&mut consumer).is_empty());
-    fixture.log.add_partitions("orders", 2).unwrap();
+    fixture.log.increase_partitions_to("orders", 2).unwrap();
     fixture.send("orders", 1, 2);
     assert_eq!(fixture.poll_for(&mut [&mut consumer], 8)[0], expected_records("orders-1", 2));
     // A recreated topic is also read from the beginning.
@@ -207,7 +207,7 @@ fn latest_reads_new_partitions_from_beginning_after_rejoin(mode: Mode) {
     let mut consumer =
         fixture.member("orders").max_poll_interval(interval).start_offset(StartOffset::Latest).open().unwrap();
     assert!(fixture.join_and_drain(&mut consumer).is_empty());
-    fixture.log.add_partitions("orders", 2).unwrap();
+    fixture.log.increase_partitions_to("orders", 2).unwrap();
     fixture.send("orders", 1, 2);
     assert_eq!(fixture.poll_for(&mut [&mut consumer], 8)[0], expected_records("orders-1", 2));
     let old_member_id = consumer.member_id();
@@ -231,7 +231,7 @@ fn latest_reads_new_partitions_from_beginning_after_takeover(mode: Mode) {
     fixture.join_and_drain(&mut second);
     fixture.poll_for(&mut [&mut first, &mut second], 15);
     assert_eq!((assigned_names(&first).len(), assigned_names(&second).len()), (1, 1));
-    fixture.log.add_partitions("orders", 4).unwrap();
+    fixture.log.increase_partitions_to("orders", 4).unwrap();
     let sent = [expected_records("orders-2", 2), expected_records("orders-3", 2)].concat();
     (2..4).for_each(|partition| fixture.send("orders", partition, 2));
     let sorted = |mut records: Vec<ConsumedRecord>| {
@@ -271,7 +271,7 @@ fn start_time_applies_to_new_partitions(mode: Mode) {
     let since = StartOffset::Time(Timestamp(fixture.now().0 + 5_000));
     let mut consumer = fixture.member("orders").start_offset(since).open().unwrap();
     fixture.join_and_drain(&mut consumer);
-    fixture.log.add_partitions("orders", 3).unwrap();
+    fixture.log.increase_partitions_to("orders", 3).unwrap();
     (1..3).for_each(|partition| fixture.send("orders", partition, 2));
     fixture.clock.advance(Duration::from_secs(5));
     fixture.send("orders", 1, 1);

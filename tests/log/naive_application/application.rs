@@ -206,7 +206,7 @@ impl<D: Deployment> Application<D> {
             }
             Step::AddPartition => {
                 self.topic(topic).add_partition();
-                log.add_partitions(topic, self.topic(topic).partition_count())?;
+                log.increase_partitions_to(topic, self.topic(topic).partition_count())?;
             }
             Step::DeleteTopic => {
                 log.delete_topic(topic)?;

@@ -105,7 +105,7 @@ fn wrong_position_writes_nothing(mode: Mode) {
         (Offset(0).into(), "wal-0 ends at offset 2 instead of 0"),
         (Offset(1).into(), "wal-0 ends at offset 2 instead of 1"),
         (Offset(3).into(), "wal-0 ends at offset 2 instead of 3"),
-        (Position { leader_epoch: Some(LeaderEpoch(99)), ..end }, "the expected record before offset 2"),
+        (end.leader_epoch(Some(LeaderEpoch(99))), "the expected record before offset 2"),
     ] {
         let error = append_at(position).unwrap_err();
         assert!(matches!(error, Error::AppendConflict { .. }) && error.to_string().contains(message), "{error}");

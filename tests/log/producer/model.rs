@@ -325,19 +325,19 @@ impl Model {
                     batch.push(&Record::new(value).timestamp(Timestamp(7))).unwrap();
                 }
                 if *producer > 0 {
-                    batch.producer(producer_id(*producer), ProducerEpoch(*epoch), Sequence(*first_sequence));
-                    batch.transactional(*transactional);
+                    batch.set_producer(producer_id(*producer), ProducerEpoch(*epoch), Sequence(*first_sequence));
+                    batch.set_transactional(*transactional);
                 }
                 self.partition.append(&mut batch)?
             }
             Request::Marker { producer, epoch, is_abort, coordinator_epoch, version } => {
-                let marker = EndTxnMarker {
-                    result: if *is_abort { TransactionResult::Aborted } else { TransactionResult::Committed },
-                    producer_id: producer_id(*producer),
-                    producer_epoch: ProducerEpoch(*epoch),
-                    coordinator_epoch: *coordinator_epoch,
-                    timestamp: Timestamp(8),
-                };
+                let marker = EndTxnMarker::new(
+                    if *is_abort { TransactionResult::Aborted } else { TransactionResult::Committed },
+                    producer_id(*producer),
+                    ProducerEpoch(*epoch),
+                    *coordinator_epoch,
+                    Timestamp(8),
+                );
                 self.partition.append_marker(&marker, *version)?
             }
         };

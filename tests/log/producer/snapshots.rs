@@ -35,7 +35,7 @@ fn open(storage: &MemoryStorage) -> Partition {
 fn send(partition: &Partition, producer_id: i64, sequence: i32) -> Result<(u64, bool)> {
     let mut batch = BatchBuilder::new();
     batch.push(&Record::new(&"v".repeat(50)).timestamp(RECORD_TIME)).unwrap();
-    batch.producer(ProducerId(producer_id), ProducerEpoch(0), Sequence(sequence));
+    batch.set_producer(ProducerId(producer_id), ProducerEpoch(0), Sequence(sequence));
     partition.append(&mut batch).map(|appended| (appended.offsets.start.0, appended.duplicate))
 }
 

@@ -30,7 +30,7 @@ fn adding_partitions_keeps_open_batches(mode: Mode) {
     let stable_key = find(/* moves */ false);
     let send = |key: &str| producer.send("orders", Record::new("a").key(key)).unwrap();
     let before = [send(&key), send(&stable_key)];
-    fixture.log.add_partitions("orders", 10).unwrap();
+    fixture.log.increase_partitions_to("orders", 10).unwrap();
     let after = [send(&key), send(&stable_key)];
     let before = before.map(|delivery| delivery.wait().unwrap());
     let after = after.map(|delivery| delivery.wait().unwrap());

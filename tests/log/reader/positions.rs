@@ -27,7 +27,7 @@ local_and_remote!(
 );
 
 fn position_at(offset: u64, leader_epoch: i32) -> Position {
-    Position { offset: Offset(offset), leader_epoch: Some(LeaderEpoch(leader_epoch)), topic_id: None }
+    Position::from(Offset(offset)).leader_epoch(Some(LeaderEpoch(leader_epoch)))
 }
 
 /// Creates one partition with 20 single-record batches, with timestamps 100, 101 and so on.
@@ -121,11 +121,11 @@ fn earliest_is_resolved_by_first_fetch(mode: Mode) {
 fn position_carries_epoch_of_last_record(mode: Mode) {
     let fixture = fixture_with_20_records(mode);
     let mut reader = fixture.log.reader().topics(["t"]).max_bytes(1).open().unwrap();
-    assert_eq!(Position { topic_id: None, ..reader.position(("t", 0)).unwrap() }, Offset(0).into());
+    assert_eq!(reader.position(("t", 0)).unwrap().topic_id(None), Offset(0).into());
     poll_once(&fixture, &mut reader).unwrap();
-    assert_eq!(Position { topic_id: None, ..reader.position(("t", 0)).unwrap() }, position_at(1, 0));
+    assert_eq!(reader.position(("t", 0)).unwrap().topic_id(None), position_at(1, 0));
     fixture.drain(&mut reader);
-    assert_eq!(Position { topic_id: None, ..reader.position(("t", 0)).unwrap() }, position_at(20, 0));
+    assert_eq!(reader.position(("t", 0)).unwrap().topic_id(None), position_at(20, 0));
     let mut resumed = fixture.log.reader().topics(["t"]).open().unwrap();
     resumed.seek(("t", 0), position_at(20, 0)).unwrap();
     append(&fixture, "t", 0, 1);

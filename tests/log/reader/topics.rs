@@ -33,7 +33,7 @@ fn added_partitions_are_read_from_beginning(mode: Mode) {
     create_topic(&fixture, "a", 1);
     let mut reader = fixture.log.reader().topics(["t"]).start_offset(StartOffset::Latest).open().unwrap();
     let mut partition_reader = fixture.log.reader().partitions([("t", 0)]).open().unwrap();
-    fixture.log.add_partitions("t", 3).unwrap();
+    fixture.log.increase_partitions_to("t", 3).unwrap();
     append(&fixture, "t", 0, 1);
     append(&fixture, "t", 2, 2);
     assert_eq!(offsets(&fixture.drain(&mut reader), "t-2"), [0, 1]);
@@ -41,7 +41,7 @@ fn added_partitions_are_read_from_beginning(mode: Mode) {
     assert_eq!(fixture.drain(&mut partition_reader), [("t-0".to_owned(), 0)]);
     assert_eq!(assignment(&partition_reader), ["t-0"]);
     reader.seek(("t", 2), Offset(1)).unwrap();
-    fixture.log.add_partitions("t", 4).unwrap();
+    fixture.log.increase_partitions_to("t", 4).unwrap();
     reader.pause(("t", 3)).unwrap();
 }
 
@@ -55,7 +55,7 @@ fn adding_partition_preserves_fetch_order(mode: Mode) {
     let mut reader = fixture.log.reader().topics(["a", "b"]).max_bytes(1).open().unwrap();
     poll_once(&fixture, &mut reader).unwrap();
     poll_once(&fixture, &mut reader).unwrap();
-    fixture.log.add_partitions("a", 2).unwrap();
+    fixture.log.increase_partitions_to("a", 2).unwrap();
     let next = poll_once(&fixture, &mut reader).unwrap().unwrap();
     assert_eq!((next.0.as_str(), next.1), ("b", 1));
 }
@@ -127,7 +127,7 @@ fn recreated_smaller_topic_drops_surplus_partitions(mode: Mode) {
     assert_eq!((error_count, consumed), (3, vec![("t".to_owned(), 0, vec![0, 1, 2, 3])]));
     assert_eq!(assignment(&reader), ["t-0"]);
     reader.seek_to_beginning("t").unwrap();
-    fixture.log.add_partitions("t", 2).unwrap();
+    fixture.log.increase_partitions_to("t", 2).unwrap();
     append(&fixture, "t", 1, 1);
     assert_eq!(fixture.drain(&mut reader).len(), 5, "a partition added later should be read");
 }
@@ -172,7 +172,7 @@ fn explicitly_assigned_partition_fails_until_recreated(mode: Mode) {
         reader.seek_to_beginning("t").unwrap();
     }
     assert!(matches!(reader.seek_to_end(("t", 1)), Err(Error::UnknownPartition { .. })));
-    fixture.log.add_partitions("t", 2).unwrap();
+    fixture.log.increase_partitions_to("t", 2).unwrap();
     append(&fixture, "t", 1, 3);
     assert_eq!(offsets(&fixture.drain(&mut reader), "t-1"), [0, 1, 2]);
     fixture.log.delete_topic("t").unwrap();

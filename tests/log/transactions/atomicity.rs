@@ -303,7 +303,7 @@ fn transaction_state_topic_is_internal(mode: Mode) {
         if fixture.is_remote() { 3 } else { 1 }
     );
     assert!(matches!(fixture.log.delete_topic(state_topic), Err(Error::InvalidName { .. })));
-    assert!(matches!(fixture.log.add_partitions(state_topic, 60), Err(Error::InvalidName { .. })));
+    assert!(matches!(fixture.log.increase_partitions_to(state_topic, 60), Err(Error::InvalidName { .. })));
     let producer = fixture.log.producer().open().unwrap();
     assert!(matches!(producer.send(state_topic, Record::new("a").key("b")), Err(Error::InvalidName { .. })));
     let config = fixture.log.describe_topic(state_topic).unwrap().config;
@@ -520,13 +520,13 @@ fn marker_commits_only_its_own_transaction() {
 /// Appends a marker from another coordinator, such as the application's own or that of the log from which the partition
 /// was copied.
 fn append_foreign_marker(fixture: &ClientFixture, producer_id: i64, producer_epoch: i16) {
-    let marker = EndTxnMarker {
-        result: TransactionResult::Committed,
-        producer_id: ProducerId(producer_id),
-        producer_epoch: ProducerEpoch(producer_epoch),
-        coordinator_epoch: 12,
-        timestamp: fixture.now(),
-    };
+    let marker = EndTxnMarker::new(
+        TransactionResult::Committed,
+        ProducerId(producer_id),
+        ProducerEpoch(producer_epoch),
+        12,
+        fixture.now(),
+    );
     let partition = fixture.log.raw_partition("orders", 0).unwrap();
     partition.append_marker(&marker, TransactionVersion::V1).unwrap().wait().unwrap();
 }

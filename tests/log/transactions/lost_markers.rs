@@ -96,8 +96,8 @@ impl<'a> Writer<'a> {
 
     fn write(&mut self, value: &str) {
         let mut batch = BatchBuilder::new();
-        batch.producer(self.id, self.epoch, Sequence(self.sequence));
-        batch.transactional(true);
+        batch.set_producer(self.id, self.epoch, Sequence(self.sequence));
+        batch.set_transactional(true);
         batch.push(&Record::new(value)).unwrap();
         self.partition.append(&mut batch).unwrap().wait().unwrap();
         self.sequence += 1;
@@ -109,8 +109,7 @@ impl<'a> Writer<'a> {
             self.sequence = 0;
         }
         let Self { id: producer_id, epoch: producer_epoch, .. } = *self;
-        let marker =
-            EndTxnMarker { result, producer_id, producer_epoch, coordinator_epoch: 0, timestamp: Timestamp(1) };
+        let marker = EndTxnMarker::new(result, producer_id, producer_epoch, 0, Timestamp(1));
         self.partition.append_marker(&marker, self.version).unwrap().wait().unwrap();
     }
 }

@@ -12,19 +12,13 @@ use crate::support::wal::{DIRECTORY, append, batch, config, far_future, open, tr
 
 fn append_transactional(partition: &Partition, producer: i64, records: u64, value: &str) {
     let mut batch = batch(records, value);
-    batch.producer(ProducerId(producer), ProducerEpoch(0), Sequence(0));
-    batch.transactional(true);
+    batch.set_producer(ProducerId(producer), ProducerEpoch(0), Sequence(0));
+    batch.set_transactional(true);
     partition.append(&mut batch).unwrap().wait().unwrap();
 }
 
 fn append_marker(partition: &Partition, producer: i64, result: TransactionResult) -> Result<()> {
-    let mut bytes = marker_batch(&EndTxnMarker {
-        result,
-        producer_id: ProducerId(producer),
-        producer_epoch: ProducerEpoch(0),
-        coordinator_epoch: 0,
-        timestamp: Timestamp(1),
-    });
+    let mut bytes = marker_batch(&EndTxnMarker::new(result, ProducerId(producer), ProducerEpoch(0), 0, Timestamp(1)));
     set_base_offset(&mut bytes, partition.log_end_offset());
     set_leader_epoch(&mut bytes, partition.leader_epoch());
     partition.append_as_follower(&bytes, partition.leader_epoch())?.wait()

@@ -54,8 +54,8 @@ fn append_data(
     transactional: bool,
 ) -> Result<(u64, u64)> {
     let mut batch = batch((last_sequence - first_sequence + 1).cast_unsigned());
-    batch.producer(PRODUCER_ID, ProducerEpoch(producer_epoch), Sequence(first_sequence));
-    batch.transactional(transactional);
+    batch.set_producer(PRODUCER_ID, ProducerEpoch(producer_epoch), Sequence(first_sequence));
+    batch.set_transactional(transactional);
     partition.append(&mut batch).map(|appended| offset_range(&appended))
 }
 
@@ -67,13 +67,7 @@ fn append_marker(
     coordinator_epoch: i32,
     version: TransactionVersion,
 ) -> Result<(u64, u64)> {
-    let marker = EndTxnMarker {
-        result,
-        producer_id: PRODUCER_ID,
-        producer_epoch: ProducerEpoch(producer_epoch),
-        coordinator_epoch,
-        timestamp: Timestamp(6),
-    };
+    let marker = EndTxnMarker::new(result, PRODUCER_ID, ProducerEpoch(producer_epoch), coordinator_epoch, Timestamp(6));
     partition.append_marker(&marker, version).map(|appended| offset_range(&appended))
 }
 
@@ -273,15 +267,14 @@ fn corrupt_transaction_index_exposes_no_aborted_records() {
     };
     let send = |partition: &Partition, id: i64, epoch: i16, first: i32| {
         let mut batch = batch(1);
-        batch.producer(ProducerId(id), ProducerEpoch(epoch), Sequence(first));
-        batch.transactional(true);
+        batch.set_producer(ProducerId(id), ProducerEpoch(epoch), Sequence(first));
+        batch.set_transactional(true);
         partition.append(&mut batch).unwrap().wait().unwrap();
     };
     let end_transaction = |partition: &Partition, id: i64, epoch: i16, result: TransactionResult| {
         let producer_id = ProducerId(id);
         let producer_epoch = ProducerEpoch(epoch);
-        let marker =
-            EndTxnMarker { result, producer_id, producer_epoch, coordinator_epoch: 3, timestamp: Timestamp(6) };
+        let marker = EndTxnMarker::new(result, producer_id, producer_epoch, 3, Timestamp(6));
         partition.append_marker(&marker, V2).unwrap().wait().unwrap();
     };
     let partition = open(&storage);
@@ -425,7 +418,7 @@ fn rebuilt_transaction_index_survives_power_loss() {
         append_data(&partition, 0, 0, 0, /* transactional */ true).unwrap();
         append_marker(&partition, TransactionResult::Aborted, 1, 3, TransactionVersion::V2).unwrap();
         partition.sync().unwrap();
-        let far_future = ClockReading { wall: Timestamp(1_000_000), monotonic: MonotonicTime(1 << 60) };
+        let far_future = ClockReading::new(Timestamp(1_000_000), MonotonicTime(1 << 60));
         partition.maintain_at(far_future).unwrap();
         let storage = storage.kill();
         let index = format!("{DIRECTORY}/00000000000000000000.txnindex");

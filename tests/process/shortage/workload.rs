@@ -224,7 +224,7 @@ impl Workload {
         let topic = format!("scratch-{}", self.model.sent);
         let config = self.log.describe_topic(QUEUE)?.config;
         self.log.create_topic(&topic, config.clone())?;
-        self.log.add_partitions(&topic, 2)?;
+        self.log.increase_partitions_to(&topic, 2)?;
         self.log.set_topic_config(&topic, config.partitions(2).durability(Durability::Sync))?;
         self.producer.send(&topic, Record::new("value").partition(0))?.wait()?;
         self.log.delete_topic(&topic)

@@ -137,7 +137,7 @@ fn follows_concurrently_published_records_and_new_partitions() {
     let mut followed = BTreeMap::<_, Vec<_>>::new();
     for chunk in 0..10 {
         if chunk == 8 {
-            log.add_partitions("flights", 4).unwrap();
+            log.increase_partitions_to("flights", 4).unwrap();
         }
         for index in 0..20 {
             let value = format!("flight {chunk}.{index}");

@@ -507,7 +507,7 @@ impl Batch {
             return;
         }
         self.producer = Some(next.producer);
-        self.records.builder().producer(next.producer.id, next.producer.epoch, next.sequence);
+        self.records.builder().set_producer(next.producer.id, next.producer.epoch, next.sequence);
         // A batch has fewer than 2^31 records.
         let record_count = u32::try_from(self.records.builder().len()).unwrap_or(u32::MAX);
         next.sequence = next.sequence.plus(record_count);

@@ -329,7 +329,7 @@ mod tests {
         let ((log, topic), valid) = (start(), batch(|_| {}));
         let mut corrupt = valid.records.to_vec();
         *corrupt.last_mut().unwrap() ^= 1;
-        let out_of_order = batch(|builder| builder.producer(ProducerId(7), ProducerEpoch(0), Sequence(3)));
+        let out_of_order = batch(|builder| builder.set_producer(ProducerId(7), ProducerEpoch(0), Sequence(3)));
         let batches = vec![
             PartitionProduceData::default(),
             PartitionProduceData { records: corrupt.into(), ..valid.clone() },
@@ -382,8 +382,8 @@ mod tests {
         log.create_topic("other", TopicConfig::new()).unwrap();
         let send = |id, (producer_id, epoch), sequence| {
             let batch = batch(|builder| {
-                builder.producer(producer_id, epoch, Sequence(sequence));
-                builder.transactional(true);
+                builder.set_producer(producer_id, epoch, Sequence(sequence));
+                builder.set_transactional(true);
             });
             // Send the batch twice and return the second result. The second copy must be verified too, although the
             // first one has already set the partition's verification guard.

@@ -20,8 +20,8 @@ fn batch(epoch: i16, base_sequence: i32, count: u32, transactional: bool, timest
     for _ in 0..count {
         builder.push(&Record::new("v").timestamp(Timestamp(timestamp))).unwrap();
     }
-    builder.producer(ID, ProducerEpoch(epoch), Sequence(base_sequence));
-    builder.transactional(transactional);
+    builder.set_producer(ID, ProducerEpoch(epoch), Sequence(base_sequence));
+    builder.set_transactional(transactional);
     *builder.seal(None).unwrap()
 }
 

@@ -47,10 +47,10 @@ proptest! {
         base in 0..1_u64 << 50,
     ) {
         let mut builder = BatchBuilder::new().compression(codec);
-        builder.base_offset(Offset(base));
-        builder.leader_epoch(LeaderEpoch(5));
-        builder.producer(ProducerId(4242), ProducerEpoch(3), Sequence(17));
-        builder.transactional(true);
+        builder.set_base_offset(Offset(base));
+        builder.set_leader_epoch(LeaderEpoch(5));
+        builder.set_producer(ProducerId(4242), ProducerEpoch(3), Sequence(17));
+        builder.set_transactional(true);
         for (key, value, headers, timestamp) in &records {
             let mut record = Record::new(value).timestamp(Timestamp(*timestamp));
             if let Some(key) = key {
@@ -85,13 +85,13 @@ fn reference_decoder_reads_tombstones() {
 #[test]
 fn reference_decoder_reads_transaction_markers() {
     for (result, kind) in [(TransactionResult::Aborted, 0), (TransactionResult::Committed, 1)] {
-        let bytes = marker_batch(&EndTxnMarker {
+        let bytes = marker_batch(&EndTxnMarker::new(
             result,
-            producer_id: ProducerId(1000),
-            producer_epoch: ProducerEpoch(5),
-            coordinator_epoch: 258,
-            timestamp: Timestamp(1_700_000_000_000),
-        });
+            ProducerId(1000),
+            ProducerEpoch(5),
+            258,
+            Timestamp(1_700_000_000_000),
+        ));
         assert_eq!(bytes.len(), 78);
         let decoded = decode(&bytes);
         assert_eq!(decoded.len(), 1);

@@ -98,7 +98,7 @@ impl FieldValues for Values {
         self.serial = self.serial.wrapping_add(1);
         let id = rng.choice([self.serial.into(), i64::MAX]).unwrap();
         let mut builder = BatchBuilder::new();
-        builder.producer(ProducerId(id), ProducerEpoch(i16::MAX), Sequence(i32::MAX));
+        builder.set_producer(ProducerId(id), ProducerEpoch(i16::MAX), Sequence(i32::MAX));
         batch(builder, rng.choice(NUMBERS).unwrap().max(0))
     }
 
