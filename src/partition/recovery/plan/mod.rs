@@ -50,10 +50,19 @@
 //! | A kill of a replica | Its checkpointed high watermark |
 //! | A kill, and the inventory's active segment is missing; not on a replica | One offset after its base offset |
 //! | A crash, and a checkpoint exists but the directory is empty; not on a replica | One offset after the log start offset |
+//! | A saved loss, and all segments are empty; not on a replica | One offset after the start of that loss |
 //!
-//! The last two rows make sure that a file with an unknown number of records counts as a loss. They add nothing if
+//! The last three rows make sure that a file with an unknown number of records counts as a loss. They add nothing if
 //! another row gives more. Suppose that the active segment, which began at offset 20, is missing after a kill. If the
 //! synced offset is 25, the offsets 20 to 24 are lost. If it is 20, only offset 20 is lost.
+//!
+//! The log starts at the higher of the offsets in its checkpoint and in the inventory. If the first file starts later,
+//! the offsets before that file count as a missing sealed segment, provided that the inventory lists an earlier one.
+//! Without an inventory, a replica assumes the same, and any other log starts at its first file.
+//!
+//! A reboot or a failed sync explains damage from the expected end on, with two exceptions. It explains none below the
+//! cleaner checkpoint, because only synced records are compacted. Nor does it explain corruption of durable records
+//! that was reported before the crash.
 //!
 //! ## 1. Which segments make up the log? See [`Planner::plan_files`].
 //!
@@ -66,7 +75,7 @@
 //! | A corrupt checkpoint | Unknown offset | Reset it to the log start offset; report the file |
 //! | A stale segment was set aside | Remains of an older copy | Report the file |
 //! | A stale transaction index was removed | Remains of an older copy, or torn | Report it only after a clean shutdown |
-//! | The inventory lists a sealed segment that has no file | Corruption | Create a placeholder; report its offsets as corrupt |
+//! | A sealed segment below the expected end has no file | Corruption | Create a placeholder; report corrupt offsets |
 //! | No segment or placeholder, but records are expected | All records are lost | Save the loss; create an empty segment |
 //! | The last batches have unknown epochs | Outdated leader epochs | Store the completed epochs |
 //! | A sealed segment is damaged, and the crash explains it | Torn segment | Set all later segments aside; it is now the last |
@@ -123,13 +132,14 @@
 //! ## 3. What is lost, and what must be stored? See [`Planner::plan_end`].
 //!
 //! The first row decides which offsets are lost: those from the end of the valid batches to the expected end. Two other
-//! rows can raise the expected end beforehand, so their offsets are not added to that loss.
+//! rows can raise the expected end beforehand, so their offsets are not added to that loss. A missing active segment
+//! may have been empty, unless the synced offset, or a replica's high watermark, is beyond its base offset.
 //!
 //! | Evidence | Verdict | Action |
 //! |---|---|---|
 //! | The log ends below the expected end | Lost records | Save the loss; start a segment after it |
 //! | The metadata log lacks synced records | Lost records | Fail |
-//! | The active segment is missing after a kill | Unknown number lost | Report a possible loss |
+//! | A kill; the active segment is missing, and may have been empty | Unknown number lost | Report a possible loss |
 //! | The journal is missing after a reboot | Unknown number lost | Expect at least one offset after the valid batches, except on a replica |
 //! | A tiered log has lost its end in a crash | Unknown number lost | Expect one offset more than the log is known to have reached |
 //! | A replica ends below its uploads | Possible loss | The controller is told |
