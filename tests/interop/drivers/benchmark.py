@@ -1,56 +1,46 @@
-"""Compares `taffrail serve` with Apache Kafka, using Kafka's performance tools. Needs Linux and an idle machine.
+"""Compares `taffrail serve` with Apache Kafka, and prints a table. Needs Linux, an idle machine and 30 GB of disk.
 
     cargo build --release -p taffrail-cli
-    tests/interop/drivers/install --plot
-    export TAFFRAIL_BIN=target/release/taffrail
-    target/interop/venv/bin/python tests/interop/drivers/benchmark.py run 1-sync-default   # or: all
-    target/interop/venv/bin/python tests/interop/drivers/benchmark.py report
+    tests/interop/drivers/install
+    TAFFRAIL_BIN=target/release/taffrail target/interop/venv/bin/python tests/interop/drivers/benchmark.py
 
-`run` measures each server once per scenario, and appends the results to a file. `report` prints and plots the medians
-of all results in that file. A scenario is named NODES-DURABILITY-WORKLOAD:
+Each system runs as three processes. The topic has 200 partitions with three replicas and min.insync.replicas=2, and
+neither system syncs an event before it acknowledges the event. Kafka has the JVM options of its start script.
 
-    NODES       1, or 3 with three replicas and min.insync.replicas=2
-    DURABILITY  os: records are acknowledged from the page cache; sync: flush.messages=1
-    WORKLOAD    default: the producer's default settings, at full speed
-                batched: batch.size=262144 at full speed, and then a consumer reads the records
-                latency: the default settings at 1,000 records per second
+The client is `clients/Load.java`, which sends keyed events of 1 KiB and reads them in a consumer group. The servers
+and the client keep running through these phases, so the warm-up compiles the code of both:
 
-The topic has 6 partitions, and the records have 1 KiB and no key. Each run starts a new cluster and warms it up. Kafka
-has the JVM options of its start script. CPU time and memory are summed over the nodes.
+    1. Warm-up at up to 50,000 events per second, for a third of the warm-up time
+    2. Warm-up at 10,000 events per second, for the rest of that time
+    3. Measurement of the delays at 10,000 events per second
+    4. Measurement of the maximum rate
+
+CPU time and memory are summed over the three servers, and do not include the client.
 """
 
 import argparse
-import itertools
 import json
 import os
 import re
-import statistics
+import subprocess
+import sys
 import tempfile
 import time
-from collections import defaultdict
 from pathlib import Path
 
-from servers import ROOT, Kafka, Taffrail, java, run
+from servers import ROOT, Kafka, Taffrail, java, spawn
 from support import create_topics
 
-SCENARIOS = ["-".join(parts) for parts in itertools.product("13", ["os", "sync"], ["default", "batched", "latency"])]
 KAFKA_JVM = ("-Xms1g", "-XX:+UseG1GC", "-XX:MaxGCPauseMillis=20", "-XX:InitiatingHeapOccupancyPercent=35")
-PARTITIONS = 6
-LATENCY_RATE = 1000
-# Limits the data of a run, so that it stays in the page cache.
-MAX_RECORDS = 2_000_000
-# The title of each metric, its format, and whether more is better.
-METRICS = {
-    "produce_rate": ("Produce, records/s", ",.0f", True),
-    "cpu_us": ("Server CPU per produced record, µs", ".1f", False),
-    "consume_rate": ("Consume, records/s", ",.0f", True),
-    "p99_ms": ("p99 produce latency, ms", ".0f", False),
-    "anonymous_mib": ("Memory without file cache, MiB", ",.0f", False),
-    "resident_mib": ("Peak resident memory, MiB", ",.0f", False),
-    "start_ms": ("Start-up, ms", ",.0f", False),
-}
-# These are reported by node count instead of by scenario.
-PER_CLUSTER = {"anonymous_mib": max, "resident_mib": max, "start_ms": statistics.median}
+CLIENT_JVM = ("-Xms1g", "-Xmx1g", "-XX:+UseParallelGC")
+NODES = 3
+PARTITIONS = 200
+TOPIC = "events"
+UNLIMITED_RATE = 0
+HIGH_RATE = 50_000
+MODERATE_RATE = 10_000
+# A phase ends early after this many events, whose three copies take 20 GB.
+MAX_EVENTS = 6_000_000
 
 
 def cpu_seconds(cluster):
@@ -63,152 +53,77 @@ def memory_mib(cluster, field):
     return sum(int(re.search(rf"{field}:\s+(\d+) kB", status)[1]) for status in statuses) / 1024
 
 
-def tool(name, cluster, topic, records, *arguments):
-    arguments = ["--bootstrap-server", cluster.bootstrap, "--topic", topic, "--num-records", records, *arguments]
-    return run(java(f"org.apache.kafka.tools.{name}", *arguments, jvm=["-Xmx512m"]), timeout=600)
+def run_phase(cluster, client, rate, seconds):
+    """Returns the client's results, and the servers' CPU time per event as `cpu_us`."""
+    cpu_before = cpu_seconds(cluster)
+    print(rate, seconds, MAX_EVENTS, file=client.stdin, flush=True)
+    line = client.stdout.readline()
+    if not line:
+        raise RuntimeError(f"the client exited with {client.wait()}")
+    result = json.loads(line)
+    result["cpu_us"] = (cpu_seconds(cluster) - cpu_before) / result["events"] * 1e6
+    print(f"{cluster.name}, {seconds:g} s at the rate {rate or 'unlimited'}: {line}", end="", file=sys.stderr)
+    return result
 
 
-def produce(cluster, topic, workload, records, rate):
-    """Returns the records per second and the p99 latency, without the first quarter, in which the client warms up."""
-    arguments = ["--record-size", 1024, "--throughput", rate, "--warmup-records", records // 4]
-    arguments += ["--command-property", "batch.size=262144"] if workload == "batched" else []
-    output = tool("ProducerPerformance", cluster, topic, records, *arguments)
-    sent, rate, p99 = re.findall(r"(\d+) steady state records sent, ([\d.]+) records/sec.* (\d+) ms 99th", output)[-1]
-    assert int(sent) >= records - records // 4 - 1, output
-    return float(rate), int(p99)
+def run_phases(cluster, options):
+    """Warms the cluster up, and returns the results at the moderate rate and at the maximum rate."""
+    command = java("Load", cluster.bootstrap, TOPIC, jvm=CLIENT_JVM)
+    with spawn(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as client:
+        # The high rate comes first, so that its events are written back before the delays are measured.
+        run_phase(cluster, client, HIGH_RATE, options.warm_up_seconds / 3)
+        run_phase(cluster, client, MODERATE_RATE, options.warm_up_seconds * 2 / 3)
+        moderate = run_phase(cluster, client, MODERATE_RATE, options.seconds)
+        maximum = run_phase(cluster, client, UNLIMITED_RATE, options.seconds)
+    return moderate, maximum
 
 
-def consume(cluster, topic, records):
-    """Returns the records per second, without the time to join the group."""
-    header, row = tool("ConsumerPerformance", cluster, topic, records).splitlines()[-2:]
-    result = dict(zip(header.split(", "), row.split(", ")))
-    assert int(result["data.consumed.in.nMsg"]) >= records, result
-    return float(result["fetch.nMsg.sec"])
-
-
-def measure(server, scenario, options):
-    nodes, durability, workload = scenario.split("-")
-    config = {"flush.messages": 1} if durability == "sync" else {}
-    if server is Taffrail and durability == "os":
-        config["taffrail.durability"] = "os"
+def measure(server, options, **arguments):
+    """Returns the value of each row of the table, by its title."""
     with (
         tempfile.TemporaryDirectory(dir=options.directory) as directory,
-        server(directory, int(nodes), **({"jvm": KAFKA_JVM} if server is Kafka else {})) as cluster,
+        server(directory, NODES, **arguments) as cluster,
     ):
         cluster.session_timeout_ms = 9000
         cluster.format()
         os.sync()
         started = time.monotonic()
         cluster.start()
-        result = {"start_ms": (time.monotonic() - started) * 1e3}
-        create_topics(cluster, ["warm-up", "measured"], PARTITIONS, config)
-
-        # The warm-up compiles the broker's code, and shows how many records fit in the run.
-        rate, _ = produce(cluster, "warm-up", workload, options.warm_up_records, -1)
-        limit = LATENCY_RATE if workload == "latency" else -1
-        records = min(MAX_RECORDS // int(nodes), max(100, int((rate if limit < 0 else limit) * options.seconds)))
-        os.sync()
-        cpu = cpu_seconds(cluster)
-        rate, p99 = produce(cluster, "measured", workload, records, limit)
-        if workload == "latency":
-            result |= {"p99_ms": p99}
-        else:
-            result |= {"produce_rate": rate, "cpu_us": (cpu_seconds(cluster) - cpu) / records * 1e6}
-        if workload == "batched":
-            consume(cluster, "warm-up", options.warm_up_records)
-            result["consume_rate"] = consume(cluster, "measured", records)
-        result |= {"anonymous_mib": memory_mib(cluster, "RssAnon"), "resident_mib": memory_mib(cluster, "VmHWM")}
-    rounded = {name: round(value, 2) for name, value in result.items()}
-    return {"scenario": scenario, "server": server.name, "records": records, **rounded}
+        start_ms = (time.monotonic() - started) * 1e3
+        create_topics(cluster, [TOPIC], PARTITIONS)
+        moderate, maximum = run_phases(cluster, options)
+        return {
+            "Maximum rate, events/s": maximum["rate"],
+            "Server CPU per event at the maximum rate, µs": maximum["cpu_us"],
+            "Moderate rate, events/s": moderate["rate"],
+            "Server CPU per event at the moderate rate, µs": moderate["cpu_us"],
+            "Median delay until acknowledged, ms": moderate["ack_p50"],
+            "p99 delay until acknowledged, ms": moderate["ack_p99"],
+            "Median delay until read, ms": moderate["read_p50"],
+            "p99 delay until read, ms": moderate["read_p99"],
+            "Memory without file cache, MiB": memory_mib(cluster, "RssAnon"),
+            "Peak resident memory, MiB": memory_mib(cluster, "VmHWM"),
+            "Start-up, ms": start_ms,
+        }
 
 
-def run_scenarios(options):
-    for scenario in SCENARIOS if "all" in options.scenarios else options.scenarios:
-        for server in (Kafka, Taffrail):
-            line = json.dumps(measure(server, scenario, options))
-            print(line, flush=True)
-            with options.results.open("a") as file:
-                print(line, file=file)
-
-
-def summarize(results):
-    """Returns a row label, taffrail's value and Kafka's value for each row of each metric."""
-    samples = defaultdict(lambda: defaultdict(lambda: defaultdict(list)))
-    for result in sorted(results, key=lambda result: SCENARIOS.index(result["scenario"])):
-        nodes, durability, workload = result["scenario"].split("-")
-        cluster = "1 node" if nodes == "1" else f"{nodes} nodes"
-        for metric in METRICS.keys() & result.keys():
-            parts = [cluster, "fsync" if durability == "sync" else "page cache"]
-            parts += [workload] if metric in ("produce_rate", "cpu_us") else []
-            label = cluster if metric in PER_CLUSTER else ", ".join(parts)
-            samples[metric][label][result["server"]].append(result[metric])
-    summary = {}
-    for metric in filter(samples.__contains__, METRICS):
-        combine = PER_CLUSTER.get(metric, statistics.median)
-        rows = (item for item in samples[metric].items() if len(item[1]) == 2)
-        summary[metric] = [(label, combine(found["taffrail"]), combine(found["kafka"])) for label, found in rows]
-    return {metric: rows for metric, rows in summary.items() if rows}
-
-
-def plot_label(label):
-    return label.replace("page cache", "unsynced").replace("fsync", "synced").replace(", batched", ",\n256 KiB batches")
-
-
-def plot(summary, path):
-    from matplotlib import pyplot
-
-    pyplot.rcParams.update({"font.size": 9, "svg.fonttype": "none", "svg.hashsalt": "taffrail"})
-    left = [metric for metric in summary if metric in ("produce_rate", "cpu_us")]
-    columns = [column for column in (left, [metric for metric in summary if metric not in left]) if column]
-    figure = pyplot.figure(figsize=(11, 9), layout="constrained")
-    header, body = figure.subfigures(2, height_ratios=(1, 8))
-    header.text(0.01, 0.7, "taffrail's server against Apache Kafka, with records of 1 KiB", size=15, weight="bold")
-    caveat = (
-        "This comparison favours taffrail: the runs last seconds, so Kafka's JVM may still be warming up, and all\n"
-        "nodes share one machine with the client. Expect smaller differences in longer runs and on larger machines."
-    )
-    header.text(0.01, 0.55, caveat, size=11, color="#a84300", verticalalignment="top")
-    for column, area in zip(columns, body.subfigures(1, len(columns), squeeze=False)[0]):
-        heights = [len(summary[metric]) for metric in column]
-        for metric, axes in zip(column, area.subplots(len(column), squeeze=False, height_ratios=heights)[:, 0]):
-            (title, format, is_more_better), (labels, *series) = METRICS[metric], zip(*summary[metric])
-            for values, name, color, shift in zip(series, ("taffrail", "Kafka"), ("#1f6fb2", "#a0a0a0"), (-0.2, 0.2)):
-                bars = axes.barh([row + shift for row in range(len(labels))], values, 0.4, label=name, color=color)
-                axes.bar_label(bars, [f"{value:{format}}" for value in values], padding=3, fontsize=8)
-            axes.set_title(f"{title} ({'more' if is_more_better else 'less'} is better)", loc="left", fontsize=10)
-            axes.set_yticks(range(len(labels)), [plot_label(label) for label in labels])
-            axes.set(xticks=[], xmargin=0.15, ylim=(len(labels) - 0.5, -0.5))
-            axes.spines[["top", "right", "bottom"]].set_visible(False)
-    figure.legend(*axes.get_legend_handles_labels(), loc="outside lower center", ncols=2, frameon=False)
-    figure.savefig(path, metadata={"Date": None} if path.suffix == ".svg" else None)
-
-
-def report(options):
-    summary = summarize(json.loads(line) for line in options.results.read_text().splitlines())
-    print("| Metric | Scenario | taffrail | Kafka | Ratio |\n|---|---|--:|--:|--:|")
-    for metric, rows in summary.items():
-        title, format, _ = METRICS[metric]
-        for label, ours, theirs in rows:
-            ratio = f"{ours / theirs:.3g}" if theirs else ""
-            print(f"| {title} | {label} | {ours:{format}} | {theirs:{format}} | {ratio} |")
-    plot(summary, options.plot or options.results.with_suffix(".svg"))
+def format_value(value):
+    return f"{value:,.0f}" if value >= 100 else f"{value:.1f}"
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--results", type=Path, default=ROOT / "benches/results/kafka.jsonl")
-    commands = parser.add_subparsers(required=True)
-    command = commands.add_parser("run")
-    command.add_argument("scenarios", nargs="+", choices=[*SCENARIOS, "all"])
-    command.add_argument("--seconds", type=float, default=12, help="the approximate length of the measured run")
-    command.add_argument("--warm-up-records", type=int, default=200_000)
-    command.add_argument("--directory", type=Path, default=ROOT / "target", help="a directory on the disk to measure")
-    command.set_defaults(action=run_scenarios)
-    command = commands.add_parser("report")
-    command.add_argument("--plot", type=Path, help="the image to write (default: next to the results, as SVG)")
-    command.set_defaults(action=report)
+    parser.add_argument("--warm-up-seconds", type=float, default=90, help="the length of both warm-ups together")
+    parser.add_argument("--seconds", type=float, default=30, help="the length of each measurement")
+    parser.add_argument("--directory", type=Path, default=ROOT / "target", help="a directory on the disk to measure")
     options = parser.parse_args()
-    options.action(options)
+
+    kafka = measure(Kafka, options, jvm=KAFKA_JVM)
+    taffrail = measure(Taffrail, options)
+    print("| Measure | taffrail | Kafka | Ratio |\n|---|--:|--:|--:|")
+    for title, ours in taffrail.items():
+        theirs = kafka[title]
+        print(f"| {title} | {format_value(ours)} | {format_value(theirs)} | {ours / theirs:.2f} |")
 
 
 if __name__ == "__main__":
