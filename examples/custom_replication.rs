@@ -7,8 +7,8 @@
 //! Kafka's protocol stops waiting for a replica that is down. This one keeps waiting, so it trades availability for a
 //! fixed number of copies. The example runs it on three nodes in one process, and stops one of them to show the effect.
 //!
-//! `Replication` decides the ISR and the commit rule, but not elections or messages. For a Raft of your own, use a
-//! `Partition` as its log instead.
+//! `Replication` decides only the ISR and the commit rule. The controller still elects the leaders, and followers still
+//! fetch records from them. For a Raft of your own, use a `Partition` as its log instead.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;

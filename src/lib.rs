@@ -45,8 +45,8 @@
 //! | Use futures or delivery callbacks | [Async services][guide::async_services] |
 //! | Monitor consumer lag | [`Log::lag`], [`Log::lag_monitor`] |
 //! | Run a cluster | [`LogBuilder::cluster`], [`ClusterConfig`], [`cluster::Cluster`], [`Transport`] |
-//! | Decide the ISR and the commit rule, but not elections or messages | [`Replication`] |
-//! | Store the log of your own Raft, with its own elections and messages | [`Partition`] |
+//! | Decide which replicas are in sync, and when a record is committed | [`Replication`] |
+//! | Store the log of your own Raft, which elects its own leaders | [`Partition`] |
 //! | Embed a write-ahead log, without topics or threads | [`Partition`], [`BatchBuilder`] |
 //! | Work with Kafka's files directly | [`Segment`], [`OffsetIndex`], [`record`] |
 //! | Replace the file system or the clock | [`LogBuilder`], [`storage`], [`clock`] |

@@ -471,9 +471,8 @@ fn links_work_in_a_repository_browser_and_in_rustdoc() {
     let entries = fs::read_dir(&guide).unwrap().chain(fs::read_dir(guide.join("design")).unwrap());
     let mut paths: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
     paths.retain(|path| path.is_file() && !path.ends_with("mod.rs") && !path.ends_with("rustdoc_links.md"));
-    paths.extend(
-        ["README.md", "CHANGELOG.md", ".github/CONTRIBUTING.md", ".github/SECURITY.md"].map(|name| root.join(name)),
-    );
+    paths.extend(["README.md", "CHANGELOG.md", "examples/README.md"].map(|name| root.join(name)));
+    paths.extend([".github/CONTRIBUTING.md", ".github/SECURITY.md"].map(|name| root.join(name)));
 
     let mut violations = Vec::new();
     for path in paths {

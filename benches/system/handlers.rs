@@ -1,6 +1,6 @@
 //! Measures how busy a consumer keeps a pool of concurrent handlers.
 //!
-//! The README's loop passes a backlog to 16 threads through an unbounded queue. Settings have their defaults. The time
+//! The guide's loop passes a backlog to 16 threads through an unbounded queue. Settings have their defaults. The time
 //! runs from the first call until half of the backlog is done, so no handler waits because the backlog has run out.
 
 use std::convert::identity;

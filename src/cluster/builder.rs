@@ -95,8 +95,8 @@ impl LogBuilder {
     /// Sets the [`Replication`] that decides which replicas are in the ISR, and when records are committed. Defaults to
     /// [`IsrReplication`](crate::cluster::replication::IsrReplication). All nodes must use the same implementation.
     ///
-    /// It cannot change the elections or the messages between nodes. For a Raft of your own, use a
-    /// [`Partition`](crate::Partition) as its [write-ahead log](crate::guide::write_ahead_logs) instead.
+    /// With every implementation, the controller elects the leaders, and followers fetch records from them. For a Raft
+    /// of your own, use a [`Partition`](crate::Partition) as its [write-ahead log](crate::guide::write_ahead_logs).
     ///
     /// `factory` is called once for each replica that the node opens, including those of internal topics. It must not
     /// call into the log.

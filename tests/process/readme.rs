@@ -65,7 +65,8 @@ fn mentioned_paths(markdown: &str) -> impl Iterator<Item = &str> {
 #[test]
 fn paths_in_readme_and_guide_exist() {
     let mut checked = 0;
-    let other_pages = ["README.md", ".github/CONTRIBUTING.md"].map(|name| repository().join(name));
+    let other_names = ["README.md", "examples/README.md", ".github/CONTRIBUTING.md"];
+    let other_pages = other_names.map(|name| repository().join(name));
     let guide_pages = ["src/guide", "src/guide/design"].into_iter().flat_map(|directory| files_in(directory, "md"));
     for page in guide_pages.chain(other_pages) {
         for path in mentioned_paths(&std::fs::read_to_string(&page).unwrap()) {
@@ -77,11 +78,12 @@ fn paths_in_readme_and_guide_exist() {
 }
 
 #[test]
-fn readme_lists_every_example() {
+fn index_lists_every_example() {
+    let index = include_str!("../../examples/README.md");
     for path in files_in("examples", "rs") {
         let name = path.file_stem().unwrap().display();
-        let is_listed = ['`', ' '].iter().any(|end| README.contains(&format!("--example {name}{end}")));
-        assert!(is_listed, "the README does not list the example {name}");
+        let is_listed = ['`', ' '].iter().any(|end| index.contains(&format!("--example {name}{end}")));
+        assert!(is_listed, "examples/README.md does not list the example {name}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Compares groups of 1, 50 and 200 members in each of the README's loops.
+//! Compares groups of 1, 50 and 200 members in each of a consumer's three loops.
 //!
 //! The members' calls block, so each member has a thread, and this section runs in real time on real files. An event's
 //! delay runs from when it was due to be sent until it is committed, or until its concurrent handler is done.

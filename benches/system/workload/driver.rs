@@ -144,7 +144,7 @@ impl Driver {
         Ok(Some(records))
     }
 
-    /// Reads all events of [`send_timed`] with the README's loop, which commits after each poll. Calls `receive` with
+    /// Reads all events of [`send_timed`] in a loop that commits after each poll. Calls `receive` with
     /// the send time of each event, and the time at which it was committed.
     pub(super) fn consume(&self, consumer: &mut Consumer, mut receive: impl FnMut(Duration, Duration)) -> Result<()> {
         let mut received = 0;

@@ -1,7 +1,7 @@
 //! The rules that decide which replicas are in sync (the ISR), and when records are committed.
 //!
-//! [`Replication`] does not decide elections or messages: the controller elects the leaders, and followers always fetch
-//! from them. For a Raft of your own, use a [`Partition`](crate::Partition) as its log instead.
+//! With every [`Replication`], the controller elects the leaders, and followers fetch their records from those
+//! leaders. For a Raft of your own, use a [`Partition`](crate::Partition) as its log instead.
 //!
 //! A cluster uses [`IsrReplication`], Kafka's rules, by default. To use others, implement [`Replication`], check it
 //! with `testkit::replication_suite`, and pass a factory to `LogBuilder::replication` on every node. The
@@ -36,7 +36,7 @@ pub(crate) use guarded::GuardedReplication;
 pub use isr::IsrReplication;
 pub use log_view::LogView;
 
-/// Decides which replicas are in the ISR and when records are committed, but not elections or messages.
+/// Decides which replicas are in the ISR and when records are committed.
 ///
 /// The controller elects any in-sync or eligible replica without comparing logs. **Committing on a majority therefore
 /// loses acknowledged records**, because the next leader may be outside that majority. Use one of these instead:

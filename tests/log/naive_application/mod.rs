@@ -4,6 +4,7 @@
 //! retry. Its `deployment` starts and stops it at any time, but a node is never down for longer than a call waits. So
 //! every call must succeed, and have the result that the `model` expects. The `workers` of a second kind
 //! of application have handlers that are slow and fallible. A third kind runs its handlers concurrently, in a `pool`.
+//! Its author has also read the guide's section on concurrent handlers.
 //!
 //! `TEST_SEED=17 TEST_SEED_COUNT=1` repeats one seed, and prints its steps. `SIM_KEEP_GOING=1` continues after a
 //! failure.

@@ -1,4 +1,4 @@
-//! One instance of the service: the README's loop, and its pool.
+//! One instance of the service: the guide's loop for concurrent handlers, and its pool.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

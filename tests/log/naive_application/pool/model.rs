@@ -1,4 +1,4 @@
-//! What the README promises to a service with concurrent handlers, and the store that these handlers write to.
+//! What the guide promises to a service with concurrent handlers, and the store that these handlers write to.
 //!
 //! A job is *waiting* until a handler finishes it, and is then *done*. No commit may pass a waiting job, and no poll
 //! may return a done one. A fault or a seek can make a job *optional*, which allows both.
