@@ -35,6 +35,15 @@ use crate::util::sync::Mutex;
 /// Kafka's `producer.id.expiration.check.interval.ms`.
 pub(crate) const PRODUCER_EXPIRATION_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 
+/// The reason to look for expired producers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ExpirationCheck {
+    /// The interval has passed.
+    Regular,
+    /// The previous process may have stopped before its own check.
+    CatchUp,
+}
+
 /// Validates and applies producer batches, like Kafka's class of the same name. Guarded by the partition's writer lock.
 ///
 /// The in-memory [`ProducerState`] has its own lock, because syncs and queries use it without the writer lock.
@@ -249,14 +258,9 @@ impl ProducerStateManager {
     /// process may not live that long. As soon as it has appended something, it therefore makes up for the check of the
     /// previous process, as of the last time that is stored.
     pub(crate) fn expire(&mut self, now: MonotonicTime, wall: WallBounds, expiration: Duration) -> usize {
-        let interval = expiration.min(PRODUCER_EXPIRATION_CHECK_INTERVAL);
-        let is_regular = now >= self.last_expiration_check.after(interval);
-        let must_catch_up = self.inherited_end.is_some_and(|end| end < self.published.log_end());
-        if !is_regular && !must_catch_up {
-            return 0;
-        }
+        let Some(check) = self.due_expiration_check(now, expiration) else { return 0 };
         self.inherited_end = None;
-        if is_regular {
+        if check == ExpirationCheck::Regular {
             self.last_expiration_check = now;
         }
         if self.producers.lock().is_empty() {
@@ -264,10 +268,10 @@ impl ProducerStateManager {
         }
         let append_times = self.append_times.get_or_insert_with(|| AppendTimes::load(&self.dir));
         // After a jump of the wall clock, the time is uncertain. Use the bounds with which nothing expires early.
-        let mut time = wall.earliest;
-        if !is_regular {
-            time = time.min(append_times.latest_time().unwrap_or(Timestamp(i64::MIN)));
-        }
+        let time = match check {
+            ExpirationCheck::Regular => wall.earliest,
+            ExpirationCheck::CatchUp => wall.earliest.min(append_times.latest_time().unwrap_or(Timestamp(i64::MIN))),
+        };
         let old_end = append_times.end_at(age_cutoff(time, expiration), &self.published);
         append_times.sample(&self.dir, &self.published, wall.latest, expiration);
 
@@ -276,6 +280,17 @@ impl ProducerStateManager {
             self.last_expiry = Some((now, self.remembered_time(expiration)));
         }
         expired
+    }
+
+    fn due_expiration_check(&self, now: MonotonicTime, expiration: Duration) -> Option<ExpirationCheck> {
+        let interval = expiration.min(PRODUCER_EXPIRATION_CHECK_INTERVAL);
+        if now >= self.last_expiration_check.after(interval) {
+            Some(ExpirationCheck::Regular)
+        } else if self.inherited_end.is_some_and(|end| end < self.published.log_end()) {
+            Some(ExpirationCheck::CatchUp)
+        } else {
+            None
+        }
     }
 
     /// Returns how far back every producer that has written is still known. That is less than `expiration` if the
