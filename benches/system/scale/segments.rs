@@ -3,6 +3,7 @@
 //! Each process is a standalone log with its own pool of descriptors. It is idle for a minute of virtual time before
 //! its resources are counted.
 
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -81,6 +82,7 @@ impl<'a> Process<'a> {
         let maps = resources::maps(&self.directory);
         let memory = resources::heap_mib() - self.heap_mib_at_start;
 
+        self.fill_page_cache()?;
         let old_records = u64::from(segments * BATCHES_PER_SEGMENT);
         let (_, read_seconds) = with_cpu_seconds(|| read_values(&self.log, TOPIC, old_records))?;
         let read_cpu = 1e6 * read_seconds / f64::from(segments);
@@ -94,6 +96,16 @@ impl<'a> Process<'a> {
              | {descriptors_after} |"
         );
         Ok(self.log.close()?)
+    }
+
+    /// Reads every file, so that neither process profits from the reads of the other one.
+    fn fill_page_cache(&self) -> Result<()> {
+        for partition in 0..PARTITIONS {
+            for entry in fs::read_dir(self.directory.join(format!("{TOPIC}-{partition}")))? {
+                fs::read(entry?.path())?;
+            }
+        }
+        Ok(())
     }
 
     fn send_and_wait(&self) -> Result<()> {
