@@ -143,8 +143,7 @@ impl Partition {
         self.inner.retention.advance_log_start_offset(offset)
     }
 
-    /// Deletes the records below `offset`, or below the high watermark if it is `None`. Returns the new log start
-    /// offset.
+    /// Deletes the records below `offset`. Returns the new log start offset.
     ///
     /// Equivalent to Kafka's `DeleteRecords` (KIP-107). Ignores
     /// [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups). If the records below `offset` still
@@ -158,11 +157,9 @@ impl Partition {
     /// Returns a non-retriable error if the cleanup policy does not include deletion, or a retriable error if any of
     /// the records are pinned. Otherwise fails like [`Partition::advance_log_start_offset`].
     #[doc(alias = "DeleteRecords")]
-    pub fn delete_records(&self, offset: Option<Offset>) -> Result<Offset> {
+    pub fn delete_records(&self, offset: Offset) -> Result<Offset> {
         self.inner.ensure_writable()?;
-        if let Some(offset) = offset {
-            self.commit_up_to(offset)?;
-        }
+        self.commit_up_to(offset)?;
         self.inner.retention.delete_records(offset)
     }
 

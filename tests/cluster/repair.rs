@@ -274,7 +274,7 @@ fn missing_first_segment_is_detected_after_a_power_loss() {
 #[test]
 fn gap_below_the_log_start_does_not_hide_the_lost_end_of_another_segment() {
     let (cluster, [leader, node, _]) = start(topic());
-    replica(&cluster, leader).delete_records(Some(Offset(1))).unwrap();
+    replica(&cluster, leader).delete_records(Offset(1)).unwrap();
     cluster.run_for(SECOND);
     for id in 1..=3 {
         cluster.kill(id);

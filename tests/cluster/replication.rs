@@ -292,7 +292,7 @@ fn log_start_offset_reaches_idle_followers_and_respects_their_pins() {
     commit(&cluster, leader, &["a", "b", "c"]);
     cluster.run_for(SECOND);
     let pin = replica(&cluster, pinned).pin(Offset(1)).unwrap();
-    replica(&cluster, leader).delete_records(Some(Offset(2))).unwrap();
+    replica(&cluster, leader).delete_records(Offset(2)).unwrap();
     cluster.run_for(MOMENT);
     assert_eq!(log_starts(), [2, 2, 1]);
     drop(pin);
@@ -307,7 +307,7 @@ fn lagging_follower_adopts_a_log_start_offset_inside_a_batch() {
     cluster.stop(follower);
     wal::append_unsynced(&replica(&cluster, leader), 5, "b");
     commit(&cluster, leader, &["c"]);
-    replica(&cluster, leader).delete_records(Some(Offset(4))).unwrap();
+    replica(&cluster, leader).delete_records(Offset(4)).unwrap();
     cluster.restart(follower);
     assert_converges(&cluster, &["b", "b", "c"]);
     assert_eq!(replica(&cluster, follower).log_start_offset(), Offset(4));

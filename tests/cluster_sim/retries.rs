@@ -85,7 +85,7 @@ fn retry_of_a_deleted_and_forgotten_batch_has_an_unknown_outcome() {
     let delivery = appender.append(&[Record::new("value")]).unwrap();
     cluster.run_until("the batch is committed", || leader(&cluster).high_watermark() == end);
     cluster.block(CLIENT, host);
-    leader(&cluster).delete_records(Some(end)).unwrap();
+    leader(&cluster).delete_records(end).unwrap();
     // Until the request times out, the leader would only repeat its response.
     cluster.run_for(40 * SECOND);
     cluster.heal();
@@ -119,7 +119,7 @@ fn retry_is_recognized_after_a_lost_batch_is_deleted_before_its_repair() {
     cluster.stop(follower);
     cluster.run_until("the replica has left", || !cluster.isr(EVENTS, 0).contains(&follower));
     Damage::Empty.apply(&cluster.storage(follower), segment);
-    leader(&cluster).delete_records(Some(Offset(2))).unwrap();
+    leader(&cluster).delete_records(Offset(2)).unwrap();
     cluster.run_for(SECOND);
     cluster.restart(follower);
     settle(&cluster);
@@ -137,7 +137,7 @@ fn expired_producer_does_not_return_with_an_earlier_sequence() {
     cluster.create_topic(EVENTS, TopicConfig::new().producer_id_expiration(20 * SECOND));
     move_replicas(&cluster, &mut Rng::seeded(0));
     let mut appender = cluster.log(CLIENT).appender((EVENTS, 0)).open().unwrap();
-    leader(&cluster).delete_records(Some(appender.next_offset())).unwrap();
+    leader(&cluster).delete_records(appender.next_offset()).unwrap();
     cluster.run_for(SECOND);
     let followers = cluster.followers(EVENTS, 0);
     // This replica receives the last batch late, so the producer expires only on the others.
@@ -213,7 +213,7 @@ fn delete_records(cluster: &TestCluster, rng: &mut Rng) {
         leader.roll().unwrap();
     }
     let offset = leader.high_watermark().0.saturating_sub(rng.pick(&[0, 0, 1, 1, 2]));
-    leader.delete_records(Some(Offset(offset))).unwrap();
+    leader.delete_records(Offset(offset)).unwrap();
     cluster.run_for(SECOND);
 }
 

@@ -171,7 +171,7 @@ impl Node {
             Step::Read => return self.read_from_each_offset(),
             Step::SearchTimestamps => return self.search_each_timestamp(),
             Step::Compact => _ = self.log.compact((TOPIC, 0))?,
-            Step::DeleteRecords => _ = self.partition().delete_records(Some(earlier_end))?,
+            Step::DeleteRecords => _ = self.partition().delete_records(earlier_end)?,
             Step::Truncate => _ = self.partition().truncate_to(earlier_end, TruncateMode::Force)?,
             Step::Backup => return self.read_backup(),
             Step::ReopenPartition => self.log.reopen_partition((TOPIC, 0))?,

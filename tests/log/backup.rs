@@ -211,7 +211,7 @@ fn backup_finishes_although_each_new_record_is_deleted_or_compacted_before_it_is
             append_numbers(&writer, "busy", 0..1);
             let busy = writer.partition(("busy", 0)).unwrap();
             if policy == CleanupPolicy::Delete {
-                busy.delete_records(None).unwrap();
+                busy.delete_records(busy.high_watermark()).unwrap();
             } else {
                 busy.roll().unwrap();
                 writer.compact(("busy", 0)).unwrap();
@@ -228,7 +228,7 @@ fn records_that_move_to_another_topic_during_a_backup_are_in_one_of_them() {
         |log| log.delete_topic("t").unwrap(),
         |log| {
             append_numbers(log, "t", 20..21);
-            log.partition(("t", 0)).unwrap().delete_records(None).unwrap();
+            log.delete_records(("t", 0), log.high_watermark(("t", 0)).unwrap()).unwrap();
         },
     ];
     for delete in deletions {
@@ -322,7 +322,7 @@ fn repeated_backup_copies_only_the_changes() {
     assert!(copied_bytes < 200 + metadata_bytes as u64);
 
     let partition = log.raw_partition("t", 0).unwrap();
-    partition.delete_records(Some(Offset(12))).unwrap();
+    partition.delete_records(Offset(12)).unwrap();
     assert!(backup().size_bytes < first.size_bytes);
     append_numbers(&log, "t", 101..102);
     partition.truncate_to(Offset(101), TruncateMode::Force).unwrap();
@@ -387,7 +387,7 @@ fn interrupted_backup_is_recognizable_and_leaves_the_previous_one_usable() {
         let old = has_previous.then(|| log.backup("backup").map(|_| contents(&log)).unwrap());
         append_numbers(&log, "t", 20..25);
         log.partition(("t", 0)).unwrap().roll().unwrap();
-        log.partition(("t", 0)).unwrap().delete_records(Some(Offset(10))).unwrap();
+        log.partition(("t", 0)).unwrap().delete_records(Offset(10)).unwrap();
         log.delete_topic("deleted").unwrap();
         log.create_topic("new", TopicConfig::new()).unwrap();
         let new = contents(&log);

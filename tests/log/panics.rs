@@ -137,7 +137,7 @@ fn partition_step(partition: &Partition, model: &mut Model, rng: &mut Rng) -> Re
         6 => {
             let before = start.plus(2).min(partition.high_watermark());
             model.forget(0, |offset| offset < before);
-            partition.delete_records(Some(before)).map(drop)
+            partition.delete_records(before).map(drop)
         }
         7 => {
             let new_end = Offset(end.0.saturating_sub(2)).max(start);

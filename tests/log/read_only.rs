@@ -97,7 +97,7 @@ fn retention_truncation_and_topic_deletion_are_reported() {
     let writer = writer(TopicConfig::new());
     let mut reader = open(&writer).partition(("t", 0)).unwrap();
     let first = reader.read(ReadOptions::new().max_bytes(1)).unwrap();
-    writer.partition("t", 0).delete_records(Some(Offset(15))).unwrap();
+    writer.partition("t", 0).delete_records(Offset(15)).unwrap();
     let error = read_values(&mut reader, 1).unwrap_err();
     assert!(matches!(error, Error::OffsetOutOfRange { log_start_offset: Offset(15), .. }), "{error}");
     assert_eq!(first.records().next().unwrap().value_str(), Some("0"));
@@ -143,7 +143,7 @@ fn compaction_or_retention_during_a_read_is_not_an_error() {
         let mut reads = 0..;
         storage.set_non_reentrant_hook(HookPoint::BeforeRead, move |_| match reads.next() == Some(step) {
             true if compacts => _ = writer.log.compact(("t", 0)).unwrap(),
-            true => _ = writer.partition("t", 0).delete_records(Some(Offset(20))).unwrap(),
+            true => _ = writer.partition("t", 0).delete_records(Offset(20)).unwrap(),
             false => {}
         });
         let offsets: Vec<_> =

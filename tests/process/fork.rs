@@ -156,7 +156,7 @@ fn dropping_a_partition_and_its_records_leaves_its_files_alone() {
         partition.roll().unwrap();
         wal::append(&partition, 1, "kept");
         let fetched = partition.read(Offset(0), ReadOptions::new()).unwrap();
-        partition.delete_records(Some(Offset(1))).unwrap();
+        partition.delete_records(Offset(1)).unwrap();
         let pin = partition.pin(Offset(1)).unwrap();
         let before = snapshot_directory(root.path());
         let _handles = drop_in_child((partition, fetched, pin));

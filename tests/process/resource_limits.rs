@@ -150,7 +150,7 @@ fn small_log_needs_few_descriptors_and_none_once_it_is_closed() {
     // The records outlive their segment.
     let partition = log.raw_partition("orders", 0).unwrap();
     partition.roll().unwrap();
-    log.partition(("orders", 0)).unwrap().delete_records(None).unwrap();
+    partition.delete_records(partition.high_watermark()).unwrap();
 
     log.clone().close().unwrap();
     let _ = partition.stats();

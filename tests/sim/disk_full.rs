@@ -34,7 +34,7 @@ impl World {
 
         self.limit_free_space(0);
         let result = match self.rng.below(3) {
-            0 => self.log().partition((TOPIC, 0)).unwrap().delete_records(None).map(drop),
+            0 => self.log().delete_records((TOPIC, 0), self.log().high_watermark((TOPIC, 0)).unwrap()).map(drop),
             1 => self.log().set_topic_config(TOPIC, config.retention(Retention::forever().bytes(0))),
             _ => self.log().delete_topic(TOPIC).and_then(|()| self.log().create_topic(TOPIC, config)).map(drop),
         };

@@ -64,13 +64,9 @@ impl World {
         let start = partition.log_start_offset().0;
         let high_watermark = partition.high_watermark().0;
         let offset = self.rng.between(start, high_watermark);
-        let requested = if self.rng.one_in(6) { None } else { Some(Offset(offset)) };
-        let target = match requested {
-            Some(offset) => offset.0,
-            None => high_watermark,
-        };
+        let target = if self.rng.one_in(6) { high_watermark } else { offset };
         let pinned = self.min_pinned_offset(partition_id).filter(|pinned| *pinned < target);
-        let result = partition.delete_records(requested);
+        let result = partition.delete_records(Offset(target));
         self.trace.log(format_args!("deletes records of {name}-{} below {target}: {result:?}", partition_id.1));
         match result {
             Ok(new_start) => {

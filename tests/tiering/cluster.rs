@@ -110,7 +110,7 @@ fn idle_follower_learns_the_tiered_offset_and_keeps_the_log_start() {
     assert!(tiered.local_offsets(2).start > 30);
     tiered.assert_records(2, 0..41);
 
-    tiered.replica(1).delete_records(Some(Offset(7))).unwrap();
+    tiered.replica(1).delete_records(Offset(7)).unwrap();
     tiered.assert_records(2, 7..41);
 }
 

@@ -426,7 +426,7 @@ fn download_keeps_a_log_start_inside_a_batch() {
         }
         let _appended = partition.append(&mut batch).unwrap();
         append(&log, 43..45);
-        partition.delete_records(Some(Offset(41))).unwrap();
+        partition.delete_records(Offset(41)).unwrap();
         log.upload(TIMEOUT).unwrap();
         log.close().unwrap();
         Damage::LostDirectory.apply(&fixture.storage);

@@ -389,7 +389,8 @@ fn old_cluster_refuses_appends_and_never_changes_the_bucket() {
         let (store, cluster) = old_cluster(change);
         let before = contents(&store, "");
         append(&cluster.log(0), 500..520);
-        cluster.log(cluster.leader(TOPIC, 0)).raw_partition(TOPIC, 0).unwrap().delete_records(None).unwrap();
+        let leader = cluster.log(cluster.leader(TOPIC, 0)).raw_partition(TOPIC, 0).unwrap();
+        leader.delete_records(leader.high_watermark()).unwrap();
         store.intercept(|_| None);
         cluster.run_for(SETTLE);
         assert!(contents(&store, "") == before);

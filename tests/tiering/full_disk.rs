@@ -81,7 +81,7 @@ fn transaction_ends_on_a_full_disk_and_its_segment_is_evicted() {
 #[test]
 fn transaction_ends_on_a_full_disk_without_tiering() {
     let delete_records = |log: &Log| {
-        log.partition((TOPIC, 0)).unwrap().delete_records(None).unwrap();
+        log.delete_records((TOPIC, 0), log.high_watermark((TOPIC, 0)).unwrap()).unwrap();
     };
     assert_writes_resume(&TopicConfig::new(), delete_records);
     assert_writes_resume(&TopicConfig::new().cleanup_policy(CleanupPolicy::CompactAndDelete), delete_records);
@@ -165,7 +165,7 @@ fn tier_that_is_replaced_on_a_full_disk_keeps_the_log_start() {
     let config = TopicConfig::new().remote_storage(true).set("remote.log.delete.on.disable", "true").unwrap();
     let log = fixture.open(config.clone());
     append(&log, 0..3);
-    log.partition((TOPIC, 0)).unwrap().delete_records(Some(Offset(1))).unwrap();
+    log.partition((TOPIC, 0)).unwrap().delete_records(Offset(1)).unwrap();
     fixture.run(&log, 3);
     fixture.storage.fail_when(|operation| {
         let needs_space = operation.kind == OperationKind::Create && operation.path.starts_with("/log/events-0");

@@ -45,7 +45,7 @@ fn fill(leader: &Log, replicas: &[Log], replicate: impl Fn()) {
         append_batch(leader, producer);
         replicate();
     }
-    leader.raw_partition(TOPIC, 0).unwrap().delete_records(Some(Offset(10))).unwrap();
+    leader.raw_partition(TOPIC, 0).unwrap().delete_records(Offset(10)).unwrap();
     leader.upload(TIMEOUT).unwrap();
 }
 
@@ -279,7 +279,7 @@ fn delete_transaction(cluster: &TestCluster) {
     roll();
     append_batch(&leader, 11);
     cluster.run_for(Duration::from_secs(1));
-    leader.raw_partition(TOPIC, 0).unwrap().delete_records(Some(Offset(4))).unwrap();
+    leader.raw_partition(TOPIC, 0).unwrap().delete_records(Offset(4)).unwrap();
     leader.upload(TIMEOUT).unwrap();
     cluster.run_for(Duration::from_secs(2));
 }
@@ -295,7 +295,7 @@ fn backup_keeps_the_log_start() {
         assert_eq!(partition.local_log_start_offset(), Offset(local_start));
         // The later backups are incremental.
         for start in [10, 11, 18] {
-            partition.delete_records(Some(Offset(start))).unwrap();
+            partition.delete_records(Offset(start)).unwrap();
             fixture.run(&log, 2);
             log.backup("/backup").unwrap();
             let storage = fixture.storage.snapshot();

@@ -62,7 +62,7 @@ pub(super) fn partition(arguments: &Arguments) -> Result<()> {
     arguments.repeat("Partition: append and wait", sync, || append(&partition))?;
     once("Partition: roll", sync, || partition.roll())?;
     once("Partition: set_user_metadata", sync, || partition.set_user_metadata(b"vote"))?;
-    once("Partition: delete_records", sync, || partition.delete_records(None))?;
+    once("Partition: delete_records", sync, || partition.delete_records(partition.high_watermark()))?;
     Ok(partition.close()?)
 }
 

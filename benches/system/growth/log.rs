@@ -66,7 +66,7 @@ pub(crate) fn partitions(directory: &Path, count: u32) -> Result<Costs> {
         let (send, metadata) = time(|| send(0))?;
         let (poll, records) = time(|| consumer.try_poll())?;
         assert!(!records.is_empty());
-        Ok([send, poll, time(|| consumer.commit())?.0, time(|| partition.delete_records(Some(metadata.offset)))?.0])
+        Ok([send, poll, time(|| consumer.commit())?.0, time(|| partition.delete_records(metadata.offset))?.0])
     })?;
     consumer.close()?;
     let [retention] = medians(9, || Ok([time_tick(&log, &clock, Duration::from_secs(1))?]))?;

@@ -251,16 +251,16 @@ impl PartitionHandle {
         self.partition.maintain()
     }
 
-    /// Deletes the records below `offset`, or below the high watermark if it is `None`. Returns the new log start
-    /// offset. In a cluster, prefer [`Log::delete_records`](crate::Log::delete_records), which works on any node, and
-    /// waits for records that are about to be committed.
+    /// Deletes the records below `offset`, and returns the new log start offset. In a cluster, prefer
+    /// [`Log::delete_records`](crate::Log::delete_records), which works on any node, and waits for records that are
+    /// about to be committed.
     ///
     /// # Errors
     ///
     /// Returns a non-retriable error for an internal topic, such as `__consumer_offsets`. See
     /// [`Partition::delete_records`] for the details and other errors.
     #[doc(alias = "DeleteRecords")]
-    pub fn delete_records(&self, offset: Option<Offset>) -> Result<Offset> {
+    pub fn delete_records(&self, offset: Offset) -> Result<Offset> {
         check_records_deletable(&self.name().topic)?;
         self.partition.delete_records(offset)
     }

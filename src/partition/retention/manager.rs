@@ -91,7 +91,7 @@ impl PartitionRetention {
     }
 
     /// Implements [`crate::Partition::delete_records`].
-    pub(crate) fn delete_records(&self, offset: Option<Offset>) -> Result<Offset> {
+    pub(crate) fn delete_records(&self, requested: Offset) -> Result<Offset> {
         self.health.check_writable()?;
         let _removal = self.removal_lock.lock();
         let writer = self.lock_writer()?;
@@ -101,7 +101,6 @@ impl PartitionRetention {
                 reason: "`delete_records` requires a cleanup policy that includes delete",
             }));
         }
-        let requested = offset.unwrap_or_else(|| self.published.high_watermark());
         self.check_deletable(requested)?;
         self.check_unpinned(requested)?;
         self.advance_log_start(writer, requested)?;

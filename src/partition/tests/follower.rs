@@ -393,7 +393,7 @@ fn marker_lost_below_the_log_start_offset_leaves_no_open_transaction() {
     append(&partition, batch(1));
     partition.sync().unwrap();
     partition.replication().update_high_watermark(Offset(4));
-    partition.delete_records(Some(Offset(3))).unwrap();
+    partition.delete_records(Offset(3)).unwrap();
 
     let storage = storage.kill();
     storage.flip_bit("data/t-0/00000000000000000000.log", marker_position + 16, 6).unwrap();

@@ -47,7 +47,7 @@ fn rolls_deletions_and_checkpoints_sync_outside_the_writer_lock() {
     check("deleting sealed segments");
     append(&partition, 7);
     partition.sync().unwrap();
-    assert_eq!(partition.delete_records(None).unwrap(), Offset(8));
+    assert_eq!(partition.delete_records(partition.high_watermark()).unwrap(), Offset(8));
     assert_eq!(partition.stats().bytes, 0);
     check("deleting the active segment");
     clock.advance(Duration::from_secs(600));

@@ -27,7 +27,7 @@ fn follower_rejects_appends_and_deletions() {
         append_encoded(&partition, &encoded_at(batch(1), 0, 0)).map(drop),
         end_transaction(&partition, TransactionResult::Aborted),
         partition.advance_log_start_offset(Offset(1)).map(drop),
-        partition.delete_records(None).map(drop),
+        partition.delete_records(Offset(1)).map(drop),
         partition.delete_segments_while(|_| true).map(drop),
     ] {
         assert!(matches!(result, Err(Error::NotLeader { .. })), "{result:?}");
@@ -198,7 +198,7 @@ fn observer_is_called_after_each_change() {
         partition.replication().update_high_watermark(Offset(1));
         assert_eq!(was_called(), moves);
     }
-    partition.delete_records(None).unwrap();
+    partition.delete_records(partition.high_watermark()).unwrap();
     assert!(was_called());
     partition.close_with_reason(CloseReason::LogClosed).unwrap();
     assert!(was_called());

@@ -147,7 +147,7 @@ impl World<'_> {
         let end = partition.high_watermark().0;
         let offset = self.rng.u64(..=2 * end).min(end);
         trace(format_args!("    below offset {offset}"));
-        partition.delete_records(Some(Offset(offset)))?;
+        partition.delete_records(Offset(offset))?;
         self.oracle.release(|record, _| record.offset < offset);
         Ok(())
     }

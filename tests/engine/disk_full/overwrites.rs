@@ -123,7 +123,7 @@ fn crashed_log_frees_space_with_each_kind_of_deletion() {
     let keeps_nothing = || TopicConfig::new().retention(Retention::forever().bytes(0));
     let deletions: [&dyn Fn(&Log); 3] = [
         &|log| log.set_topic_config("os", keeps_nothing()).unwrap(),
-        &|log| _ = log.partition(("os", 0)).unwrap().delete_records(None).unwrap(),
+        &|log| _ = log.delete_records(("os", 0), log.high_watermark(("os", 0)).unwrap()).unwrap(),
         &|log| log.delete_topic("os").unwrap(),
     ];
     for (index, delete) in deletions.iter().enumerate() {

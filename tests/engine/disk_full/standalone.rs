@@ -64,7 +64,7 @@ fn writes_resume_after_each_kind_of_deletion(disk: &Disk) {
     let deletions: [&dyn Fn(); 5] = [
         &|| apply_retention(Retention::forever().bytes(16 * MIB)),
         &|| _ = partition.advance_log_start_offset(partition.log_start_offset().plus(70)).unwrap(),
-        &|| _ = partition.delete_records(None).unwrap(),
+        &|| _ = partition.delete_records(partition.high_watermark()).unwrap(),
         &|| apply_retention(Retention::forever().age(Duration::from_secs(1))),
         &|| _ = log.delete_topic("t").and_then(|()| log.create_topic("t", topic())).unwrap(),
     ];
@@ -141,7 +141,7 @@ fn assert_usable(disk: &Disk, free_bytes: u64) {
     assert!(partition.recovery().clean_shutdown);
     assert_eq!(committed_offset(&log.consumer("g").subscribe(["t"]).open().unwrap(), "t", 0), Some(10));
     disk.fill(0);
-    assert_eq!(partition.delete_records(Some(Offset(3))).unwrap(), Offset(3));
+    assert_eq!(partition.delete_records(Offset(3)).unwrap(), Offset(3));
     disk.fill(0);
     log.set_topic_config("t", TopicConfig::new().retention(Retention::forever().bytes(0))).unwrap();
     disk.maintain(&log);
@@ -161,7 +161,7 @@ fn log_without_reserve_opens_and_deletes_records(disk: &Disk) {
     disk.fill(0);
     let log = disk.open();
     disk.fill(0);
-    assert_eq!(log.partition(("t", 0)).unwrap().delete_records(Some(Offset(200))).unwrap(), Offset(200));
+    assert_eq!(log.partition(("t", 0)).unwrap().delete_records(Offset(200)).unwrap(), Offset(200));
     send(&log, "t", 20).unwrap();
     log.close().unwrap();
     assert!(disk.open().recovery_problems().is_empty());
@@ -324,7 +324,7 @@ fn log_opens_on_a_full_disk_after_a_crash() {
         storage.set_capacity(Some(storage.used_bytes()));
         let log = open(&storage);
         assert!(log.recovery_problems().is_empty());
-        assert!(log.partition(("t", 0)).unwrap().delete_records(None).unwrap() >= end);
+        assert!(log.delete_records(("t", 0), log.high_watermark(("t", 0)).unwrap()).unwrap() >= end);
         send(&log, "t", 20).unwrap();
     }
 }

@@ -41,7 +41,7 @@ fn records_appended_during_a_deletion_are_kept() {
                 sender.send(handle).unwrap();
             }
         });
-        assert_eq!(partition.delete_records(None).unwrap(), Offset(3));
+        assert_eq!(partition.delete_records(partition.high_watermark()).unwrap(), Offset(3));
         appended.try_recv().unwrap().join().unwrap();
         storage.clear_hooks();
 
@@ -66,7 +66,7 @@ fn append_does_not_wait_for_the_removal_of_a_segment() {
             wait_until("the append", || handle.is_finished());
         }
     });
-    partition.delete_records(None).unwrap();
+    partition.delete_records(partition.high_watermark()).unwrap();
     assert_eq!(partition.log_end_offset(), Offset(2));
 }
 
@@ -91,6 +91,6 @@ fn roll_of_a_replica_does_not_wait_for_the_checkpoint_of_another() {
             wait_until("the roll", || handle.is_finished());
         }
     });
-    trimmed.delete_records(None).unwrap();
+    trimmed.delete_records(trimmed.high_watermark()).unwrap();
     assert_eq!(rolled.stats().segments, 2);
 }

@@ -49,7 +49,7 @@ fn failed_rename_after_deletion_is_retried() {
     let forever = Retention::forever;
     let deletions: [(Retention, Deletion); 4] = [
         (forever(), |partition| usize::from(partition.advance_log_start_offset(Offset(25)).unwrap() == Offset(25))),
-        (forever(), |partition| usize::from(partition.delete_records(Some(Offset(25))).unwrap() == Offset(25))),
+        (forever(), |partition| usize::from(partition.delete_records(Offset(25)).unwrap() == Offset(25))),
         (forever(), |partition| {
             partition.delete_segments_while(|segment| segment.end_offset <= Offset(25)).unwrap().len()
         }),

@@ -358,7 +358,7 @@ impl Model {
 
     fn delete_records(&mut self, offsets_forward: u8) {
         let offset = self.start + u64::from(offsets_forward % 10);
-        match self.partition.delete_records(Some(Offset(offset))) {
+        match self.partition.delete_records(Offset(offset)) {
             Ok(start) => {
                 assert_eq!(start.0, offset);
                 self.drop_below(offset);

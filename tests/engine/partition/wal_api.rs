@@ -196,7 +196,7 @@ fn pin_limits_log_start_offset() {
     assert_eq!(pin.offset(), Offset(5));
     assert_eq!(partition.advance_log_start_offset(Offset(11)).unwrap(), Offset(5));
     assert!(matches!(
-        partition.delete_records(Some(Offset(11))),
+        partition.delete_records(Offset(11)),
         Err(Error::Other(OtherError::OffsetPinned { pinned: Offset(5), .. }))
     ));
     assert_eq!(partition.log_start_offset(), Offset(5));
@@ -210,7 +210,7 @@ fn pin_limits_log_start_offset() {
     assert_eq!(fetched.records().next().unwrap().offset(), Offset(11));
     assert_eq!(fetched.batches().iter().next().unwrap().header().base_offset(), Offset(10));
     // Deleting every record leaves a single empty segment.
-    assert_eq!(partition.delete_records(None).unwrap(), Offset(16));
+    assert_eq!(partition.delete_records(partition.high_watermark()).unwrap(), Offset(16));
     let after = partition.stats();
     assert_eq!((after.segments, after.bytes), (1, 0));
     assert_eq!(append(&partition, 1, 10), Offset(16));

@@ -57,7 +57,7 @@ fn filled_log() -> (MemoryStorage, Log) {
         append_keys(&orders, &["a", "b"]);
         append_aborted(&orders, producer);
     }
-    orders.delete_records(Some(Offset(1))).unwrap();
+    orders.delete_records(Offset(1)).unwrap();
     let state = log.raw_partition("state", 0).unwrap();
     append_keys(&state, &["a", "b", "a"]);
     state.roll().unwrap();

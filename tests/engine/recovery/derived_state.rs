@@ -202,7 +202,7 @@ fn acknowledgement_replays_the_batches_that_have_returned() {
 fn no_replay_reopens_a_transaction_whose_corrupt_marker_was_deleted() {
     let mut storage = MemoryStorage::new(1);
     let partition = write_transactions(&storage, &[Committed]);
-    partition.delete_records(Some(Offset(2))).unwrap();
+    partition.delete_records(Offset(2)).unwrap();
     flip_at(&storage, SEGMENT, 1, MARKER_TYPE - 1).apply(&storage, SEGMENT);
     for _ in 0..2 {
         storage = storage.kill();

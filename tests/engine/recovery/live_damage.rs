@@ -245,6 +245,6 @@ fn damaged_snapshot_is_rebuilt_before_its_records_are_deleted() {
     append(&partition, &[1]);
     let original = fixture.contents(SNAPSHOT);
     Damage::Flip(20).apply(&fixture.storage, SNAPSHOT);
-    partition.delete_records(Some(Offset(5))).unwrap();
+    partition.delete_records(Offset(5)).unwrap();
     assert_eq!(fixture.contents(SNAPSHOT), original);
 }

@@ -143,7 +143,7 @@ fn records_that_are_removed_during_a_read_are_not_reported() {
             if is_truncation {
                 partition.truncate_to(Offset(8), TruncateMode::Force).unwrap();
             } else {
-                partition.delete_records(Some(Offset(16))).unwrap();
+                partition.delete_records(Offset(16)).unwrap();
             }
         });
         assert_eq!(fixture.run(12).1, 1);

@@ -96,7 +96,7 @@ fn power_loss_with_unsynced_sealed_segments_needs_no_operator() {
 fn power_loss_after_deleting_unsynced_records_needs_no_operator() {
     for start in [38, 50, 100] {
         let (storage, log) = log_with_six_segments(Durability::Os);
-        log.raw_partition("t", 0).unwrap().delete_records(Some(Offset(start))).unwrap();
+        log.raw_partition("t", 0).unwrap().delete_records(Offset(start)).unwrap();
         for seed in 0..4 {
             assert_recovers(&storage.crash(seed), &format!("start {start}, seed {seed}"));
         }
@@ -112,9 +112,9 @@ fn saved_tail_expires_with_its_segment() {
 
     let log = builder(&storage, "data").open().unwrap();
     let partition = log.raw_partition("t", 0).unwrap();
-    partition.delete_records(Some(Offset(95))).unwrap();
+    partition.delete_records(Offset(95)).unwrap();
     assert_eq!(files_named(&storage, PARTITION, ".cut-").len(), 1);
-    partition.delete_records(None).unwrap();
+    partition.delete_records(partition.high_watermark()).unwrap();
     assert_eq!(files_named(&storage, PARTITION, ".cut-").len(), 0);
 }
 

@@ -39,7 +39,7 @@ fn assert_independent(original: &Path, copy: &Path) {
     send(&log, &"x".repeat(5000)).unwrap();
     send(&log, "copy").unwrap();
     log.partition(("t", 0)).unwrap().roll().unwrap();
-    log.partition(("t", 1)).unwrap().delete_records(None).unwrap();
+    log.delete_records(("t", 1), log.high_watermark(("t", 1)).unwrap()).unwrap();
     log.create_topic("new", TopicConfig::new()).unwrap();
     log.close().unwrap();
     changed.retain(|path, contents| fs::read(path).ok() != *contents);

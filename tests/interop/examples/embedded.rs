@@ -45,8 +45,8 @@ fn seed(log: &Log) -> Result {
     };
     create("one-batch", TopicConfig::new(), 1)?;
     create("three-batches", TopicConfig::new(), 3)?;
-    create("trimmed", TopicConfig::new().segment_bytes(500), 30)?.delete_records(Some(Offset(10)))?;
-    create("emptied", TopicConfig::new(), 5)?.delete_records(None)?;
+    create("trimmed", TopicConfig::new().segment_bytes(500), 30)?.delete_records(Offset(10))?;
+    create("emptied", TopicConfig::new(), 5)?.delete_records(Offset(5))?;
     create("compacted", TopicConfig::new().cleanup_policy(CleanupPolicy::Compact), 30)?.roll()?;
     log.compact(("compacted", 0))?;
     create("old", TopicConfig::new().retention(Retention::forever()).max_message_bytes(5000), 0)?;

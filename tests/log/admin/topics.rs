@@ -208,7 +208,7 @@ fn deletion_waits_for_the_sync_of_its_records() {
     let producer = log.producer().acks(Acks::Leader).open().unwrap();
     let send = || producer.send("t", Record::new("a")).unwrap().wait().unwrap().offset.plus(1);
     assert_eq!(log.delete_records(("t", 0), send()).unwrap(), Offset(1));
-    assert_eq!(log.partition(("t", 0)).unwrap().delete_records(Some(send())).unwrap(), Offset(2));
+    assert_eq!(log.partition(("t", 0)).unwrap().delete_records(send()).unwrap(), Offset(2));
 }
 
 #[test]
@@ -216,7 +216,7 @@ fn partition_handle_cannot_delete_records_of_internal_topic() {
     let log = Log::builder("data").storage(MemoryStorage::new(1).shared()).open().unwrap();
     log.create_topic("orders", TopicConfig::new()).unwrap();
     log.reset_group_offsets("g", "orders", OffsetResetTarget::Earliest).unwrap();
-    let result = log.partition(("__consumer_offsets", 0)).unwrap().delete_records(None);
+    let result = log.partition(("__consumer_offsets", 0)).unwrap().delete_records(Offset(1));
     assert!(matches!(result, Err(Error::Other(OtherError::ManagedPartition { .. }))), "{result:?}");
 }
 

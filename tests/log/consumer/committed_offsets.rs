@@ -148,7 +148,7 @@ fn commits_explicit_offsets_with_metadata(mode: Mode) {
 fn out_of_range_commit_is_detected_by_poll(mode: Mode) {
     let fixture = ClientFixture::with_topic(mode, "orders", 1);
     fixture.send("orders", 0, 5);
-    fixture.partition("orders", 0).delete_records(Some(Offset(2))).unwrap();
+    fixture.partition("orders", 0).delete_records(Offset(2)).unwrap();
     for offset in [1, 9] {
         let mut consumer = fixture.member("orders").open().unwrap();
         fixture.poll(&mut consumer).unwrap();

@@ -65,7 +65,7 @@ impl Wal {
     fn delete_records(&mut self) -> Result<()> {
         self.append()?;
         self.acknowledged.clear();
-        self.partition.delete_records(None)?;
+        self.partition.delete_records(self.partition.high_watermark())?;
         Ok(())
     }
 

@@ -23,7 +23,7 @@ async fn advance(reads: Arc<ReadService>, request: AdvanceLogStartRequest) -> Re
         reads.confirm_end(query).await?;
     }
     let handle = PartitionHandle::new(replica.partition().clone());
-    let log_start_offset = reads.submit(query, move |_| handle.delete_records(Some(offset))).await?;
+    let log_start_offset = reads.submit(query, move |_| handle.delete_records(offset)).await?;
     if let Some(replica) = replica.cluster() {
         replica.until_deleted(offset).await?;
     }
