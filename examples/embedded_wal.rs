@@ -73,7 +73,7 @@ impl Store {
             return Ok(());
         }
         self.log.append(&mut self.batch)?.wait()?;
-        self.log.advance_log_start_offset(checkpoint_offset)?;
+        self.log.delete_records(checkpoint_offset)?;
         Ok(())
     }
 }

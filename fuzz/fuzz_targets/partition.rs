@@ -145,7 +145,7 @@ impl Model {
             }
             7 => {
                 let target = (self.log_start_offset + u64::from(a) % 8).min(self.partition.high_watermark().0);
-                self.partition.advance_log_start_offset(Offset(target)).map(|start| {
+                self.partition.delete_records(Offset(target)).map(|start| {
                     self.log_start_offset = start.0;
                     self.log.retain(|batch| batch_end_offset(batch) > start.0);
                 })

@@ -75,10 +75,8 @@ impl Retention {
     ///
     /// In a cluster, each partition's leader enforces the hold, using offsets that can be up to five seconds old.
     ///
-    /// Compaction, [`delete_records`](crate::Partition::delete_records),
-    /// [`advance_log_start_offset`](crate::Partition::advance_log_start_offset) and
-    /// [`delete_segments_while`](crate::Partition::delete_segments_while) ignore the hold. A partition that is opened
-    /// on its own, outside a log, has no groups and rejects this setting.
+    /// Compaction and `Log::delete_records` ignore the hold. A partition that is opened on its own, outside a log, has
+    /// no groups and rejects this setting.
     ///
     /// To remove the hold, pass no groups and a `max_bytes` of 0. With any other arguments, creating or reconfiguring
     /// the topic fails with [`Error::InvalidConfig`](crate::Error::InvalidConfig) if `groups` is empty, a name is

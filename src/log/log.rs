@@ -802,15 +802,21 @@ impl Log {
     /// Deletes a partition's records below the offset `before`, and returns its new log start offset.
     ///
     /// If some of the records are not committed yet, as after a send with [`Acks::Leader`](crate::Acks::Leader), this
-    /// first waits until they are.
+    /// first waits until they are. It ignores [`Retention::hold_for_groups`](crate::Retention::hold_for_groups).
     ///
     /// In a cluster, this works on any node, and waits until every in-sync replica has deleted the records. They can
     /// reappear if another replica is elected. Equivalent to Kafka's `DeleteRecords` (KIP-107).
     ///
     /// # Errors
     ///
-    /// Returns the errors of [`Self::high_watermark`] and [`PartitionHandle::delete_records`]. The call also times out if a
-    /// follower has [pinned](PartitionHandle::pin) the records. After a timeout, they may still be deleted.
+    /// - [`Error::OffsetOutOfRange`] if `before` is above the log end offset.
+    /// - [`Error::AboveHighWatermark`] if `before` is in the log, but its records are still not committed.
+    /// - [`Error::OffsetPinned`] if any of the records are [pinned](PartitionHandle::pin) on the leader. Nothing is
+    ///   deleted. A pin on a follower makes the call time out instead.
+    /// - An error of kind [`NonRetriable`](crate::ErrorKind::NonRetriable) if the topic is internal, such as
+    ///   `__consumer_offsets`, or if its cleanup policy does not include deletion.
+    /// - [`Error::Io`] if a file operation fails, or [`Error::Poisoned`] if the partition is poisoned.
+    /// - The errors of [`Self::high_watermark`]. After a timeout, the records may still be deleted.
     #[doc(alias = "deleteRecords", alias = "trim")]
     pub fn delete_records(&self, partition: impl Into<TopicPartition>, before: Offset) -> Result<Offset> {
         self.node().scheduler().block_on(records::delete(Arc::clone(self.node()), partition.into(), before))?

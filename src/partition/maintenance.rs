@@ -16,7 +16,7 @@ use super::tier::tiered_log::TieredLog;
 use super::write::quota::{DiskFullHandler, QuotaShare};
 use super::{Components, Partition};
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::error::{Error, Result};
+use crate::error::{Error, OtherError, Result};
 use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};
 use crate::types::{Offset, Timestamp};
 use crate::util::trace;
@@ -119,48 +119,38 @@ impl Partition {
         self.inner.retention.pin(offset)
     }
 
-    /// Advances the log start offset to `offset`, or to the lowest [`RetentionPin`] if that is lower. Returns the new
-    /// log start offset.
+    /// Deletes the records below the offset `before`, and returns the new log start offset.
     ///
-    /// The change is durable on return, and segments entirely below the new offset are deleted. The cleanup policy and
-    /// [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups) are ignored. The log start offset
+    /// The change is durable on return, and segments entirely below the new offset are deleted. The log start offset
     /// never moves backwards. If the records still need a sync to be committed, this call syncs them first.
     ///
-    /// In a cluster, this does not wait for the followers. If a follower becomes the leader before it learns the new
-    /// offset, the records become readable again.
+    /// Like Kafka's `DeleteRecords` (KIP-107), except that it works under any cleanup policy.
     ///
     /// # Errors
     ///
-    /// - [`Error::OffsetOutOfRange`] if `offset` is above the log end offset.
-    /// - A non-retriable error if `offset` is in the log, but above a high watermark that the application or a cluster
+    /// - [`Error::OffsetOutOfRange`] if `before` is above the log end offset.
+    /// - [`Error::AboveHighWatermark`] if `before` is in the log, but above a high watermark that the application
     ///   advances.
-    /// - [`Error::NotLeader`] if the partition is a follower in a cluster.
+    /// - [`Error::OffsetPinned`] if a [`RetentionPin`] protects any of the records. Nothing is deleted. To delete the
+    ///   records below the pin, call this again with the pinned offset that the error names.
     /// - [`Error::Io`] if a file operation fails. On a full disk, some of the segments may have been deleted.
     /// - [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
-    pub fn advance_log_start_offset(&self, offset: Offset) -> Result<Offset> {
+    #[doc(alias = "DeleteRecords", alias = "advance_log_start_offset", alias = "trim")]
+    pub fn delete_records(&self, before: Offset) -> Result<Offset> {
         self.inner.ensure_writable()?;
-        self.commit_up_to(offset)?;
-        self.inner.retention.advance_log_start_offset(offset)
+        self.commit_up_to(before)?;
+        self.inner.retention.delete_records(before)
     }
 
-    /// Deletes the records below `offset`. Returns the new log start offset.
-    ///
-    /// Equivalent to Kafka's `DeleteRecords` (KIP-107). Ignores
-    /// [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups). If the records below `offset` still
-    /// need a sync to be committed, this call syncs them first.
-    ///
-    /// In a cluster, this does not wait for the followers. If a follower becomes the leader before it learns the new
-    /// offset, the records become readable again.
-    ///
-    /// # Errors
-    ///
-    /// Returns a non-retriable error if the cleanup policy does not include deletion, or a retriable error if any of
-    /// the records are pinned. Otherwise fails like [`Partition::advance_log_start_offset`].
-    #[doc(alias = "DeleteRecords")]
-    pub fn delete_records(&self, offset: Offset) -> Result<Offset> {
+    /// Like [`Self::delete_records`], but rejects a topic that is only compacted, as a Kafka broker does.
+    pub(crate) fn delete_records_if_policy_allows(&self, before: Offset) -> Result<Offset> {
         self.inner.ensure_writable()?;
-        self.commit_up_to(offset)?;
-        self.inner.retention.delete_records(offset)
+        if !self.config().cleanup_policy.deletes() {
+            return Err(Error::Other(OtherError::CleanupPolicyMismatch {
+                reason: "`delete_records` requires a cleanup policy that includes delete",
+            }));
+        }
+        self.delete_records(before)
     }
 
     /// Syncs the records below `offset` if they are in the log, and only a sync keeps them from being committed.

@@ -373,10 +373,10 @@ fn delete_before(topic: &str, partition: &Partition, offset: i64) -> Result<Offs
         // The high watermark of a single Kafka broker does not wait for a sync. If a full disk prevents the sync, the
         // records that are committed must still be deleted. The deletion reports any other failure.
         let _ = partition.commit_up_to(partition.log_end_offset());
-        return partition.delete_records(partition.high_watermark());
+        return partition.delete_records_if_policy_allows(partition.high_watermark());
     }
     let offset = Offset::from_i64(offset).ok_or(codes::OFFSET_OUT_OF_RANGE)?;
-    partition.delete_records(offset)
+    partition.delete_records_if_policy_allows(offset)
 }
 
 /// Calls `operation` if this node leads the partition. An error is reduced to the code that clients expect.

@@ -177,7 +177,7 @@ fn prefetching_is_bounded_and_fair() {
 fn start_offsets_and_reset_policies_work_on_every_node() {
     let cluster = cluster_with_topic(2, 1);
     append(&cluster, 0, 6);
-    cluster.log(cluster.leader("t", 0)).raw_partition("t", 0).unwrap().advance_log_start_offset(Offset(2)).unwrap();
+    cluster.log(cluster.leader("t", 0)).raw_partition("t", 0).unwrap().delete_records(Offset(2)).unwrap();
     cluster.set_faults(Faults::LOSSY);
     for node in 0..=2 {
         let times = [(Timestamp(-1), 2), (timestamp_of(4), 4), (timestamp_of(99), 6)];

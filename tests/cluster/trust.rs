@@ -263,7 +263,7 @@ fn old_copy_does_not_outrank_a_log_that_retention_has_emptied() {
     send(&cluster, 0..3);
     let snapshot = cluster.storage(2).snapshot();
     send(&cluster, 3..6);
-    let leader = cluster.log(1).partition(("t", 0)).unwrap();
+    let leader = cluster.log(1).raw_partition("t", 0).unwrap();
     leader.delete_records(leader.high_watermark()).unwrap();
     cluster.run_for(OUTAGE);
     (1..=3).for_each(|node| cluster.kill(node));

@@ -102,7 +102,7 @@ fn clean(world: &World, rng: &mut Rng, process: &Process) -> Result<()> {
             result => result.map(drop),
         };
     }
-    let partition = log.partition((CLEANED, 0))?;
+    let partition = log.raw_partition(CLEANED, 0)?;
     let offset = taffrail::Offset(rng.between(partition.log_start_offset().0, partition.high_watermark().0));
     world.model.lock().partitions.get_mut(&(CLEANED, 0)).unwrap().allow_deletion(offset);
     partition.delete_records(offset).map(drop)

@@ -147,7 +147,7 @@ impl<'a> History<'a> {
                 self.wait()?;
                 let end = self.rng.u64(..=partition.high_watermark().0);
                 self.model.partition(&name).allow_deletion_below(end);
-                let start = partition.delete_records(Offset(end))?;
+                let start = self.log.delete_records(&name, Offset(end))?;
                 if self.is_running() {
                     self.model.partition(&name).start = start.0;
                 }

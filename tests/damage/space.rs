@@ -58,8 +58,9 @@ pub(crate) fn check_runbook(machine: &Machine, log: &Log, model: &mut Model) {
     log.set_topic_config(&topic.name, config).expect("a full disk should allow a change of retention");
     if topic.cleanup == CleanupPolicy::Delete {
         let partition = log.partition((topic.name.as_str(), 0)).unwrap();
-        let start =
-            partition.delete_records(partition.high_watermark()).expect("a full disk should allow deleting records");
+        let start = log
+            .delete_records(partition.name(), partition.high_watermark())
+            .expect("a full disk should allow deleting records");
         model.partition(partition.name()).allow_deletion_below(start.0);
     }
     for name in log.list_topics().unwrap().into_iter().filter(|name| name.starts_with("extra")) {
@@ -77,7 +78,7 @@ pub(crate) fn check_files_expire(machine: &Machine, log: Log, directory: &Path) 
         delivery.and_then(taffrail::Delivery::wait).expect("a recovered log should accept records");
         let partition = log.partition((topic.name.as_str(), 0)).unwrap();
         partition.roll().unwrap();
-        partition.delete_records(partition.high_watermark()).unwrap();
+        log.delete_records(partition.name(), partition.high_watermark()).unwrap();
         partition.maintain().unwrap();
     }
     log.close().expect("a recovered log should close");

@@ -211,7 +211,7 @@ fn backup_finishes_although_each_new_record_is_deleted_or_compacted_before_it_is
             append_numbers(&writer, "busy", 0..1);
             let busy = writer.partition(("busy", 0)).unwrap();
             if policy == CleanupPolicy::Delete {
-                busy.delete_records(busy.high_watermark()).unwrap();
+                writer.delete_records(busy.name(), busy.high_watermark()).unwrap();
             } else {
                 busy.roll().unwrap();
                 writer.compact(("busy", 0)).unwrap();
@@ -387,7 +387,7 @@ fn interrupted_backup_is_recognizable_and_leaves_the_previous_one_usable() {
         let old = has_previous.then(|| log.backup("backup").map(|_| contents(&log)).unwrap());
         append_numbers(&log, "t", 20..25);
         log.partition(("t", 0)).unwrap().roll().unwrap();
-        log.partition(("t", 0)).unwrap().delete_records(Offset(10)).unwrap();
+        log.delete_records(("t", 0), Offset(10)).unwrap();
         log.delete_topic("deleted").unwrap();
         log.create_topic("new", TopicConfig::new()).unwrap();
         let new = contents(&log);

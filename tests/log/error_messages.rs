@@ -68,7 +68,6 @@ fn high_watermark_is_not_reported_as_the_log_end() {
     let uncommitted =
         "cannot delete the records of a-0 before offset 8: only records below the high watermark 5 can be deleted";
     assert_message(partition.delete_records(Offset(8)), uncommitted);
-    assert_message(partition.advance_log_start_offset(Offset(8)), uncommitted);
     assert_message(
         partition.delete_records(Offset(11)),
         "offset 11 is out of range for a-0 (log start offset 0, log end offset 10); use an offset in that range (a \

@@ -245,7 +245,7 @@ fn future_timestamp_that_blocks_cleanup_is_reported() {
             panic!("{stall:?}")
         };
         assert_eq!((base_offset, timestamp), (Offset(1), START_IN_MICROS));
-        partition.advance_log_start_offset(Offset(2)).unwrap();
+        partition.delete_records(Offset(2)).unwrap();
         assert_eq!(stall_after(MINUTE), (None, 0));
     }
 }

@@ -127,7 +127,7 @@ fn check_log(original_dir: &Path, other_dir: &Path) {
         append(&log, "behind");
     }
     let partition = log.raw_partition("orders", 0).unwrap();
-    partition.advance_log_start_offset(Offset(6)).unwrap();
+    partition.delete_records(Offset(6)).unwrap();
     log.backup("backup").unwrap();
     log.create_topic("invoices", config()).unwrap();
     let error = Log::open(original_dir.join("data")).unwrap_err();

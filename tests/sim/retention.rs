@@ -34,7 +34,7 @@ impl World {
                 ));
             }
             3..=5 => self.delete_records(name, partition_id, &partition),
-            6 => self.advance_log_start_offset(name, partition_id, &partition),
+            6 => self.delete_unpinned_records(name, partition_id, &partition),
             _ => self.reopen_partition(name, partition_id.1),
         }
     }
@@ -66,7 +66,7 @@ impl World {
         let offset = self.rng.between(start, high_watermark);
         let target = if self.rng.one_in(6) { high_watermark } else { offset };
         let pinned = self.min_pinned_offset(partition_id).filter(|pinned| *pinned < target);
-        let result = partition.delete_records(Offset(target));
+        let result = self.log().delete_records((name, partition_id.1), Offset(target));
         self.trace.log(format_args!("deletes records of {name}-{} below {target}: {result:?}", partition_id.1));
         match result {
             Ok(new_start) => {
@@ -88,7 +88,8 @@ impl World {
         self.model.request_deletion(partition_id, target);
     }
 
-    fn advance_log_start_offset(&mut self, name: &str, partition_id: PartitionId, partition: &Partition) {
+    /// Deletes through the partition, which ignores the cleanup policy, and stops at the lowest pin.
+    fn delete_unpinned_records(&mut self, name: &str, partition_id: PartitionId, partition: &Partition) {
         let start = partition.log_start_offset().0;
         let high_watermark = partition.high_watermark().0;
         let requested = self.rng.between(start, high_watermark);
@@ -96,15 +97,11 @@ impl World {
             Some(pinned) => pinned.min(requested),
             None => requested,
         };
-        let result = partition.advance_log_start_offset(Offset(requested));
+        let result = partition.delete_records(Offset(target));
         self.trace
-            .log(format_args!("advances the log start offset of {name}-{} to {requested}: {result:?}", partition_id.1));
+            .log(format_args!("advances the log start offset of {name}-{} to {target}: {result:?}", partition_id.1));
         match result {
             Ok(new_start) => assert_eq!(new_start.0, target.max(start), "wrong log start offset"),
-            Err(Error::Other(OtherError::CleanupPolicyMismatch { .. })) => {
-                assert!(self.model.is_compacted(partition_id.0), "policy violation on a non-compacted topic");
-                return;
-            }
             Err(error) => self.assert_error_allowed(&error, "failed to advance the log start offset"),
         }
         self.model.request_deletion(partition_id, target);

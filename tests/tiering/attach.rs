@@ -6,6 +6,7 @@ use std::sync::Arc;
 use taffrail::cluster::ReassignmentPlan;
 use taffrail::error::TierProblem;
 use taffrail::storage::Storage as _;
+use taffrail::testkit::LogTestExt as _;
 use taffrail::tiering::{AttachMode, MemoryObjectStore, RestoreMode};
 use taffrail::{CleanupPolicy, Error, Log, NodeId, Offset, ReadOptions};
 
@@ -99,7 +100,7 @@ fn uploads_resume_if_records_were_deleted_beyond_the_lost_manifest() {
     cluster.run_for(SETTLE);
     delete(&store, "/");
     let leader = cluster.log(cluster.leader(TOPIC, 0));
-    leader.partition((TOPIC, 0)).unwrap().delete_records(Offset(65)).unwrap();
+    leader.raw_partition(TOPIC, 0).unwrap().delete_records(Offset(65)).unwrap();
     assert!(attach(&leader, AttachMode::Write).is_empty());
     leader.upload(TIMEOUT).unwrap();
     assert_eq!(restored(&store), (65..70).collect::<Vec<_>>());

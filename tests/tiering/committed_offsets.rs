@@ -146,7 +146,7 @@ fn offsets_wait_only_once_for_the_same_stuck_output() {
 #[test]
 fn offsets_stop_waiting_for_output_that_will_not_be_uploaded() {
     let changes: [fn(&Log); 3] = [
-        |log| assert_eq!(log.partition((TOPIC, 0)).unwrap().delete_records(Offset(1)).unwrap(), Offset(1)),
+        |log| assert_eq!(log.delete_records((TOPIC, 0), Offset(1)).unwrap(), Offset(1)),
         |log| log.set_topic_config(TOPIC, topic(10).set("remote.log.copy.disable", "true").unwrap()).unwrap(),
         |log| {
             log.delete_topic(TOPIC).unwrap();

@@ -165,7 +165,7 @@ fn tier_that_is_replaced_on_a_full_disk_keeps_the_log_start() {
     let config = TopicConfig::new().remote_storage(true).set("remote.log.delete.on.disable", "true").unwrap();
     let log = fixture.open(config.clone());
     append(&log, 0..3);
-    log.partition((TOPIC, 0)).unwrap().delete_records(Offset(1)).unwrap();
+    log.delete_records((TOPIC, 0), Offset(1)).unwrap();
     fixture.run(&log, 3);
     fixture.storage.fail_when(|operation| {
         let needs_space = operation.kind == OperationKind::Create && operation.path.starts_with("/log/events-0");

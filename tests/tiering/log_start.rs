@@ -295,7 +295,7 @@ fn backup_keeps_the_log_start() {
         assert_eq!(partition.local_log_start_offset(), Offset(local_start));
         // The later backups are incremental.
         for start in [10, 11, 18] {
-            partition.delete_records(Offset(start)).unwrap();
+            log.delete_records((TOPIC, 0), Offset(start)).unwrap();
             fixture.run(&log, 2);
             log.backup("/backup").unwrap();
             let storage = fixture.storage.snapshot();

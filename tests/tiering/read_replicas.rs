@@ -45,7 +45,7 @@ fn follows_records_and_keeps_its_own_groups_across_restarts() {
     replica.close().unwrap();
 
     let replica = read_only_builder(&fixture, "/replica").open().unwrap();
-    owner.partition((TOPIC, 0)).unwrap().delete_records(Offset(33)).unwrap();
+    owner.delete_records((TOPIC, 0), Offset(33)).unwrap();
     propagate(&fixture, &owner, &replica);
     assert_eq!(read_all(&replica), numbers(33..50));
 
@@ -114,7 +114,7 @@ fn rejects_changes_and_applies_no_retention() {
     let producer = replica.producer().open().unwrap();
     let problems = [
         problem(producer.send(TOPIC, Record::new("0")).and_then(taffrail::Delivery::wait)),
-        problem(replica.partition((TOPIC, 0)).unwrap().delete_records(Offset(30))),
+        problem(replica.delete_records((TOPIC, 0), Offset(30))),
         problem(replica.create_topic("other", TopicConfig::new())),
         problem(replica.set_topic_config(TOPIC, TopicConfig::new().segment_bytes(4096))),
         problem(replica.increase_partitions_to(TOPIC, 2)),

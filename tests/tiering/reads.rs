@@ -224,7 +224,7 @@ fn every_read_matches_a_local_topic() {
         // The first object and the log both start in the middle of a batch.
         for start in [1, 6] {
             for topic in [TOPIC, "local"] {
-                log.partition((topic, 0)).unwrap().delete_records(Offset(start)).unwrap();
+                log.delete_records((topic, 0), Offset(start)).unwrap();
             }
             fixture.run(&log, 5);
         }
@@ -427,7 +427,7 @@ fn replica_learns_from_the_manifest_that_records_were_deleted() {
     let stale = copy.partition((TOPIC, 0)).unwrap();
     assert_eq!(stale.first().unwrap().unwrap().offset(), Offset(0));
     let log = reopen(&fixture).open().unwrap();
-    log.partition((TOPIC, 0)).unwrap().delete_records(Offset(66)).unwrap();
+    log.delete_records((TOPIC, 0), Offset(66)).unwrap();
     fixture.run(&log, 10);
 
     let result = stale.get(Offset(10));

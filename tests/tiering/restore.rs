@@ -186,7 +186,7 @@ fn directory_problem<T: std::fmt::Debug>(result: Result<T>) -> LogDirProblem {
 fn takeover_keeps_topics_and_continues_uploads() {
     let (fixture, old) = uploaded(tiered_topic().partitions(2), 60);
     old.create_topic("local", TopicConfig::new().partitions(3)).unwrap();
-    old.partition((TOPIC, 0)).unwrap().delete_records(Offset(7)).unwrap();
+    old.delete_records((TOPIC, 0), Offset(7)).unwrap();
     fixture.run(&old, 5);
     append(&old, 1000..1003);
 
@@ -221,7 +221,7 @@ fn takeover_fences_the_old_log() {
     let (log, _) = take_over(&fixture, "/new");
     let listing = fixture.listing();
     append(&old, 1000..1030);
-    old.partition((TOPIC, 0)).unwrap().delete_records(Offset(20)).unwrap();
+    old.delete_records((TOPIC, 0), Offset(20)).unwrap();
     fixture.run(&old, 10);
     assert_eq!(background_problems(&old), [TierProblem::Fenced]);
     old.delete_topic(TOPIC).unwrap();
@@ -458,7 +458,7 @@ fn rehearsal_never_writes_and_keeps_its_own_records() {
     let log = read_only_builder(&fixture, "/new").open().unwrap();
     assert_eq!(read_all(&log), numbers(0..70));
     assert_eq!(problem(log.upload(Duration::ZERO)), TierProblem::NotOwner);
-    owner.partition((TOPIC, 0)).unwrap().delete_records(Offset(50)).unwrap();
+    owner.delete_records((TOPIC, 0), Offset(50)).unwrap();
     fixture.run(&owner, 5);
     fixture.run(&log, 5);
     assert_eq!(read_all(&log), numbers(30..70));
@@ -700,7 +700,7 @@ fn manifest_from_before_a_takeover_does_not_replace_newer_records() {
         let fixture = Fixture::new();
         let old = fixture.open(tiered_topic().local_retention_bytes(None));
         append(&old, 0..6);
-        old.partition((TOPIC, 0)).unwrap().delete_records(Offset(start)).unwrap();
+        old.delete_records((TOPIC, 0), Offset(start)).unwrap();
         fixture.run(&old, 5);
         old.close().unwrap();
         let key = manifest_key(&fixture);
@@ -714,7 +714,7 @@ fn manifest_from_before_a_takeover_does_not_replace_newer_records() {
             append(&log, number..number + 1);
             fixture.run(&log, 5);
         }
-        log.partition((TOPIC, 0)).unwrap().delete_records(Offset(deleted)).unwrap();
+        log.delete_records((TOPIC, 0), Offset(deleted)).unwrap();
         fixture.run(&log, 35);
         log.close().unwrap();
         fixture.store.put(&key, &[outdated], &PutCondition::Always).unwrap();

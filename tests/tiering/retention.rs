@@ -151,7 +151,7 @@ fn pins_and_holds_protect_remote_records_but_allow_eviction() {
     let pin = partition.pin(Offset(8)).unwrap();
     hold(60);
     assert_eq!(offsets(&log), [6, 60, 60]);
-    assert!(partition.delete_records(Offset(9)).is_err());
+    assert!(log.delete_records((TOPIC, 0), Offset(9)).is_err());
     drop(pin);
     hold(60);
     assert_eq!(offsets(&log), [18, 60, 60]);
@@ -245,9 +245,8 @@ fn full_disk_allows_eviction_and_deletion() {
     fixture.storage.set_disk_full();
     fixture.run(&log, 1);
     assert_eq!(offsets(&log), [0, 44, 60]);
-    let partition = log.partition((TOPIC, 0)).unwrap();
-    assert_eq!(partition.delete_records(Offset(7)).unwrap(), Offset(7));
-    assert_eq!(partition.delete_records(Offset(66)).unwrap(), Offset(66));
+    assert_eq!(log.delete_records((TOPIC, 0), Offset(7)).unwrap(), Offset(7));
+    assert_eq!(log.delete_records((TOPIC, 0), Offset(66)).unwrap(), Offset(66));
 
     fixture.storage = Arc::new(fixture.storage.crash(1));
     let log = fixture.open(keeping_local(20));
@@ -340,7 +339,7 @@ fn check_fault_at_every_operation(inject: impl Fn(&MemoryStorage, u64)) {
         if partition.maintain().is_ok() {
             for offset in [7, 33] {
                 allowed = *allowed.end()..=offset;
-                if partition.delete_records(Offset(offset)).is_err() {
+                if log.delete_records((TOPIC, 0), Offset(offset)).is_err() {
                     break;
                 }
                 allowed = offset..=offset;
@@ -388,7 +387,7 @@ fn error_at_any_operation_keeps_the_history() {
 fn lost_files_never_advance_the_log_start() {
     for other in [None, Some("/log/events-0/flags.taffrail"), Some("/log/log-start-offset-checkpoint")] {
         let (fixture, log) = uploaded(keeping_local(20));
-        log.partition((TOPIC, 0)).unwrap().delete_records(Offset(7)).unwrap();
+        log.delete_records((TOPIC, 0), Offset(7)).unwrap();
         fixture.run(&log, 3);
         log.close().unwrap();
         fixture.storage.remove(&tier_file(&fixture)).unwrap();

@@ -74,7 +74,7 @@ fn transactional_log() -> (Fixture, Log, Vec<u64>) {
     committed.extend(append_transactions(&log, 2..5));
     evict(&fixture, &log);
     committed.extend(append_transactions(&log, 5..7));
-    log.partition((TOPIC, 0)).unwrap().delete_records(Offset(3)).unwrap();
+    log.delete_records((TOPIC, 0), Offset(3)).unwrap();
     log.partition((TOPIC, 0)).unwrap().sync().unwrap();
     (fixture, log, committed.split_off(3))
 }
@@ -188,7 +188,7 @@ fn read_only_log_follows_eviction_and_deletion() {
     let stale = fixture.builder("/log").storage(fixture.storage.snapshot().shared()).open_read_only().unwrap();
     let mut stale_partition = stale.partition((TOPIC, 0)).unwrap();
     stale_partition.read(ReadOptions::new()).unwrap();
-    log.partition((TOPIC, 0)).unwrap().delete_records(Offset(50)).unwrap();
+    log.delete_records((TOPIC, 0), Offset(50)).unwrap();
     fixture.run(&log, 10);
     for partition in [&mut partition, &mut stale_partition] {
         let error = partition.read(ReadOptions::new()).unwrap_err();
@@ -256,7 +256,7 @@ fn incremental_backup_downloads_only_what_it_lacks() {
     assert_eq!(restored_numbers(&fixture), (0..104).collect::<Vec<_>>());
 
     fixture.storage.remove(Path::new("/backup/events-0/00000000000000000044.log")).unwrap();
-    log.partition((TOPIC, 0)).unwrap().delete_records(Offset(30)).unwrap();
+    log.delete_records((TOPIC, 0), Offset(30)).unwrap();
     log.backup("/backup").unwrap();
     assert_eq!(restored_numbers(&fixture), (30..104).collect::<Vec<_>>());
     assert!(files_with(&fixture, "/backup/events-0/00000000000000000011").is_empty());
@@ -310,7 +310,7 @@ fn backup_starts_at_the_new_log_start_if_a_deletion_overtakes_the_download() {
     let reader = read_only_with(&shared.0, move |_| {
         if requests.fetch_add(1, Ordering::Relaxed) == 20 {
             let (fixture, log) = &*writer;
-            log.partition((TOPIC, 0)).unwrap().delete_records(Offset(62)).unwrap();
+            log.delete_records((TOPIC, 0), Offset(62)).unwrap();
             fixture.run(log, 10);
         }
     });
@@ -432,7 +432,7 @@ fn verifier_ignores_objects_that_are_deleted_meanwhile() {
     store.intercept(move |request| {
         if request.key.contains(".data") && !has_deleted.swap(true, Ordering::Relaxed) {
             let (fixture, log) = &*writer;
-            log.partition((TOPIC, 0)).unwrap().delete_records(Offset(62)).unwrap();
+            log.delete_records((TOPIC, 0), Offset(62)).unwrap();
             fixture.run(log, 10);
         }
         None

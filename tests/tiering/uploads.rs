@@ -260,7 +260,7 @@ fn sweep_deletes_expired_objects_while_copying_is_disabled() {
 
     let log = fixture.open(paused_topic());
     fixture.run(&log, 5);
-    log.partition((TOPIC, 0)).unwrap().delete_records(Offset(77)).unwrap();
+    log.delete_records((TOPIC, 0), Offset(77)).unwrap();
     fixture.run(&log, 30);
     assert_no_orphans(&fixture);
 }
@@ -276,7 +276,7 @@ fn objects_are_deleted_only_after_the_new_start_is_committed() {
             _ => None,
         });
         append(&log, 100..110);
-        log.partition((TOPIC, 0)).unwrap().delete_records(Offset(start)).unwrap();
+        log.delete_records((TOPIC, 0), Offset(start)).unwrap();
         fixture.run(&log, 10);
         assert_eq!(fixture.store.keys(), keys);
         assert_reports(&log, TierProblem::AccessDenied, "manifest");
@@ -302,7 +302,7 @@ fn fault_in_any_request_loses_nothing_and_leaves_no_orphan() {
             });
             evicted_log(&fixture, 40).close().unwrap();
             let log = fixture.open(tiered_topic());
-            log.partition((TOPIC, 0)).unwrap().delete_records(Offset(30)).unwrap();
+            log.delete_records((TOPIC, 0), Offset(30)).unwrap();
             fixture.run(&log, 5);
             fixture.store.intercept(|_| None);
             if fixture.store.delayed_count() > 0 {
@@ -411,7 +411,7 @@ fn old_copy_of_a_directory_keeps_new_records_at_deleted_offsets() {
     let old_copy = fixture.storage.snapshot();
     let log = fixture.open(tiered_topic());
     append(&log, 10..20);
-    log.partition((TOPIC, 0)).unwrap().delete_records(Offset(20)).unwrap();
+    log.delete_records((TOPIC, 0), Offset(20)).unwrap();
     fixture.run(&log, 5);
     log.close().unwrap();
 
@@ -419,7 +419,7 @@ fn old_copy_of_a_directory_keeps_new_records_at_deleted_offsets() {
     let log = fixture.open(tiered_topic());
     append(&log, 500..520);
     fixture.run(&log, 10);
-    log.partition((TOPIC, 0)).unwrap().delete_records(Offset(10)).unwrap();
+    log.delete_records((TOPIC, 0), Offset(10)).unwrap();
     assert_eq!(read_all(&log), (500..520).collect::<Vec<_>>());
     assert_reports(&log, TierProblem::Diverged, "manifest");
 }
@@ -427,7 +427,7 @@ fn old_copy_of_a_directory_keeps_new_records_at_deleted_offsets() {
 #[test]
 fn old_copy_of_a_directory_deletes_nothing_in_the_bucket() {
     let deletions: [fn(&Log); 3] = [
-        |log| assert_eq!(log.partition((TOPIC, 0)).unwrap().delete_records(Offset(30)).unwrap(), Offset(30)),
+        |log| assert_eq!(log.delete_records((TOPIC, 0), Offset(30)).unwrap(), Offset(30)),
         |log| log.delete_topic(TOPIC).unwrap(),
         |log| {
             let config = tiered_topic().remote_storage(false).set("remote.log.delete.on.disable", "true").unwrap();

@@ -89,7 +89,7 @@ fn response_has_only_partitions_with_records_errors_or_new_offsets() {
     assert_eq!(session.fetch(&[], &[]), "2:error 1");
     assert_eq!(session.fetch(&[(2, 0)], &[]), "2:");
     assert_eq!(session.fetch(&[], &[]), "");
-    broker.log.partition(("t", 1)).unwrap().delete_records(Offset(1)).unwrap();
+    broker.log.delete_records(("t", 1), Offset(1)).unwrap();
     assert_eq!(session.fetch(&[], &[]), "1:");
 
     produce(&broker, 0, "b");

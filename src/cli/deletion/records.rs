@@ -84,7 +84,7 @@ fn delete(log: &Log, deletions: &Deletions, rows: &mut Vec<Row>) -> Result<()> {
     for (name, offsets) in deletions {
         let partition = log.partition((&name.topic, name.partition))?;
         let bytes_before = partition.stats().bytes;
-        partition.delete_records(offsets.end)?;
+        log.delete_records((&name.topic, name.partition), offsets.end)?;
         let freed_bytes = bytes_before.saturating_sub(partition.stats().bytes);
         rows.push(row(name, offsets, freed_bytes));
     }

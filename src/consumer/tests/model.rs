@@ -273,7 +273,7 @@ impl Model {
         let index = self.pick(partition);
         let model = &mut self.partitions[index];
         let to = model.start + u64::from(to) % (model.end() - model.start + 1);
-        model.start = model.partition.advance_log_start_offset(Offset(to)).unwrap().0;
+        model.start = model.partition.delete_records(Offset(to)).unwrap().0;
         // A fetch may already have resolved `Earliest` to an offset that is now deleted. The model then adopts that
         // offset. `Reader::position` fails only if the partition is so new that the reader has not discovered it.
         match self.reader.position((model.topic, model.index)) {

@@ -108,7 +108,7 @@ fn validates_position_against_epoch_history() {
             if reported_end == Offset(end));
         assert!(detected, "{invalid:?}");
     }
-    partition.advance_log_start_offset(Offset(22)).unwrap();
+    partition.delete_records(Offset(22)).unwrap();
     reader.seek(("t", 0), position_at(22, 2)).unwrap();
     assert_eq!(offsets(&drain(&mut reader), "t", 0), [22, 23]);
 }

@@ -46,7 +46,7 @@ fn alerts_are_raised_by_the_next_check() {
     assert_eq!(alerts_after(&fixture, SECOND), ["near_retention_limit second"]);
     fixture.partition("t", 0).truncate_to(Offset(2), TruncateMode::Force).unwrap();
     assert_eq!(alerts_after(&fixture, SECOND), ["invalid_offset fourth"]);
-    fixture.partition("t", 0).advance_log_start_offset(Offset(1)).unwrap();
+    fixture.partition("t", 0).delete_records(Offset(1)).unwrap();
     assert_eq!(alerts_after(&fixture, SECOND), ["unread_records_deleted first"]);
     assert_eq!(alerts_after(&fixture, SECOND), [""; 0]);
 }
@@ -62,7 +62,7 @@ fn simultaneous_alerts_are_raised_once_within_a_few_checks() {
     }
     let _monitor = fixture.start_monitor();
     assert_eq!(alerts_after(&fixture, SECOND), [""; 0]);
-    fixture.partition("t", 0).advance_log_start_offset(Offset(1)).unwrap();
+    fixture.partition("t", 0).delete_records(Offset(1)).unwrap();
     assert_eq!([(); 4].map(|()| alerts_after(&fixture, SECOND).len()), [2, 34, 64, 0]);
 }
 

@@ -168,8 +168,8 @@ fn manual_maintenance_respects_hold_but_deletion_ignores_it() {
     let partition = fixture.partition("t", 0);
     let now = fixture.node.clock().now();
     assert_eq!(partition.maintenance().run_at(now).unwrap().deleted_segments, []);
-    assert_eq!(partition.delete_records(Offset(3)).unwrap(), Offset(3));
-    assert_eq!(partition.advance_log_start_offset(Offset(4)).unwrap(), Offset(4));
+    assert_eq!(partition.delete_records_if_policy_allows(Offset(3)).unwrap(), Offset(3));
+    assert_eq!(partition.delete_records(Offset(4)).unwrap(), Offset(4));
     assert_eq!(partition.delete_segments_while(|_| true).unwrap().len(), 1);
 }
 

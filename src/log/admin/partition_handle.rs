@@ -4,8 +4,7 @@ use std::ops::RangeBounds;
 use std::sync::Arc;
 
 use crate::config::PartitionConfig;
-use crate::error::{Error, OtherError, Result};
-use crate::log::metadata::state_machine::is_internal;
+use crate::error::{Error, Result};
 use crate::partition::{
     CleanupStall, CorruptRange, FetchData, MaintenanceReport, OffsetAndTimestamp, Partition, PartitionStats,
     ReadOptions, RecordRange, RecoveryReport, RetentionPin,
@@ -250,26 +249,4 @@ impl PartitionHandle {
     pub fn maintain(&self) -> Result<MaintenanceReport> {
         self.partition.maintain()
     }
-
-    /// Deletes the records below `offset`, and returns the new log start offset. In a cluster, prefer
-    /// [`Log::delete_records`](crate::Log::delete_records), which works on any node, and waits for records that are
-    /// about to be committed.
-    ///
-    /// # Errors
-    ///
-    /// Returns a non-retriable error for an internal topic, such as `__consumer_offsets`. See
-    /// [`Partition::delete_records`] for the details and other errors.
-    #[doc(alias = "DeleteRecords")]
-    pub fn delete_records(&self, offset: Offset) -> Result<Offset> {
-        check_records_deletable(&self.name().topic)?;
-        self.partition.delete_records(offset)
-    }
-}
-
-pub(super) fn check_records_deletable(topic: &str) -> Result<()> {
-    if is_internal(topic) {
-        let reason = "the records of an internal topic cannot be deleted";
-        return Err(Error::Other(OtherError::ManagedPartition { reason }));
-    }
-    Ok(())
 }

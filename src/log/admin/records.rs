@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use super::partition_handle::check_records_deletable;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, OtherError, Result};
 use crate::log::fetch::position::Position;
 use crate::log::fetch::read_service::{OffsetSpec, PartitionQuery};
+use crate::log::metadata::state_machine::is_internal;
 use crate::log::node::Node;
 use crate::types::{IsolationLevel, Offset, TopicId, TopicPartition};
 
@@ -26,6 +26,15 @@ pub(crate) async fn delete(node: Arc<Node>, partition: TopicPartition, before: O
     let result =
         node.partitions().delete_records(PartitionQuery::new(topic_id, partition.partition, before), deadline).await;
     result.map_err(|error| name_deleted_topic(error, partition.topic))
+}
+
+/// Rejects an internal topic, because the coordinators rebuild their state from its records.
+pub(crate) fn check_records_deletable(topic: &str) -> Result<()> {
+    if is_internal(topic) {
+        let reason = "the records of an internal topic cannot be deleted";
+        return Err(Error::Other(OtherError::ManagedPartition { reason }));
+    }
+    Ok(())
 }
 
 /// Returns the offset after the last visible record, from a leader that has confirmed its leadership.

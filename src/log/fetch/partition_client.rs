@@ -90,7 +90,9 @@ impl PartitionClient for LocalPartitionClient {
     }
 
     fn delete_records(&self, query: PartitionQuery<Offset>, _deadline: MonotonicTime) -> BoxFuture<'_, Result<Offset>> {
-        Box::pin(async move { query.read(self.0.topics(), |leader| leader.partition().delete_records(query.spec)) })
+        Box::pin(async move {
+            query.read(self.0.topics(), |leader| leader.partition().delete_records_if_policy_allows(query.spec))
+        })
     }
 
     fn deadline(&self, _policy: RetryPolicy) -> MonotonicTime {

@@ -227,7 +227,7 @@ impl MetadataLog {
         self.partition.roll()?;
         let new_start_offset = self.partition.log_end_offset();
         self.append_all(raft_log)?;
-        self.partition.advance_log_start_offset(new_start_offset)?;
+        self.partition.delete_records(new_start_offset)?;
         Ok(())
     }
 

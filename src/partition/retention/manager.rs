@@ -68,18 +68,6 @@ impl PartitionRetention {
         Ok(self.pins.add(offset))
     }
 
-    /// Implements [`crate::Partition::advance_log_start_offset`].
-    pub(crate) fn advance_log_start_offset(&self, offset: Offset) -> Result<Offset> {
-        self.health.check_writable()?;
-        let _removal = self.removal_lock.lock();
-        let writer = self.lock_writer()?;
-        writer.check_leader(/* expected epoch */ None)?;
-        let pinned = self.pins.min_offset().unwrap_or(Offset::MAX);
-        self.check_deletable(offset)?;
-        self.advance_log_start(writer, offset.min(pinned))?;
-        Ok(self.published.view().log_start())
-    }
-
     /// Advances a follower's log start offset towards the leader's, as far as its high watermark and pins allow.
     pub(crate) fn follow_log_start_offset(&self, leader_start: Offset) -> Result<()> {
         self.health.check_writable()?;
@@ -96,11 +84,6 @@ impl PartitionRetention {
         let _removal = self.removal_lock.lock();
         let writer = self.lock_writer()?;
         writer.check_leader(/* expected epoch */ None)?;
-        if !writer.config().cleanup_policy.deletes() {
-            return Err(Error::Other(OtherError::CleanupPolicyMismatch {
-                reason: "`delete_records` requires a cleanup policy that includes delete",
-            }));
-        }
         self.check_deletable(requested)?;
         self.check_unpinned(requested)?;
         self.advance_log_start(writer, requested)?;

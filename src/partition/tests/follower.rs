@@ -106,7 +106,7 @@ fn replicated_batch_that_spans_log_start_keeps_log_start_offset() {
         let partition = open_with_manual_watermark(&storage, PartitionConfig::new());
         replicate(&partition, &encoded_at(batch(5), 0, 0)).unwrap();
         partition.advance_high_watermark(Offset(5)).unwrap();
-        partition.advance_log_start_offset(Offset(5)).unwrap();
+        partition.delete_records(Offset(5)).unwrap();
         replicate(&partition, &encoded_at(batch(10), 0, epoch)).unwrap();
         assert_eq!(read_offsets(&partition, TO_LOG_END), [5, 6, 7, 8, 9]);
         let restarted = open_with_manual_watermark(&storage.crash(1), PartitionConfig::new());

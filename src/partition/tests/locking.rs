@@ -43,7 +43,7 @@ fn rolls_deletions_and_checkpoints_sync_outside_the_writer_lock() {
     check("appends that roll");
     partition.roll().unwrap();
     check("explicit roll");
-    partition.advance_log_start_offset(Offset(3)).unwrap();
+    partition.delete_records(Offset(3)).unwrap();
     check("deleting sealed segments");
     append(&partition, 7);
     partition.sync().unwrap();

@@ -26,7 +26,6 @@ fn follower_rejects_appends_and_deletions() {
         partition.seal_and_append(&mut batch(1), AppendOrigin::Coordinator, AppendPreconditions::default()).map(drop),
         append_encoded(&partition, &encoded_at(batch(1), 0, 0)).map(drop),
         end_transaction(&partition, TransactionResult::Aborted),
-        partition.advance_log_start_offset(Offset(1)).map(drop),
         partition.delete_records(Offset(1)).map(drop),
         partition.delete_segments_while(|_| true).map(drop),
     ] {

@@ -306,7 +306,7 @@ impl Scenario {
         let state = self.cluster.state(EVENTS, 0);
         let Some(replica) = self.replica(node) else { return false };
         // Deleting nothing succeeds only on a leader.
-        let has_role = replica.advance_log_start_offset(Offset::ZERO).is_ok();
+        let has_role = replica.delete_records(Offset::ZERO).is_ok();
         let is_elected = state.leader == Some(NodeId(node)) && replica.leader_epoch() == state.leader_epoch;
         is_elected && has_role && !self.cluster.storage(node).is_killed()
     }

@@ -143,7 +143,8 @@ impl World<'_> {
 
     fn delete_records(&mut self) -> Result<()> {
         let Some(leader) = self.nodes.leader_log() else { return Ok(()) };
-        let partition = leader.partition(self.name())?;
+        let name = taffrail::TopicPartition::from(self.name());
+        let partition = leader.raw_partition(&name.topic, name.partition)?;
         let end = partition.high_watermark().0;
         let offset = self.rng.u64(..=2 * end).min(end);
         trace(format_args!("    below offset {offset}"));

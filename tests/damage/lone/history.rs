@@ -104,7 +104,7 @@ impl History {
             Step::Roll => partition.roll()?,
             Step::Compact => self.compact(&partition)?,
             Step::DeleteRecords => {
-                partition.advance_log_start_offset(offset)?;
+                partition.delete_records(offset)?;
                 self.records.retain(|other, _| *other >= offset.0);
             }
             Step::Truncate => {

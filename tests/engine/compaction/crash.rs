@@ -188,7 +188,7 @@ fn segment_split_is_atomic() {
         let partition = builder(&storage, &clock, config()).cleaner(cleaner).open().unwrap();
         put(&partition, &[(Some("gone"), Some("before"), 1)]);
         partition.roll().unwrap();
-        partition.advance_log_start_offset(Offset(1)).unwrap();
+        partition.delete_records(Offset(1)).unwrap();
         put(&partition, &[(Some("k0"), Some(&long_value), 1)]);
         put_from_producer(&partition, 9, 0, /* transactional */ true, &[(Some("k0"), Some("committed"), 1)]);
         append_marker(&partition, 9, TransactionResult::Committed, 1);

@@ -267,7 +267,7 @@ impl Model {
             Step::AdvanceLogStart { offsets_forward } => {
                 let to = (self.partition.log_start_offset().0 + u64::from(offsets_forward % 10))
                     .min(self.partition.last_stable_offset().0);
-                let start = self.partition.advance_log_start_offset(Offset(to)).unwrap().0;
+                let start = self.partition.delete_records(Offset(to)).unwrap().0;
                 self.records.retain(|offset, _| *offset >= start);
             }
             Step::Reopen => self.partition.reopen().unwrap(),

@@ -550,7 +550,7 @@ fn truncation_deletion_reopen_and_close_interrupt_compaction() {
 
         let (partition, ..) = prepare();
         (0..steps).take_while(|_| step(&partition)).count();
-        partition.advance_log_start_offset(Offset(10)).unwrap();
+        partition.delete_records(Offset(10)).unwrap();
         compact(&partition, 1000);
         assert_eq!(record_lines(&partition), ["36 k0 36", "37 k1 37", "38 k2 38", "39 k3 39"]);
         assert_eq!(partition.log_start_offset(), Offset(10));

@@ -31,7 +31,7 @@ fn writes_are_rejected_until_records_are_deleted() {
     disk.maintain(&log);
     let error = send(&log, "b", 1).unwrap_err();
     assert!(error.to_string().contains("disk quota of 8388608 bytes"), "{error}");
-    log.partition(("a", 0)).unwrap().delete_records(Offset(40)).unwrap();
+    log.delete_records(("a", 0), Offset(40)).unwrap();
     send(&log, "b", 20).unwrap();
     fill(&log, "b");
     log.delete_topic("a").unwrap();

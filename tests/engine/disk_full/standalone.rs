@@ -63,7 +63,7 @@ fn writes_resume_after_each_kind_of_deletion(disk: &Disk) {
     };
     let deletions: [&dyn Fn(); 5] = [
         &|| apply_retention(Retention::forever().bytes(16 * MIB)),
-        &|| _ = partition.advance_log_start_offset(partition.log_start_offset().plus(70)).unwrap(),
+        &|| _ = partition.delete_records(partition.log_start_offset().plus(70)).unwrap(),
         &|| _ = partition.delete_records(partition.high_watermark()).unwrap(),
         &|| apply_retention(Retention::forever().age(Duration::from_secs(1))),
         &|| _ = log.delete_topic("t").and_then(|()| log.create_topic("t", topic())).unwrap(),
@@ -141,7 +141,7 @@ fn assert_usable(disk: &Disk, free_bytes: u64) {
     assert!(partition.recovery().clean_shutdown);
     assert_eq!(committed_offset(&log.consumer("g").subscribe(["t"]).open().unwrap(), "t", 0), Some(10));
     disk.fill(0);
-    assert_eq!(partition.delete_records(Offset(3)).unwrap(), Offset(3));
+    assert_eq!(log.delete_records(("t", 0), Offset(3)).unwrap(), Offset(3));
     disk.fill(0);
     log.set_topic_config("t", TopicConfig::new().retention(Retention::forever().bytes(0))).unwrap();
     disk.maintain(&log);
@@ -161,7 +161,7 @@ fn log_without_reserve_opens_and_deletes_records(disk: &Disk) {
     disk.fill(0);
     let log = disk.open();
     disk.fill(0);
-    assert_eq!(log.partition(("t", 0)).unwrap().delete_records(Offset(200)).unwrap(), Offset(200));
+    assert_eq!(log.delete_records(("t", 0), Offset(200)).unwrap(), Offset(200));
     send(&log, "t", 20).unwrap();
     log.close().unwrap();
     assert!(disk.open().recovery_problems().is_empty());
@@ -192,7 +192,7 @@ fn unmanaged_partition_frees_space_on_a_full_disk(disk: &Disk) {
     let partition = open();
     assert!(partition.recovery().is_intact());
     disk.fill(0);
-    assert_eq!(partition.advance_log_start_offset(end).unwrap(), end);
+    assert_eq!(partition.delete_records(end).unwrap(), end);
     wal::append(&partition, 10, &value);
 }
 
@@ -345,7 +345,7 @@ fn crash_during_deletion_on_a_full_disk_leaves_no_gap() {
         let partition = with_ten_segments(&storage);
         storage.set_disk_full();
         storage.crash_at(storage.operation_count() + operation);
-        let result = partition.advance_log_start_offset(Offset(3));
+        let result = partition.delete_records(Offset(3));
         let was_interrupted = storage.has_lost_power();
         let recovered = wal::open(&storage.crash(operation), PartitionConfig::new());
         let start = recovered.log_start_offset();
@@ -363,7 +363,7 @@ fn segments_are_deleted_if_a_rename_needs_space() {
     let storage = MemoryStorage::new(1);
     let partition = with_ten_segments(&storage);
     storage.fail_when(|operation| (operation.kind == OperationKind::Rename).then_some(Fault::NoSpace));
-    partition.advance_log_start_offset(Offset(9)).unwrap();
+    partition.delete_records(Offset(9)).unwrap();
     assert_eq!(storage.paths().iter().filter(|path| path.to_string_lossy().contains(".log")).count(), 1);
 }
 

@@ -167,8 +167,8 @@ fn records_keep_their_offsets_and_the_log_is_unchanged() {
     for topic in ["t", "compacted", "emptied"] {
         append_numbers(&log, topic, 0..30);
     }
-    log.partition(("t", 0)).unwrap().delete_records(Offset(10)).unwrap();
-    log.partition(("emptied", 0)).unwrap().delete_records(Offset(30)).unwrap();
+    log.delete_records(("t", 0), Offset(10)).unwrap();
+    log.delete_records(("emptied", 0), Offset(30)).unwrap();
     log.partition(("compacted", 0)).unwrap().roll().unwrap();
     log.compact(("compacted", 0)).unwrap();
     let id = log.describe_topic("t").unwrap().id;
@@ -275,7 +275,7 @@ fn transaction_whose_marker_was_lost_is_left_out() {
 fn corrupt_log_start_checkpoint_is_rejected() {
     let (storage, log) = log_with_topic(TopicConfig::new());
     append_numbers(&log, "t", 0..3);
-    log.partition(("t", 0)).unwrap().delete_records(Offset(2)).unwrap();
+    log.delete_records(("t", 0), Offset(2)).unwrap();
     log.close().unwrap();
     storage.set_contents(Path::new(DIRECTORY).join("log-start-offset-checkpoint"), b"0\n1\nt 0").unwrap();
     format_broker(&storage);

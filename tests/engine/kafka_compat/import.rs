@@ -233,7 +233,7 @@ fn storage_after_unmanaged_use(created_by_log: bool, closed_cleanly: bool) -> Me
     for offset in unmanaged.log_end_offset().0..10 {
         append(&unmanaged, &offset.to_string());
     }
-    unmanaged.advance_log_start_offset(Offset(7)).unwrap();
+    unmanaged.delete_records(Offset(7)).unwrap();
     if closed_cleanly {
         unmanaged.close().unwrap();
     } else {

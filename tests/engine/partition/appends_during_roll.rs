@@ -182,7 +182,7 @@ fn other_operations_install_the_pending_segment_first() {
         (|partition| partition.sync(), 4),
         (|partition| partition.roll(), 4),
         (|partition| partition.truncate_to(Offset(2), TruncateMode::Force).map(drop), 2),
-        (|partition| partition.advance_log_start_offset(Offset(3)).and_then(|_| partition.sync()), 4),
+        (|partition| partition.delete_records(Offset(3)).and_then(|_| partition.sync()), 4),
         (Partition::close, 4),
     ];
     for (operation, expected_end) in cases {

@@ -3,6 +3,7 @@
 use std::sync::mpsc;
 
 use taffrail::storage::MemoryStorage;
+use taffrail::testkit::LogTestExt as _;
 use taffrail::{
     BatchBuilder, ClusterConfig, InProcessNetwork, Log, NodeId, Offset, Partition, ReadOptions, Record, TopicConfig,
 };
@@ -82,7 +83,7 @@ fn roll_of_a_replica_does_not_wait_for_the_checkpoint_of_another() {
     let producer = log.producer().open().unwrap();
     let [trimmed, rolled] = [0, 1].map(|index| {
         producer.send("t", Record::new("value").partition(index)).unwrap().wait().unwrap();
-        log.partition(("t", index)).unwrap()
+        log.raw_partition("t", index).unwrap()
     });
     let mut pending = Some(rolled.clone());
     storage.set_non_reentrant_hook(HookPoint::BeforeSync, move |path| {

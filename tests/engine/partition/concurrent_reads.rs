@@ -122,9 +122,7 @@ impl Workload {
                     self.partition.truncate_to(target, TruncateMode::Force).unwrap();
                 }
                 41 => drop(
-                    self.partition
-                        .advance_log_start_offset(Offset(self.partition.log_start_offset().0 + 6).min(end))
-                        .unwrap(),
+                    self.partition.delete_records(Offset(self.partition.log_start_offset().0 + 6).min(end)).unwrap(),
                 ),
                 _ => {}
             }

@@ -47,8 +47,7 @@ fn failed_rename_after_deletion_is_retried() {
     /// One way to delete segments. Returns a non-zero number if the call reported the deletion.
     type Deletion = fn(&Partition) -> usize;
     let forever = Retention::forever;
-    let deletions: [(Retention, Deletion); 4] = [
-        (forever(), |partition| usize::from(partition.advance_log_start_offset(Offset(25)).unwrap() == Offset(25))),
+    let deletions: [(Retention, Deletion); 3] = [
         (forever(), |partition| usize::from(partition.delete_records(Offset(25)).unwrap() == Offset(25))),
         (forever(), |partition| {
             partition.delete_segments_while(|segment| segment.end_offset <= Offset(25)).unwrap().len()

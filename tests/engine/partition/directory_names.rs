@@ -14,7 +14,7 @@ fn directory_can_have_any_name_and_be_renamed() {
     let mut path = root.path().join("first");
     let partition = Partition::open(&path, PartitionConfig::new()).unwrap();
     append(&partition, 5, "v");
-    partition.advance_log_start_offset(Offset(3)).unwrap();
+    partition.delete_records(Offset(3)).unwrap();
     partition.close().unwrap();
     // Each case has a directory name and the partition name that is derived from it.
     for (directory, name) in [

@@ -193,7 +193,7 @@ fn filled_storage(config: PartitionConfig) -> MemoryStorage {
     let storage = MemoryStorage::new(1);
     let partition = open(&storage, config);
     fill(&partition);
-    partition.advance_log_start_offset(Offset(3)).unwrap();
+    partition.delete_records(Offset(3)).unwrap();
     partition.close().unwrap();
     storage
 }
@@ -229,7 +229,7 @@ fn transactions_survive_a_crash_at_every_operation() {
     append(&partition, 10..20);
     partition.append(&mut producer_batch(20..29, 9, /* is_transactional */ true)).unwrap().wait().unwrap();
     append_marker(&partition, 1, TransactionResult::Aborted, 1);
-    partition.advance_log_start_offset(Offset(12)).unwrap();
+    partition.delete_records(Offset(12)).unwrap();
     partition.close().unwrap();
     for target in [17, 27] {
         interrupt_everywhere(
@@ -273,7 +273,7 @@ fn reset_survives_a_crash_with_a_segment_below_the_log_start_offset() {
         let partition = open(storage, config());
         append(&partition, 0..1);
         append(&partition, 1..4);
-        partition.advance_log_start_offset(Offset(2)).unwrap();
+        partition.delete_records(Offset(2)).unwrap();
         truncate(&partition, 3).unwrap();
         partition
     };
@@ -475,7 +475,7 @@ fn truncation_never_moves_the_log_start_offset() {
     for (start, target) in [(15, 17), (5, 5)] {
         let storage = storage.snapshot();
         let partition = open(&storage, config());
-        partition.advance_log_start_offset(Offset(start)).unwrap();
+        partition.delete_records(Offset(start)).unwrap();
         let error = partition.truncate_to(Offset(start - 1), TruncateMode::Force).unwrap_err();
         assert!(matches!(error, Error::OffsetOutOfRange { log_end_offset: Offset(20), .. }), "{error}");
         assert_eq!(partition.truncate_to(Offset(target), TruncateMode::Force).unwrap(), Offset(start));

@@ -46,7 +46,7 @@ fn truncation_after_failed_deletion_is_consistent() {
     for fault_point in 0..40 {
         let (storage, partition) = setup();
         storage.fail_at(storage.operation_count() + fault_point, Fault::Io);
-        let failed = partition.advance_log_start_offset(Offset(40)).is_err();
+        let failed = partition.delete_records(Offset(40)).is_err();
         assert_eq!(partition.log_start_offset(), Offset(if failed { 0 } else { 40 }), "operation {fault_point}");
         storage.clear_faults();
         partition.truncate_as_follower(Offset(20), TruncateMode::Force).unwrap();
@@ -78,7 +78,7 @@ fn appends_after_failed_operation_are_durable() {
         append_after_large_gap,
         later_epoch,
         |partition| partition.begin_leader_epoch(LeaderEpoch(5)),
-        |partition| partition.advance_log_start_offset(Offset(2)).map(drop),
+        |partition| partition.delete_records(Offset(2)).map(drop),
         Partition::roll,
         |partition| partition.truncate_to(Offset(2), TruncateMode::Force).map(drop),
     ];
@@ -135,7 +135,7 @@ fn failed_log_start_advance_is_rolled_back() {
         let partition = open(&storage, config());
         append(&partition, 6, "v");
         storage.fail_at(storage.operation_count() + fault_point, Fault::Io);
-        let failed = partition.advance_log_start_offset(Offset(4)).is_err();
+        let failed = partition.delete_records(Offset(4)).is_err();
         storage.clear_faults();
         if failed && partition.log_start_offset() == Offset(0) && partition.sync().is_ok() {
             let _pin = partition.pin(Offset(1)).unwrap();

@@ -44,7 +44,7 @@ fn check_fetched_data_outlives_close(new_storage: impl Fn() -> Arc<dyn Storage>,
         assert_eq!(record.offset().0, offset as u64);
         assert!(record.value().unwrap().iter().all(|byte| *byte == b'a'), "offset {offset} has changed");
     }
-    partition.advance_log_start_offset(Offset(25)).unwrap();
+    partition.delete_records(Offset(25)).unwrap();
     drop(fetches);
     partition.close().unwrap();
 }

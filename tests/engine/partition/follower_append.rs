@@ -79,7 +79,7 @@ fn rejected_append_has_no_effect() {
     {
         let partition = open(&MemoryStorage::new(1), config());
         append_as_follower(&partition, &leader_batch(9, "gone", 0)).unwrap();
-        partition.advance_log_start_offset(Offset(10)).unwrap();
+        partition.delete_records(Offset(10)).unwrap();
         let error = append_as_follower(&partition, &bytes).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::NonRetriable, "{error}");
         if let (Some(expected_position), Error::InvalidBatch { position, .. }) = (expected_position, &error) {
@@ -157,7 +157,7 @@ fn log_start_offset_does_not_skip_gap() {
     assert_eq!((partition.log_start_offset(), partition.high_watermark()), (Offset(0), Offset(0)));
     drop(pin);
     partition.advance_high_watermark(Offset(7)).unwrap();
-    assert_eq!(partition.advance_log_start_offset(Offset(3)).unwrap(), Offset(3));
+    assert_eq!(partition.delete_records(Offset(3)).unwrap(), Offset(3));
     assert_eq!(partition.high_watermark(), Offset(7));
 }
 
@@ -169,7 +169,7 @@ fn failure_to_restart_empty_log_at_another_offset_poisons_partition() {
     let storage = MemoryStorage::new(1);
     let partition = open(&storage, config());
     append(&partition, 10, "v");
-    partition.advance_log_start_offset(Offset(10)).unwrap();
+    partition.delete_records(Offset(10)).unwrap();
     let mut spanning = wal::batch(4, "v");
     spanning.set_base_offset(Offset(8));
     spanning.set_leader_epoch(LeaderEpoch(0));

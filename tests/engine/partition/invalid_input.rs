@@ -101,7 +101,7 @@ fn rejects_out_of_range_offsets() {
     for _ in 0..5 {
         partition.append(&mut batch(&[Record::new("v")])).unwrap().wait().unwrap();
     }
-    partition.advance_log_start_offset(Offset(2)).unwrap();
+    partition.delete_records(Offset(2)).unwrap();
     for invalid in [0, 1, 6, u64::MAX] {
         let error = partition.read(Offset(invalid), ReadOptions::new()).unwrap_err();
         assert!(
@@ -115,7 +115,6 @@ fn rejects_out_of_range_offsets() {
         assert_eq!(error.kind(), ErrorKind::NonRetriable);
     }
     assert!(partition.read(Offset(5), ReadOptions::new()).unwrap().is_empty());
-    assert!(matches!(partition.advance_log_start_offset(Offset(6)), Err(Error::OffsetOutOfRange { .. })));
     assert!(matches!(partition.delete_records(Offset(6)), Err(Error::OffsetOutOfRange { .. })));
     assert!(matches!(partition.pin(Offset(1)), Err(Error::OffsetOutOfRange { .. })));
     assert!(matches!(partition.sync_to(Offset(6)), Err(Error::LogEndOffsetMismatch { .. })));
@@ -296,10 +295,6 @@ fn rejects_use_after_close() {
 #[test]
 fn rejects_policy_violations() {
     let partition = open(PartitionConfig::new().cleanup_policy(CleanupPolicy::Compact));
-    assert!(matches!(
-        partition.delete_records(partition.high_watermark()),
-        Err(Error::Other(OtherError::CleanupPolicyMismatch { .. }))
-    ));
     assert!(matches!(
         partition.advance_high_watermark(Offset(0)),
         Err(Error::InvalidConfig { setting: "high_watermark_mode", .. })

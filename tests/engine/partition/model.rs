@@ -29,7 +29,7 @@ enum Step {
     TruncateAsFollower { offsets_back: u8, force: bool },
     Reset { offsets_forward: i8 },
     SetUserMetadata { value: Vec<u8> },
-    AdvanceLogStart { offsets_forward: u8 },
+    DeleteUnpinnedRecords { offsets_forward: u8 },
     DeleteRecords { offsets_forward: u8 },
     Pin { offsets_forward: u8 },
     Unpin,
@@ -57,7 +57,7 @@ fn step() -> impl Strategy<Value = Step> {
             .prop_map(|(offsets_back, force)| Step::TruncateAsFollower { offsets_back, force }),
         1 => any::<i8>().prop_map(|offsets_forward| Step::Reset { offsets_forward }),
         1 => prop::collection::vec(any::<u8>(), 0..20).prop_map(|value| Step::SetUserMetadata { value }),
-        1 => any::<u8>().prop_map(|offsets_forward| Step::AdvanceLogStart { offsets_forward }),
+        1 => any::<u8>().prop_map(|offsets_forward| Step::DeleteUnpinnedRecords { offsets_forward }),
         1 => any::<u8>().prop_map(|offsets_forward| Step::DeleteRecords { offsets_forward }),
         1 => any::<u8>().prop_map(|offsets_forward| Step::Pin { offsets_forward }),
         1 => Just(Step::Unpin),
@@ -185,7 +185,7 @@ impl Model {
                 self.partition.set_user_metadata(value).unwrap();
                 self.user_metadata = Some(value.clone());
             }
-            Step::AdvanceLogStart { offsets_forward } => self.advance_log_start(offsets_forward),
+            Step::DeleteUnpinnedRecords { offsets_forward } => self.delete_unpinned_records(offsets_forward),
             Step::DeleteRecords { offsets_forward } => self.delete_records(offsets_forward),
             Step::Pin { offsets_forward } => {
                 let offset = (self.start + u64::from(offsets_forward)).min(self.end());
@@ -342,9 +342,13 @@ impl Model {
         self.log.retain(|batch| batch.end() > self.start);
     }
 
-    fn advance_log_start(&mut self, offsets_forward: u8) {
+    fn delete_unpinned_records(&mut self, offsets_forward: u8) {
         let offset = self.start + u64::from(offsets_forward % 10);
-        match self.partition.advance_log_start_offset(Offset(offset)) {
+        let result = match self.partition.delete_records(Offset(offset)) {
+            Err(Error::Other(OtherError::OffsetPinned { pinned, .. })) => self.partition.delete_records(pinned),
+            result => result,
+        };
+        match result {
             Ok(start) => {
                 assert!(offset <= self.end());
                 let expected = offset.min(self.pinned_offset()).max(self.start);

@@ -79,7 +79,7 @@ fn empty_segment_does_not_block_deletion() {
         let _ = partition.append_as_follower(&leader_batch(base, &"v".repeat(1_000), 0), LeaderEpoch(0)).unwrap();
     }
     partition.sync().unwrap();
-    partition.advance_log_start_offset(Offset(far + 2)).unwrap();
+    partition.delete_records(Offset(far + 2)).unwrap();
     assert_eq!(partition.stats().segments, 1, "{:?}", partition.stats());
 }
 
@@ -92,7 +92,7 @@ fn truncation_into_gap_below_log_start_survives_crash() {
         let partition = try_open(&storage, DIRECTORY, config().durability(durability)).unwrap();
         append(&partition, 3, "v");
         partition.append_as_follower(&leader_batch(20, "far", 0), LeaderEpoch(0)).unwrap().wait().unwrap();
-        partition.advance_log_start_offset(Offset(10)).unwrap();
+        partition.delete_records(Offset(10)).unwrap();
         let end = partition.truncate_to(Offset(15), TruncateMode::Force).unwrap();
         assert_eq!(append(&partition, 1, "a"), end);
         append(&partition, 1, "b");

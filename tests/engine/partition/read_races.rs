@@ -106,7 +106,7 @@ fn concurrently_deleted_offset_is_out_of_range() {
     values(&partition, 0).unwrap();
     let writer = partition.clone();
     storage.interrupt_next_read(move || {
-        writer.advance_log_start_offset(Offset(5)).unwrap();
+        writer.delete_records(Offset(5)).unwrap();
         Err(io::ErrorKind::NotFound.into())
     });
     let error = values(&partition, 2).unwrap_err();
@@ -119,7 +119,7 @@ fn read_retries_after_unrelated_segment_deletion() {
     let (storage, partition) = setup();
     let writer = partition.clone();
     storage.interrupt_next_read(move || {
-        writer.advance_log_start_offset(Offset(5)).unwrap();
+        writer.delete_records(Offset(5)).unwrap();
         Err(io::ErrorKind::NotFound.into())
     });
     assert_eq!(values(&partition, 7).unwrap(), ["old"; 3]);

@@ -74,7 +74,7 @@ fn offsets_outside_the_log() {
     let partition = open(&MemoryStorage::new(1), config());
     assert_eq!([partition.first(), partition.last(), partition.get(Offset(0))].map(offset), [None; 3]);
     append(&partition, 10, "v");
-    partition.advance_log_start_offset(Offset(3)).unwrap();
+    partition.delete_records(Offset(3)).unwrap();
     assert_eq!([partition.first(), partition.last()].map(offset), [Some(3), Some(9)]);
     assert_eq!([10, 11, u64::MAX].map(|at| offset(partition.get(Offset(at)))), [None; 3]);
     assert_eq!(offsets(partition.range((Bound::Excluded(Offset(7)), Bound::Included(Offset(u64::MAX))))), [8, 9]);
@@ -137,7 +137,7 @@ fn range_reports_records_that_are_deleted_before_it_reads_them() {
     let mut backwards = partition.range(..).rev();
     assert_eq!(offsets([forwards.next(), backwards.next()].into_iter().flatten()), [0, 29]);
     append(&partition, 1, "later");
-    partition.advance_log_start_offset(Offset(27)).unwrap();
+    partition.delete_records(Offset(27)).unwrap();
     assert!(matches!(forwards.next(), Some(Err(Error::OffsetOutOfRange { requested: Offset(1), .. }))));
     assert_eq!(offsets(backwards), [28, 27]);
 }
@@ -208,7 +208,7 @@ fn first_and_last_find_a_record_while_the_log_start_advances() {
     append_one(&partition);
     let change = |round| {
         append_one(&partition);
-        partition.advance_log_start_offset(Offset(round)).unwrap();
+        partition.delete_records(Offset(round)).unwrap();
     };
     check_during_changes(change, || assert!(partition.first().unwrap().and(partition.last().unwrap()).is_some()));
 }

@@ -187,6 +187,16 @@ fn manual_high_watermark_is_capped_at_durable_offset() {
 }
 
 #[test]
+fn deletes_records_of_compacted_partition() {
+    let config = PartitionConfig::new().cleanup_policy(taffrail::CleanupPolicy::Compact);
+    let partition = open_on(&MemoryStorage::new(1), config);
+    let mut batch = taffrail::BatchBuilder::new();
+    batch.push(&taffrail::Record::new("value").key("key")).unwrap();
+    partition.append(&mut batch).unwrap().wait().unwrap();
+    assert_eq!(partition.delete_records(Offset(1)).unwrap(), Offset(1));
+}
+
+#[test]
 fn pin_limits_log_start_offset() {
     let partition = open_on(&MemoryStorage::new(1), PartitionConfig::new().segment_bytes(400));
     for _ in 0..8 {
@@ -194,14 +204,14 @@ fn pin_limits_log_start_offset() {
     }
     let pin = partition.pin(Offset(5)).unwrap();
     assert_eq!(pin.offset(), Offset(5));
-    assert_eq!(partition.advance_log_start_offset(Offset(11)).unwrap(), Offset(5));
     assert!(matches!(
         partition.delete_records(Offset(11)),
         Err(Error::Other(OtherError::OffsetPinned { pinned: Offset(5), .. }))
     ));
-    assert_eq!(partition.log_start_offset(), Offset(5));
+    assert_eq!(partition.log_start_offset(), Offset(0));
+    assert_eq!(partition.delete_records(Offset(5)).unwrap(), Offset(5));
     drop(pin);
-    assert_eq!(partition.advance_log_start_offset(Offset(11)).unwrap(), Offset(11));
+    assert_eq!(partition.delete_records(Offset(11)).unwrap(), Offset(11));
     let before = partition.stats();
     assert_eq!((before.log_start_offset, before.log_end_offset), (Offset(11), Offset(16)));
     assert!(before.segments <= 4, "segments below the log start offset must be deleted: {before:?}");
@@ -224,7 +234,7 @@ fn log_start_offset_survives_power_loss() {
         for _ in 0..6 {
             append(&partition, 2, 100);
         }
-        partition.advance_log_start_offset(Offset(7)).unwrap();
+        partition.delete_records(Offset(7)).unwrap();
         let partition = open_on(&storage.crash(seed), PartitionConfig::new());
         assert_eq!(partition.log_start_offset(), Offset(7), "seed {seed}");
         let remaining: usize = read_content(&partition).values().map(Vec::len).sum();
@@ -362,7 +372,7 @@ fn copy_of_a_closed_partition_opens_under_another_name() {
     for _ in 0..9 {
         append(&partition, 2, 100);
     }
-    partition.advance_log_start_offset(Offset(3)).unwrap();
+    partition.delete_records(Offset(3)).unwrap();
     let before = read_content(&partition);
     partition.close().unwrap();
     crate::support::trees::copy_tree(&source, &target);
@@ -377,7 +387,7 @@ fn copy_of_a_closed_partition_opens_under_another_name() {
 fn copy_of_an_open_partition_keeps_its_offsets() {
     let source = open_on(&MemoryStorage::new(0), PartitionConfig::new());
     append(&source, 9, 100);
-    source.advance_log_start_offset(Offset(3)).unwrap();
+    source.delete_records(Offset(3)).unwrap();
     source.set_user_metadata(b"vote").unwrap();
 
     let copy = open_on(&MemoryStorage::new(0), PartitionConfig::new());
@@ -405,7 +415,7 @@ fn stats_count_deleted_segments_held_by_readers() {
         append(&partition, 2, 150);
     }
     let fetched = partition.read(Offset(0), ReadOptions::new()).unwrap();
-    partition.advance_log_start_offset(Offset(8)).unwrap();
+    partition.delete_records(Offset(8)).unwrap();
     let stats = partition.stats();
     assert!(stats.pending_delete_bytes > 0 && stats.oldest_pending_delete.is_some(), "{stats:?}");
     assert_eq!(fetched.records().count(), 2, "fetched data must stay readable");

@@ -127,7 +127,7 @@ impl Subject for Partition {
                 let last = promises.records.len().saturating_sub(1);
                 promises.remove_record(last, |offset| self.truncate_to(offset, TruncateMode::Force))?;
             }
-            Step::DeleteRecords => promises.remove_record(0, |offset| self.advance_log_start_offset(offset.plus(1)))?,
+            Step::DeleteRecords => promises.remove_record(0, |offset| self.delete_records(offset.plus(1)))?,
             Step::ChangeMetadata => {
                 self.set_user_metadata(name.as_bytes())?;
                 promises.add(name);

@@ -349,7 +349,7 @@ fn crash_during_compaction_truncation_or_retention_causes_no_false_report() {
             append()?;
             partition.compact_all_at(wal::far_future())?;
             append()?;
-            partition.advance_log_start_offset(Offset(7))?;
+            partition.delete_records(Offset(7))?;
             partition.close()
         };
         for operation in (0..).step_by(fault_stride()) {

@@ -102,7 +102,7 @@ fn interrupted_deletion_is_completed_without_quarantine() {
             let partition = open(&storage);
             append(&partition, 50);
             storage.crash_at(storage.operation_count() + operation);
-            let result = partition.advance_log_start_offset(Offset(target));
+            let result = partition.delete_records(Offset(target));
             let survivor = storage.crash(operation);
             drop(partition);
             let partition = open(&survivor);

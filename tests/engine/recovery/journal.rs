@@ -142,7 +142,7 @@ impl Model {
     fn delete_all_records(&mut self, log: &Log, index: usize) -> Result<()> {
         self.required[index].clear();
         let partition = log.raw_partition("t", index.try_into().unwrap())?;
-        partition.advance_log_start_offset(partition.high_watermark())?;
+        partition.delete_records(partition.high_watermark())?;
         self.allowed[index].clear();
         Ok(())
     }

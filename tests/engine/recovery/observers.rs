@@ -47,7 +47,7 @@ fn log_after_power_loss(start: u64) -> MemoryStorage {
     let (storage, log) = empty_log(CleanupPolicy::Delete);
     let outdated = storage.contents(SEGMENT_LIST).unwrap();
     send_three(&log);
-    log.partition(("t", 0)).unwrap().delete_records(Offset(start)).unwrap();
+    log.delete_records(("t", 0), Offset(start)).unwrap();
     let storage = reboot(&storage);
     storage.set_contents(SEGMENT_LIST, &outdated).unwrap();
     storage.set_contents("/log/recovery-point-offset-checkpoint", &[]).unwrap();
@@ -316,9 +316,9 @@ fn outdated_checkpoint_of_a_deleted_topic_does_not_apply_to_its_successor() {
 fn outdated_checkpoint_brings_no_deleted_records_back() {
     const CHECKPOINT: &str = "/log/log-start-offset-checkpoint";
     let (storage, log) = log_with_sealed_segment(CleanupPolicy::Delete);
-    log.partition(("t", 0)).unwrap().delete_records(Offset(1)).unwrap();
+    log.delete_records(("t", 0), Offset(1)).unwrap();
     let outdated = storage.contents(CHECKPOINT).unwrap();
-    log.partition(("t", 0)).unwrap().delete_records(Offset(2)).unwrap();
+    log.delete_records(("t", 0), Offset(2)).unwrap();
     log.close().unwrap();
     storage.set_contents(CHECKPOINT, &outdated).unwrap();
     assert_eq!(count_read_only(builder(&storage)).unwrap(), 1);
@@ -489,7 +489,7 @@ fn corrupt_epoch_of_a_partly_deleted_batch_is_reported() {
         let _ = producer.send("t", Record::new("value")).unwrap();
     }
     producer.flush().unwrap();
-    log.partition(("t", 0)).unwrap().delete_records(Offset(1)).unwrap();
+    log.delete_records(("t", 0), Offset(1)).unwrap();
     log.close().unwrap();
     storage.set_contents("/log/t-0/leader-epoch-checkpoint", b"0\n1\n0 1\n").unwrap();
     Damage::Flip(13).apply(&storage, SEGMENT);
@@ -606,7 +606,7 @@ fn quarantined_segment_leaves_no_indexes() {
     send_three(&log);
     let outdated = storage.contents(SEGMENT).unwrap();
     send_three(&log);
-    log.partition(("t", 0)).unwrap().delete_records(Offset(6)).unwrap();
+    log.delete_records(("t", 0), Offset(6)).unwrap();
     log.close().unwrap();
     let _may_not_exist = storage.remove(&Path::new(SEGMENT).with_file_name("00000000000000000006.log"));
     storage.set_contents(SEGMENT, &outdated).unwrap();

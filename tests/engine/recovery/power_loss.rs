@@ -101,7 +101,7 @@ fn run_workload(storage: &MemoryStorage, durability: Durability, oracle: &mut Or
         oracle.observe(&partition);
         recovery_point = partition.high_watermark().0;
     }
-    let log_start = partition.advance_log_start_offset(taffrail::Offset(partition.log_start_offset().0 + 1))?;
+    let log_start = partition.delete_records(taffrail::Offset(partition.log_start_offset().0 + 1))?;
     oracle.min_log_start = log_start.0;
     append(&partition, oracle, 1, 50, /* wait */ true)?;
     partition.close()

@@ -113,7 +113,7 @@ fn last_segment_can_be_restored_while_an_obsolete_one_remains() {
     partition.compact_all().unwrap();
     wal::append(&partition, 2, "obsolete");
     wal::append(&partition, 3, "value");
-    partition.advance_log_start_offset(Offset(5)).unwrap();
+    partition.delete_records(Offset(5)).unwrap();
     // The rest of the last batch moves to a segment of its own.
     partition.truncate_to(Offset(6), TruncateMode::Force).unwrap();
     partition.close().unwrap();

@@ -52,7 +52,7 @@ fn unrelated_files_are_preserved() {
     let partition = open(&path).unwrap();
     append(&partition, 20);
     partition.truncate_to(Offset(12), TruncateMode::Force).unwrap();
-    partition.advance_log_start_offset(Offset(8)).unwrap();
+    partition.delete_records(Offset(8)).unwrap();
     partition.close().unwrap();
     // Simulate a compaction that was interrupted while it swapped in a `.swap` file. Completing the swap must replace
     // only the segment files in its offset range.

@@ -19,7 +19,7 @@ fn trimmed_partition() -> MemoryStorage {
     for _ in 0..100 {
         wal::append(&partition, 1, "value");
     }
-    partition.advance_log_start_offset(Offset(10)).unwrap();
+    partition.delete_records(Offset(10)).unwrap();
     partition.close().unwrap();
     storage
 }

@@ -447,7 +447,7 @@ fn concurrent_changes_are_not_reported_as_problems() {
                 let [orders, state] = TOPICS.map(|topic| writer.raw_partition(topic, 0).unwrap());
                 orders.roll().unwrap();
                 append_keys(&orders, &[9]);
-                orders.advance_log_start_offset(Offset(6)).unwrap();
+                orders.delete_records(Offset(6)).unwrap();
                 append_keys(&state, &[0, 1]);
                 state.roll().unwrap();
                 writer.compact(("state", 0)).unwrap();

@@ -99,7 +99,7 @@ fn change_files_under_readers(builder: impl Fn(&str) -> LogBuilder, copy: &Path,
     // If the segment has a hard link, a truncation replaces it. Windows may first wait for the outside reader.
     outside_readers.pop();
     partition.truncate_to(Offset(5), TruncateMode::Force).unwrap();
-    partition.advance_log_start_offset(Offset(2)).unwrap();
+    partition.delete_records(Offset(2)).unwrap();
     partition.maintain().unwrap();
     assert_eq!(values(&log), ["b", "second", "c"]);
     partition.roll().unwrap();

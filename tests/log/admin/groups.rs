@@ -131,7 +131,7 @@ fn resets_offsets_to_each_target(mode: Mode) {
     assert_eq!(reset(orders(), OffsetResetTarget::Time(Timestamp(9001))), [(0, 10), (1, 10)]);
     assert_eq!(reset(orders(), OffsetResetTarget::Offset(Offset(7))), [(0, 7), (1, 7)]);
     assert_eq!(reset(orders(), OffsetResetTarget::Offset(Offset(70))), [(0, 10), (1, 10)]);
-    fixture.partition("orders", 0).advance_log_start_offset(Offset(5)).unwrap();
+    fixture.partition("orders", 0).delete_records(Offset(5)).unwrap();
     assert_eq!(reset(orders(), OffsetResetTarget::Earliest), [(0, 5), (1, 0)]);
     assert_eq!(reset(orders(), OffsetResetTarget::Offset(Offset(2))), [(0, 5), (1, 2)]);
     // A new consumer starts from the reset offsets.

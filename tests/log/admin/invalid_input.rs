@@ -397,7 +397,7 @@ fn partition_rejects_use_after_log_close() {
         ("try_read", &|partition| partition.try_read(Offset(0), ReadOptions::new()).map(drop)),
         ("sync", &Partition::sync),
         ("roll", &|partition| partition.roll().map(drop)),
-        ("trim", &|partition| partition.advance_log_start_offset(Offset(1)).map(drop)),
+        ("trim", &|partition| partition.delete_records(Offset(1)).map(drop)),
         ("reopen", &Partition::reopen),
         ("maintain", &|partition| partition.maintain_at(ManualClock::at(NOW).now()).map(drop)),
         ("find", &|partition| partition.offset_for_timestamp(NOW).map(drop)),

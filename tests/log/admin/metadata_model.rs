@@ -155,7 +155,7 @@ fn run(log: &Log, model: &Model, command: &Command) -> Result<Option<TopicId>> {
         }
         Command::Append { name, values } => append(&log.raw_partition(name, 0)?, values).map(|()| None),
         Command::DeleteRecords { name, before_offset } => {
-            log.raw_partition(name, 0)?.advance_log_start_offset(Offset(*before_offset)).map(|_| None)
+            log.raw_partition(name, 0)?.delete_records(Offset(*before_offset)).map(|_| None)
         }
     }
 }
@@ -303,7 +303,7 @@ fn recreated_topic_does_not_inherit_checkpoints() {
     log.create_topic("audit", config(1, 1_000_001)).unwrap();
     let old = log.raw_partition("audit", 0).unwrap();
     append(&old, &["1", "2", "3", "4", "5"].map(str::to_owned)).unwrap();
-    old.advance_log_start_offset(Offset(4)).unwrap();
+    old.delete_records(Offset(4)).unwrap();
     log.delete_topic("audit").unwrap();
     let id = log.create_topic("audit", config(1, 1_000_002)).unwrap();
     append(&log.raw_partition("audit", 0).unwrap(), &["new".to_owned()]).unwrap();

@@ -61,7 +61,7 @@ fn recreated_topic_keeps_records_after_crash() {
         let config = TopicConfig::new().durability(durability);
         log.create_topic("orders", config.clone()).unwrap();
         send(&log, 20);
-        let start = log.partition(("orders", 0)).unwrap().delete_records(Offset(16));
+        let start = log.delete_records(("orders", 0), Offset(16));
         assert_eq!(start.unwrap(), Offset(16));
         clock.advance(Duration::from_secs(10));
         log.tick();

@@ -6,7 +6,9 @@ use taffrail::admin::OffsetResetTarget;
 use taffrail::config::Retention;
 use taffrail::storage::MemoryStorage;
 use taffrail::testkit::{LogTestExt as _, OtherError};
-use taffrail::{Acks, BatchBuilder, Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, TopicConfig};
+use taffrail::{
+    Acks, BatchBuilder, CleanupPolicy, Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, TopicConfig,
+};
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
 use crate::support::consumers::OnePartition as _;
@@ -208,16 +210,19 @@ fn deletion_waits_for_the_sync_of_its_records() {
     let producer = log.producer().acks(Acks::Leader).open().unwrap();
     let send = || producer.send("t", Record::new("a")).unwrap().wait().unwrap().offset.plus(1);
     assert_eq!(log.delete_records(("t", 0), send()).unwrap(), Offset(1));
-    assert_eq!(log.partition(("t", 0)).unwrap().delete_records(send()).unwrap(), Offset(2));
+    assert_eq!(log.raw_partition("t", 0).unwrap().delete_records(send()).unwrap(), Offset(2));
 }
 
 #[test]
-fn partition_handle_cannot_delete_records_of_internal_topic() {
+fn cannot_delete_records_of_internal_or_compacted_topic() {
     let log = Log::builder("data").storage(MemoryStorage::new(1).shared()).open().unwrap();
     log.create_topic("orders", TopicConfig::new()).unwrap();
     log.reset_group_offsets("g", "orders", OffsetResetTarget::Earliest).unwrap();
-    let result = log.partition(("__consumer_offsets", 0)).unwrap().delete_records(Offset(1));
+    let result = log.delete_records(("__consumer_offsets", 0), Offset(1));
     assert!(matches!(result, Err(Error::Other(OtherError::ManagedPartition { .. }))), "{result:?}");
+    log.create_topic("latest", TopicConfig::new().cleanup_policy(CleanupPolicy::Compact)).unwrap();
+    let result = log.delete_records(("latest", 0), Offset(0));
+    assert!(matches!(result, Err(Error::Other(OtherError::CleanupPolicyMismatch { .. }))), "{result:?}");
 }
 
 /// Settings that an application can name, each with a stronger and a weaker value.

@@ -109,7 +109,7 @@ fn backup_has_the_output_of_a_commit_although_the_next_stage_moves_it() {
         } else if !is_queue_empty && path.starts_with("data/orders-0") {
             // The backup has just read `Invoices`, and has yet to read `queue`.
             append_numbers(&log, "Invoices", number - 1..number);
-            queue.delete_records(queue.high_watermark()).unwrap();
+            log.delete_records(queue.name(), queue.high_watermark()).unwrap();
         }
     });
     reader.backup("backup").unwrap();

@@ -234,7 +234,7 @@ fn callback_closes_the_log_while_a_lag_alert_flushes_its_producer() {
     let producer = log.producer().open().unwrap();
     producer.send("t", Record::new("unread")).unwrap().wait().unwrap();
     log.reset_group_offsets("g", "t", OffsetResetTarget::Offset(Offset(0))).unwrap();
-    log.partition(("t", 0)).unwrap().delete_records(Offset(1)).unwrap();
+    log.delete_records(("t", 0), Offset(1)).unwrap();
 
     let barrier = Arc::new(Barrier::new(2));
     let mut once = Some((Arc::clone(&barrier), producer.clone()));

@@ -477,7 +477,7 @@ impl Model {
             12 => {
                 let span = self.partition.high_watermark().0 - self.start;
                 let to = self.start + self.rng.below(span.min(9) + 1);
-                self.partition.advance_log_start_offset(Offset(to)).unwrap();
+                self.partition.delete_records(Offset(to)).unwrap();
             }
             _ => {
                 let request = self.next_request();
@@ -633,7 +633,7 @@ fn log_that_was_truncated_to_its_start_is_closed_cleanly() {
     let Model { partition, storage, clock, .. } = Model::new(0, Durability::Sync);
     wal::append(&partition, 1, "deleted");
     wal::append_unsynced(&partition, 1, "truncated");
-    partition.advance_log_start_offset(Offset(1)).unwrap();
+    partition.delete_records(Offset(1)).unwrap();
     partition.truncate_to(Offset(1), TruncateMode::UncommittedOnly).unwrap();
     partition.close().unwrap();
 

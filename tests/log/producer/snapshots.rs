@@ -268,7 +268,7 @@ fn clean_open_reads_one_snapshot() {
 fn producer_state_survives_segment_deletion() {
     let storage = closed_partition();
     let partition = open(&storage);
-    partition.advance_log_start_offset(Offset(40)).unwrap();
+    partition.delete_records(Offset(40)).unwrap();
     assert_eq!((partition.log_start_offset(), partition.stats().segments), (Offset(40), 1));
     assert_eq!(snapshots(&storage), [PathBuf::from(snapshot_path(40))]);
     assert_sequences_known(&partition);
@@ -300,7 +300,7 @@ fn producer_state_below_log_start_survives_crash() {
         batch.push(&Record::new(&"v".repeat(50)).timestamp(NOW)).unwrap();
         partition.append(&mut batch).unwrap().wait().unwrap();
     }
-    partition.advance_log_start_offset(Offset(250)).unwrap();
+    partition.delete_records(Offset(250)).unwrap();
     storage = storage.kill();
     std::mem::forget(partition);
     let partition = open(&storage);
@@ -318,7 +318,7 @@ fn failed_snapshot_write_prevents_segment_deletion() {
         let is_snapshot = operation.path.extension().is_some_and(|extension| extension == "snapshot");
         (operation.kind == OperationKind::Create && is_snapshot).then_some(Fault::Io)
     });
-    let result = partition.advance_log_start_offset(Offset(2));
+    let result = partition.delete_records(Offset(2));
     storage.clear_faults();
     assert_sequences_known(&open(&storage.kill()));
     assert!(matches!(result, Err(Error::Io { .. })), "{result:?}");

@@ -87,7 +87,7 @@ fn applies_offset_reset_policy(mode: Mode) {
     let fixture = ClientFixture::new(mode);
     create_topic(&fixture, "t", 1);
     (0..20).for_each(|_| append(&fixture, "t", 0, 1));
-    fixture.partition("t", 0).advance_log_start_offset(Offset(10)).unwrap();
+    fixture.partition("t", 0).delete_records(Offset(10)).unwrap();
     for (policy, expected) in
         [(OffsetResetPolicy::Earliest, (10..20).collect()), (OffsetResetPolicy::Latest, Vec::new())]
     {

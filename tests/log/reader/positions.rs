@@ -44,7 +44,7 @@ fn fixture_with_20_records(mode: Mode) -> ClientFixture {
 
 fn starts_at_configured_offset(mode: Mode) {
     let fixture = fixture_with_20_records(mode);
-    fixture.partition("t", 0).advance_log_start_offset(Offset(3)).unwrap();
+    fixture.partition("t", 0).delete_records(Offset(3)).unwrap();
     let starts = [
         (StartOffset::Earliest, 3),
         (StartOffset::Latest, 20),
@@ -102,7 +102,7 @@ fn seeks_to_offset_time_and_beginning(mode: Mode) {
 fn earliest_is_resolved_by_first_fetch(mode: Mode) {
     let fixture = fixture_with_20_records(mode);
     let mut reader = fixture.log.reader().topics(["t"]).open().unwrap();
-    fixture.partition("t", 0).advance_log_start_offset(Offset(15)).unwrap();
+    fixture.partition("t", 0).delete_records(Offset(15)).unwrap();
     assert_eq!(offsets(&fixture.drain(&mut reader), "t-0"), [15, 16, 17, 18, 19]);
 
     create_topic(&fixture, "empty", 1);
@@ -113,7 +113,7 @@ fn earliest_is_resolved_by_first_fetch(mode: Mode) {
     fixture.drain(&mut reader);
     append(&fixture, "empty", 0, 1);
     append(&fixture, "empty", 0, 1);
-    fixture.partition("empty", 0).advance_log_start_offset(Offset(1)).unwrap();
+    fixture.partition("empty", 0).delete_records(Offset(1)).unwrap();
     reader.resume("empty").unwrap();
     assert!(matches!(poll_once(&fixture, &mut reader), Err(Error::OffsetOutOfRange { .. })));
 }

@@ -100,7 +100,7 @@ fn every_printed_time_is_a_position_of_its_record() {
 fn deleted_offset_error_includes_log_bounds() {
     let workspace = Workspace::new();
     let log = populated_log(&workspace, "orders");
-    log.raw_partition("orders", 1).unwrap().advance_log_start_offset(Offset(2)).unwrap();
+    log.raw_partition("orders", 1).unwrap().delete_records(Offset(2)).unwrap();
     let expected = "error: offset 0 is out of range for orders-1 (log start offset 2, log end offset 3); use an offset \
                     in that range (a consumer or reader can `seek`, or set `offset_reset_policy`)\n";
     assert_eq!(workspace.run("consume data orders:1@0").stderr, expected);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::cluster::rpc::router::Router;
 use crate::error::Result;
-use crate::log::admin::partition_handle::PartitionHandle;
+use crate::log::admin::records::check_records_deletable;
 use crate::log::fetch::read_service::{PartitionQuery, ReadService};
 use crate::protocol::{AdvanceLogStartRequest, AdvanceLogStartResponse};
 
@@ -17,13 +17,14 @@ async fn advance(reads: Arc<ReadService>, request: AdvanceLogStartRequest) -> Re
     let AdvanceLogStartRequest { topic_id, partition, current_leader_epoch, offset } = request;
     let query = PartitionQuery { topic_id, partition, leader_epoch: current_leader_epoch, spec: () };
     let replica = query.leader(reads.topics())?;
+    check_records_deletable(&replica.partition().name().topic)?;
     replica.until_deletable(offset).await?;
     if offset > replica.partition().high_watermark() {
         // Another leader may have committed that offset.
         reads.confirm_end(query).await?;
     }
-    let handle = PartitionHandle::new(replica.partition().clone());
-    let log_start_offset = reads.submit(query, move |_| handle.delete_records(offset)).await?;
+    let leader = replica.partition().clone();
+    let log_start_offset = reads.submit(query, move |_| leader.delete_records_if_policy_allows(offset)).await?;
     if let Some(replica) = replica.cluster() {
         replica.until_deleted(offset).await?;
     }

@@ -62,7 +62,7 @@ impl LogStore {
             // A snapshot has replaced the whole log.
             self.partition.reset_to(start)?;
         } else {
-            self.partition.advance_log_start_offset(start)?;
+            self.partition.delete_records(start)?;
         }
         Ok(())
     }
