@@ -128,11 +128,11 @@ impl CleanupPolicy {
     }
 }
 
-/// The policy that applies if recovery or [`Partition::verify`](crate::Partition::verify) finds that durable data is
-/// corrupt or missing. Kafka has no such setting: it truncates the log.
+/// The policy that applies if recovery or [`PartitionHandle::verify`](crate::partition::PartitionHandle::verify) finds
+/// that durable data is corrupt or missing. Kafka has no such setting: it truncates the log.
 ///
 /// Under either policy, valid batches are kept, and the problem is reported until the files are restored or
-/// [`Partition::acknowledge_corruption`](crate::Partition::acknowledge_corruption) is called.
+/// [`PartitionHandle::acknowledge_corruption`](crate::partition::PartitionHandle::acknowledge_corruption) is called.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum CorruptionPolicy {

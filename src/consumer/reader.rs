@@ -128,7 +128,7 @@ impl ReaderBuilder {
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if one of them does not exist.
     /// - [`Error::Closed`] if the log is closed.
     /// - With [`StartOffset::Time`], any error of
-    ///   [`Partition::offset_for_timestamp`](crate::Partition::offset_for_timestamp).
+    ///   [`PartitionHandle::offset_for_timestamp`](crate::partition::PartitionHandle::offset_for_timestamp).
     /// - In a cluster, the errors of [`Reader::seek_to_end`], if the start offset must be looked up.
     /// - A retriable error if this node does not know a topic, and the controller does not respond within
     ///   [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
@@ -400,7 +400,7 @@ impl Reader {
     /// # Errors
     ///
     /// Returns any error of [`Reader::seek_to_end`] or
-    /// [`Partition::offset_for_timestamp`](crate::Partition::offset_for_timestamp).
+    /// [`PartitionHandle::offset_for_timestamp`](crate::partition::PartitionHandle::offset_for_timestamp).
     #[doc(alias = "offsetsForTimes")]
     pub fn seek_to_time<'a>(
         &mut self,

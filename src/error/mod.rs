@@ -456,7 +456,7 @@ pub enum Error {
         cause: Arc<Error>,
     },
     /// A backup, an export or a read-only listing would hide that a partition has lost data.
-    /// [`Partition::recovery`](crate::Partition::recovery) has the details.
+    /// [`PartitionHandle::recovery`](crate::partition::PartitionHandle::recovery) has the details.
     #[error(
         "{partition} has an unacknowledged loss: {reason}; restore the log from a backup, or accept the loss with \
          `Partition::acknowledge_corruption`"

@@ -166,7 +166,7 @@ pub enum OtherError {
     /// The markers of the previous transaction with this transactional id are still being written.
     ///
     /// If the error persists, one of that transaction's partitions is poisoned. Find it with
-    /// [`Partition::poison_cause`](crate::Partition::poison_cause) and recover it with
+    /// [`PartitionHandle::poison_cause`](crate::partition::PartitionHandle::poison_cause) and recover it with
     /// `Log::reopen_partition`.
     #[error(
         "the previous transaction is still completing; retry, and if that keeps failing, look in \

@@ -9,7 +9,6 @@
 
 // Lets the pages link to API items by their short names.
 use crate::cluster::{Cluster, transport};
-use crate::log::admin::partition_handle::PartitionHandle;
 use crate::{config::*, consumer::*, lag::*, partition::*, producer::*, storage::*, types::*, *};
 
 #[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("tutorial.md"))]

@@ -117,7 +117,7 @@ pub struct PartitionLag {
     /// at least the time until the hold reaches its byte limit.
     ///
     /// The record may survive longer than estimated, because the estimate ignores two things that delay deletion:
-    /// earlier segments with newer timestamps, and [`Partition::pin`](crate::Partition::pin).
+    /// earlier segments with newer timestamps, and [`PartitionHandle::pin`](crate::partition::PartitionHandle::pin).
     ///
     /// `None` if nothing is unread, retention is unlimited, or the estimate depends on a produce rate that is zero or
     /// unknown.

@@ -19,7 +19,7 @@ use crate::log::metadata::state_machine::{Command, Reply, is_internal};
 use crate::log::node::Node;
 use crate::log::startup::NodeOptions;
 use crate::panic_guard::PanicGuard;
-use crate::partition::{CompactionReport, FetchData, Partition, ReadOptions, RecoveryReport};
+use crate::partition::{CompactionReport, FetchData, Partition, PartitionHandle, ReadOptions, RecoveryReport};
 use crate::producer::{AppenderBuilder, ProducerBuilder, TransactionalProducerBuilder};
 use crate::storage::{FileStorage, Storage};
 use crate::types::{Offset, PartitionState, TopicId, TopicPartition};
@@ -28,7 +28,6 @@ use crate::util::sync::ProcessLocal;
 
 use super::admin::fetch;
 use super::admin::groups::{self, GroupDescription, GroupListing, OffsetResetTarget};
-use super::admin::partition_handle::PartitionHandle;
 use super::admin::records;
 use super::admin::stats::LogStats;
 use super::admin::topics::{self, EnsureTopicResult, PartitionsAdded, TopicDescription};
@@ -547,7 +546,7 @@ impl Log {
 
     /// Returns the recovery report of each partition with corrupt or missing data. The list is empty if all partitions
     /// are intact. A problem is listed, even after a restart, until it is repaired or
-    /// [acknowledged](Partition::acknowledge_corruption).
+    /// [acknowledged](PartitionHandle::acknowledge_corruption).
     ///
     /// In a cluster, covers only the replicas that this node has opened so far. Corrupt offset commits are reported by
     /// [`Log::group_load_errors`].
@@ -741,7 +740,7 @@ impl Log {
     /// - [`Error::LogTruncation`] if the log has lost the record before the position.
     /// - [`Error::InvalidConfig`] if `options` asks for uncommitted records with [`ReadOptions::up_to`].
     /// - [`Error::Closed`] if the log is closed.
-    /// - The errors of [`Partition::read`] if a batch cannot be read.
+    /// - The errors of [`PartitionHandle::read`] if a batch cannot be read.
     /// - In a cluster, a retriable error if the call makes no progress for [`ClusterConfig::api_timeout()`] in addition
     ///   to `max_wait`. Until then, it follows leader changes.
     pub fn fetch(
@@ -845,7 +844,7 @@ impl Log {
     /// open replica of the partition.
     pub fn partition(&self, partition: impl Into<TopicPartition>) -> Result<PartitionHandle> {
         let TopicPartition { topic, partition } = partition.into();
-        self.raw_partition(&topic, partition).map(PartitionHandle::new)
+        self.raw_partition(&topic, partition).map(Partition::into_handle)
     }
 
     /// Returns the partition behind [`Log::partition`].
@@ -1077,7 +1076,7 @@ impl Log {
     ///   it has no offsets.
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a selected partition does not exist.
     /// - [`Error::InvalidName`] if the group id is invalid.
-    /// - Any error from [`Partition::offset_for_timestamp`].
+    /// - Any error from [`PartitionHandle::offset_for_timestamp`].
     ///
     /// Also fails if the log is closed or `__consumer_offsets` cannot be written.
     /// In a cluster, returns a retriable error if a node that the call needs stays unavailable for

@@ -7,7 +7,7 @@ use super::metadata::leader_epochs::divergent_offset;
 use super::producers::state::{OpenTransaction, ProducerState, ProducerStateEntry};
 use super::replica::api::LogState;
 use super::write::flusher::AppendTicket;
-use super::{Components, Partition};
+use super::{Components, Partition, PartitionHandle};
 use crate::error::{Error, OtherError, Result};
 use crate::types::{LeaderEpoch, Offset, ProducerEpoch, ProducerId};
 use crate::util::sync::{Arc, ProcessLocal, Signal};
@@ -19,11 +19,35 @@ pub(crate) struct WeakPartition(Weak<ProcessLocal<Components>>);
 impl WeakPartition {
     /// Returns the partition, unless all strong handles have been dropped.
     pub(crate) fn upgrade(&self) -> Option<Partition> {
-        self.0.upgrade().map(|inner| Partition { inner })
+        self.0.upgrade().map(|inner| Partition { handle: PartitionHandle { inner } })
     }
 }
 
 impl Partition {
+    /// Raises `signal` with `listener_id` whenever records become readable or the health changes, until the guard is
+    /// dropped. Earlier changes are not signalled, so check the partition after this call.
+    pub(crate) fn listen(&self, signal: &Arc<Signal>, listener_id: usize) -> ListenerGuard {
+        let inner = std::sync::Arc::downgrade(&self.inner);
+        let is_writer_idle = move || match inner.upgrade() {
+            Some(inner) => inner.writer.try_lock().is_some(),
+            None => true,
+        };
+        self.inner.published.changed().listen_with_handshake(signal, listener_id, is_writer_idle);
+        ListenerGuard { partition: self.clone(), signal: Arc::clone(signal), listener_id }
+    }
+
+    /// Returns a handle that cannot write to the partition.
+    pub(crate) fn into_handle(self) -> PartitionHandle {
+        self.handle
+    }
+}
+
+impl PartitionHandle {
+    /// Returns a handle that does not keep the partition open.
+    pub(crate) fn downgrade(&self) -> WeakPartition {
+        WeakPartition(std::sync::Arc::downgrade(&self.inner))
+    }
+
     /// Returns the partition directory.
     pub(crate) fn path(&self) -> &std::path::Path {
         &self.inner.dir.path
@@ -66,23 +90,6 @@ impl Partition {
 
     pub(crate) fn producer_state(&self, id: ProducerId) -> Option<ProducerStateEntry> {
         self.inner.producers.lock().get(id).cloned()
-    }
-
-    /// Returns a handle that does not keep the partition open.
-    pub(crate) fn downgrade(&self) -> WeakPartition {
-        WeakPartition(std::sync::Arc::downgrade(&self.inner))
-    }
-
-    /// Raises `signal` with `listener_id` whenever records become readable or the health changes, until the guard is
-    /// dropped. Earlier changes are not signalled, so check the partition after this call.
-    pub(crate) fn listen(&self, signal: &Arc<Signal>, listener_id: usize) -> ListenerGuard {
-        let inner = std::sync::Arc::downgrade(&self.inner);
-        let is_writer_idle = move || match inner.upgrade() {
-            Some(inner) => inner.writer.try_lock().is_some(),
-            None => true,
-        };
-        self.inner.published.changed().listen_with_handshake(signal, listener_id, is_writer_idle);
-        ListenerGuard { partition: self.clone(), signal: Arc::clone(signal), listener_id }
     }
 
     /// Returns whether the partition is a replica in a cluster.

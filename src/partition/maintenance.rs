@@ -1,6 +1,6 @@
 //! Periodic maintenance: flushing, checkpointing, producer expiration, retention and compaction.
 //!
-//! A partition starts no threads, so its owner must call [`Partition::maintain`] regularly. The methods that
+//! A partition starts no threads, so its owner must call [`PartitionHandle::maintain`] regularly. The methods that
 //! delete, pin or compact records on demand are here too.
 
 use std::sync::Weak;
@@ -14,14 +14,14 @@ use super::retention::pins::RetentionPin;
 use super::retention::rules::{AgeLimit, DeletedSegment, GroupProgress, RetentionPolicy, SegmentSummary};
 use super::tier::tiered_log::TieredLog;
 use super::write::quota::{DiskFullHandler, QuotaShare};
-use super::{Components, Partition};
+use super::{Components, Partition, PartitionHandle};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, OtherError, Result};
 use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};
 use crate::types::{Offset, Timestamp};
 use crate::util::trace;
 
-/// The work done by one call to [`Partition::maintain`].
+/// The work done by one call to [`PartitionHandle::maintain`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MaintenanceReport {
@@ -66,7 +66,7 @@ pub struct PartitionStats {
     pub tier: Option<super::TierStats>,
 }
 
-impl Partition {
+impl PartitionHandle {
     /// Runs the maintenance tasks that are due by the partition's clock.
     ///
     /// Calling this every few hundred milliseconds is enough.
@@ -88,7 +88,7 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Io`] if a file operation fails, or any error from [`Partition::sync`]. The
+    /// Returns [`Error::Io`] if a file operation fails, or any error from [`Self::sync`]. The
     /// tasks before the failed one are not undone. Retention is the last task that can fail, so deleted segments are
     /// always reported. Compaction errors are only available from [`Partition::compaction_error`].
     pub fn maintain(&self) -> Result<MaintenanceReport> {
@@ -108,7 +108,14 @@ impl Partition {
     /// after a quarter of a second if the log was not closed. Compaction starts at once, so use
     /// [`min_compaction_lag`](crate::PartitionConfig::min_compaction_lag) to keep superseded records across a restart.
     ///
-    /// If compaction failed while replacing segments and poisoned the partition ([`Partition::poison_cause`]),
+    /// In a cluster, a pin protects only this node's replica. If the leader deletes records that this follower has yet
+    /// to copy, the follower keeps the pinned ones, logs a warning, and stays out of sync until no pin is below its
+    /// high watermark.
+    ///
+    /// A pin does not delay a repair. A damaged replica is truncated or emptied, and copies the leader's log again. It
+    /// thus loses the pinned records that the leader no longer has. To keep them, pin them on every replica.
+    ///
+    /// If compaction failed while replacing segments and poisoned the partition ([`Self::poison_cause`]),
     /// reopening may finish the replacement, even if that removes pinned records.
     ///
     /// # Errors
@@ -119,6 +126,37 @@ impl Partition {
         self.inner.retention.pin(offset)
     }
 
+    /// Returns the reason that retention or compaction could not make progress when it last ran, if any.
+    ///
+    /// Waiting for a retention pin, a consumer group in `hold_for_groups` or an open transaction does not count as a
+    /// stall.
+    #[must_use]
+    pub fn cleanup_stall(&self) -> Option<CleanupStall> {
+        self.inner.retention_stall.stall().or_else(|| self.inner.cleaner.stall())
+    }
+
+    /// Returns the partition's current statistics.
+    #[must_use]
+    pub fn stats(&self) -> PartitionStats {
+        let view = self.inner.published.view();
+        let (pending_delete_bytes, oldest) = self.inner.retention.pending_deletes().size_and_oldest();
+        let now = self.inner.clock.monotonic();
+        PartitionStats {
+            segments: view.segments.len(),
+            bytes: view.size_bytes(),
+            pending_delete_bytes,
+            oldest_pending_delete: oldest.map(|deleted_at| now.since(deleted_at)),
+            log_start_offset: view.log_start(),
+            log_end_offset: self.log_end_offset(),
+            high_watermark: self.high_watermark(),
+            synced_offset: self.synced_offset(),
+            #[cfg(feature = "tiering")]
+            tier: super::TierStats::of(self),
+        }
+    }
+}
+
+impl Partition {
     /// Deletes the records below the offset `before`, and returns the new log start offset.
     ///
     /// The change is durable on return, and segments entirely below the new offset are deleted. The log start offset
@@ -181,8 +219,8 @@ impl Partition {
     /// starts one if `min.cleanable.dirty.ratio` or `max.compaction.lag.ms` is exceeded. Concurrent calls are
     /// serialized.
     ///
-    /// The active segment is never compacted; use [`Partition::roll`] to seal it. Compaction also stops at the first
-    /// segment protected by an open transaction, a [`RetentionPin`] or
+    /// The active segment is never compacted; use [`PartitionHandle::roll`] to seal it. Compaction also stops at the
+    /// first segment protected by an open transaction, a [`RetentionPin`] or
     /// `min.compaction.lag.ms`.
     ///
     /// # Errors
@@ -239,35 +277,6 @@ impl Partition {
     pub fn compaction_error(&self) -> Option<Error> {
         self.inner.cleaner.compaction_error()
     }
-
-    /// Returns the reason that retention or compaction could not make progress when it last ran, if any.
-    ///
-    /// Waiting for a retention pin, a consumer group in `hold_for_groups` or an open transaction does not count as a
-    /// stall.
-    #[must_use]
-    pub fn cleanup_stall(&self) -> Option<CleanupStall> {
-        self.inner.retention_stall.stall().or_else(|| self.inner.cleaner.stall())
-    }
-
-    /// Returns the partition's current statistics.
-    #[must_use]
-    pub fn stats(&self) -> PartitionStats {
-        let view = self.inner.published.view();
-        let (pending_delete_bytes, oldest) = self.inner.retention.pending_deletes().size_and_oldest();
-        let now = self.inner.clock.monotonic();
-        PartitionStats {
-            segments: view.segments.len(),
-            bytes: view.size_bytes(),
-            pending_delete_bytes,
-            oldest_pending_delete: oldest.map(|deleted_at| now.since(deleted_at)),
-            log_start_offset: view.log_start(),
-            log_end_offset: self.log_end_offset(),
-            high_watermark: self.high_watermark(),
-            synced_offset: self.synced_offset(),
-            #[cfg(feature = "tiering")]
-            tier: super::TierStats::of(self),
-        }
-    }
 }
 
 /// The periodic work that a log does for a partition, and the accounting of its disk space.
@@ -276,12 +285,12 @@ pub(crate) struct PartitionMaintenance<'a> {
 }
 
 impl PartitionMaintenance<'_> {
-    /// Runs [`Partition::maintain`] with a reading of the partition's clock that the caller has already taken.
+    /// Runs [`PartitionHandle::maintain`] with a reading of the partition's clock that the caller has already taken.
     pub(crate) fn run_at(&self, now: ClockReading) -> Result<MaintenanceReport> {
         self.run_with_group_progress(now, None, AgeLimit::Apply)
     }
 
-    /// Runs [`Partition::maintain`] with the committed offsets of the consumer groups that retention waits for.
+    /// Runs [`PartitionHandle::maintain`] with the committed offsets of the consumer groups that retention waits for.
     pub(crate) fn run_with_group_progress(
         &self,
         now: ClockReading,
@@ -407,7 +416,7 @@ impl PartitionMaintenance<'_> {
         Ok(())
     }
 
-    /// Returns the errors that keep space from being freed although [`Partition::maintain`] succeeds: those of
+    /// Returns the errors that keep space from being freed although [`PartitionHandle::maintain`] succeeds: those of
     /// compaction, and of renaming the files of deleted segments.
     pub(crate) fn cleanup_errors(&self) -> Vec<Error> {
         let delete_error = self.inner.writer.lock().log.delete_error();
@@ -416,8 +425,8 @@ impl PartitionMaintenance<'_> {
         delete_error.into_iter().chain(compaction_error).collect()
     }
 
-    /// Returns the error of the last producer snapshot, if it has failed. [`Partition::maintain`] retries it with the
-    /// next checkpoint.
+    /// Returns the error of the last producer snapshot, if it has failed. [`PartitionHandle::maintain`] retries it with
+    /// the next checkpoint.
     pub(crate) fn snapshot_error(&self) -> Option<Error> {
         self.inner.dir.snapshot_error.lock().as_deref().cloned()
     }

@@ -15,7 +15,7 @@
 //! # Threads
 //!
 //! Every method can be called from any thread. A partition starts no threads: pending work is done by `sync`, `wait`,
-//! blocking reads and [`Partition::maintain`].
+//! blocking reads and [`PartitionHandle::maintain`].
 
 mod compaction;
 mod corruption;
@@ -45,6 +45,7 @@ pub(crate) mod verify;
 mod write;
 
 use std::fmt;
+use std::ops::Deref;
 use std::path::Path;
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -159,12 +160,23 @@ pub(crate) use self::{
 
 /// A commit log stored in one directory, either by itself or as part of a `Log`.
 ///
-/// Clones are cheap handles to the same partition. Calling [`Partition::close`] or dropping the last handle syncs the
-/// log, writes its checkpoints and records a clean shutdown.
+/// A `Partition` dereferences to a [`PartitionHandle`], as a `Vec` does to a slice, and so has all of its methods. The
+/// methods that read and inspect the log are documented there.
 ///
-/// In a cluster, a partition is this node's replica. Appends and deletions fail with [`Error::NotLeader`] unless it is
-/// the leader. The methods for replicating, truncating and reopening it fail with a non-retriable error, because the
-/// cluster performs those operations itself.
+/// | To | Call |
+/// |---|---|
+/// | Append records | [`append`](Self::append), [`append_at`](Self::append_at) |
+/// | Replay records | [`range`](PartitionHandle::range) |
+/// | Look up one record | [`get`](PartitionHandle::get) |
+/// | Read committed batches, or wait for new ones | [`read`](PartitionHandle::read) |
+/// | Find the next offset | [`log_end_offset`](PartitionHandle::log_end_offset) |
+/// | Remove the oldest records | [`delete_records`](Self::delete_records) |
+/// | Remove the newest records | [`truncate_to`](Self::truncate_to) |
+/// | Write checkpoints and apply retention | [`maintain`](PartitionHandle::maintain) |
+///
+/// Clones are cheap, and refer to the same partition. Calling [`Partition::close`] syncs the log, writes its
+/// checkpoints and records a clean shutdown. So does dropping the last clone, whether that is a `Partition` or a
+/// `PartitionHandle`.
 ///
 /// ```
 /// use taffrail::{BatchBuilder, Partition, PartitionConfig, ReadOptions, Record};
@@ -184,18 +196,61 @@ pub(crate) use self::{
 /// ```
 #[derive(Clone)]
 pub struct Partition {
-    inner: Arc<ProcessLocal<Components>>,
+    handle: PartitionHandle,
+}
+
+impl Deref for Partition {
+    type Target = PartitionHandle;
+
+    #[inline]
+    fn deref(&self) -> &PartitionHandle {
+        &self.handle
+    }
 }
 
 impl fmt::Debug for Partition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Partition")
+        self.handle.fmt_as("Partition", f)
+    }
+}
+
+/// A handle for reading, inspecting and maintaining a partition.
+///
+/// `Log::partition` returns a handle, and a [`Partition`] dereferences to one, so a function that takes
+/// `&PartitionHandle` accepts both.
+///
+/// A handle cannot append, truncate, reconfigure or close, because a log's coordinators and replicas depend on the
+/// contents of its partitions. Write to those with a `Producer`, and delete records with `Log::delete_records`.
+///
+/// ```compile_fail,E0599
+/// fn append(handle: &taffrail::partition::PartitionHandle) {
+///     handle.append(&mut taffrail::BatchBuilder::new());
+/// }
+/// ```
+///
+/// A handle is cheap to clone. If it comes from a `Log`, it does not keep the log open. In a cluster, it refers to this
+/// node's replica, which may be a follower. If it was cloned from an unmanaged [`Partition`], it keeps that partition
+/// open and locked until [`Partition::close`] is called, as a clone of the `Partition` would.
+#[derive(Clone)]
+pub struct PartitionHandle {
+    inner: Arc<ProcessLocal<Components>>,
+}
+
+impl PartitionHandle {
+    fn fmt_as(&self, type_name: &str, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct(type_name)
             .field("directory", &self.inner.dir.path)
             .field("log_start_offset", &self.log_start_offset())
             .field("log_end_offset", &self.log_end_offset())
             .field("high_watermark", &self.high_watermark())
             .field("health", &self.inner.health.status())
             .finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for PartitionHandle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.fmt_as("PartitionHandle", f)
     }
 }
 
@@ -233,6 +288,18 @@ impl Partition {
         PartitionBuilder::new(directory.as_ref())
     }
 
+    /// Returns the largest leader epoch at or below `epoch`, and its exclusive end offset (KIP-101, KIP-279).
+    ///
+    /// Returns `None` if the partition has no epochs or `epoch` is newer than all of them.
+    #[doc(alias = "OffsetForLeaderEpoch")]
+    #[must_use]
+    pub fn end_offset_for_epoch(&self, epoch: LeaderEpoch) -> Option<(LeaderEpoch, Offset)> {
+        let (view, offsets) = self.inner.published.load();
+        end_offset_for(&view.epochs, epoch, offsets.log_end)
+    }
+}
+
+impl PartitionHandle {
     /// Returns the topic and partition index, as given by a directory name such as `orders-3`.
     ///
     /// For any other directory name, the index is 0 and the topic is the directory name. If that is not a valid topic
@@ -280,16 +347,6 @@ impl Partition {
         self.inner.writer.lock().metadata().epoch
     }
 
-    /// Returns the largest leader epoch at or below `epoch`, and its exclusive end offset (KIP-101, KIP-279).
-    ///
-    /// Returns `None` if the partition has no epochs or `epoch` is newer than all of them.
-    #[doc(alias = "OffsetForLeaderEpoch")]
-    #[must_use]
-    pub fn end_offset_for_epoch(&self, epoch: LeaderEpoch) -> Option<(LeaderEpoch, Offset)> {
-        let (view, offsets) = self.inner.published.load();
-        end_offset_for(&view.epochs, epoch, offsets.log_end)
-    }
-
     /// Returns the recovery report from the last open or reopen. It includes earlier problems that have been neither
     /// repaired nor [acknowledged](Self::acknowledge_corruption), and its corrupt ranges are kept up to date.
     #[must_use]
@@ -325,13 +382,19 @@ impl Partition {
 
 impl trace::Subject for Partition {
     fn event_fields(&self) -> trace::Fields<'_> {
+        self.handle.event_fields()
+    }
+}
+
+impl trace::Subject for PartitionHandle {
+    fn event_fields(&self) -> trace::Fields<'_> {
         self.dir().event_fields()
     }
 }
 
 // The rest of the crate calls the component that owns the state in question. Work that spans several components has a
 // type of its own, which borrows them and holds no state.
-impl Partition {
+impl PartitionHandle {
     pub(crate) fn dir(&self) -> &PartitionDir {
         &self.inner.dir
     }
@@ -391,7 +454,9 @@ impl Partition {
     pub(crate) fn upload_source(&self) -> tier::upload::UploadSource<'_> {
         tier::upload::UploadSource { partition: self }
     }
+}
 
+impl Partition {
     #[cfg(feature = "tiering")]
     pub(crate) fn restore(&self) -> tier::restore::TierRestore<'_> {
         tier::restore::TierRestore { partition: self }

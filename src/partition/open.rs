@@ -14,7 +14,7 @@ use super::settings::AtomicSettings;
 use super::write::flush_scheduler::FlushListener;
 use super::write::index_checkpointer::Growth;
 use super::write::writer::Writer;
-use super::{ClockMonitor, Components, Partition};
+use super::{ClockMonitor, Components, Partition, PartitionHandle};
 use crate::clock::{Clock, SystemClock};
 use crate::config::{CleanerConfig, CorruptionPolicy, HighWatermarkMode, PartitionConfig};
 #[cfg(doc)]
@@ -227,6 +227,6 @@ impl PartitionBuilder {
             let _removal = inner.lock_removals()?;
             inner.index_checkpointer().try_store(Growth::Large);
         }
-        Ok(Partition { inner: Arc::new(ProcessLocal::new(inner)) })
+        Ok(Partition { handle: PartitionHandle { inner: Arc::new(ProcessLocal::new(inner)) } })
     }
 }

@@ -1,18 +1,20 @@
 //! Reads and changes the configuration of an open partition.
 
-use super::Partition;
 use super::write::writer::ConfigOutcome;
+use super::{Partition, PartitionHandle};
 #[cfg(doc)]
 use crate::config::Durability;
 use crate::config::{PartitionConfig, invalid_setting};
 use crate::error::Result;
 
-impl Partition {
+impl PartitionHandle {
     /// Returns the current configuration.
     pub fn config(&self) -> PartitionConfig {
         self.inner.writer.lock().config().clone()
     }
+}
 
+impl Partition {
     /// Replaces the configuration of an unmanaged partition.
     ///
     /// Segment and index settings apply from the next segment, but a lower `segment_bytes` also limits the active one.
@@ -23,8 +25,8 @@ impl Partition {
     /// - [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the config is invalid, changes the high watermark
     ///   mode, or uses [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups).
     /// - A non-retriable error if the partition belongs to a `Log`. Set the topic config instead.
-    /// - Any error from [`Partition::sync`]. On a poisoned partition, the call fails only if the change needs a sync.
-    ///   In that case, the durability is unchanged, but all other settings are applied.
+    /// - Any error from [`PartitionHandle::sync`]. On a poisoned partition, the call fails only if the change needs a
+    ///   sync. In that case, the durability is unchanged, but all other settings are applied.
     pub fn set_config(&self, config: PartitionConfig) -> Result<()> {
         self.inner
             .dir

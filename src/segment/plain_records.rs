@@ -1,4 +1,5 @@
-//! Reads the records of small batches in a single pass, for [`Partition::range`](crate::Partition::range).
+//! Reads the records of small batches in a single pass, for
+//! [`PartitionHandle::range`](crate::partition::PartitionHandle::range).
 //!
 //! A fetch (`read_batches.rs`) first validates a list of batches, and its caller then parses their records again. With
 //! small batches, that takes longer than verifying the checksums.

@@ -63,8 +63,8 @@ pub(crate) fn visible_end(world: &World, id: PartitionId, isolation: IsolationLe
         // A follower's last stable offset can exceed its leader's, if the records of an open transaction were deleted
         // before the follower copied them. The model's last stable offset therefore caps the result.
         IsolationLevel::ReadCommitted => {
-            Some(max_over_replicas(Partition::last_stable_offset)?.min(partition.log.last_stable_offset()))
+            Some(max_over_replicas(|partition| partition.last_stable_offset())?.min(partition.log.last_stable_offset()))
         }
-        _ => max_over_replicas(Partition::high_watermark),
+        _ => max_over_replicas(|partition| partition.high_watermark()),
     }
 }

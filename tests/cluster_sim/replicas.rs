@@ -407,7 +407,7 @@ impl PartitionModel {
         if replicas().any(|replica| replica.last_stable_offset() != self.log.end()) {
             return Some("has unstable records");
         }
-        let lowest_start = replicas().map(Partition::log_start_offset).min();
+        let lowest_start = replicas().map(|partition| partition.log_start_offset()).min();
         let leader_start = leader.map(|leader| leader.partition.log_start_offset());
         if lowest_start < leader_start {
             return Some("has a follower whose log start offset is behind the leader's");

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use fastrand::Rng;
-use taffrail::admin::PartitionHandle;
+use taffrail::partition::PartitionHandle;
 use taffrail::storage::Storage;
 use taffrail::{BatchBuilder, Offset, Record};
 

@@ -248,7 +248,7 @@ fn checkpoint_of_the_journal_overlaps_its_syncs() {
     let (storage, log) = start(JournalConfig::new().max_bytes(40_000), TopicConfig::new().flush_interval(NEVER));
     assert_syncs_overlap(&storage, HookPoint::BeforeSync, || {
         for _ in 0..8 {
-            append_everywhere(&log, MANY_PARTITIONS).iter().try_for_each(Partition::sync).unwrap();
+            append_everywhere(&log, MANY_PARTITIONS).iter().try_for_each(|partition| partition.sync()).unwrap();
         }
     });
 }

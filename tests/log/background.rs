@@ -219,7 +219,7 @@ impl Fixture {
             let _unsynced = partition.append(&mut wal::batch(1, &"x".repeat(30_000)))?;
             partitions.push(partition);
         }
-        partitions.iter().try_for_each(Partition::sync)
+        partitions.iter().try_for_each(|partition| partition.sync())
     }
 
     fn run_for_a_minute(&self) {

@@ -26,7 +26,7 @@ macro_rules! assert_impl {
 #[test]
 fn handles_and_results_can_move_between_threads() {
     assert_impl!([Send + Sync + Debug + Clone]
-        taffrail::admin::PartitionHandle, taffrail::cluster::Cluster, taffrail::ClusterConfig, tools::BackupOptions,
+        taffrail::partition::PartitionHandle, taffrail::cluster::Cluster, taffrail::ClusterConfig, tools::BackupOptions,
         taffrail::Log, taffrail::Partition, consumer::PollWaker, consumer::ConsumerRecords, consumer::ConsumerRecord,
         consumer::PartitionRecords,
         partition::FetchData, record::Batches, record::RecordView<'_>,

@@ -748,7 +748,7 @@ impl ReplicaLoader {
         // once another replica has supplied it.
         let has_unreadable_range = report.corrupt_ranges.iter().any(|range| range.reason == Corruption::Unreadable);
         if partition.corruption().is_discarding_log() {
-            partition.repair().discard_log()?;
+            partition.discard_log()?;
         } else if report.has_lost_end() && partition.stats().bytes == 0 && is_replicated {
             // No record is left. Start at offset zero, so that the log does not appear to be up to date.
             partition.truncate_fully_and_start_at(Offset::ZERO)?;
@@ -756,7 +756,7 @@ impl ReplicaLoader {
             // Recovery leaves gaps in place of lost and corrupt segments. Truncate the log so that this replica fetches
             // the missing records from the leader.
             if let Some(first) = report.first_corrupt_offset() {
-                partition.repair().truncate_at_corruption(first)?;
+                partition.truncate_at_corruption(first)?;
             } else if partition.log_state().local_log_start == partition.log_end_offset() {
                 partition.truncate_fully_and_start_at(Offset::ZERO)?;
             }

@@ -580,9 +580,9 @@ impl ClusterReplica {
         // Start a discard or truncation only if there is a leader to fetch from. Without one, this replica may have the
         // only copy of the records after the corrupt batch.
         if (should_discard && has_leader) || is_discarding {
-            self.partition.repair().discard_log()?;
+            self.partition.discard_log()?;
         } else if has_leader && let Some(corrupt_offset) = corrupt_offset {
-            self.partition.repair().truncate_at_corruption(corrupt_offset)?;
+            self.partition.truncate_at_corruption(corrupt_offset)?;
         }
         self.partition.corruption().repair_remaining_ranges();
         let mut state = self.state.lock();
@@ -831,7 +831,8 @@ impl ClusterReplica {
         }
     }
 
-    /// Returns the result of [`Partition::read_raw`] if this replica leads, and has all of the records in memory.
+    /// Returns the result of [`PartitionHandle::read_raw`](crate::partition::PartitionHandle::read_raw) if this replica
+    /// leads, and has all of the records in memory.
     pub(crate) fn read_cached(
         &self,
         offset: Offset,

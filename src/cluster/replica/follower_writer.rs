@@ -362,9 +362,9 @@ fn keep_caught_up_epoch(partition: &Partition, offset: Offset) -> Result<()> {
 /// leader may have removed tombstones among them.
 fn remove_unreadable_tail(partition: &Partition, start: Offset) -> Result<()> {
     if partition.config().cleanup_policy.compacts() {
-        partition.repair().discard_log()
+        partition.discard_log()
     } else {
-        partition.repair().truncate_at_corruption(start)
+        partition.truncate_at_corruption(start)
     }
 }
 
@@ -378,6 +378,6 @@ fn discard_outdated_log(partition: &Partition, end: Offset, horizon: Offset) -> 
         partition,
         "copying the log again, because the leader may have removed tombstones at offsets {end}..{horizon}"
     );
-    partition.repair().discard_log()?;
+    partition.discard_log()?;
     partition.replication().raise_tombstone_horizon(horizon)
 }

@@ -2,7 +2,6 @@
 
 pub(crate) mod fetch;
 pub(crate) mod groups;
-pub(crate) mod partition_handle;
 pub(crate) mod records;
 pub(crate) mod stats;
 pub(crate) mod topic_changes;

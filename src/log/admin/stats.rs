@@ -25,7 +25,7 @@ pub struct LogStats {
     pub poisoned_partitions: usize,
     /// The number of segments.
     pub segments: usize,
-    /// The number of partitions that report a [`cleanup_stall`](crate::Partition::cleanup_stall).
+    /// The number of partitions that report a [`cleanup_stall`](crate::partition::PartitionHandle::cleanup_stall).
     pub stalled_partitions: usize,
     /// The number of [background errors](crate::Log::background_errors).
     pub background_errors: usize,

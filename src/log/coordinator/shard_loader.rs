@@ -63,7 +63,7 @@ fn recheck_known_damage<M: CoordinatorShard>(partition: &Partition, policy: Corr
     }
     partition.dir().check_downloaded()?;
     for range in partition.corruption().findings().ranges {
-        if let Err(error) = partition.repair().recheck(&range) {
+        if let Err(error) = partition.recheck_range(&range) {
             skip_damage::<M>(partition, policy, &error)?;
         }
     }

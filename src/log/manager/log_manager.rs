@@ -807,7 +807,8 @@ impl LogManager {
             }
         }
         // A checkpoint entry shows that the directory must exist. If it cannot be written now, maintenance writes it.
-        if let Err(error) = self.checkpoints.add_partitions(opened.values().flatten().map(Partition::name)) {
+        if let Err(error) = self.checkpoints.add_partitions(opened.values().flatten().map(|partition| partition.name()))
+        {
             trace::warn!(self.env, error = &error, "failed to checkpoint new partitions");
         }
         opened

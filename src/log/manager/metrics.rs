@@ -154,7 +154,7 @@ impl LogMetrics {
                 let previous = reported.insert(new.id, Counters::for_topic(new));
                 report_counter_deltas(&old.name, previous.unwrap_or_default(), Counters::for_topic(old));
             }
-            for name in removed.iter().map(Partition::name) {
+            for name in removed.iter().map(|partition| partition.name()) {
                 reset_partition_gauges(&name.topic, &name.partition.to_string());
             }
         }

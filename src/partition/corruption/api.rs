@@ -16,14 +16,14 @@ use super::tracker::Loss;
 use crate::error::{Corruption, Error, OtherError, Result};
 use crate::partition::published::{LogOffsets, LogSegments};
 use crate::partition::recovery::report::CorruptRange;
-use crate::partition::{Partition, TruncateMode};
+use crate::partition::{Partition, PartitionHandle, TruncateMode};
 use crate::segment::{Decoding, ReadBounds, SegmentBatches, SegmentReader};
 use crate::types::Offset;
 use crate::util::trace;
 
-impl Partition {
+impl PartitionHandle {
     /// Returns whether reads and appends fail with [`Error::PartitionOffline`] because durable data is corrupt or
-    /// missing. [`Partition::recovery`] lists the affected offsets.
+    /// missing. [`Self::recovery`] lists the affected offsets.
     ///
     /// Always `false` in a cluster, and under
     /// [`CorruptionPolicy::Tolerate`](crate::config::CorruptionPolicy::Tolerate).
@@ -34,7 +34,7 @@ impl Partition {
 
     /// Reads every batch, checks its checksum, offsets and leader epoch, and returns the unreadable ranges.
     ///
-    /// The ranges are handled as if recovery had found them. They are added to [`Partition::recovery`], and the
+    /// The ranges are handled as if recovery had found them. They are added to [`Self::recovery`], and the
     /// [`CorruptionPolicy`](crate::config::CorruptionPolicy) applies. In a cluster, the replica starts to repair them.
     ///
     /// # Errors
@@ -67,7 +67,7 @@ impl Partition {
         Ok(found.ranges)
     }
 
-    /// Accepts the loss that [`Partition::recovery`] reports, clears the report, and brings the partition online.
+    /// Accepts the loss that [`Self::recovery`] reports, clears the report, and brings the partition online.
     ///
     /// Each affected segment is rewritten with all of its valid batches, which needs free space for one segment. The
     /// unreadable offsets become a gap that readers skip. **The corrupt bytes are deleted**, so copy the files first if
@@ -113,9 +113,52 @@ impl Partition {
     }
 }
 
+// The repairs that truncate or reopen the partition, which a handle cannot do.
+impl Partition {
+    /// Reads a damaged range of a standalone partition again, and returns the error if it is still damaged. If the
+    /// disk could not read the range before but can now, withdraws the finding and replays its batches.
+    pub(crate) fn recheck_range(&self, range: &CorruptRange) -> Result<()> {
+        let result = self.repair().read_range(range);
+        if range.reason != Corruption::Unreadable {
+            return result;
+        }
+        if let Err(error) = result {
+            let Some(unused_from) = self.repair().first_unused_offset(range, &error)? else { return Err(error) };
+            self.repair().remove_unused_offsets(range, unused_from)?;
+        } else if self.repair().segment_with_reserved_tail(range).is_some() {
+            // The read has skipped the unused offsets, as it would skip a gap that compaction has left.
+            self.inner.lock_writer()?.record_gaps()?;
+        }
+        self.corruption().with_state(|state| state.findings.remove_restored(range));
+        self.reopen()
+    }
+
+    /// Removes a replica's records from `first_corrupt` onwards, so that it fetches them again.
+    ///
+    /// Records below the log start offset cannot be fetched. A transaction whose marker was among them would stay open
+    /// for ever, so in that case the replica starts from nothing, and gets the producer state from its leader.
+    pub(crate) fn truncate_at_corruption(&self, first_corrupt: Offset) -> Result<()> {
+        if first_corrupt < self.inner.published.view().local_log_start {
+            return self.truncate_fully_and_start_at(Offset::ZERO);
+        }
+        self.truncate_whole_batches(first_corrupt, TruncateMode::Force)?;
+        Ok(())
+    }
+
+    /// Empties a replica, so that it copies the leader's whole log.
+    ///
+    /// This is needed because parts of two replicas' compacted logs cannot be combined. One replica may have removed a
+    /// tombstone or a transaction marker, while the other still has the records that it applies to.
+    pub(crate) fn discard_log(&self) -> Result<()> {
+        self.repair().save_discarding_flag(true)?;
+        self.truncate_fully_and_start_at(Offset::ZERO)?;
+        self.repair().save_discarding_flag(false)
+    }
+}
+
 /// Resolves the findings of a partition by changing its log. `CorruptionTracker` answers questions about them.
 pub(crate) struct Repair<'a> {
-    pub(in crate::partition) partition: &'a Partition,
+    pub(in crate::partition) partition: &'a PartitionHandle,
 }
 
 impl Repair<'_> {
@@ -139,24 +182,6 @@ impl Repair<'_> {
             }
         }
         Ok(found)
-    }
-
-    /// Reads a damaged range of a standalone partition again, and returns the error if it is still damaged. If the
-    /// disk could not read the range before but can now, withdraws the finding and replays its batches.
-    pub(crate) fn recheck(&self, range: &CorruptRange) -> Result<()> {
-        let result = self.read_range(range);
-        if range.reason != Corruption::Unreadable {
-            return result;
-        }
-        if let Err(error) = result {
-            let Some(unused_from) = self.first_unused_offset(range, &error)? else { return Err(error) };
-            self.remove_unused_offsets(range, unused_from)?;
-        } else if self.segment_with_reserved_tail(range).is_some() {
-            // The read has skipped the unused offsets, as it would skip a gap that compaction has left.
-            self.partition.inner.lock_writer()?.record_gaps()?;
-        }
-        self.partition.corruption().with_state(|state| state.findings.remove_restored(range));
-        self.partition.reopen()
     }
 
     fn read_range(&self, range: &CorruptRange) -> Result<()> {
@@ -271,33 +296,11 @@ impl Repair<'_> {
         }
     }
 
-    /// Removes a replica's records from `first_corrupt` onwards, so that it fetches them again.
-    ///
-    /// Records below the log start offset cannot be fetched. A transaction whose marker was among them would stay open
-    /// for ever, so in that case the replica starts from nothing, and gets the producer state from its leader.
-    pub(crate) fn truncate_at_corruption(&self, first_corrupt: Offset) -> Result<()> {
-        if first_corrupt < self.partition.inner.published.view().local_log_start {
-            return self.partition.truncate_fully_and_start_at(Offset::ZERO);
-        }
-        self.partition.truncate_whole_batches(first_corrupt, TruncateMode::Force)?;
-        Ok(())
-    }
-
     /// Returns whether all records from `offset` to the end of the log are known to be unreadable.
     pub(crate) fn is_unreadable_from(&self, offset: Offset) -> bool {
         let end = self.partition.log_end_offset();
         let ranges = self.partition.corruption().findings().ranges;
         ranges.iter().any(|range| range.offsets.contains(&offset) && range.offsets.end == end)
-    }
-
-    /// Empties a replica, so that it copies the leader's whole log.
-    ///
-    /// This is needed because parts of two replicas' compacted logs cannot be combined. One replica may have removed a
-    /// tombstone or a transaction marker, while the other still has the records that it applies to.
-    pub(crate) fn discard_log(&self) -> Result<()> {
-        self.save_discarding_flag(true)?;
-        self.partition.truncate_fully_and_start_at(Offset::ZERO)?;
-        self.save_discarding_flag(false)
     }
 
     fn save_discarding_flag(&self, is_discarding: bool) -> Result<()> {

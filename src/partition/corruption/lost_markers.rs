@@ -9,7 +9,7 @@ use std::io;
 use std::ops::Range;
 
 use crate::error::{Error, Result};
-use crate::partition::Partition;
+use crate::partition::PartitionHandle;
 use crate::partition::producers::state::{ProducerState, parse_control_record};
 use crate::partition::published::LogSegments;
 use crate::partition::read::fetch::aborted_between;
@@ -60,7 +60,7 @@ impl LostMarkers {
     }
 
     /// Returns the markers to put at the `lost` offsets, which follow the batches of the copy.
-    pub(super) fn replacements(&self, partition: &Partition, lost: &Range<Offset>) -> Result<Vec<EndTxnMarker>> {
+    pub(super) fn replacements(&self, partition: &PartitionHandle, lost: &Range<Offset>) -> Result<Vec<EndTxnMarker>> {
         let unended = self.unended_transactions(partition)?;
         if unended.is_empty() {
             return Ok(Vec::new());
@@ -94,7 +94,7 @@ impl LostMarkers {
         Ok(offsets.zip(markers).map(|(_, (_, marker))| marker).collect())
     }
 
-    fn unended_transactions(&self, partition: &Partition) -> Result<Vec<UnendedTransaction>> {
+    fn unended_transactions(&self, partition: &PartitionHandle) -> Result<Vec<UnendedTransaction>> {
         let mut unended = Vec::new();
         for (producer_id, entry) in self.producers_before_segment(partition)?.iter() {
             if let Some(offset) = entry.txn_first_offset
@@ -115,7 +115,7 @@ impl LostMarkers {
         Ok(unended)
     }
 
-    fn producers_before_segment(&self, partition: &Partition) -> Result<ProducerState> {
+    fn producers_before_segment(&self, partition: &PartitionHandle) -> Result<ProducerState> {
         let inner = &*partition.inner;
         let (snapshot_offset, mut producers) = inner.lock_writer()?.producers.read_snapshot(self.base)?;
         let view = inner.published.view();
@@ -127,14 +127,14 @@ impl LostMarkers {
 
 /// The log as its readers see it.
 struct ServedLog<'a> {
-    partition: &'a Partition,
+    partition: &'a PartitionHandle,
     producers: ProducerState,
     view: sync::Arc<LogSegments>,
     end: Offset,
 }
 
 impl<'a> ServedLog<'a> {
-    fn new(partition: &'a Partition) -> Result<Self> {
+    fn new(partition: &'a PartitionHandle) -> Result<Self> {
         let inner = &*partition.inner;
         let _writer = inner.lock_writer()?;
         let producers = inner.producers.lock().clone();

@@ -15,7 +15,7 @@ use bytes::Bytes;
 
 use super::lost_markers::LostMarkers;
 use crate::error::{Error, Result};
-use crate::partition::Partition;
+use crate::partition::PartitionHandle;
 use crate::partition::compaction::CleanedSegmentWriter;
 use crate::partition::producers::state::parse_control_record;
 use crate::partition::published::LogSegments;
@@ -33,7 +33,7 @@ pub(crate) const CHUNK_BYTES: usize = 1 << 20;
 
 /// A repair in progress. Dropping it deletes the unfinished copy.
 pub(crate) struct SegmentRepair {
-    partition: Partition,
+    partition: PartitionHandle,
     original: Arc<SegmentReader>,
     output: CleanedSegmentWriter,
     lost_markers: LostMarkers,
@@ -74,7 +74,7 @@ pub(crate) struct WantedRange {
 
 impl WantedRange {
     /// Returns `false` if retention or a truncation has removed the start of the range from `partition`.
-    pub(crate) fn is_still_wanted(&self, partition: &Partition) -> bool {
+    pub(crate) fn is_still_wanted(&self, partition: &PartitionHandle) -> bool {
         let (view, offsets) = partition.inner.published.load();
         let start = self.offsets.start;
         (view.local_log_start..offsets.log_end).contains(&start)
@@ -85,7 +85,7 @@ impl WantedRange {
 impl SegmentRepair {
     /// Starts to repair the segment at `base`, sealing it if it is active. If the segment no longer exists or holds no
     /// offsets, forgets its corruption and returns `None`.
-    pub(crate) fn start(partition: &Partition, base: Offset) -> Result<Option<Self>> {
+    pub(crate) fn start(partition: &PartitionHandle, base: Offset) -> Result<Option<Self>> {
         // Stop compaction, which also writes `.cleaned` files. Compaction does not resume while the partition needs
         // repair.
         partition.inner.cleaner.pause().reset();
@@ -93,7 +93,7 @@ impl SegmentRepair {
     }
 
     /// Like [`Self::start`], for a caller that has already stopped compaction.
-    pub(crate) fn start_with_cleaner_paused(partition: &Partition, base: Offset) -> Result<Option<Self>> {
+    pub(crate) fn start_with_cleaner_paused(partition: &PartitionHandle, base: Offset) -> Result<Option<Self>> {
         let inner = &*partition.inner;
         let writer = seal_segment(partition, base)?;
         let view = inner.published.view();
@@ -339,7 +339,7 @@ impl Patch {
 }
 
 /// Rolls if the segment at `base` is active and holds offsets. Returns with the writer lock held.
-pub(crate) fn seal_segment(partition: &Partition, base: Offset) -> Result<MutexGuard<'_, Writer>> {
+pub(crate) fn seal_segment(partition: &PartitionHandle, base: Offset) -> Result<MutexGuard<'_, Writer>> {
     let inner = &*partition.inner;
     let is_active = || inner.published.view().segments.last().is_some_and(|active| active.base_offset() == base);
     let mut writer = inner.lock_writer()?;
@@ -355,7 +355,7 @@ pub(crate) fn seal_segment(partition: &Partition, base: Offset) -> Result<MutexG
 }
 
 /// Removes a segment's ranges from the partition's known corruption. The caller must hold the writer lock.
-fn forget_segment(partition: &Partition, base: Offset) -> Result<()> {
+fn forget_segment(partition: &PartitionHandle, base: Offset) -> Result<()> {
     let inner = &*partition.inner;
     inner.dir.corruption.with_state(|state| state.findings.ranges.retain(|range| range.segment() != Some(base)));
     inner.cleaner.clear_failure();

@@ -241,7 +241,7 @@ impl CorruptionTracker {
         self.require_replay_after_repair();
     }
 
-    /// Returns whether `Repair::discard_log` was interrupted, and must be called again.
+    /// Returns whether `Partition::discard_log` was interrupted, and must be called again.
     pub(crate) fn is_discarding_log(&self) -> bool {
         self.findings().is_discarding
     }

@@ -13,7 +13,7 @@ use crate::clock::{Clock as _, SystemClock};
 #[cfg(doc)]
 use crate::error::OtherError;
 use crate::error::{Corruption, Error, Result};
-use crate::partition::Partition;
+use crate::partition::PartitionHandle;
 use crate::partition::health::Status;
 use crate::partition::metadata::leader_epochs::divergent_offset;
 use crate::partition::published::{LogOffsets, LogSegments, ReadLimit};
@@ -27,7 +27,7 @@ use crate::segment::{AbortedRange, AbortedTransaction, Decoding, ReadBounds, Seg
 use crate::types::{IsolationLevel, LeaderEpoch, Offset, ProducerId, Timestamp, TopicPartition};
 use crate::util::sync;
 
-/// Options for [`Partition::read`] and `Log::fetch`.
+/// Options for [`PartitionHandle::read`] and `Log::fetch`.
 ///
 /// ```
 /// use std::time::Duration;
@@ -91,7 +91,7 @@ impl ReadOptions {
         self
     }
 
-    /// Sets how long [`Partition::read`] waits if no records are available (`fetch.max.wait.ms`). Default: zero.
+    /// Sets how long [`PartitionHandle::read`] waits if no records are available (`fetch.max.wait.ms`). Default: zero.
     ///
     /// The wait ends after this much real time even if the partition's clock stands still.
     #[doc(alias = "fetch.max.wait.ms")]
@@ -109,7 +109,7 @@ impl ReadOptions {
     }
 }
 
-/// The batches returned by [`Partition::read`] and `Log::fetch`.
+/// The batches returned by [`PartitionHandle::read`] and `Log::fetch`.
 ///
 /// The batches are already validated, so iteration cannot fail. Their bytes remain valid and unchanged even if the log
 /// is truncated, compacted or closed.
@@ -142,8 +142,8 @@ impl fmt::Debug for FetchData {
 }
 
 impl FetchData {
-    /// Validates and decompresses the data that another node has read with [`Partition::read_raw`]. The data is not
-    /// trusted.
+    /// Validates and decompresses the data that another node has read with [`PartitionHandle::read_raw`]. The data is
+    /// not trusted.
     ///
     /// # Errors
     ///
@@ -559,7 +559,7 @@ impl<'a> Iterator for FetchedRecords<'a> {
 
 impl FusedIterator for FetchedRecords<'_> {}
 
-impl Partition {
+impl PartitionHandle {
     /// Reads batches starting at `offset`, waiting up to [`ReadOptions::max_wait`] if none are available.
     ///
     /// If the records are only in the object store, waits for their download regardless of `max_wait`.
@@ -570,7 +570,7 @@ impl Partition {
     /// - [`Error::Corrupt`] if the batch at `offset` is corrupt, or if corruption hides whether its transaction was
     ///   committed. Reading can resume at the end of the reported range.
     /// - [`Error::DecompressedSizeExceeded`] or another non-retriable error if the batch cannot be decoded.
-    /// - [`Error::PartitionOffline`] if the partition is [offline](Partition::is_offline), or a retriable error while a
+    /// - [`Error::PartitionOffline`] if the partition is [offline](Self::is_offline), or a retriable error while a
     ///   replica in a cluster restores corrupt data.
     /// - [`Error::Io`] if a file cannot be read.
     /// - [`Error::Tier`] if the object store denies access, lacks the manifest, or is unavailable for 30 seconds.
@@ -604,18 +604,18 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// Fails like [`Partition::read`].
+    /// Fails like [`Self::read`].
     pub fn try_read(&self, offset: Offset, options: ReadOptions) -> Result<FetchData> {
         self.try_read_with_epoch(offset, None, options)
     }
 
-    /// Reads like [`Partition::try_read`], after checking that the record before `offset` still has leader epoch
+    /// Reads like [`Self::try_read`], after checking that the record before `offset` still has leader epoch
     /// `epoch` (KIP-320). The check and the read use the same view, so no truncation can come between them.
     ///
     /// # Errors
     ///
     /// Returns [`Error::LogTruncation`] if the epoch ends below `offset` or is no longer in the log. Otherwise fails
-    /// like [`Partition::try_read`].
+    /// like [`Self::try_read`].
     pub(crate) fn try_read_with_epoch(
         &self,
         offset: Offset,
@@ -700,7 +700,7 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// Fails like [`Partition::read`] if the partition is closed or the search reaches an unreadable batch.
+    /// Fails like [`Self::read`] if the partition is closed or the search reaches an unreadable batch.
     #[doc(alias = "offsetsForTimes")]
     #[doc(alias = "ListOffsets")]
     pub fn offset_for_timestamp(&self, timestamp: Timestamp) -> Result<Option<OffsetAndTimestamp>> {
@@ -810,7 +810,7 @@ pub(in crate::partition) fn remote_offset<T>(local_result: &Result<T>) -> Option
 
 /// Reads and decodes batches for a reader in this process.
 pub(crate) fn read_view(
-    partition: &Partition,
+    partition: &PartitionHandle,
     view: &LogSegments,
     offsets: LogOffsets,
     offset: Offset,
@@ -825,7 +825,7 @@ pub(crate) fn read_view(
 
 /// Like [`read_view`], but checks the reader's epoch, and does not decode the batches.
 fn read_view_raw(
-    partition: &Partition,
+    partition: &PartitionHandle,
     view: &LogSegments,
     offsets: LogOffsets,
     offset: Offset,
@@ -851,7 +851,7 @@ fn read_view_raw(
 /// before a batch of such a transaction, or fails if that batch is the first.
 #[inline]
 fn read_with_aborts(
-    partition: &Partition,
+    partition: &PartitionHandle,
     view: &LogSegments,
     offsets: LogOffsets,
     offset: Offset,
@@ -878,7 +878,11 @@ fn read_with_aborts(
 
 /// Finds the first aborted batch whose real marker may be in a known corrupt range. Returns the location of that range
 /// with the offsets of the batch.
-fn first_undecided_batch(partition: &Partition, fetched: &FetchData, aborted: &[AbortedRange]) -> Option<CorruptRange> {
+fn first_undecided_batch(
+    partition: &PartitionHandle,
+    fetched: &FetchData,
+    aborted: &[AbortedRange],
+) -> Option<CorruptRange> {
     // A replica rejects readers until it has restored the range.
     if !partition.corruption().needs_repair() || partition.is_replicated() {
         return None;

@@ -10,7 +10,7 @@ use std::ops::{Bound, Range, RangeBounds};
 
 use super::fetch::{FetchData, ReadOptions, check_range, read_view, remote_offset};
 use crate::error::{Error, Result};
-use crate::partition::Partition;
+use crate::partition::PartitionHandle;
 use crate::partition::published::{LogOffsets, LogSegments, ReadLimit};
 use crate::record::OwnedRecord;
 use crate::segment::{ReadBounds, RecordRun, is_plain, read_plain_records};
@@ -20,7 +20,7 @@ use crate::types::Offset;
 const MIN_FETCH_BYTES: usize = 16 << 10;
 const MAX_FETCH_BYTES: usize = 256 << 10;
 
-impl Partition {
+impl PartitionHandle {
     /// Returns the record at `offset`, or `None` if there is none.
     ///
     /// This method, [`first`](Self::first), [`last`](Self::last) and [`range`](Self::range) are for the application
@@ -46,7 +46,7 @@ impl Partition {
     /// # Errors
     ///
     /// Returns [`Error::OffsetOutOfRange`] if `offset` is below the log start offset, so that a deleted record is not
-    /// mistaken for one that was never written. Fails like [`Partition::read`] if the batch is unreadable or the
+    /// mistaken for one that was never written. Fails like [`Self::read`] if the batch is unreadable or the
     /// partition can no longer be used.
     pub fn get(&self, offset: Offset) -> Result<Option<OwnedRecord>> {
         let options = ReadOptions::new().max_bytes(0).up_to(ReadLimit::LogEnd);
@@ -66,29 +66,29 @@ impl Partition {
         result
     }
 
-    /// Returns the oldest record, or `None` if there is none. See [`Partition::get`] for which records are visible.
+    /// Returns the oldest record, or `None` if there is none. See [`Self::get`] for which records are visible.
     ///
     /// # Errors
     ///
-    /// Fails like [`Partition::read`] if a batch is unreadable or the partition can no longer be used.
+    /// Fails like [`Self::read`] if a batch is unreadable or the partition can no longer be used.
     pub fn first(&self) -> Result<Option<OwnedRecord>> {
         self.retry_if_changed(|| self.range(..).next())
     }
 
-    /// Returns the newest record, or `None` if there is none. See [`Partition::get`] for which records are visible.
+    /// Returns the newest record, or `None` if there is none. See [`Self::get`] for which records are visible.
     ///
     /// # Errors
     ///
-    /// Fails like [`Partition::read`] if a batch is unreadable or the partition can no longer be used.
+    /// Fails like [`Self::read`] if a batch is unreadable or the partition can no longer be used.
     pub fn last(&self) -> Result<Option<OwnedRecord>> {
         self.retry_if_changed(|| self.range(..).next_back())
     }
 
     /// Returns a double-ended iterator over the records whose offsets are in `offsets`.
     ///
-    /// The range ends no later than the current log end offset, so it excludes later appends. See [`Partition::get`]
+    /// The range ends no later than the current log end offset, so it excludes later appends. See [`Self::get`]
     /// for which records are visible. To read only committed records, end the range at
-    /// [`Partition::last_stable_offset`].
+    /// [`Self::last_stable_offset`].
     ///
     /// ```
     /// use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, Record};
@@ -113,7 +113,7 @@ impl Partition {
     ///   a lower bound starts at the current log start offset, which can advance until the first call to `next`.
     /// - [`Error::LogChanged`] if a truncation, reset or reopen may have removed part of the range. The iterator
     ///   therefore never returns both removed records and the ones that replaced them.
-    /// - The errors of [`Partition::read`] if a batch is unreadable or the partition can no longer be used.
+    /// - The errors of [`Self::read`] if a batch is unreadable or the partition can no longer be used.
     pub fn range(&self, offsets: impl RangeBounds<Offset>) -> RecordRange<'_> {
         let after = |offset: &Offset| Offset(offset.0.saturating_add(1));
         let start = match offsets.start_bound() {
@@ -177,13 +177,13 @@ fn collect_records(fetched: &FetchData, offsets: Range<Offset>) -> RecordRun {
     RecordRun { records, offsets, is_plain: fetched.batches().iter().all(|batch| is_plain(batch.header())) }
 }
 
-/// A double-ended iterator over records, returned by [`Partition::range`].
+/// A double-ended iterator over records, returned by [`PartitionHandle::range`].
 ///
 /// It fetches up to 256 KiB at a time, or one batch if that is larger. It does not keep records from being deleted; use
-/// [`Partition::pin`] for that.
+/// [`PartitionHandle::pin`] for that.
 #[must_use = "iterators are lazy and do nothing unless consumed"]
 pub struct RecordRange<'a> {
-    partition: &'a Partition,
+    partition: &'a PartitionHandle,
     /// The fetched records below `start`.
     front: VecDeque<OwnedRecord>,
     /// The start of the offsets that have not been fetched. `None` stands for the log start offset.

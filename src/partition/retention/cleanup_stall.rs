@@ -12,7 +12,7 @@ use crate::util::trace;
 const MAX_AHEAD_MS: i64 = 3_600_000;
 
 /// The reason that retention or compaction cannot make progress, returned by
-/// [`Partition::cleanup_stall`](crate::Partition::cleanup_stall).
+/// [`PartitionHandle::cleanup_stall`](crate::partition::PartitionHandle::cleanup_stall).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum CleanupStall {

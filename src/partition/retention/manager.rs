@@ -59,7 +59,7 @@ impl PartitionRetention {
         &self.pending_deletes
     }
 
-    /// Implements [`crate::Partition::pin`].
+    /// Implements [`PartitionHandle::pin`](crate::partition::PartitionHandle::pin).
     pub(crate) fn pin(&self, offset: Offset) -> Result<RetentionPin> {
         self.health.check_readable()?;
         let _removal = self.removal_lock.lock();

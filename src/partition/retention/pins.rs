@@ -9,7 +9,7 @@ use crate::util::sync::{Mutex, ProcessLocal};
 
 /// Protects the records at and after an offset from deletion and compaction until the pin is dropped.
 ///
-/// Created by [`Partition::pin`](crate::Partition::pin). A pin does not prevent truncation.
+/// Created by [`PartitionHandle::pin`](crate::partition::PartitionHandle::pin). A pin does not prevent truncation.
 #[must_use = "dropping the pin releases it"]
 pub struct RetentionPin {
     id: u64,

@@ -399,7 +399,7 @@ fn marker_lost_below_the_log_start_offset_leaves_no_open_transaction() {
     storage.flip_bit("data/t-0/00000000000000000000.log", marker_position + 16, 6).unwrap();
     let partition = open_replica(&storage, PartitionConfig::new());
     assert!(partition.open_transactions().is_empty());
-    partition.repair().truncate_at_corruption(Offset(1)).unwrap();
+    partition.truncate_at_corruption(Offset(1)).unwrap();
     assert_eq!(log_start_and_end(&partition), (0, 0));
     assert!(partition.open_transactions().is_empty());
 }

@@ -7,7 +7,7 @@ use crate::error::{Error, Result};
 use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::partition::published::{LogSegments, PublishedState};
 use crate::partition::read::raw_fetch::RawFetch;
-use crate::partition::{Components, FetchData, OffsetAndTimestamp, Partition, ReadOptions};
+use crate::partition::{Components, FetchData, OffsetAndTimestamp, PartitionHandle, ReadOptions};
 use crate::types::{Offset, OffsetLocation, Timestamp};
 use crate::util::sync::Notify;
 
@@ -172,7 +172,7 @@ pub(super) mod download {
     pub(crate) struct Downloads {}
 
     pub(crate) struct CopyDownloader<'a> {
-        pub(crate) partition: &'a super::Partition,
+        pub(crate) partition: &'a super::PartitionHandle,
     }
 }
 
@@ -181,7 +181,7 @@ pub(super) mod remote_read {
     pub(crate) struct RemoteReads {}
 
     pub(crate) struct RemoteReader<'a> {
-        pub(crate) partition: &'a super::Partition,
+        pub(crate) partition: &'a super::PartitionHandle,
     }
 }
 

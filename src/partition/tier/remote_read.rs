@@ -10,7 +10,7 @@ use std::task::{Context, Poll, ready};
 
 use super::remote_chunk::RemoteChunk;
 use crate::error::{CloseReason, Error, Result, TierProblem};
-use crate::partition::Partition;
+use crate::partition::PartitionHandle;
 use crate::partition::read::fetch::{FetchData, ReadOptions, remote_offset};
 use crate::partition::read::raw_fetch::RawFetch;
 use crate::segment::OffsetAndTimestamp;
@@ -24,7 +24,7 @@ pub(crate) trait ChunkSource: Send + Sync {
     /// [`RemoteReader::wake_readers`] when it is time to ask again. Does not block.
     fn chunk(
         &self,
-        partition: &Partition,
+        partition: &PartitionHandle,
         range: &RemoteRange,
         mode: RemoteReadMode,
     ) -> Result<Option<Arc<RemoteChunk>>>;
@@ -36,7 +36,7 @@ pub(crate) trait ChunkSource: Send + Sync {
     /// the first chunk that may have one, or else it is the end of the range.
     fn skip_older<'a>(
         &'a self,
-        partition: &'a Partition,
+        partition: &'a PartitionHandle,
         range: &'a RemoteRange,
         timestamp: Timestamp,
     ) -> Pin<Box<dyn Future<Output = Result<Offset>> + Send + 'a>>;
@@ -98,7 +98,7 @@ struct RemoteFetch {
 
 /// Reads the remote records of a partition through the node's [`ChunkSource`].
 pub(crate) struct RemoteReader<'a> {
-    pub(in crate::partition) partition: &'a Partition,
+    pub(in crate::partition) partition: &'a PartitionHandle,
 }
 
 impl RemoteReader<'_> {
@@ -120,13 +120,13 @@ impl RemoteReader<'_> {
         }
     }
 
-    /// Implements [`Partition::try_read`] for a remote offset.
+    /// Implements [`PartitionHandle::try_read`] for a remote offset.
     pub(in crate::partition) fn try_read(&self, offset: Offset, options: ReadOptions) -> Result<FetchData> {
         let fetched = self.fetch(offset, options, RemoteReadMode::Poll)?;
         self.decode(fetched, offset, options)
     }
 
-    /// Implements [`Partition::read_raw`] for a remote offset.
+    /// Implements [`PartitionHandle::read_raw`] for a remote offset.
     pub(in crate::partition) fn read_raw(&self, offset: Offset, options: ReadOptions) -> Result<RawFetch> {
         Ok(self.fetch(offset, options, RemoteReadMode::Poll)?.raw)
     }

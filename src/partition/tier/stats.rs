@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::partition::Partition;
+use crate::partition::PartitionHandle;
 use crate::types::Offset;
 
 /// Point-in-time statistics for the tiered storage of a partition.
@@ -27,7 +27,7 @@ pub struct TierStats {
 
 impl TierStats {
     /// Returns `None` unless the partition is tiered.
-    pub(crate) fn of(partition: &Partition) -> Option<Self> {
+    pub(crate) fn of(partition: &PartitionHandle) -> Option<Self> {
         let tier = partition.inner.dir.tier.state()?;
         let (view, offsets) = partition.inner.published.load();
         let next_upload = tier.tiered_offset.max(view.log_start());

@@ -15,7 +15,7 @@ use crate::partition::producers::state::parse_control_record;
 use crate::partition::published::{LogOffsets, LogSegments};
 use crate::partition::read::fetch::aborted_between;
 use crate::partition::recovery::producer_replay::ProducerReplay;
-use crate::partition::{Partition, ProducerState};
+use crate::partition::{PartitionHandle, ProducerState};
 use crate::record::header::BatchHeader;
 use crate::segment::{Decoding, ReadBounds, SegmentBatches};
 use crate::tiering::format::{Chunk, DataObject, ObjectIndex, ProducerSnapshot};
@@ -63,7 +63,7 @@ impl UploadReader {
     /// The object starts at `start`, or at the log start offset if that is higher.
     pub(crate) fn read(
         &mut self,
-        partition: &Partition,
+        partition: &PartitionHandle,
         start: Offset,
         config: &TieringConfig,
     ) -> Result<Option<Upload>> {
@@ -124,7 +124,7 @@ impl UploadReader {
 
 /// The segments of a partition, as its uploader sees them. The methods may block on the disk.
 pub(crate) struct UploadSource<'a> {
-    pub(in crate::partition) partition: &'a Partition,
+    pub(in crate::partition) partition: &'a PartitionHandle,
 }
 
 impl UploadSource<'_> {
@@ -190,7 +190,7 @@ struct ObjectBuilder<'a> {
 }
 
 impl ObjectBuilder<'_> {
-    fn build(mut self, partition: &Partition, start: Offset, config: &TieringConfig) -> Result<Option<Upload>> {
+    fn build(mut self, partition: &PartitionHandle, start: Offset, config: &TieringConfig) -> Result<Option<Upload>> {
         if self.position.offset < start {
             let replay = ProducerReplay::new(partition.dir(), self.view, Timestamp::default());
             let corrupt = replay.apply_valid_batches(&mut self.position.producers, self.position.offset..start)?;

@@ -13,10 +13,10 @@ use super::log_validator::{LogValidator, ValidatedBatch};
 use super::roll::{Roll, RollOutcome};
 use super::writer::{OFFSET_OVERFLOW, Writer};
 use crate::error::{Error, OtherError, Result};
-use crate::partition::Partition;
 use crate::partition::producers::state::{AppendOrigin, DuplicateBatch};
 use crate::partition::producers::state_manager::ProducerCheck;
 use crate::partition::replica::role::LeadershipId;
+use crate::partition::{Partition, PartitionHandle};
 use crate::record::builder::BatchBuilder;
 use crate::record::control::{EndTxnMarker, TransactionVersion, marker_batch};
 use crate::record::header::{self, BatchHeader};
@@ -97,7 +97,7 @@ impl AppendInfo<'_> {
     /// After any error, the records may or may not be in the log, so appending them again can duplicate them.
     ///
     /// - [`Error::DeliveryUnknown`] if the log was truncated or reopened in the meantime, or if the sync lacked disk
-    ///   space or a descriptor. In the second case, [`Partition::sync`] can still make the records durable.
+    ///   space or a descriptor. In the second case, [`PartitionHandle::sync`] can still make the records durable.
     /// - [`Error::Poisoned`] if this or an earlier sync failed.
     /// - [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used.
     #[inline]
@@ -112,6 +112,41 @@ impl AppendInfo<'_> {
     /// Returns a ticket for checking the durability of this append later.
     pub(crate) fn ticket(&self) -> AppendTicket {
         AppendTicket { end: self.offsets.end, reset_count: self.reset_count, leadership: self.leadership }
+    }
+}
+
+impl PartitionHandle {
+    /// Seals the active segment and starts a new one at the log end offset. Does nothing if the active segment is
+    /// empty.
+    ///
+    /// If the partition requires syncs, this waits until the sealed segment is synced. Appends on other threads
+    /// continue meanwhile, until they have filled the new segment.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Io`] if a file operation fails, or [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`]
+    /// if the partition is not writable. A failed fsync poisons the partition.
+    pub fn roll(&self) -> Result<()> {
+        let inner = &*self.inner;
+        inner.ensure_writable()?;
+        let mut writer = inner.lock_writer()?;
+        if writer.active_size() == 0 {
+            return Ok(());
+        }
+        let mut attempt = Roll::new(&mut writer, inner.published.log_end()).run();
+        drop(writer);
+        while matches!(attempt, Ok(RollOutcome::NeedsSync)) {
+            inner.flusher.sync_for_roll()?;
+            attempt =
+                inner.lock_writer().and_then(|mut writer| Roll::new(&mut writer, inner.published.log_end()).resume());
+        }
+        // Even a failed roll may have made records durable, so wake the readers before returning its error.
+        inner.published.notify();
+        attempt?;
+        if inner.settings.requires_sync() {
+            inner.flusher.sync_sealed()?;
+        }
+        Ok(())
     }
 }
 
@@ -387,39 +422,6 @@ impl Partition {
             metrics::DISK_FULL_ERRORS.increment(&[], 1);
         }
         has_room
-    }
-
-    /// Seals the active segment and starts a new one at the log end offset. Does nothing if the active segment is
-    /// empty.
-    ///
-    /// If the partition requires syncs, this waits until the sealed segment is synced. Appends on other threads
-    /// continue meanwhile, until they have filled the new segment.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::Io`] if a file operation fails, or [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`]
-    /// if the partition is not writable. A failed fsync poisons the partition.
-    pub fn roll(&self) -> Result<()> {
-        let inner = &*self.inner;
-        inner.ensure_writable()?;
-        let mut writer = inner.lock_writer()?;
-        if writer.active_size() == 0 {
-            return Ok(());
-        }
-        let mut attempt = Roll::new(&mut writer, inner.published.log_end()).run();
-        drop(writer);
-        while matches!(attempt, Ok(RollOutcome::NeedsSync)) {
-            inner.flusher.sync_for_roll()?;
-            attempt =
-                inner.lock_writer().and_then(|mut writer| Roll::new(&mut writer, inner.published.log_end()).resume());
-        }
-        // Even a failed roll may have made records durable, so wake the readers before returning its error.
-        inner.published.notify();
-        attempt?;
-        if inner.settings.requires_sync() {
-            inner.flusher.sync_sealed()?;
-        }
-        Ok(())
     }
 
     /// Appends a marker that commits or aborts a producer's transaction in this partition.

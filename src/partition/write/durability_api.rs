@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use crate::config::HighWatermarkMode;
 use crate::error::{CloseReason, Error, Result};
-use crate::partition::Partition;
+use crate::partition::{Partition, PartitionHandle};
 use crate::types::{LeaderEpoch, Offset};
 
-impl Partition {
+impl PartitionHandle {
     /// Blocks until everything appended so far is synced to disk. The records are then visible to readers, unless the
     /// application manages the high watermark.
     ///
@@ -30,12 +30,22 @@ impl Partition {
         self.inner.flusher.flush()
     }
 
+    /// Returns the error that poisoned the partition, or `None` if it is healthy or closed. A poisoned partition
+    /// rejects writes until [`Partition::reopen`] or `Log::reopen_partition` succeeds. If the cause is a lack of
+    /// descriptors or memory, the next write or [`Self::maintain`] reopens it, and a `Log` does so by itself.
+    #[must_use]
+    pub fn poison_cause(&self) -> Option<Arc<Error>> {
+        self.inner.health.poison_cause()
+    }
+}
+
+impl Partition {
     /// Blocks until everything below `offset` is synced. Concurrent callers share one fsync.
     ///
     /// # Errors
     ///
     /// Returns [`Error::LogEndOffsetMismatch`] if `offset` is beyond the log end offset, or [`Error::FlushIncomplete`]
-    /// if the log is truncated or reopened during the call. Otherwise fails like [`Partition::sync`].
+    /// if the log is truncated or reopened during the call. Otherwise fails like [`PartitionHandle::sync`].
     pub fn sync_to(&self, offset: Offset) -> Result<()> {
         match self.inner.sync_log_to(offset) {
             Err(error @ Error::LogEndOffsetMismatch { .. }) => Err(error),
@@ -51,13 +61,13 @@ impl Partition {
     ///
     /// Existing zeros count towards `bytes`, and the file never grows beyond
     /// [`segment_bytes`](crate::PartitionConfig::segment_bytes). Rolling, truncating, closing and recovering the
-    /// partition free the unused space. So does [`Partition::maintain`] if the disk is too full for a checkpoint. Under
-    /// `Durability::Os`, this does nothing, and `maintain` keeps any earlier zeros.
+    /// partition free the unused space. So does [`PartitionHandle::maintain`] if the disk is too full for a checkpoint.
+    /// Under `Durability::Os`, this does nothing, and `maintain` keeps any earlier zeros.
     ///
     /// # Errors
     ///
     /// Returns [`Error::Io`] if the zeros cannot be written, for example on a full disk, and frees their space.
-    /// Otherwise fails like [`Partition::sync`].
+    /// Otherwise fails like [`PartitionHandle::sync`].
     pub fn preallocate(&self, bytes: u64) -> Result<()> {
         /// Limits how long the zeros delay another thread's append or sync.
         const STEP_BYTES: u64 = 1 << 20;
@@ -125,18 +135,10 @@ impl Partition {
         self.inner.lock_writer()?.metadata.begin_epoch(epoch)
     }
 
-    /// Returns the error that poisoned the partition, or `None` if it is healthy or closed. A poisoned partition
-    /// rejects writes until [`Partition::reopen`] succeeds. If the cause is a lack of descriptors or memory, the next
-    /// write or [`Partition::maintain`] reopens it.
-    #[must_use]
-    pub fn poison_cause(&self) -> Option<Arc<Error>> {
-        self.inner.health.poison_cause()
-    }
-
     /// Syncs the log, writes the indexes, checkpoints and clean-shutdown file, and unlocks the directory.
     ///
-    /// If [`Partition::maintain`] or [`Partition::compact`] has begun a round of compaction, this first spends up to
-    /// five seconds on finishing it.
+    /// If [`PartitionHandle::maintain`] or [`Partition::compact`] has begun a round of compaction, this first spends up
+    /// to five seconds on finishing it.
     ///
     /// Other handles return [`Error::Closed`] afterwards. Closing a closed partition returns the result of the first
     /// call.

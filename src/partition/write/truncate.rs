@@ -141,8 +141,8 @@ impl Partition {
     ///
     /// `offset` can be below, within or beyond the current log. Use this to start a new partition at an offset other
     /// than zero, or after the application has installed a snapshot of its own state. Committed and
-    /// [pinned](Partition::pin) records are discarded too, and so is the state of idempotent producers. Under
-    /// [`HighWatermarkMode::Automatic`], a new leader epoch starts.
+    /// [pinned](crate::partition::PartitionHandle::pin) records are discarded too, and so is the state of idempotent
+    /// producers. Under [`HighWatermarkMode::Automatic`], a new leader epoch starts.
     ///
     /// A crash during the call leaves either the empty log or a prefix of the old one, which may also be empty. When
     /// installing a snapshot, store it before this call, and repeat the call after a restart if the log does not start

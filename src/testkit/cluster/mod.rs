@@ -29,7 +29,7 @@ const TIME_LIMIT: Duration = Duration::from_secs(120);
 ///
 /// Ordinary blocking calls work: while one waits, all nodes run and virtual time passes. Otherwise, nothing happens
 /// until you call [`Self::run_for`] or [`Self::run_until`]. That includes a read from a
-/// [`PartitionHandle`](crate::admin::PartitionHandle), which waits only for its own replica. The nodes have no
+/// [`PartitionHandle`](crate::partition::PartitionHandle), which waits only for its own replica. The nodes have no
 /// background threads, so futures and delivery callbacks are not available.
 ///
 /// ```

@@ -123,7 +123,7 @@ impl Log {
     /// - [`Error::InvalidLogDir`] if it is inside a log, or [`Error::Locked`] if another backup is writing it.
     /// - [`Error::Corrupt`] if a batch of the log is corrupt or missing.
     /// - [`Error::UnacknowledgedLoss`] if a partition has lost data, until that is restored or
-    ///   [acknowledged](crate::Partition::acknowledge_corruption).
+    ///   [acknowledged](crate::partition::PartitionHandle::acknowledge_corruption).
     /// - [`Error::LogChanged`] if, in each of many attempts, new records were compacted, deleted or truncated before
     ///   they could be copied. This mainly concerns internal topics and partitions that have transactions.
     /// - [`Error::Tier`] if records are only in the object store, and the log has none or cannot read them.

@@ -158,7 +158,8 @@ impl<'a> Verifier<'a> {
     ///
     /// The affected files are first copied to [`RepairReport::originals`], so the disk needs space for the copies and
     /// for one more segment. A transaction that has lost records or its marker is treated as by
-    /// [`Partition::acknowledge_corruption`](crate::Partition::acknowledge_corruption), and may no longer be atomic.
+    /// [`PartitionHandle::acknowledge_corruption`](crate::partition::PartitionHandle::acknowledge_corruption), and may
+    /// no longer be atomic.
     ///
     /// Records that may be uploaded need the object store. Without it, their problems remain.
     ///

@@ -188,13 +188,14 @@ impl<S: Read + Write> AdminClient<S> {
     /// connected to that node.
     ///
     /// This needs the permission to alter the cluster, because corruption starts a repair, or can take a standalone
-    /// partition offline. See [`Partition::verify`](crate::Partition::verify).
+    /// partition offline. See [`PartitionHandle::verify`](crate::partition::PartitionHandle::verify).
     pub fn verify_replica(&mut self, node: NodeId, partition: impl Into<TopicPartition>) -> Result<Vec<Range<Offset>>> {
         self.call(&messages::VerifyReplica { node, partition: partition.into() })
     }
 
     /// Turns the lost offsets of the replica on `node` into a gap. **The corrupt bytes are deleted.** The client must
-    /// be connected to that node. See [`Partition::acknowledge_corruption`](crate::Partition::acknowledge_corruption).
+    /// be connected to that node. See
+    /// [`PartitionHandle::acknowledge_corruption`](crate::partition::PartitionHandle::acknowledge_corruption).
     pub fn acknowledge_corruption(&mut self, node: NodeId, partition: impl Into<TopicPartition>) -> Result<()> {
         self.call(&messages::AcknowledgeCorruption { node, partition: partition.into() })?;
         Ok(())

@@ -123,7 +123,7 @@ impl World<'_> {
             let newest = self.oracle.census.local.values().flatten().max_by_key(|record| record.timestamp);
             self.oracle.commit(*newest.expect("a commit should be on a disk"));
             if one_in(&mut self.rng, 3) {
-                self.replicas().iter().try_for_each(Partition::roll)?;
+                self.replicas().iter().try_for_each(|partition| partition.roll())?;
             }
         }
         Ok(())
@@ -143,8 +143,8 @@ impl World<'_> {
 
     fn delete_records(&mut self) -> Result<()> {
         let Some(leader) = self.nodes.leader_log() else { return Ok(()) };
-        let name = taffrail::TopicPartition::from(self.name());
-        let partition = leader.raw_partition(&name.topic, name.partition)?;
+        let (topic, index) = self.name();
+        let partition = leader.raw_partition(topic, index)?;
         let end = partition.high_watermark().0;
         let offset = self.rng.u64(..=2 * end).min(end);
         trace(format_args!("    below offset {offset}"));
@@ -205,7 +205,7 @@ impl World<'_> {
     }
 
     fn compact(&self) -> Result<()> {
-        self.replicas().iter().try_for_each(Partition::roll)?;
+        self.replicas().iter().try_for_each(|partition| partition.roll())?;
         for log in self.nodes.running.values() {
             report(log.compact(self.name()).map(drop));
         }

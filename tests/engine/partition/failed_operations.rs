@@ -79,7 +79,7 @@ fn appends_after_failed_operation_are_durable() {
         later_epoch,
         |partition| partition.begin_leader_epoch(LeaderEpoch(5)),
         |partition| partition.delete_records(Offset(2)).map(drop),
-        Partition::roll,
+        |partition| partition.roll(),
         |partition| partition.truncate_to(Offset(2), TruncateMode::Force).map(drop),
     ];
     for (index, operation) in operations.into_iter().enumerate() {

@@ -203,12 +203,12 @@ fn assert_overlapping_call_fails(first: fn(&Partition) -> Result<()>, second: fn
 #[test]
 fn truncation_fails_if_an_overlapping_sync_fails() {
     let truncate = |partition: &Partition| partition.truncate_to(Offset(2), TruncateMode::Force).map(drop);
-    assert_overlapping_call_fails(Partition::sync, truncate);
+    assert_overlapping_call_fails(|partition| partition.sync(), truncate);
 }
 
 #[test]
 fn close_fails_if_an_overlapping_sync_fails() {
-    assert_overlapping_call_fails(Partition::sync, |partition| partition.clone().close());
+    assert_overlapping_call_fails(|partition| partition.sync(), |partition| partition.clone().close());
 }
 
 #[test]
@@ -217,7 +217,7 @@ fn sync_fails_if_an_overlapping_sync_of_sealed_segments_fails() {
         partition.roll().unwrap();
         partition.maintain_at(wal::far_future()).map(drop)
     };
-    assert_overlapping_call_fails(sync_sealed, Partition::sync);
+    assert_overlapping_call_fails(sync_sealed, |partition| partition.sync());
 }
 
 /// `sync-failed.taffrail` must remain until a recovery has rewritten the data successfully.

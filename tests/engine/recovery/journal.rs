@@ -408,7 +408,7 @@ fn checkpoint_advances_in_steps_and_ends_before_its_file_is_reused() {
         for partition in &partitions {
             append(partition, "v").unwrap();
         }
-        partitions.iter().try_for_each(Partition::sync).unwrap();
+        partitions.iter().try_for_each(|partition| partition.sync()).unwrap();
         log.tick();
         assert!(segment_syncs() - before < COUNT as usize / 2, "round {round}");
     }
@@ -435,7 +435,7 @@ fn commit_that_fails_after_writing_some_of_its_tails_loses_nothing() {
             (is_journal(&operation.path) && operation.range.contains(&failing_position)).then_some(Fault::NoSpace)
         });
         storage.record_history();
-        partitions.iter().try_for_each(Partition::sync).unwrap();
+        partitions.iter().try_for_each(|partition| partition.sync()).unwrap();
         assert_eq!(synced_paths(&storage) == [FIRST_FILE], failing_position == u64::MAX);
         storage.clear_faults();
 
@@ -457,7 +457,7 @@ fn busy_journaled_segment_grows_in_aligned_steps_and_recovers() {
         for partition in &partitions {
             append(partition, &"x".repeat(15_000)).unwrap();
         }
-        partitions.iter().try_for_each(Partition::sync).unwrap();
+        partitions.iter().try_for_each(|partition| partition.sync()).unwrap();
         lengths.push(file_len());
     }
     let batch_bytes = lengths[0];
@@ -502,7 +502,7 @@ fn few_partitions_and_large_tails_bypass_the_journal() {
         for partition in &partitions {
             append(partition, value).unwrap();
         }
-        partitions.iter().try_for_each(Partition::sync).unwrap();
+        partitions.iter().try_for_each(|partition| partition.sync()).unwrap();
         assert_eq!(journal_files(&storage), 0);
     }
 }
@@ -523,7 +523,7 @@ fn journal_is_bounded_and_removed_on_close() {
             for partition in &partitions {
                 append(partition, &"x".repeat(value_bytes)).unwrap();
             }
-            partitions.iter().try_for_each(Partition::sync).unwrap();
+            partitions.iter().try_for_each(|partition| partition.sync()).unwrap();
             log.tick();
         }
         let files = files_in(&storage, "data").into_iter().filter(|path| is_journal(path));
@@ -580,7 +580,7 @@ fn failed_segment_sync_keeps_the_entries_until_the_partition_is_reopened() {
             allowed.insert(partition.log_end_offset(), "other".to_owned());
             append(partition, "other").unwrap();
         }
-        others.iter().try_for_each(Partition::sync).unwrap();
+        others.iter().try_for_each(|partition| partition.sync()).unwrap();
         log.tick();
     }
     let rebooted = lose_unsynced_records(&storage.snapshot());
@@ -819,7 +819,7 @@ fn partition_that_fails_to_close_after_a_checkpoint_reports_no_loss() {
         for partition in &others {
             append(partition, "other").unwrap();
         }
-        others.iter().try_for_each(Partition::sync).unwrap();
+        others.iter().try_for_each(|partition| partition.sync()).unwrap();
         log.tick();
     }
     storage.fail_when(|operation| operation.path.starts_with("data/t-0").then_some(Fault::SyncFailure));

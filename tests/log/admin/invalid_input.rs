@@ -395,7 +395,7 @@ fn partition_rejects_use_after_log_close() {
     let partition_calls: [Call<'_, Partition>; 9] = [
         ("read", &|partition| partition.read(Offset(0), ReadOptions::new()).map(drop)),
         ("try_read", &|partition| partition.try_read(Offset(0), ReadOptions::new()).map(drop)),
-        ("sync", &Partition::sync),
+        ("sync", &|partition| partition.sync()),
         ("roll", &|partition| partition.roll().map(drop)),
         ("trim", &|partition| partition.delete_records(Offset(1)).map(drop)),
         ("reopen", &Partition::reopen),

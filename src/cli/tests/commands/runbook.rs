@@ -5,7 +5,7 @@ use std::fs;
 use serde_json::json;
 use taffrail::storage::MemoryStorage;
 use taffrail::testkit::LogTestExt as _;
-use taffrail::{BatchBuilder, Log, Offset, Partition, Record, TopicConfig};
+use taffrail::{BatchBuilder, Log, Offset, Record, TopicConfig};
 
 use super::Workspace;
 use crate::support::platform::unpack;
@@ -37,7 +37,7 @@ impl Workspace {
             // The partitions are synced together below.
             let _append = partition.append(&mut batch).unwrap();
         }
-        partitions.iter().try_for_each(Partition::sync).unwrap();
+        partitions.iter().try_for_each(|partition| partition.sync()).unwrap();
 
         let workspace = Self::new();
         for (path, contents) in snapshot_storage(&storage) {

@@ -35,7 +35,6 @@ use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{BoxFuture, join_all};
 use crate::log::startup::BaseComponents;
 use crate::log::state_machine::ProducerIdentity;
-use crate::partition::Partition;
 use crate::types::{LeaderEpoch, Offset, ProducerId, TopicId, TopicPartition};
 use crate::util::sync::{Mutex, MutexGuard, Notify};
 use crate::util::{mutants, trace};
@@ -276,7 +275,7 @@ impl GroupCoordinator {
 
     /// Returns the log end offset of the partition that stores `group`, if this node coordinates it.
     pub(crate) fn log_end_offset(&self, group: &str) -> Option<Offset> {
-        self.runtime.context_for(group)?.lock().inner.driver.partition().map(Partition::log_end_offset)
+        self.runtime.context_for(group)?.lock().inner.driver.partition().map(|partition| partition.log_end_offset())
     }
 
     /// Submits a request. Returns the responder, which will receive the reply, and the time at which the shard next has

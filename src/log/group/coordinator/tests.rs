@@ -20,6 +20,7 @@ use crate::log::state_machine::ProducerIdentity;
 use crate::log::state_machine::partition_for::partition_for;
 use crate::log::transaction::client::expect_identity;
 use crate::log::transaction::request::TxnRequest;
+use crate::partition::Partition;
 use crate::partition::{AppendOrigin, AppendPreconditions, TruncateMode};
 use crate::record::builder::{BatchBuilder, Record};
 use crate::record::control::{TransactionResult, TransactionVersion};

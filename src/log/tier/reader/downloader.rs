@@ -15,7 +15,7 @@ use crate::log::runtime::request_pool::RequestPool;
 use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::log::tier::remote::Remote;
-use crate::partition::{ChunkSource, Partition, RemoteChunk, RemoteRange, RemoteReadMode, WeakPartition};
+use crate::partition::{ChunkSource, PartitionHandle, RemoteChunk, RemoteRange, RemoteReadMode, WeakPartition};
 use crate::types::{Offset, Timestamp, TopicPartition};
 use crate::util::sync::{self, Mutex, Signal, signal_waker};
 
@@ -67,7 +67,7 @@ impl Downloader {
         }
         for (partition, error) in &effects.errors {
             let partition = partition.upgrade();
-            let name = partition.as_ref().map(Partition::name);
+            let name = partition.as_ref().map(|partition| partition.name());
             report_error!(self.scheduler.env(), error, partition = name, "failed to download records");
         }
         for partition in effects.partitions_to_wake.iter().filter_map(WeakPartition::upgrade) {
@@ -141,7 +141,7 @@ impl Downloader {
 impl ChunkSource for Downloader {
     fn chunk(
         &self,
-        partition: &Partition,
+        partition: &PartitionHandle,
         range: &RemoteRange,
         mode: RemoteReadMode,
     ) -> Result<Option<Arc<RemoteChunk>>> {
@@ -157,7 +157,7 @@ impl ChunkSource for Downloader {
 
     fn skip_older<'a>(
         &'a self,
-        partition: &'a Partition,
+        partition: &'a PartitionHandle,
         range: &'a RemoteRange,
         timestamp: Timestamp,
     ) -> BoxFuture<'a, Result<Offset>> {

@@ -19,8 +19,8 @@ pub(crate) use self::sources::{CopySource, LastWrite};
 use super::contradiction;
 use super::upload::original_checksum;
 use crate::error::{CloseReason, Error, Result, TierProblem};
-use crate::partition::Partition;
 use crate::partition::recovery::report::PossibleLoss;
+use crate::partition::{Partition, PartitionHandle};
 use crate::record::header::BatchHeader;
 use crate::storage::checkpoint::skip_if_disk_full;
 use crate::tiering::bucket::Bucket;
@@ -29,7 +29,7 @@ use crate::types::{LeaderEpoch, Offset};
 
 /// Compares a partition with its copy in the bucket, and restores what it lacks.
 pub(crate) struct CopyDownloader<'a> {
-    pub(in crate::partition) partition: &'a Partition,
+    pub(in crate::partition) partition: &'a PartitionHandle,
 }
 
 impl CopyDownloader<'_> {
@@ -303,7 +303,9 @@ impl CopyDownloader<'_> {
             return Ok(());
         }
         let log_end = self.partition.log_end_offset();
-        self.partition.restore().end_uploaded_transactions(&copy.restart_point()?, self.partition.leader_epoch())?;
+        // The markers are appended, which only a `Partition` can do.
+        let partition = Partition { handle: self.partition.clone() };
+        partition.restore().end_uploaded_transactions(&copy.restart_point()?, self.partition.leader_epoch())?;
         if self.partition.log_end_offset() != log_end {
             self.partition.corruption().advance_version();
         }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use super::sources::{LocalCopy, Piece, UploadedCopy};
 use crate::error::{Corruption, Error, Result};
-use crate::partition::Partition;
+use crate::partition::PartitionHandle;
 use crate::partition::compaction::CleanedSegmentWriter;
 use crate::partition::corruption::findings::Findings;
 use crate::partition::corruption::segment_repair::seal_segment;
@@ -25,7 +25,7 @@ use crate::util::{metrics, trace};
 
 /// A rewrite in progress. The cleaner's state owns the output, so that closing deletes it without waiting for the store.
 pub(super) struct Rewrite<'a> {
-    partition: &'a Partition,
+    partition: &'a PartitionHandle,
     local: LocalCopy,
     originals: Vec<Arc<SegmentReader>>,
     offsets: Range<Offset>,
@@ -41,7 +41,7 @@ pub(super) struct Rewrite<'a> {
 
 impl<'a> Rewrite<'a> {
     /// Rewrites the segment that contains `damaged`. The partition needs a replay afterwards, even after an error.
-    pub(super) fn run(partition: &'a Partition, copy: &mut UploadedCopy, damaged: Offset) -> Result<()> {
+    pub(super) fn run(partition: &'a PartitionHandle, copy: &mut UploadedCopy, damaged: Offset) -> Result<()> {
         let Some(mut rewrite) = Self::plan(partition, copy, damaged)? else { return Ok(()) };
         let result = rewrite.copy_batches(copy).and_then(|()| rewrite.install(copy));
         partition.inner.cleaner.pause().reset();
@@ -49,7 +49,7 @@ impl<'a> Rewrite<'a> {
     }
 
     /// Selects and seals the segments. Returns `None` if they no longer exist.
-    fn plan(partition: &'a Partition, copy: &UploadedCopy, damaged: Offset) -> Result<Option<Self>> {
+    fn plan(partition: &'a PartitionHandle, copy: &UploadedCopy, damaged: Offset) -> Result<Option<Self>> {
         let view = partition.inner.published.view();
         let is_compacted = partition.inner.settings.is_compacted();
         let (first, last) =

@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use crate::config::BucketAccess;
 use crate::error::{CloseReason, Error, Result, TierProblem};
-use crate::partition::Partition;
+use crate::partition::PartitionHandle;
 use crate::partition::corruption::segment_repair::CHUNK_BYTES;
 use crate::partition::published::LogSegments;
 use crate::record::header::BatchHeader;
@@ -84,7 +84,7 @@ pub(super) struct LocalCopy {
 }
 
 impl LocalCopy {
-    pub(super) fn new(partition: &Partition) -> Self {
+    pub(super) fn new(partition: &PartitionHandle) -> Self {
         let (view, offsets) = partition.inner.published.load();
         Self { view, log_end: offsets.log_end }
     }
@@ -178,7 +178,7 @@ impl UploadedCopy {
     }
 
     /// Reads the current manifest. Returns `None` if the partition has no bucket, or has uploaded nothing.
-    pub(super) fn load(partition: &Partition) -> Result<Option<Self>> {
+    pub(super) fn load(partition: &PartitionHandle) -> Result<Option<Self>> {
         let Some(tier) = partition.tier().config().filter(|tier| tier.access == BucketAccess::Owner) else {
             return Ok(None);
         };
