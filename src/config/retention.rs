@@ -28,7 +28,7 @@ pub struct Retention {
     pub(crate) held_groups: Vec<String>,
     /// The maximum number of bytes per partition to retain for those groups.
     pub(crate) max_held_bytes: u64,
-    /// Whether the caller has asked for no groups, as opposed to saying nothing about them.
+    /// Whether the caller has asked to remove the hold, as opposed to saying nothing about it.
     pub(super) removes_hold: bool,
 }
 
@@ -78,16 +78,24 @@ impl Retention {
     /// Compaction and `Log::delete_records` ignore the hold. A partition that is opened on its own, outside a log, has
     /// no groups and rejects this setting.
     ///
-    /// To remove the hold, pass no groups and a `max_bytes` of 0. With any other arguments, creating or reconfiguring
-    /// the topic fails with [`Error::InvalidConfig`](crate::Error::InvalidConfig) if `groups` is empty, a name is
-    /// empty, the names exceed 32 KiB in total, or `max_bytes` is 0 or above 2<sup>63</sup> - 1.
+    /// Creating or reconfiguring the topic fails with [`Error::InvalidConfig`](crate::Error::InvalidConfig) if `groups`
+    /// is empty, a name is empty, the names exceed 32 KiB in total, or `max_bytes` is 0 or above 2<sup>63</sup> - 1.
+    /// The exception is no groups together with a `max_bytes` of 0, which is the default and leaves a topic's hold as
+    /// it is. To remove a hold, use [`Self::without_hold`].
     #[must_use]
     pub fn hold_for_groups<G: Into<String>>(mut self, groups: impl IntoIterator<Item = G>, max_bytes: u64) -> Self {
         let groups: SortedSet<String> = groups.into_iter().map(Into::into).collect();
         self.held_groups = groups.into_iter().collect();
         self.max_held_bytes = max_bytes;
-        self.removes_hold = self.held_groups.is_empty();
+        self.removes_hold = false;
         self
+    }
+
+    /// Removes the hold that [`Self::hold_for_groups`] has set on a topic. The age and size limits then also apply to
+    /// the records that the groups have not consumed.
+    #[must_use]
+    pub fn without_hold(self) -> Self {
+        Self { held_groups: Vec::new(), max_held_bytes: 0, removes_hold: true, ..self }
     }
 
     /// Returns the age limit, if there is one.

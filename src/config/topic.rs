@@ -180,14 +180,16 @@ impl TopicConfig {
     ///
     /// Under [`CleanupPolicy::Compact`], the limits are stored but do not apply until the policy includes deletion.
     ///
-    /// An existing hold stays, unless `retention` replaces or removes it with [`Retention::hold_for_groups`].
+    /// An existing hold stays, unless `retention` replaces it with [`Retention::hold_for_groups`] or removes it with
+    /// [`Retention::without_hold`].
     #[doc(alias = "retention.ms")]
     #[doc(alias = "retention.bytes")]
     pub fn retention(mut self, retention: Retention) -> Self {
         let Retention { age, bytes, held_groups, max_held_bytes, removes_hold } = retention;
         self.partition.retention.age = age;
         self.partition.retention.bytes = bytes;
-        if removes_hold || !held_groups.is_empty() {
+        let sets_hold = !held_groups.is_empty() || max_held_bytes > 0;
+        if sets_hold || removes_hold {
             self.partition.retention.held_groups = held_groups;
             self.partition.retention.max_held_bytes = max_held_bytes;
             self = self.changed_by("hold_for_groups");

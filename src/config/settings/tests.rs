@@ -57,9 +57,11 @@ fn any_change() -> impl Strategy<Value = Change> {
         change(any_variant(Compression::NAMES), TopicConfig::compression),
         change(any_variant(CleanupPolicy::NAMES), TopicConfig::cleanup_policy),
         change(retention, |config, (age, bytes, hold)| {
-            let (held_groups, max_held_bytes) = hold.unwrap_or_default();
             let limits = Retention { age, bytes, ..Retention::forever() };
-            config.retention(limits.hold_for_groups(held_groups, max_held_bytes))
+            config.retention(match hold {
+                Some((held_groups, max_held_bytes)) => limits.hold_for_groups(held_groups, max_held_bytes),
+                None => limits.without_hold(),
+            })
         }),
         change(any_bytes(), TopicConfig::segment_bytes),
         change(of(any_millis()), TopicConfig::max_segment_age),

@@ -55,6 +55,8 @@ fn hold_stays_until_it_is_named(mode: Mode) {
         assert_eq!(config_of(log).get_retention(), &keep(2).hold_for_groups(["billing"], 1000));
     }
     log.set_topic_config("t", TopicConfig::new().retention(keep(2).hold_for_groups([""; 0], 0))).unwrap();
+    assert_eq!(config_of(log).get_retention().get_held_groups(), ["billing"]);
+    log.set_topic_config("t", TopicConfig::new().retention(keep(2).without_hold())).unwrap();
     assert_eq!(config_of(log).get_retention(), &keep(2));
 }
 
