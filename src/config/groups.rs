@@ -68,7 +68,7 @@ impl GroupConfig {
 
     /// Makes unused committed offsets expire after `retention` (Kafka: `offsets.retention.minutes`). By default, a
     /// group and its offsets are kept until [`Log::delete_group`](crate::Log::delete_group) is called, whereas Kafka
-    /// and `taffrail serve` keep them for 7 days.
+    /// and `taffrail serve` keep them for 7 days. Must be greater than zero.
     ///
     /// With this setting, a group that has neither members nor offsets is deleted, and its next consumer starts at its
     /// [`start_offset`](crate::consumer::ConsumerBuilder::start_offset). A group never expires while any topic names it
@@ -135,6 +135,9 @@ impl GroupConfig {
         if self.initial_rebalance_delay > MAX_SESSION_TIMEOUT {
             return Err(invalid_setting("initial_rebalance_delay", "must be at most 24 hours"));
         }
+        if self.offsets_retention.is_some_and(|retention| retention.is_zero()) {
+            return Err(invalid_setting("offsets_retention", "must be greater than zero"));
+        }
         if self.max_members == 0 {
             return Err(invalid_setting("max_members", "must be at least 1"));
         }
@@ -143,3 +146,15 @@ impl GroupConfig {
 }
 
 const MAX_SESSION_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::error::Error;
+
+    #[test]
+    fn rejects_zero_offsets_retention() {
+        let result = GroupConfig::new().offsets_retention(Duration::ZERO).validate();
+        assert!(matches!(result, Err(Error::InvalidConfig { setting: "offsets_retention", .. })), "{result:?}");
+    }
+}
