@@ -43,8 +43,11 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     directory::check_owner(dir)?;
     directory::check_owner(target)?;
     directory::note_backup(&Log::open_read_only(dir)?)?;
-    let export = KafkaExport::new(dir, target).topics(topic).followers(followers.iter().copied().map(NodeId));
+    let export = KafkaExport::new(dir, target).followers(followers.iter().copied().map(NodeId));
     let mut export = export.local_only(*local_only);
+    if !topic.is_empty() {
+        export = export.topics(topic);
+    }
     if let Some(store) = arguments.store.open()? {
         export = export.object_store(store);
     }

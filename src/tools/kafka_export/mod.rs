@@ -87,7 +87,7 @@ impl<'a> KafkaExport<'a> {
             target: target.as_ref().to_owned(),
             storage: Arc::new(FileStorage::new()),
             clock: Arc::new(SystemClock),
-            topics: Vec::new(),
+            topics: None,
             followers: Vec::new(),
             local_only: false,
             #[cfg(feature = "tiering")]
@@ -96,10 +96,11 @@ impl<'a> KafkaExport<'a> {
         Self { options, on_progress: Box::new(|_| {}) }
     }
 
-    /// Exports only these topics, and only the offsets that were committed for them. Default: empty, which exports all
-    /// topics.
+    /// Exports only these topics, and only the offsets that were committed for them. Default: all topics.
+    ///
+    /// If `names` is empty, the export fails with [`Error::InvalidConfig`].
     pub fn topics(mut self, names: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
-        self.options.topics = names.into_iter().map(|name| name.as_ref().to_owned()).collect();
+        self.options.topics = Some(names.into_iter().map(|name| name.as_ref().to_owned()).collect());
         self
     }
 
@@ -202,7 +203,12 @@ fn read_image(log: &StoredLog, options: &ExportOptions) -> Result<sync::Arc<Meta
         let reason = if log.is_cluster_node { LogDirProblem::NodeNotExportable } else { LogDirProblem::NotALog };
         return Err(Error::InvalidLogDir { path: log.source.directory.clone(), reason });
     }
-    match options.topics.iter().find(|name| image.topic(name).is_none() || is_internal(name)) {
+    let Some(names) = &options.topics else { return Ok(image) };
+    if names.is_empty() {
+        let reason = "must name at least one topic; leave it unset to export all topics".to_owned();
+        return Err(Error::InvalidConfig { setting: "topics", reason });
+    }
+    match names.iter().find(|name| image.topic(name).is_none() || is_internal(name)) {
         Some(name) => Err(Error::UnknownTopic { name: name.clone() }),
         None => Ok(image),
     }
@@ -305,7 +311,7 @@ impl<'a> Export<'a> {
         let mut report = ExportReport::default();
         let mut topics = Vec::new();
         let mut copies = Vec::new();
-        let is_selected = |name: &String| options.topics.is_empty() || options.topics.contains(name);
+        let is_selected = |name: &String| options.topics.as_ref().is_none_or(|names| names.contains(name));
         let (internal, mut selected): (Vec<_>, Vec<_>) =
             source.image.topics().partition(|topic| is_internal(&topic.name));
         selected.retain(|topic| is_selected(&topic.name));

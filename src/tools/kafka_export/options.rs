@@ -19,7 +19,8 @@ pub(super) struct ExportOptions {
     pub(super) target: PathBuf,
     pub(super) storage: Arc<dyn Storage>,
     pub(super) clock: Arc<dyn Clock>,
-    pub(super) topics: Vec<String>,
+    /// The topics to export, or `None` for all of them.
+    pub(super) topics: Option<Vec<String>>,
     pub(super) followers: Vec<NodeId>,
     pub(super) local_only: bool,
     #[cfg(feature = "tiering")]

@@ -272,6 +272,15 @@ fn transaction_whose_marker_was_lost_is_left_out() {
 }
 
 #[test]
+fn empty_list_of_topics_is_rejected() {
+    let (storage, log) = log_with_topic(TopicConfig::new());
+    log.close().unwrap();
+    format_broker(&storage);
+    let error = new_export(&storage).topics([""; 0]).run().unwrap_err();
+    assert!(matches!(error, Error::InvalidConfig { setting: "topics", .. }), "{error}");
+}
+
+#[test]
 fn corrupt_log_start_checkpoint_is_rejected() {
     let (storage, log) = log_with_topic(TopicConfig::new());
     append_numbers(&log, "t", 0..3);
