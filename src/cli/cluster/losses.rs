@@ -13,12 +13,22 @@ use crate::output::{Cell, Output, Row, exit_code, note, note_dry_run, plural};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Arguments {
-    /// The partitions [default: all that are affected]
-    #[arg(value_name = "TOPIC[:PARTITION]")]
+    /// The partitions; without --write, the default is all that are affected
+    #[arg(value_name = "TOPIC[:PARTITION]", group = "selection")]
     partitions: Option<Selector>,
-    /// Make the change
-    #[arg(long)]
+    /// Select all partitions that are affected
+    #[arg(long, group = "selection")]
+    all: bool,
+    /// Make the change; needs the partitions or --all
+    #[arg(long, requires = "selection")]
     write: bool,
+}
+
+impl Arguments {
+    /// Returns the selected partitions, or `None` for all of them.
+    const fn selector(&self) -> Option<&Selector> {
+        if self.all { None } else { self.partitions.as_ref() }
+    }
 }
 
 pub(super) fn elect(mut connection: Connection<'_>, arguments: &Arguments, out: Output) -> Result<ExitCode> {
@@ -27,7 +37,7 @@ pub(super) fn elect(mut connection: Connection<'_>, arguments: &Arguments, out: 
     let mut electable = Vec::new();
     let mut rows = Vec::new();
     let mut is_complete = true;
-    for (name, state) in topology::select(&status, arguments.partitions.as_ref())? {
+    for (name, state) in topology::select(&status, arguments.selector())? {
         if state.leader.is_some() {
             continue;
         }
@@ -68,7 +78,7 @@ pub(super) fn elect(mut connection: Connection<'_>, arguments: &Arguments, out: 
 
 pub(super) fn acknowledge(mut connection: Connection<'_>, arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let status = connection.status()?;
-    let selected = topology::select(&status, arguments.partitions.as_ref())?;
+    let selected = topology::select(&status, arguments.selector())?;
     let names: BTreeSet<_> = selected.into_iter().map(|(name, _)| name).collect();
     let mut losses = topology::cluster(&status)?.possible_loss.clone();
     losses.retain(|loss| names.contains(&loss.partition));

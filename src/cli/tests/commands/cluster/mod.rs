@@ -146,7 +146,7 @@ fn recover_from_the_loss_of_two_disks(nodes: &mut Nodes) {
     }
     nodes.append("single", "recovered");
     assert_eq!(fetch(&nodes.address(survivor), "single", 0), Some(vec![(0, "recovered".into())]));
-    assert_eq!(nodes.run("acknowledge-loss --write --json").success().json_lines().len(), 4);
+    assert_eq!(nodes.run("acknowledge-loss --all --write --json").success().json_lines().len(), 4);
     nodes.wait_until_healthy();
     assert_eq!(nodes.status()["voters"], json!([survivor, 5, 6]));
     load.wait_for_writes();
@@ -165,7 +165,7 @@ fn unclean_election_reports_its_loss_until_it_is_acknowledged() {
     nodes.append("orders", "lost");
     nodes.stop(2);
     nodes.wait_until_fenced(2);
-    assert!(nodes.run("elect-unclean --write").stderr.contains("no replica of orders-0 is running"));
+    assert!(nodes.run("elect-unclean --all --write").stderr.contains("no replica of orders-0 is running"));
     nodes.start(3);
     let verified = nodes.run("verify");
     assert_eq!((verified.code, verified.stdout.as_str()), (Some(1), "orders-0 on node 3: intact\n"));
@@ -180,6 +180,7 @@ fn unclean_election_reports_its_loss_until_it_is_acknowledged() {
     assert_eq!(nodes.status()["moves"], json!([]));
 
     assert_eq!(nodes.run("elect-unclean --json").json(), json!({"topic": "orders", "partition": 0, "candidates": [3]}));
+    assert_eq!(nodes.run("elect-unclean --write").code, Some(2), "the partitions must be named");
     assert_eq!(nodes.status()["partitions"][0]["state"], "offline");
     nodes.ok("elect-unclean orders:0 --write");
     assert_eq!(nodes.leader("orders"), 3);
@@ -189,7 +190,7 @@ fn unclean_election_reports_its_loss_until_it_is_acknowledged() {
     assert_eq!(nodes.run("acknowledge-loss --json").json(), loss);
     assert_eq!(nodes.status()["possible_loss"], json!([loss]));
     assert_eq!(nodes.run("status").code, Some(1));
-    nodes.ok("acknowledge-loss --write");
+    nodes.ok("acknowledge-loss --all --write");
     nodes.wait_until_healthy();
 }
 
