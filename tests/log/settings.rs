@@ -96,7 +96,7 @@ fn defaults_of_own_topic_settings_never_change() {
         taffrail.durability=auto taffrail.hold.groups= taffrail.hold.bytes.max=0 taffrail.flush.interval.ms=5
         taffrail.checkpoint.interval.ms=5000 taffrail.idle.after.ms=10000 taffrail.decompressed.bytes.max=67108864
         producer.id.expiration.ms=86400000 remote.upload.interval.ms=600000";
-    assert_eq!(topic(defaults), TopicConfig::new());
+    assert_eq!(topic(defaults).to_description(), TopicConfig::new());
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn topic_rejects_a_manual_high_watermark() {
 fn topic_accepts_kafka_spellings() {
     let config = topic("num.partitions=4 replication.factor=3 unclean.leader.election.enable=TRUE");
     assert_eq!(config, TopicConfig::new().partitions(4).replication_factor(3).unclean_leader_election(true));
-    assert_eq!(topic("compression.type=lz4 compression.type=producer"), TopicConfig::new());
+    assert_eq!(topic("compression.type=lz4 compression.type=producer").to_description(), TopicConfig::new());
     let both = TopicConfig::new().set("cleanup.policy", "delete, compact").unwrap();
     assert_eq!(both.settings(), [("cleanup.policy", "compact,delete".to_owned())]);
 }

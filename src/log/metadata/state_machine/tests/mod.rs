@@ -128,7 +128,7 @@ fn update_of_an_outdated_config_is_a_conflict() {
     ] {
         let mut image = image_after([create("t", 1, current.clone())]);
         assert_eq!(run(&mut image, update.clone()).unwrap(), reply);
-        assert_eq!(image.topic("t").unwrap().config == current, reply == Reply::Conflict);
+        assert_eq!(image.topic("t").unwrap().config == current.to_description(), reply == Reply::Conflict);
     }
 }
 
@@ -290,7 +290,7 @@ fn has_no_deadlines_or_transactional_state() {
 
 /// Returns events of every kind that a standalone log uses, and the image that results from them.
 fn samples() -> (Vec<Event>, MetadataImage) {
-    let config = TopicConfig::new().partitions(7).replication_factor(3).segment_bytes(100);
+    let config = TopicConfig::new().partitions(7).replication_factor(3).segment_bytes(100).to_description();
     let created = |name: &str, id_byte, imported| Event::TopicCreated {
         name: name.to_owned(),
         id: id(id_byte),
@@ -304,7 +304,7 @@ fn samples() -> (Vec<Event>, MetadataImage) {
         created("c", 3, /* imported */ false),
         created("d", 4, /* imported */ false),
         Event::PartitionsAdded { id: id(1), total: 9 },
-        Event::ConfigChanged { id: id(1), config: TopicConfig::new().partitions(9) },
+        Event::ConfigChanged { id: id(1), config: TopicConfig::new().partitions(9).to_description() },
         Event::TopicDeleted { id: id(3) },
         Event::TopicDeleted { id: id(4) },
         Event::DeletionCompleted { id: id(4) },
