@@ -364,7 +364,7 @@ impl TopicPartition {
     ///
     /// # Errors
     ///
-    /// Returns an error unless `name` is a valid topic name followed by a dash and a partition index.
+    /// Returns a [`ParseError`] unless `name` is a valid topic name followed by a dash and a partition index.
     pub fn from_directory_name(name: &str) -> Result<Self, ParseError> {
         let invalid = |reason| ParseError { input: name.to_owned(), reason };
         let Some((topic, suffix)) = name.rsplit_once('-') else {

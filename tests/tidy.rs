@@ -557,6 +557,40 @@ fn public_variants_can_gain_fields() {
     assert_no_violations(violations);
 }
 
+/// Returns each `# Errors` section in `text` as one line, with the signature of the item that it documents.
+fn errors_sections(text: &str) -> Vec<(String, &str)> {
+    let mut sections = Vec::new();
+    for rest in text.split("/// # Errors").skip(1) {
+        let docs = rest.lines().skip(1).map_while(|line| line.trim_start().strip_prefix("///"));
+        let words: Vec<_> = docs.take_while(|line| !line.starts_with(" # ")).flat_map(str::split_whitespace).collect();
+        let is_item = |line: &&str| !line.trim_start().starts_with("///") && line.contains("fn ");
+        let Some(first_line) = rest.lines().find(is_item) else { continue };
+        let item = &rest[rest.find(first_line).unwrap()..];
+        sections.push((words.join(" "), item.split(['{', ';']).next().unwrap().trim()));
+    }
+    sections
+}
+
+#[test]
+fn errors_sections_name_a_variant_or_a_kind() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let mut violations = Vec::new();
+    for Source { path, .. } in sources() {
+        let text = fs::read_to_string(root.join(&path)).unwrap();
+        for (section, signature) in errors_sections(&text) {
+            let has_other_error_type = signature.contains("io::Result") || signature.contains(", String>");
+            if !signature.starts_with("pub ") || has_other_error_type {
+                continue;
+            }
+            // A link to the kind, as in "a [retriable](ErrorKind::Retriable) error", separates these two words.
+            if section.contains("retriable error") || !section.contains('[') {
+                violations.push(format!("{path}: link a variant of `Error` or `ErrorKind` for `{signature}`"));
+            }
+        }
+    }
+    assert_no_violations(violations);
+}
+
 #[test]
 fn imports_are_expanded_and_resolved() {
     let source = Source::new("m/a.rs", "use crate::{types::{A, B}, error::E};\npub(super) fn f() { super::b::g() }");

@@ -140,7 +140,7 @@ impl LogBuilder {
     /// # Errors
     ///
     /// - [`Error::InvalidLogDir`] if the directory is already formatted or contains a standalone log.
-    /// - A non-retriable error if it belongs to another cluster.
+    /// - [`Error::InconsistentClusterId`] if it belongs to another cluster.
     /// - [`Error::InvalidConfig`] or [`Error::InvalidName`] if `cluster` is invalid or `node_id` is not one of its
     ///   voters, or if it has several voters and the `raft` feature is disabled.
     /// - [`Error::Locked`] if the directory is open.
@@ -188,7 +188,7 @@ impl LogBuilder {
     /// - [`Error::InvalidConfig`] or [`Error::InvalidName`] if `cluster` is invalid or has another first voter, or a
     ///   topic has a setting that clusters do not support. The log stays standalone.
     /// - [`Error::InvalidLogDir`] if the directory belongs to another node, or has partitions but is not a log.
-    /// - A non-retriable error if it belongs to another cluster.
+    /// - [`Error::InconsistentClusterId`] if it belongs to another cluster.
     /// - [`Error::Tier`] if the log is a read replica or a rehearsed restore.
     /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. After such an error or a crash, repeat the
     ///   call with the same arguments.

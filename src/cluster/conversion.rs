@@ -14,7 +14,7 @@ use std::sync::Arc;
 use super::membership::{ClusterDirectory, NodeState};
 use crate::clock::Clock;
 use crate::config::ClusterConfig;
-use crate::error::{CloseReason, Error, LogDirProblem, OtherError, Result};
+use crate::error::{CloseReason, Error, LogDirProblem, Result};
 use crate::ids::{DirectoryId, MetadataLogId};
 use crate::log::manager::log_dir::{LogDir, check_meta_properties};
 use crate::log::metadata::controller_client::ControllerMode;
@@ -159,11 +159,7 @@ fn check_same_ids(log_dir: &LogDir, image: &MetadataImage, node_id: NodeId, clus
     {
         let found = format!("cluster {found}");
         let expected = format!("cluster {}", cluster.id);
-        return Err(Error::Other(OtherError::InconsistentClusterId {
-            path: log_dir.directory.clone(),
-            found,
-            expected,
-        }));
+        return Err(Error::InconsistentClusterId { path: log_dir.directory.clone(), found, expected });
     }
     for partition in image.topics().flat_map(|topic| &topic.partitions) {
         // Step 1 recorded the converted node as the leader of every partition.

@@ -12,7 +12,7 @@ use super::rpc::handlers;
 use super::rpc::router::Router;
 use super::rpc::transport_monitor::{MonitoredTransport, NamedTransport};
 use crate::config::{ClusterConfig, invalid_setting};
-use crate::error::{Error, LogDirProblem, OtherError, Result};
+use crate::error::{Error, LogDirProblem, Result};
 use crate::log::manager::log_dir::{LogDir, METADATA_DIR, NODE_STATE_FILE, check_meta_properties};
 use crate::log::metadata::controller_client::ControllerMode;
 use crate::log::node::Node;
@@ -138,7 +138,7 @@ fn lock_directory(
     let log_dir = match LogDir::open(Arc::clone(&options.storage), &options.directory, required_id) {
         Ok(log_dir) => log_dir,
         // Do not report the id mismatch of a standalone log, because configuring its cluster id would not help.
-        Err(Error::Other(OtherError::InconsistentClusterId { path, .. })) if is_standalone() => {
+        Err(Error::InconsistentClusterId { path, .. }) if is_standalone() => {
             return Err(Error::InvalidLogDir { path, reason: LogDirProblem::Standalone });
         }
         Err(error) => return Err(error),

@@ -328,7 +328,7 @@ impl ConsumerBuilder {
     /// # Errors
     ///
     /// - [`Error::InvalidName`] if the group id or a topic name is invalid, or the instance id or rack is empty.
-    /// - A non-retriable error if the pattern is empty or not a valid regular expression.
+    /// - [`Error::InvalidPattern`] if the pattern is empty or not a valid regular expression.
     /// - [`Error::InvalidConfig`] if the consumer has both a subscription and a manual assignment or has neither, if a
     ///   timeout is not between 1 ms and 2^31 ms, or if `max_poll_records`, `max_pending_records` or
     ///   `max_pending_bytes` is 0.
@@ -336,8 +336,9 @@ impl ConsumerBuilder {
     /// - [`Error::InvalidConfig`] if a new group would start beyond the end of a partition.
     /// - With [`StartOffset::Latest`] or [`StartOffset::Offset`], a storage error if the group cannot be read or
     ///   created.
-    /// - In a cluster, a retriable error if such a start or a manual assignment needs a node that stays
-    ///   unavailable for [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
+    /// - In a cluster, [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if such a start or
+    ///   a manual assignment needs a node that stays unavailable for
+    ///   [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     /// - [`Error::Closed`] if the log is closed.
     pub fn open(self) -> Result<Consumer> {
         self.node.check_open()?;

@@ -71,7 +71,7 @@ impl ConsumerCore {
         }
         // The position is still unknown, because an open transaction may replace the committed offset (KIP-447).
         let partition = TopicPartition { topic: topic.to_owned(), partition };
-        Err(Error::Other(OtherError::UnstableOffsetCommit { group: self.session.group().to_owned(), partition }))
+        Err(Error::UnstableOffsetCommit { group: self.session.group().to_owned(), partition })
     }
 
     /// Clears the selected positions, so that they are initialized again from the committed offsets.
@@ -129,7 +129,7 @@ impl ConsumerCore {
         for index in self.fetcher.assignment_mut().uncommitted_indexes() {
             let state = &self.fetcher.assignment().states()[index];
             if state.has_uncommitted_records() {
-                return Err(Error::Other(OtherError::InputNotCommitted { partition: state.topic_partition() }));
+                return Err(Error::InputNotCommitted { partition: state.topic_partition() });
             }
         }
         // The transaction commits the fetch positions, which must not be past records that wait for a handler.

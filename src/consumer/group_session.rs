@@ -7,7 +7,7 @@ use super::fetcher::Fetcher;
 use super::membership::MembershipManager;
 use crate::config::invalid_setting;
 use crate::config::settings::closest_name;
-use crate::error::{Error, MembershipProblem, OtherError, Result};
+use crate::error::{Error, MembershipProblem, Result};
 use crate::log::close_timer::CloseTimer;
 use crate::log::coordinator::keep_alive::KeepAlive;
 use crate::log::group::state_machine::{
@@ -272,7 +272,7 @@ pub(super) fn with_validated_subscription(
 ) -> Result<MemberDetails> {
     if subscription.pattern.as_deref() == Some("") {
         let reason = "the pattern must not be empty".to_owned();
-        return Err(Error::Other(OtherError::InvalidPattern { pattern: String::new(), reason }));
+        return Err(Error::InvalidPattern { pattern: String::new(), reason });
     }
     if subscription == Subscription::default() {
         return Err(invalid_setting("subscribe", "subscribe to at least one topic or assign at least one partition"));

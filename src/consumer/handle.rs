@@ -172,13 +172,13 @@ impl Consumer {
     ///
     /// - The per-partition errors of [`Reader::poll`](crate::Reader::poll); [`Consumer::last_error_partition`]
     ///   identifies the partition. Deleting a subscribed topic is not an error: the group revokes its partitions.
-    /// - [`Error::FencedInstanceId`] if another consumer took over the instance id, or another non-retriable error if
-    ///   the group is full or its members use Kafka's classic protocol. These persist until [`Consumer::subscribe`] is
-    ///   called.
+    /// - [`Error::FencedInstanceId`] if another consumer took over the instance id, [`Error::GroupMaxSizeReached`] if
+    ///   the group is full, or [`Error::InconsistentGroupProtocol`] if its members use Kafka's classic protocol. These
+    ///   persist until [`Consumer::subscribe`] is called.
     /// - A storage error, such as [`Error::Io`], if it keeps the consumer from joining or its session has expired. In a
-    ///   cluster, a retriable error instead, once the coordinator has been unavailable for
-    ///   [`api_timeout`](crate::config::ClusterConfig::api_timeout()). The consumer keeps trying, and these errors
-    ///   recur until it succeeds.
+    ///   cluster, [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error instead, once the
+    ///   coordinator has been unavailable for [`api_timeout`](crate::config::ClusterConfig::api_timeout()). The
+    ///   consumer keeps trying, and these errors recur until it succeeds.
     /// - Any error from an automatic commit (see [`Consumer::commit`]) or from the rebalance listener. That includes
     ///   [`Error::UnknownMemberId`] if processing took so long that the group has removed the consumer.
     /// - [`Error::Closed`] if the log is closed.
@@ -292,9 +292,7 @@ impl Consumer {
             membership.check_heartbeats()?;
             let deadline = started_at.after(membership.coordinator_timeout());
             if fetcher.now() >= deadline {
-                return Err(Error::WaitTimedOut {
-                    condition: format!("an assignment from group {:?}", session.group()),
-                });
+                return Err(Error::wait_timed_out(format!("an assignment from group {:?}", session.group())));
             }
             node.scheduler().wait(fetcher.signal(), deadline);
         }
@@ -510,10 +508,10 @@ impl Consumer {
     /// # Errors
     ///
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a partition does not exist. Nothing is committed.
-    /// - A non-retriable error if the consumer is a group member and a partition is not assigned to it, for example
+    /// - [`Error::NotAssigned`] if the consumer is a group member and a partition is not assigned to it, for example
     ///   because it has moved to another member. Nothing is committed.
     /// - [`Error::TopicIdMismatch`] if a topic was created again after the position was taken, or after the last poll.
-    /// - A non-retriable error if the metadata exceeds the size limit.
+    /// - [`Error::OffsetMetadataTooLarge`] if the metadata exceeds the size limit.
     /// - [`Error::InvalidRecord`] if an offset is 2^63 or greater.
     /// - [`Error::UnfinishedRecord`] if an offset is past a [`PendingRecord`] that is not done.
     /// - Any error of [`Consumer::commit`].
@@ -534,9 +532,10 @@ impl Consumer {
     ///
     /// # Errors
     ///
-    /// Returns a retriable error if the coordinator is not ready, [`Error::Closed`] if the log is closed, or a storage
-    /// error if the offsets cannot be loaded. In a cluster, returns a retriable error if the coordinator stays
-    /// unavailable for [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
+    /// Returns a [retriable](crate::ErrorKind::Retriable) error if the coordinator is not ready, [`Error::Closed`] if
+    /// the log is closed, or a storage error if the offsets cannot be loaded. In a cluster, returns [`Error::TimedOut`]
+    /// or another [retriable](crate::ErrorKind::Retriable) error if the coordinator stays unavailable for
+    /// [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     pub fn committed(
         &self,
         partitions: impl IntoIterator<Item = impl Into<TopicPartition>>,
@@ -575,7 +574,8 @@ impl Consumer {
     ///
     /// # Errors
     ///
-    /// - A retriable error if the position is not known yet because a transactional offset commit is pending.
+    /// - [`Error::UnstableOffsetCommit`] if the position is not known yet because a transactional offset commit is
+    ///   pending.
     /// - Any error of [`Reader::position`](crate::Reader::position).
     /// - Any error from looking up the committed offset or resolving the start offset.
     pub fn position(&mut self, partition: impl Into<TopicPartition>) -> Result<Position> {
@@ -598,7 +598,7 @@ impl Consumer {
     /// # Errors
     ///
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist.
-    /// - A non-retriable error if it is not currently assigned to this consumer.
+    /// - [`Error::NotAssigned`] if it is not currently assigned to this consumer.
     /// - [`Error::OffsetOutOfRange`] if the offset is 2^63 or greater.
     /// - [`Error::TopicIdMismatch`] if the position is from another topic, such as an earlier one with this name.
     /// - [`Error::Closed`] if the log is closed.
@@ -623,7 +623,7 @@ impl Consumer {
     ///
     /// # Errors
     ///
-    /// Returns a retriable error if the consumer has no partitions, or any error of
+    /// Returns [`Error::NothingAssigned`] if the consumer has no partitions, or any error of
     /// [`Reader::seek_to_end`](crate::Reader::seek_to_end).
     #[doc(alias = "seekToEnd")]
     pub fn seek_to_end<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
@@ -634,7 +634,7 @@ impl Consumer {
     ///
     /// # Errors
     ///
-    /// Returns a retriable error if the consumer has no partitions, or any error of
+    /// Returns [`Error::NothingAssigned`] if the consumer has no partitions, or any error of
     /// [`Reader::seek_to_time`](crate::Reader::seek_to_time).
     #[doc(alias = "offsetsForTimes")]
     pub fn seek_to_time<'a>(
@@ -735,7 +735,7 @@ impl Consumer {
     ///
     /// # Errors
     ///
-    /// Returns a non-retriable error if the pattern is empty or invalid, or any error of [`Consumer::subscribe`].
+    /// Returns [`Error::InvalidPattern`] if the pattern is empty or invalid, or any error of [`Consumer::subscribe`].
     pub fn subscribe_pattern(&mut self, pattern: impl Into<String>) -> Result<()> {
         self.resubscribe(Subscription { pattern: Some(pattern.into()), ..Subscription::default() })
     }
@@ -805,8 +805,8 @@ impl Consumer {
     ///
     /// # Errors
     ///
-    /// Returns the first error from the automatic commit, the listener or the leave request. The consumer leaves the
-    /// group regardless, at the latest when its session expires.
+    /// Returns the first error from the automatic commit (see [`Consumer::commit`]), the listener or the leave request.
+    /// The consumer leaves the group regardless, at the latest when its session expires.
     pub fn close(mut self) -> Result<()> {
         self.close_in_place()
     }

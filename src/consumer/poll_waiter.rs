@@ -83,7 +83,7 @@ pub(super) fn poll_to(
         return Ok(None);
     };
     if records.is_empty() && client.fetcher().now() >= deadline {
-        return Err(Error::TimedOut);
+        return Err(Error::timed_out());
     }
     Ok(Some(records))
 }

@@ -130,7 +130,8 @@ impl ReaderBuilder {
     /// - With [`StartOffset::Time`], any error of
     ///   [`PartitionHandle::offset_for_timestamp`](crate::partition::PartitionHandle::offset_for_timestamp).
     /// - In a cluster, the errors of [`Reader::seek_to_end`], if the start offset must be looked up.
-    /// - A retriable error if this node does not know a topic, and the controller does not respond within
+    /// - [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if this node does not know a
+    ///   topic, and the controller does not respond within
     ///   [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     pub fn open(self) -> Result<Reader> {
         self.node.check_open()?;
@@ -241,8 +242,8 @@ impl Reader {
     ///   beginning. Partitions that the recreated topic lacks are unassigned if they came from
     ///   [`ReaderBuilder::topics`].
     /// - [`Error::UnknownPartition`] if a recreated topic lacks a partition passed to [`ReaderBuilder::partitions`].
-    /// - [`Error::Io`], [`Error::DecompressedSizeExceeded`] or a non-retriable error if a batch cannot be read or
-    ///   decoded.
+    /// - [`Error::Io`], [`Error::DecompressedSizeExceeded`], [`Error::CodecDisabled`] or [`Error::LegacyFormat`] if a
+    ///   batch cannot be read or decoded.
     pub fn poll(&mut self, timeout: Duration) -> Result<ConsumerRecords> {
         poll_waiter::poll(&mut *self.fetcher, timeout)
     }
@@ -272,7 +273,7 @@ impl Reader {
     ///
     /// - [`Error::TimedOut`] if no record arrives within `timeout`, for example because the leader is unreachable, the
     ///   partition is paused, or a transaction below `end` is still open. The call can be repeated.
-    /// - A non-retriable error if the partition is not assigned to this reader.
+    /// - [`Error::NotAssigned`] if the partition is not assigned to this reader.
     /// - Any error of [`Reader::poll`]. [`Error::LogTruncation`] and a position beyond the log are reported even if the
     ///   position has reached `end`. After an election or a seek, that check needs the leader, and can fail like
     ///   [`Log::high_watermark`](crate::Log::high_watermark).
@@ -355,7 +356,7 @@ impl Reader {
     /// # Errors
     ///
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist.
-    /// - A non-retriable error if it is not assigned to this reader.
+    /// - [`Error::NotAssigned`] if it is not assigned to this reader.
     /// - [`Error::OffsetOutOfRange`] if the offset is 2^63 or greater.
     /// - [`Error::TopicIdMismatch`] if the position is from another topic, such as an earlier one with this name.
     /// - [`Error::Closed`] if the log is closed.
@@ -374,7 +375,7 @@ impl Reader {
     /// No position changes if an error is returned.
     ///
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the named topic or partition does not exist.
-    /// - A non-retriable error if it is not assigned.
+    /// - [`Error::NotAssigned`] if it is not assigned.
     /// - [`Error::Closed`] if the log is closed.
     #[doc(alias = "seekToBeginning")]
     pub fn seek_to_beginning<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
@@ -386,7 +387,8 @@ impl Reader {
     /// # Errors
     ///
     /// Returns the same errors as [`Reader::seek_to_beginning`]. In a cluster, this call waits for the leaders, and
-    /// returns a retriable error after [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
+    /// returns [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error after
+    /// [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     #[doc(alias = "seekToEnd")]
     pub fn seek_to_end<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
         self.fetcher.seek_to(partitions.into(), StartOffset::Latest)
@@ -414,8 +416,8 @@ impl Reader {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist, or a
-    /// non-retriable error if it is not assigned.
+    /// Returns [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist, or
+    /// [`Error::NotAssigned`] if it is not assigned.
     ///
     /// In a cluster, a position that no poll has resolved to an offset yet is looked up on the leader, which can fail
     /// like [`Reader::seek_to_end`].

@@ -147,7 +147,7 @@ impl ConsumerBuilder {
     ///
     /// # Errors
     ///
-    /// - A non-retriable error if the key is unknown. Its message names the closest valid key.
+    /// - [`Error::UnknownSetting`] if the key is unknown. Its message names the closest valid key.
     /// - [`Error::InvalidConfig`] if the value is malformed or not supported. Ranges are
     ///   checked by [`open`](Self::open).
     #[cfg_attr(not(feature = "cluster"), doc = "", doc = "[crate::guide::configuration]: crate#cargo-features")]
@@ -162,7 +162,7 @@ impl ConsumerBuilder {
     ///
     /// # Errors
     ///
-    /// Returns the first error from `set`.
+    /// Returns the first error from [`Self::set`].
     pub fn set_all(mut self, settings: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> Result<Self> {
         for (key, value) in settings {
             self = self.set(key.as_ref(), value.as_ref())?;
@@ -176,7 +176,7 @@ impl ReaderBuilder {
     ///
     /// # Errors
     ///
-    /// - A non-retriable error if the key is unknown. Its message names the closest valid key.
+    /// - [`Error::UnknownSetting`] if the key is unknown. Its message names the closest valid key.
     /// - [`Error::InvalidConfig`] if the value is malformed or not supported. Ranges are
     ///   checked by [`open`](Self::open).
     pub fn set(mut self, key: &str, value: &str) -> Result<Self> {
@@ -190,7 +190,7 @@ impl ReaderBuilder {
     ///
     /// # Errors
     ///
-    /// Returns the first error from `set`.
+    /// Returns the first error from [`Self::set`].
     pub fn set_all(mut self, settings: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> Result<Self> {
         for (key, value) in settings {
             self = self.set(key.as_ref(), value.as_ref())?;

@@ -26,7 +26,7 @@ use super::position::{FetchPosition, Position};
 use super::processing::{ProcessingTracker, QueueHandle};
 use crate::clock::MonotonicTime;
 use crate::config::Durability;
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result, TimeoutReason};
 use crate::ids::PartitionId;
 use crate::log::fetch::read_service::is_beyond_log;
 use crate::log::group::state_machine::PartitionSet;
@@ -257,7 +257,7 @@ impl Prefetch {
     /// position is valid.
     pub(super) fn fall_back_to_leader(&mut self, error: &Error, now: MonotonicTime) {
         let backoff = match error {
-            Error::Other(OtherError::RequestTimedOut { .. }) => UNREACHABLE_FOLLOWER_BACKOFF,
+            Error::TimedOut { reason: TimeoutReason::Request { .. } } => UNREACHABLE_FOLLOWER_BACKOFF,
             _ => FOLLOWER_BACKOFF,
         };
         self.use_leader_until = Some(now.after(backoff));

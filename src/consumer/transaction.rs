@@ -31,8 +31,8 @@ impl Consumer {
     ///
     /// A call that follows a failed one waits for up to 100 ms before it fails too, so that a loop cannot spin.
     ///
-    /// - A non-retriable error if the consumer has returned records outside a transaction, and has not committed them.
-    ///   The transaction could not tell whether they were processed. Poll [through the
+    /// - [`Error::InputNotCommitted`] if the consumer has returned records outside a transaction, and has not committed
+    ///   them. The transaction could not tell whether they were processed. Poll [through the
     ///   transaction](ConsumerTransaction::poll) instead.
     /// - Any error of [`TransactionalProducer::begin`].
     #[doc(alias = "sendOffsetsToTransaction")]

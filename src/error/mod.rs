@@ -6,6 +6,7 @@
 mod membership;
 pub(crate) mod other;
 mod tier;
+mod timeout;
 
 use std::fmt;
 use std::io;
@@ -14,11 +15,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::types::{LeaderEpoch, NodeId, Offset, ParseError, ProducerEpoch, ProducerId, Sequence, TopicPartition};
+use crate::types::{
+    LeaderEpoch, NodeId, Offset, ParseError, ProducerEpoch, ProducerId, Sequence, Timestamp, TopicId, TopicPartition,
+};
 
 pub use membership::MembershipProblem;
 pub(crate) use other::OtherError;
 pub use tier::TierProblem;
+pub use timeout::TimeoutReason;
 
 /// A result whose error type is [`Error`].
 ///
@@ -395,8 +399,12 @@ pub enum CloseReason {
 
 /// The error type for all operations in this crate.
 ///
-/// Most applications need only [`Error::kind`] and the message. A failure has its own variant only if an application
-/// may need to handle it differently than other errors of its kind. The rest are [`Error::Other`].
+/// Most applications need only [`Error::kind`] and the message. A failure has its own variant if an application may
+/// need to handle it or test for it. The rest are [`Error::Other`].
+///
+/// In a cluster, an error keeps its variant and its fields when it comes from another node. The exceptions are
+/// [`Error::Closed`], [`Error::Forked`], [`Error::Locked`] and [`Error::MetadataNotLoaded`], which always describe the
+/// caller's own node.
 ///
 /// ```
 /// use taffrail::{Error, TopicConfig};
@@ -873,15 +881,17 @@ pub enum Error {
         /// The error that poisoned the partition.
         cause: Arc<Error>,
     },
-    /// The operation timed out.
-    #[error("the operation timed out")]
-    TimedOut,
-    /// A cluster did not reach the requested state in time. It may still reach it later.
-    #[error("timed out waiting for {condition}")]
+    /// The call's deadline has passed. [`TimeoutReason::may_have_taken_effect`] tells whether its work may have been
+    /// done regardless.
+    ///
+    /// A flush, a transaction or an appender can report a timeout as the cause of another error. [`Error::is_timeout`]
+    /// recognizes those too.
+    #[error("{reason}")]
+    #[doc(alias = "REQUEST_TIMED_OUT", alias = "TimeoutException")]
     #[non_exhaustive]
-    WaitTimedOut {
-        /// A description of the requested state, and of the part that was not reached.
-        condition: String,
+    TimedOut {
+        /// What the call was waiting for.
+        reason: TimeoutReason,
     },
     /// The producer was fenced by a newer instance with a higher epoch. Nothing was written.
     #[error(
@@ -922,21 +932,6 @@ pub enum Error {
         /// The base sequence of the batch.
         found: Sequence,
     },
-    /// A batch was not acknowledged within the producer's `delivery_timeout`.
-    #[error(
-        "a batch for {partition} was not acknowledged within `delivery_timeout` and {}; last error: {}",
-        if *is_outcome_unknown { "its outcome is unknown" } else { "was not written" },
-        if *is_outcome_unknown { describe_write_failure(cause) } else { cause.to_string() }
-    )]
-    #[non_exhaustive]
-    DeliveryTimedOut {
-        /// The affected partition.
-        partition: TopicPartition,
-        /// Whether the records may be in the log. If so, sending them again can duplicate them.
-        is_outcome_unknown: bool,
-        /// The last reason why the batch could not be delivered.
-        cause: Arc<Error>,
-    },
     /// A batch may or may not be in the log, so it cannot be sent or appended again without risking a duplicate.
     #[error(
         "the outcome of a batch for {partition} is unknown, and sending it again may duplicate it; last error: {}",
@@ -957,6 +952,413 @@ pub enum Error {
         /// The error of the sync, or of one batch.
         cause: Arc<Error>,
     },
+    /// A record in a coordinator's state partition cannot be read. Nothing was changed.
+    #[error("coordinator state in {} is corrupt at offset {offset}: {reason}", path.display())]
+    #[non_exhaustive]
+    CorruptCoordinatorState {
+        /// The directory of the partition.
+        path: PathBuf,
+        /// The offset of the record.
+        offset: Offset,
+        /// A description of the problem.
+        reason: String,
+    },
+    /// A file has a format version that this release does not support.
+    #[error("{} has format version {found}, but this release supports version {supported}", path.display())]
+    #[non_exhaustive]
+    UnsupportedVersion {
+        /// The path of the file.
+        path: PathBuf,
+        /// The version of the file.
+        found: i64,
+        /// The version that this release supports.
+        supported: i64,
+    },
+    /// A message has a valid checksum but uses Kafka's legacy format (magic 0 or 1), which is not supported.
+    #[error(
+        "{} contains a legacy message (magic {magic}) at byte {position}; rewrite the log with a newer broker first",
+        path.display()
+    )]
+    #[doc(alias = "UNSUPPORTED_FOR_MESSAGE_FORMAT")]
+    #[non_exhaustive]
+    LegacyFormat {
+        /// The path of the file.
+        path: PathBuf,
+        /// The byte position of the message in the file.
+        position: u64,
+        /// The magic byte of the message.
+        magic: i8,
+    },
+    /// A batch requires a compression codec whose Cargo feature is disabled.
+    #[error("{codec} compression is not available; enable the `{codec}` crate feature")]
+    #[doc(alias = "UNSUPPORTED_COMPRESSION_TYPE")]
+    #[non_exhaustive]
+    CodecDisabled {
+        /// The name of the codec, which is also the name of its feature.
+        codec: &'static str,
+    },
+    /// The directory belongs to a different cluster than expected.
+    #[error("{} belongs to {found}, not to {expected}", path.display())]
+    #[doc(alias = "INCONSISTENT_CLUSTER_ID")]
+    #[non_exhaustive]
+    InconsistentClusterId {
+        /// The directory, or the file that contains its cluster id.
+        path: PathBuf,
+        /// A description of the cluster that the directory belongs to.
+        found: String,
+        /// A description of the expected cluster.
+        expected: String,
+    },
+    /// The topic id in a partition directory's `partition.metadata` is not the id of its topic.
+    #[error(
+        "{} has {}, but its topic has id {expected}; move it out of the log directory",
+        path.display(),
+        describe_topic_id(*found)
+    )]
+    #[doc(alias = "INCONSISTENT_TOPIC_ID")]
+    #[non_exhaustive]
+    InconsistentTopicId {
+        /// The partition directory, or its `partition.metadata`.
+        path: PathBuf,
+        /// The topic id of the partition, if it has one.
+        found: Option<TopicId>,
+        /// The id of the topic.
+        expected: TopicId,
+    },
+    /// A truncation would remove committed records and was not forced.
+    #[error(
+        "truncation would remove committed records: the log would end at offset {requested}, below the high \
+         watermark {high_watermark}"
+    )]
+    #[non_exhaustive]
+    BelowHighWatermark {
+        /// The offset at which the log would end.
+        requested: Offset,
+        /// The high watermark of the partition.
+        high_watermark: Offset,
+    },
+    /// A deletion would remove records that are not committed yet.
+    #[error(
+        "cannot delete the records of {partition} before offset {requested}: only records below the high watermark \
+         {high_watermark} can be deleted"
+    )]
+    #[non_exhaustive]
+    AboveHighWatermark {
+        /// The affected partition.
+        partition: TopicPartition,
+        /// The requested log start offset.
+        requested: Offset,
+        /// The high watermark of the partition.
+        high_watermark: Offset,
+    },
+    /// A [`RetentionPin`](crate::partition::RetentionPin) protects some of the records to be deleted.
+    #[error("cannot delete records before offset {requested}: a `RetentionPin` holds offset {pinned}")]
+    #[non_exhaustive]
+    OffsetPinned {
+        /// The lowest pinned offset.
+        pinned: Offset,
+        /// The requested log start offset.
+        requested: Offset,
+    },
+    /// A record without a key was written to a compacted log.
+    #[error("record {index} of the batch has no key, which a compacted log requires")]
+    #[non_exhaustive]
+    NullKey {
+        /// The zero-based index of the record in the batch.
+        index: u32,
+    },
+    /// A timestamp is negative or outside the range that the partition accepts.
+    #[error("invalid timestamp {timestamp} (milliseconds since the Unix epoch): {reason}")]
+    #[doc(alias = "INVALID_TIMESTAMP")]
+    #[non_exhaustive]
+    InvalidTimestamp {
+        /// The rejected timestamp.
+        timestamp: Timestamp,
+        /// The rule that it violates.
+        reason: &'static str,
+    },
+    /// The key passed to a method such as `TopicConfig::set` is unknown.
+    #[error("unknown {kind} setting {}; the closest valid key is {closest}", Abbreviated(name))]
+    #[non_exhaustive]
+    UnknownSetting {
+        /// What was being configured, such as `"topic"`.
+        kind: &'static str,
+        /// The unknown key.
+        name: String,
+        /// The valid key that is most similar to it.
+        closest: &'static str,
+    },
+    /// The name differs from an existing topic's only in dots and underscores, which collide in metric names, or in
+    /// case, which some file systems ignore.
+    #[error("topic name {name:?} collides with topic {existing:?}: names must differ in more than case, '.' and '_'")]
+    #[non_exhaustive]
+    TopicNameCollision {
+        /// The rejected name.
+        name: String,
+        /// The name of the existing topic.
+        existing: String,
+    },
+    /// The operation needs compaction or deletion, which the partition's `cleanup.policy` does not include.
+    #[error("{reason}")]
+    #[non_exhaustive]
+    CleanupPolicyMismatch {
+        /// A description of the problem.
+        reason: &'static str,
+    },
+    /// The operation is reserved for the log or cluster that manages the partition.
+    #[error("{reason}")]
+    #[non_exhaustive]
+    ManagedPartition {
+        /// A description of the problem.
+        reason: &'static str,
+    },
+    /// The partition cannot begin a leader epoch, because it has already reached or passed that epoch.
+    #[error("{reason}")]
+    #[non_exhaustive]
+    InvalidLeaderEpoch {
+        /// A description of the problem.
+        reason: &'static str,
+    },
+    /// The topic or partition exists, but is not assigned to this consumer or reader.
+    #[error(
+        "{}topic {topic:?} is not assigned to this consumer or reader",
+        partition.map(|index| format!("partition {index} of ")).unwrap_or_default()
+    )]
+    #[non_exhaustive]
+    NotAssigned {
+        /// The topic name.
+        topic: String,
+        /// The partition index, or `None` if the call named the whole topic.
+        partition: Option<u32>,
+    },
+    /// A seek has selected all partitions of a consumer that has none.
+    #[error(
+        "this consumer has no partitions to seek in; poll until it has some, or close the group's consumers and call \
+         `Log::reset_group_offsets`"
+    )]
+    NothingAssigned,
+    /// A consumer's transaction would commit records that it has not polled.
+    #[error(
+        "records of {partition} were polled outside a transaction, and are not committed; begin the transaction \
+         first and call its `poll`, or end that input with `commit` or `seek_to_committed`"
+    )]
+    #[non_exhaustive]
+    InputNotCommitted {
+        /// The affected partition.
+        partition: TopicPartition,
+    },
+    /// An appender accepts no more batches, because one of them has failed.
+    #[error("the appender has ended, so open a new one; an earlier batch failed: {cause}")]
+    #[non_exhaustive]
+    AppenderFailed {
+        /// The error of the failed batch.
+        cause: Arc<Error>,
+    },
+    /// A subscription pattern is not a supported regular expression.
+    #[error("invalid topic pattern {}: {reason}", Abbreviated(pattern))]
+    #[doc(alias = "INVALID_REGULAR_EXPRESSION")]
+    #[non_exhaustive]
+    InvalidPattern {
+        /// The rejected pattern.
+        pattern: String,
+        /// A description of the problem.
+        reason: String,
+    },
+    /// The group has no static member with this instance id.
+    #[error("group {} has no member with instance id {}", Abbreviated(group), Abbreviated(instance))]
+    #[non_exhaustive]
+    UnknownInstanceId {
+        /// The group id.
+        group: String,
+        /// The instance id.
+        instance: String,
+    },
+    /// The group has reached its maximum size (Kafka: `group.consumer.max.size`).
+    #[error("group {group:?} has reached its limit of {limit} members (`GroupConfig::max_members`)")]
+    #[doc(alias = "GROUP_MAX_SIZE_REACHED")]
+    #[non_exhaustive]
+    GroupMaxSizeReached {
+        /// The group id.
+        group: String,
+        /// The maximum number of members.
+        limit: usize,
+    },
+    /// The member's protocol does not match that of the group's members.
+    ///
+    /// A `Consumer` cannot join a group while Kafka clients use it with `group.protocol=classic`.
+    #[error("group {} rejected a member: {reason}", Abbreviated(group))]
+    #[doc(alias = "INCONSISTENT_GROUP_PROTOCOL")]
+    #[non_exhaustive]
+    InconsistentGroupProtocol {
+        /// The group id.
+        group: String,
+        /// A description of the problem.
+        reason: String,
+    },
+    /// The committed offsets for the topic are in use, because a member of the group subscribes to it.
+    #[error("group {group:?} is still subscribed to topic {topic:?}; close or resubscribe its consumers first")]
+    #[doc(alias = "GROUP_SUBSCRIBED_TO_TOPIC")]
+    #[non_exhaustive]
+    GroupSubscribedToTopic {
+        /// The group id.
+        group: String,
+        /// The topic name.
+        topic: String,
+    },
+    /// The group has no committed offset for the partition.
+    #[error("group {group:?} has no committed offset for {partition}")]
+    #[doc(alias = "NoOffsetForPartitionException")]
+    #[non_exhaustive]
+    NoCommittedOffset {
+        /// The group id.
+        group: String,
+        /// The affected partition.
+        partition: TopicPartition,
+    },
+    /// An open transaction has a pending offset commit for the partition (KIP-447).
+    #[error("group {group:?} has a pending transactional offset commit for {partition}; retry")]
+    #[doc(alias = "UNSTABLE_OFFSET_COMMIT")]
+    #[non_exhaustive]
+    UnstableOffsetCommit {
+        /// The group id.
+        group: String,
+        /// The affected partition.
+        partition: TopicPartition,
+    },
+    /// The metadata attached to an offset commit is too large (Kafka: `offset.metadata.max.bytes`).
+    #[error("offset metadata for {partition} is {size} bytes; the limit is {limit} bytes")]
+    #[doc(alias = "OFFSET_METADATA_TOO_LARGE")]
+    #[non_exhaustive]
+    OffsetMetadataTooLarge {
+        /// The affected partition.
+        partition: TopicPartition,
+        /// The size of the metadata in bytes.
+        size: usize,
+        /// The limit in bytes.
+        limit: usize,
+    },
+    /// The markers of the previous transaction with this transactional id are still being written.
+    ///
+    /// If the error persists, one of that transaction's partitions is poisoned. Find it with
+    /// [`poison_cause`](crate::partition::PartitionHandle::poison_cause) and recover it with `Log::reopen_partition`.
+    #[error(
+        "the previous transaction is still completing; retry, and if that keeps failing, look in \
+         `Log::background_errors` for a corrupt or poisoned partition"
+    )]
+    #[doc(alias = "CONCURRENT_TRANSACTIONS")]
+    ConcurrentTransactions,
+    /// A newer transaction coordinator has already written a marker for the producer. Nothing was written.
+    #[error("coordinator epoch {epoch} is fenced by coordinator epoch {current}, for producer {}", producer_id.0)]
+    #[doc(alias = "TRANSACTION_COORDINATOR_FENCED")]
+    #[non_exhaustive]
+    CoordinatorFenced {
+        /// The producer id.
+        producer_id: ProducerId,
+        /// The coordinator epoch of the rejected marker.
+        epoch: i32,
+        /// The current coordinator epoch.
+        current: i32,
+    },
+    /// The partition has no leader, because none of the replicas that can be elected is running.
+    ///
+    /// A call that waits for a leader returns this error at its deadline. An earlier attempt of that call may have
+    /// taken effect.
+    #[error("{partition} has no leader; retry, and restart its replicas if they are down")]
+    #[doc(alias = "LEADER_NOT_AVAILABLE")]
+    #[non_exhaustive]
+    LeaderNotAvailable {
+        /// The affected partition.
+        partition: TopicPartition,
+    },
+    /// The ISR is smaller than `min_insync_replicas`, so the leader has rejected the write.
+    ///
+    /// A producer retries until its `delivery_timeout`, and then reports this error as the cause of a
+    /// [`TimeoutReason::Delivery`].
+    #[error("{partition} has {in_sync} in-sync replicas but needs {required}; restart the missing nodes")]
+    #[doc(alias = "NOT_ENOUGH_REPLICAS")]
+    #[non_exhaustive]
+    NotEnoughReplicas {
+        /// The affected partition.
+        partition: TopicPartition,
+        /// The number of in-sync replicas.
+        in_sync: u32,
+        /// The topic's `min_insync_replicas`.
+        required: u32,
+    },
+    /// The ISR shrank below `min_insync_replicas` after an append. The records may still be committed later.
+    #[error("{partition} has {in_sync} in-sync replicas but needs {required}; the outcome of the write is unknown")]
+    #[doc(alias = "NOT_ENOUGH_REPLICAS_AFTER_APPEND")]
+    #[non_exhaustive]
+    NotEnoughReplicasAfterAppend {
+        /// The affected partition.
+        partition: TopicPartition,
+        /// The number of in-sync replicas.
+        in_sync: u32,
+        /// The topic's `min_insync_replicas`.
+        required: u32,
+    },
+    /// The replica is restoring corrupt or missing data from another replica, or from the object store.
+    #[error("a replica of {partition} is restoring corrupt data from another copy; retry")]
+    #[doc(alias = "REPLICA_NOT_AVAILABLE")]
+    #[non_exhaustive]
+    ReplicaUnderRepair {
+        /// The affected partition.
+        partition: TopicPartition,
+    },
+    /// The controller refused to add or remove a voter.
+    #[error("cannot add or remove voter {node}: {reason}")]
+    #[non_exhaustive]
+    InvalidVoterChange {
+        /// The node that was to be added or removed.
+        node: NodeId,
+        /// Why the change was refused.
+        reason: String,
+    },
+    /// A request to move replicas, to cordon a node (exclude it from new replicas) or to unregister a node was
+    /// rejected.
+    #[error("{reason}")]
+    #[doc(alias = "INVALID_REPLICA_ASSIGNMENT")]
+    #[non_exhaustive]
+    InvalidReassignment {
+        /// Why the request was rejected.
+        reason: String,
+    },
+    /// A topic needs more replicas than the cluster has nodes.
+    #[error(
+        "cannot place {requested} replicas on {nodes} nodes; start or uncordon nodes, or lower `replication_factor`"
+    )]
+    #[doc(alias = "INVALID_REPLICATION_FACTOR")]
+    #[non_exhaustive]
+    InvalidReplicationFactor {
+        /// The requested number of replicas.
+        requested: u32,
+        /// The number of nodes that can receive a replica.
+        nodes: u32,
+    },
+    /// The node id is already in use by a running node that has a different log directory, or a copy of this one.
+    #[error("another running node has the id {node}; give each node its own id, and never run a copy of its directory")]
+    #[doc(alias = "DUPLICATE_BROKER_REGISTRATION")]
+    #[non_exhaustive]
+    DuplicateNodeId {
+        /// The node id.
+        node: NodeId,
+    },
+    /// Another node runs an incompatible version of this library.
+    #[error("node {node} does not support {feature}; run compatible versions on all nodes")]
+    #[doc(alias = "UNSUPPORTED_VERSION")]
+    #[non_exhaustive]
+    UnsupportedProtocol {
+        /// The other node.
+        node: NodeId,
+        /// A description of what that node does not support.
+        feature: String,
+    },
+    /// This node is starting, and cannot tell yet which topics exist.
+    #[error(
+        "this node has not loaded the cluster's topics yet; retry, and check that the voters are reachable, and that \
+         those of a new cluster were formatted"
+    )]
+    MetadataNotLoaded,
     /// Tiered storage failed or is misconfigured. The message ends with the remedy.
     #[error("{location}: {detail}; {}", problem.remedy())]
     #[non_exhaustive]
@@ -1088,8 +1490,7 @@ impl Clone for Error {
             Self::Forked => Self::Forked,
             Self::Closed { path, reason } => Self::Closed { path: path.clone(), reason: *reason },
             Self::Poisoned { path, cause } => Self::Poisoned { path: path.clone(), cause: Arc::clone(cause) },
-            Self::TimedOut => Self::TimedOut,
-            Self::WaitTimedOut { condition } => Self::WaitTimedOut { condition: condition.clone() },
+            Self::TimedOut { reason } => Self::TimedOut { reason: reason.clone() },
             Self::ProducerFenced { producer_id, epoch, current } => {
                 Self::ProducerFenced { producer_id: *producer_id, epoch: *epoch, current: *current }
             }
@@ -1097,11 +1498,6 @@ impl Clone for Error {
             Self::OutOfOrderSequence { producer_id, expected, found } => {
                 Self::OutOfOrderSequence { producer_id: *producer_id, expected: *expected, found: *found }
             }
-            Self::DeliveryTimedOut { partition, is_outcome_unknown, cause } => Self::DeliveryTimedOut {
-                partition: partition.clone(),
-                is_outcome_unknown: *is_outcome_unknown,
-                cause: Arc::clone(cause),
-            },
             Self::DeliveryUnknown { partition, cause } => {
                 Self::DeliveryUnknown { partition: partition.clone(), cause: Arc::clone(cause) }
             }
@@ -1111,6 +1507,94 @@ impl Clone for Error {
             Self::Tier { location, problem, detail } => {
                 Self::Tier { location: location.clone(), problem: *problem, detail: detail.clone() }
             }
+            Self::CorruptCoordinatorState { path, offset, reason } => {
+                Self::CorruptCoordinatorState { path: path.clone(), offset: *offset, reason: reason.clone() }
+            }
+            Self::UnsupportedVersion { path, found, supported } => {
+                Self::UnsupportedVersion { path: path.clone(), found: *found, supported: *supported }
+            }
+            Self::LegacyFormat { path, position, magic } => {
+                Self::LegacyFormat { path: path.clone(), position: *position, magic: *magic }
+            }
+            Self::CodecDisabled { codec } => Self::CodecDisabled { codec },
+            Self::InconsistentClusterId { path, found, expected } => {
+                Self::InconsistentClusterId { path: path.clone(), found: found.clone(), expected: expected.clone() }
+            }
+            Self::InconsistentTopicId { path, found, expected } => {
+                Self::InconsistentTopicId { path: path.clone(), found: *found, expected: *expected }
+            }
+            Self::BelowHighWatermark { requested, high_watermark } => {
+                Self::BelowHighWatermark { requested: *requested, high_watermark: *high_watermark }
+            }
+            Self::AboveHighWatermark { partition, requested, high_watermark } => Self::AboveHighWatermark {
+                partition: partition.clone(),
+                requested: *requested,
+                high_watermark: *high_watermark,
+            },
+            Self::OffsetPinned { pinned, requested } => Self::OffsetPinned { pinned: *pinned, requested: *requested },
+            Self::NullKey { index } => Self::NullKey { index: *index },
+            Self::InvalidTimestamp { timestamp, reason } => Self::InvalidTimestamp { timestamp: *timestamp, reason },
+            Self::UnknownSetting { kind, name, closest } => Self::UnknownSetting { kind, name: name.clone(), closest },
+            Self::TopicNameCollision { name, existing } => {
+                Self::TopicNameCollision { name: name.clone(), existing: existing.clone() }
+            }
+            Self::CleanupPolicyMismatch { reason } => Self::CleanupPolicyMismatch { reason },
+            Self::ManagedPartition { reason } => Self::ManagedPartition { reason },
+            Self::InvalidLeaderEpoch { reason } => Self::InvalidLeaderEpoch { reason },
+            Self::NotAssigned { topic, partition } => Self::NotAssigned { topic: topic.clone(), partition: *partition },
+            Self::NothingAssigned => Self::NothingAssigned,
+            Self::InputNotCommitted { partition } => Self::InputNotCommitted { partition: partition.clone() },
+            Self::AppenderFailed { cause } => Self::AppenderFailed { cause: Arc::clone(cause) },
+            Self::InvalidPattern { pattern, reason } => {
+                Self::InvalidPattern { pattern: pattern.clone(), reason: reason.clone() }
+            }
+            Self::UnknownInstanceId { group, instance } => {
+                Self::UnknownInstanceId { group: group.clone(), instance: instance.clone() }
+            }
+            Self::GroupMaxSizeReached { group, limit } => {
+                Self::GroupMaxSizeReached { group: group.clone(), limit: *limit }
+            }
+            Self::InconsistentGroupProtocol { group, reason } => {
+                Self::InconsistentGroupProtocol { group: group.clone(), reason: reason.clone() }
+            }
+            Self::GroupSubscribedToTopic { group, topic } => {
+                Self::GroupSubscribedToTopic { group: group.clone(), topic: topic.clone() }
+            }
+            Self::NoCommittedOffset { group, partition } => {
+                Self::NoCommittedOffset { group: group.clone(), partition: partition.clone() }
+            }
+            Self::UnstableOffsetCommit { group, partition } => {
+                Self::UnstableOffsetCommit { group: group.clone(), partition: partition.clone() }
+            }
+            Self::OffsetMetadataTooLarge { partition, size, limit } => {
+                Self::OffsetMetadataTooLarge { partition: partition.clone(), size: *size, limit: *limit }
+            }
+            Self::ConcurrentTransactions => Self::ConcurrentTransactions,
+            Self::CoordinatorFenced { producer_id, epoch, current } => {
+                Self::CoordinatorFenced { producer_id: *producer_id, epoch: *epoch, current: *current }
+            }
+            Self::LeaderNotAvailable { partition } => Self::LeaderNotAvailable { partition: partition.clone() },
+            Self::NotEnoughReplicas { partition, in_sync, required } => {
+                Self::NotEnoughReplicas { partition: partition.clone(), in_sync: *in_sync, required: *required }
+            }
+            Self::NotEnoughReplicasAfterAppend { partition, in_sync, required } => Self::NotEnoughReplicasAfterAppend {
+                partition: partition.clone(),
+                in_sync: *in_sync,
+                required: *required,
+            },
+            Self::ReplicaUnderRepair { partition } => Self::ReplicaUnderRepair { partition: partition.clone() },
+            Self::InvalidVoterChange { node, reason } => {
+                Self::InvalidVoterChange { node: *node, reason: reason.clone() }
+            }
+            Self::InvalidReassignment { reason } => Self::InvalidReassignment { reason: reason.clone() },
+            Self::InvalidReplicationFactor { requested, nodes } => {
+                Self::InvalidReplicationFactor { requested: *requested, nodes: *nodes }
+            }
+            Self::DuplicateNodeId { node } => Self::DuplicateNodeId { node: *node },
+            Self::UnsupportedProtocol { node, feature } => {
+                Self::UnsupportedProtocol { node: *node, feature: feature.clone() }
+            }
+            Self::MetadataNotLoaded => Self::MetadataNotLoaded,
             Self::Other(error) => Self::Other(error.clone()),
         }
     }
@@ -1150,33 +1634,23 @@ impl From<Error> for io::Error {
             Error::UnknownTopic { .. }
             | Error::UnknownPartition { .. }
             | Error::UnknownGroup { .. }
-            | Error::Other(OtherError::UnknownInstanceId { .. }) => io::ErrorKind::NotFound,
-            Error::TopicExists { .. } | Error::Other(OtherError::TopicNameCollision { .. }) => {
-                io::ErrorKind::AlreadyExists
-            }
+            | Error::UnknownInstanceId { .. } => io::ErrorKind::NotFound,
+            Error::TopicExists { .. } | Error::TopicNameCollision { .. } => io::ErrorKind::AlreadyExists,
             Error::InvalidConfig { .. }
-            | Error::Other(
-                OtherError::UnknownSetting { .. }
-                | OtherError::InvalidPattern { .. }
-                | OtherError::InvalidTimestamp { .. }
-                | OtherError::NullKey { .. },
-            )
+            | Error::UnknownSetting { .. }
+            | Error::InvalidPattern { .. }
+            | Error::InvalidTimestamp { .. }
+            | Error::NullKey { .. }
             | Error::InvalidName { .. }
             | Error::InvalidRecord { .. }
             | Error::BatchTooLarge { .. }
             | Error::RecordTooLarge { .. }
             | Error::OffsetOutOfRange { .. } => io::ErrorKind::InvalidInput,
-            Error::TimedOut
-            | Error::WaitTimedOut { .. }
-            | Error::Other(OtherError::RequestTimedOut { .. })
-            | Error::DeliveryTimedOut { .. }
-            | Error::TransactionTimedOut { .. } => io::ErrorKind::TimedOut,
-            Error::Other(
-                OtherError::CodecDisabled { .. }
-                | OtherError::LegacyFormat { .. }
-                | OtherError::UnsupportedVersion { .. }
-                | OtherError::UnsupportedProtocol { .. },
-            ) => io::ErrorKind::Unsupported,
+            Error::TimedOut { .. } | Error::TransactionTimedOut { .. } => io::ErrorKind::TimedOut,
+            Error::CodecDisabled { .. }
+            | Error::LegacyFormat { .. }
+            | Error::UnsupportedVersion { .. }
+            | Error::UnsupportedProtocol { .. } => io::ErrorKind::Unsupported,
             Error::Locked { .. } => io::ErrorKind::ResourceBusy,
             _ => io::ErrorKind::Other,
         };
@@ -1187,7 +1661,9 @@ impl From<Error> for io::Error {
 /// Returns `true` if `cause` tells the user to replace a transactional producer, so that no retry must be advised.
 fn ends_producer(cause: &Error) -> bool {
     match cause {
-        Error::DeliveryUnknown { cause, .. } | Error::DeliveryTimedOut { cause, .. } => ends_producer(cause),
+        Error::DeliveryUnknown { cause, .. } | Error::TimedOut { reason: TimeoutReason::Delivery { cause, .. } } => {
+            ends_producer(cause)
+        }
         Error::ProducerFenced { .. } | Error::Closed { .. } | Error::InvalidProducerIdMapping { .. } => true,
         _ => false,
     }
@@ -1197,11 +1673,13 @@ fn ends_producer(cause: &Error) -> bool {
 /// cannot distinguish a leader that is down from one that is waiting for its followers.
 fn describe_write_failure(cause: &Error) -> String {
     match cause {
-        Error::Other(OtherError::RequestTimedOut { node }) => format!(
+        Error::TimedOut { reason: TimeoutReason::Request { node } } => format!(
             "the write timed out; check that both the in-sync followers and the leader (node {node}) are running and \
              reachable"
         ),
-        Error::TimedOut => "the write timed out; check this node's disk and any in-sync followers".to_owned(),
+        Error::TimedOut { reason: TimeoutReason::Operation } => {
+            "the write timed out; check this node's disk and any in-sync followers".to_owned()
+        }
         _ => cause.to_string(),
     }
 }
@@ -1222,6 +1700,23 @@ impl Error {
     #[must_use]
     pub const fn invalid_record(reason: &'static str) -> Self {
         Self::InvalidRecord { reason }
+    }
+
+    /// Creates an [`Error::TimedOut`] with the reason [`TimeoutReason::Operation`].
+    #[must_use]
+    pub const fn timed_out() -> Self {
+        Self::TimedOut { reason: TimeoutReason::Operation }
+    }
+
+    /// `condition` completes the message "timed out waiting for".
+    #[cfg(feature = "log")]
+    pub(crate) const fn wait_timed_out(condition: String) -> Self {
+        Self::TimedOut { reason: TimeoutReason::Wait { condition } }
+    }
+
+    #[cfg(feature = "log")]
+    pub(crate) const fn request_timed_out(node: NodeId) -> Self {
+        Self::TimedOut { reason: TimeoutReason::Request { node } }
     }
 
     #[cold]
@@ -1247,16 +1742,41 @@ impl Error {
     /// For a failed delivery, flush or transaction, this examines the cause.
     #[must_use]
     pub fn is_disk_full(&self) -> bool {
-        match self {
-            Self::Io { source, .. } => is_out_of_space(source),
-            Self::DeliveryTimedOut { cause, .. }
+        self.with_causes().any(|error| matches!(error, Self::Io { source, .. } if is_out_of_space(source)))
+    }
+
+    /// Returns `true` if this is an [`Error::TimedOut`], or a failed delivery, flush, transaction or appender whose
+    /// cause is one. Use it to test for a timeout after any call.
+    ///
+    /// [`Self::kind`] still tells how to recover. For an [`Error::TimedOut`], [`TimeoutReason::may_have_taken_effect`]
+    /// tells whether the work may have been done. For the other errors, their own variant does.
+    ///
+    /// A call that knows what it lacked at its deadline may report that instead of a timeout. Examples are
+    /// [`Error::LeaderNotAvailable`], [`Error::BufferExhausted`], [`TierProblem::Unavailable`], and a
+    /// [retriable](ErrorKind::Retriable) error that names a missing coordinator. [`Error::TransactionTimedOut`] does
+    /// not count either, because it reports that a transaction was aborted.
+    ///
+    /// ```
+    /// use taffrail::Error;
+    /// assert!(Error::timed_out().is_timeout());
+    /// assert!(!Error::TransactionAborted.is_timeout());
+    /// ```
+    #[must_use]
+    pub fn is_timeout(&self) -> bool {
+        self.with_causes().any(|error| matches!(error, Self::TimedOut { .. }))
+    }
+
+    /// Returns this error, followed by the errors that made its delivery, flush or transaction fail.
+    fn with_causes(&self) -> impl Iterator<Item = &Self> {
+        std::iter::successors(Some(self), |error| match error {
+            Self::TimedOut { reason: TimeoutReason::Delivery { cause, .. } }
             | Self::DeliveryUnknown { cause, .. }
             | Self::FlushIncomplete { cause }
             | Self::CommitOutcomeUnknown { cause }
-            | Self::Other(OtherError::AppenderFailed { cause })
-            | Self::TransactionAbortable { cause } => cause.is_disk_full(),
-            _ => false,
-        }
+            | Self::AppenderFailed { cause }
+            | Self::TransactionAbortable { cause } => Some(cause.as_ref()),
+            _ => None,
+        })
     }
 
     /// Returns `true` if the process lacked descriptors or memory, which says nothing about the disk. A write or sync
@@ -1299,10 +1819,7 @@ impl Error {
     /// Returns `true` if newer metadata could resolve the error.
     #[cfg(feature = "log")]
     pub(crate) const fn is_missing_metadata(&self) -> bool {
-        matches!(
-            self,
-            Self::UnknownTopic { .. } | Self::UnknownPartition { .. } | Self::Other(OtherError::MetadataNotLoaded)
-        )
+        matches!(self, Self::UnknownTopic { .. } | Self::UnknownPartition { .. } | Self::MetadataNotLoaded)
     }
 
     /// Returns `true` if the cause is a file or directory that does not exist.
@@ -1329,18 +1846,24 @@ impl Error {
             | Self::CorruptFile { .. }
             | Self::PartitionOffline { .. }
             | Self::UnacknowledgedLoss { .. }
-            | Self::CorruptMetadataLog { .. } => ErrorKind::Corruption,
+            | Self::CorruptMetadataLog { .. }
+            | Self::CorruptCoordinatorState { .. } => ErrorKind::Corruption,
             Self::LogEndOffsetMismatch { .. }
             | Self::LogChanged { .. }
             | Self::Locked { .. }
             | Self::BufferExhausted { .. }
             | Self::StaleMemberEpoch { .. }
             | Self::NotLeader { .. }
-            | Self::WaitTimedOut { .. }
-            | Self::DeliveryTimedOut { is_outcome_unknown: false, .. }
-            | Self::TimedOut => ErrorKind::Retriable,
+            | Self::OffsetPinned { .. }
+            | Self::NothingAssigned
+            | Self::UnstableOffsetCommit { .. }
+            | Self::ConcurrentTransactions
+            | Self::LeaderNotAvailable { .. }
+            | Self::NotEnoughReplicas { .. }
+            | Self::ReplicaUnderRepair { .. }
+            | Self::MetadataNotLoaded => ErrorKind::Retriable,
             Self::DeliveryUnknown { .. }
-            | Self::DeliveryTimedOut { is_outcome_unknown: true, .. }
+            | Self::NotEnoughReplicasAfterAppend { .. }
             | Self::FlushIncomplete { .. }
             | Self::CommitOutcomeUnknown { .. } => ErrorKind::OutcomeUnknown,
             Self::Poisoned { cause, .. } if cause.is_shortage() => ErrorKind::Retriable,
@@ -1377,7 +1900,38 @@ impl Error {
             | Self::TransactionAborted
             | Self::InvalidTransactionState { .. }
             | Self::RebalanceListener { .. }
+            | Self::UnsupportedVersion { .. }
+            | Self::LegacyFormat { .. }
+            | Self::CodecDisabled { .. }
+            | Self::InconsistentClusterId { .. }
+            | Self::InconsistentTopicId { .. }
+            | Self::BelowHighWatermark { .. }
+            | Self::AboveHighWatermark { .. }
+            | Self::NullKey { .. }
+            | Self::InvalidTimestamp { .. }
+            | Self::UnknownSetting { .. }
+            | Self::TopicNameCollision { .. }
+            | Self::CleanupPolicyMismatch { .. }
+            | Self::ManagedPartition { .. }
+            | Self::InvalidLeaderEpoch { .. }
+            | Self::NotAssigned { .. }
+            | Self::InputNotCommitted { .. }
+            | Self::AppenderFailed { .. }
+            | Self::InvalidPattern { .. }
+            | Self::UnknownInstanceId { .. }
+            | Self::GroupMaxSizeReached { .. }
+            | Self::InconsistentGroupProtocol { .. }
+            | Self::GroupSubscribedToTopic { .. }
+            | Self::NoCommittedOffset { .. }
+            | Self::OffsetMetadataTooLarge { .. }
+            | Self::CoordinatorFenced { .. }
+            | Self::InvalidVoterChange { .. }
+            | Self::InvalidReassignment { .. }
+            | Self::InvalidReplicationFactor { .. }
+            | Self::DuplicateNodeId { .. }
+            | Self::UnsupportedProtocol { .. }
             | Self::Internal { .. } => ErrorKind::NonRetriable,
+            Self::TimedOut { reason } => reason.kind(),
             Self::Tier { problem, .. } => problem.kind(),
             Self::Other(error) => error.kind(),
         }
@@ -1453,6 +2007,13 @@ fn describe_base_offset(found: i64, expected: Offset) -> String {
     }
 }
 
+fn describe_topic_id(id: Option<TopicId>) -> String {
+    match id {
+        Some(id) => format!("topic id {id}"),
+        None => "no topic id".to_owned(),
+    }
+}
+
 fn describe_epoch(epoch: Option<LeaderEpoch>) -> String {
     match epoch {
         Some(epoch) => format!("epoch {epoch}"),
@@ -1479,20 +2040,33 @@ mod tests {
     #[test]
     fn writes_in_doubt_are_not_retriable() {
         let partition = || TopicPartition::from(("t", 0));
-        let cause = || Arc::new(Error::TimedOut);
-        let timeout =
-            |is_outcome_unknown| Error::DeliveryTimedOut { partition: partition(), is_outcome_unknown, cause: cause() };
+        let cause = || Arc::new(Error::timed_out());
+        let timeout = |is_outcome_unknown| Error::TimedOut {
+            reason: TimeoutReason::Delivery { partition: partition(), is_outcome_unknown, cause: cause() },
+        };
         let errors = [
             timeout(true),
             timeout(false).during_flush(),
-            Error::TimedOut.after_append(partition()),
+            Error::timed_out().after_append(partition()),
             Error::CommitOutcomeUnknown { cause: cause() },
             Error::Other(OtherError::LeadershipLost { partition: partition() }),
-            Error::Other(OtherError::NotEnoughReplicasAfterAppend { partition: partition(), in_sync: 1, required: 2 }),
+            Error::NotEnoughReplicasAfterAppend { partition: partition(), in_sync: 1, required: 2 },
         ];
         for error in errors {
             assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
         }
         assert_eq!(timeout(false).kind(), ErrorKind::Retriable);
+    }
+
+    #[test]
+    fn timeouts_and_full_disks_are_found_among_the_causes() {
+        let wrap = |error: Error| {
+            let flush = Error::FlushIncomplete { cause: Arc::new(error.after_append(("t", 0).into())) };
+            Error::TransactionAbortable { cause: Arc::new(flush) }
+        };
+        let timeout = wrap(Error::timed_out());
+        assert!(timeout.is_timeout() && !timeout.is_disk_full());
+        let full_disk = wrap(Error::io("write", "a", io::ErrorKind::StorageFull.into()));
+        assert!(full_disk.is_disk_full() && !full_disk.is_timeout());
     }
 }

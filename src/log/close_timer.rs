@@ -101,7 +101,7 @@ impl CloseTimer {
 /// Returns the error of a close that has given up. `action` is what the cluster has not done.
 pub(crate) fn close_timed_out(action: &str) -> Error {
     let condition = format!("the cluster to {action} before closing; too few of its nodes are running or reachable");
-    Error::WaitTimedOut { condition }
+    Error::wait_timed_out(condition)
 }
 
 /// Names the first few of `partitions`, and counts the others.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::clock::MonotonicTime;
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, OtherError, Result, TimeoutReason};
 use crate::log::manager::local_topics::{LocalTopics, Target};
 use crate::log::replica::Replica;
 use crate::log::runtime::environment::Environment;
@@ -27,7 +27,7 @@ pub(crate) struct Leader {
 }
 
 impl Leader {
-    /// Looks up the leader of a partition. Returns [`OtherError::LeaderNotAvailable`] if it has none.
+    /// Looks up the leader of a partition. Returns [`Error::LeaderNotAvailable`] if it has none.
     pub(crate) fn find(topics: &LocalTopics, topic: TopicId, partition: u32) -> Result<Self> {
         let topic = topics.get_by_id(topic)?;
         let route = topic.route(partition)?;
@@ -35,7 +35,7 @@ impl Leader {
         match (route.target(), route.state.leader) {
             (Target::Local(replica), Some(node)) => Ok(Self { node, epoch, replica: Some(Arc::clone(replica)) }),
             (Target::Remote(node), _) => Ok(Self { node, epoch, replica: None }),
-            _ => Err(Error::Other(OtherError::LeaderNotAvailable { partition: (&*topic.name, partition).into() })),
+            _ => Err(Error::LeaderNotAvailable { partition: (&*topic.name, partition).into() }),
         }
     }
 
@@ -56,12 +56,12 @@ pub(crate) const fn is_routing_error(error: &Error) -> bool {
         Error::NotLeader { .. }
             | Error::UnknownTopic { .. }
             | Error::UnknownPartition { .. }
+            | Error::LeaderNotAvailable { .. }
+            | Error::ReplicaUnderRepair { .. }
+            | Error::TimedOut { reason: TimeoutReason::Request { .. } }
             | Error::Other(
-                OtherError::LeaderNotAvailable { .. }
-                    | OtherError::LeadershipLost { .. }
+                OtherError::LeadershipLost { .. }
                     | OtherError::OffsetNotAvailable { .. }
-                    | OtherError::ReplicaUnderRepair { .. }
-                    | OtherError::RequestTimedOut { .. }
                     | OtherError::FencedLeaderEpoch { .. }
                     | OtherError::UnknownLeaderEpoch { .. }
                     | OtherError::UnknownTopicId { .. }
@@ -121,7 +121,7 @@ impl<'a> LeaderCall<'a> {
                         result => return result,
                     }
                 }
-                Err(error @ Error::Other(OtherError::LeaderNotAvailable { .. })) => (None, error),
+                Err(error @ Error::LeaderNotAvailable { .. }) => (None, error),
                 Err(error) => return Err(error),
             };
             // Back off, but retry at once if the leader epoch changes, or if the partition gains or loses its leader.
@@ -161,7 +161,7 @@ impl<'a> LeaderCall<'a> {
             let replaced = self.wait_for(|current| current.map(|current| current.node) != Some(leader.node));
             self.executor.timeout_at(self.deadline, replaced).await;
         }
-        Error::Other(OtherError::RequestTimedOut { node: leader.node })
+        Error::request_timed_out(leader.node)
     }
 
     /// Waits until `condition` holds for the partition's current leader, which is `None` if there is no leader.

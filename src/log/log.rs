@@ -296,8 +296,8 @@ impl LogBuilder {
     /// - [`Error::InvalidLogDir`] if this node is the only voter and is not formatted, or if the directory belongs to
     ///   another node id. Also if a standalone log is opened as a node of a cluster, or the reverse.
     /// - [`Error::InvalidName`] or [`Error::InvalidConfig`] if the cluster id or a setting is invalid.
-    /// - A non-retriable error if the directory belongs to another cluster, or if the partition directories of a topic
-    ///   have different topic ids.
+    /// - [`Error::InconsistentClusterId`] if the directory belongs to another cluster.
+    /// - [`Error::InconsistentTopicId`] if the partition directories of a topic have different topic ids.
     /// - [`Error::CorruptMetadataLog`], [`Error::Corrupt`] or [`Error::CorruptFile`] if the cluster metadata is
     ///   corrupt.
     /// - [`Error::Io`] if a file operation fails.
@@ -470,11 +470,12 @@ impl Log {
     ///
     /// The topic is not created after these errors:
     ///
-    /// - [`Error::TopicExists`] if the name is in use, or another non-retriable error if it differs from a topic's name
-    ///   only in case, dots and underscores.
+    /// - [`Error::TopicExists`] if the name is in use, or [`Error::TopicNameCollision`] if it differs from a topic's
+    ///   name only in case, dots and underscores.
     /// - [`Error::InvalidName`] or [`Error::InvalidConfig`] if an argument is invalid.
-    /// - A non-retriable error if the cluster still has too few nodes after [`ClusterConfig::api_timeout()`].
-    /// - [`Error::WaitTimedOut`], which names the missing voters, if they have not joined within
+    /// - [`Error::InvalidReplicationFactor`] if the cluster still has too few nodes after
+    ///   [`ClusterConfig::api_timeout()`].
+    /// - [`Error::TimedOut`], which names the missing voters, if they have not joined within
     ///   [`ClusterConfig::api_timeout()`].
     /// - [`Error::InvalidLogDir`] if a file or a non-empty directory has the name of one of its partitions.
     /// - [`Error::Closed`] if the log is closed.
@@ -483,7 +484,8 @@ impl Log {
     ///
     /// - [`Error::Io`] if a file operation fails. Creating the missing partitions is retried automatically.
     /// - [`Error::Poisoned`] if writing the metadata log fails. The next topic change reopens the metadata log.
-    /// - A retriable error if the controller of a cluster does not respond within [`ClusterConfig::api_timeout()`].
+    /// - [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if the controller of a cluster
+    ///   does not respond within [`ClusterConfig::api_timeout()`].
     pub fn create_topic(&self, name: &str, config: TopicConfig) -> Result<TopicId> {
         let id = self.node().env().new_topic_id();
         let command = Command::CreateTopic { name: name.to_owned(), id, config, assignments: Vec::new() };
@@ -537,8 +539,8 @@ impl Log {
     /// - [`Error::Closed`] if the log is closed.
     /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. The topic may still have been deleted, in
     ///   which case removing its files is retried automatically.
-    /// - A retriable error if the controller of a cluster does not respond within [`ClusterConfig::api_timeout()`]. The
-    ///   outcome is unknown.
+    /// - [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if the controller of a cluster
+    ///   does not respond within [`ClusterConfig::api_timeout()`]. The outcome is unknown.
     pub fn delete_topic(&self, name: &str) -> Result<()> {
         self.node().admin().execute(name, Command::DeleteTopic { name: name.to_owned() })?;
         Ok(())
@@ -628,8 +630,8 @@ impl Log {
     /// - [`Error::InvalidPartitions`] if `config` names a different partition count.
     /// - [`Error::Closed`] if the log is closed.
     /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. The change may still take effect.
-    /// - A retriable error if the controller of a cluster does not respond within [`ClusterConfig::api_timeout()`]. The
-    ///   outcome is unknown.
+    /// - [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if the controller of a cluster
+    ///   does not respond within [`ClusterConfig::api_timeout()`]. The outcome is unknown.
     pub fn set_topic_config(&self, name: &str, config: TopicConfig) -> Result<()> {
         self.node().scheduler().block_on(topics::set_topic_config(self.node(), name, config))?
     }
@@ -642,8 +644,9 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::UnknownTopic`] if the topic does not exist, or [`Error::Closed`] if the log is closed.
-    /// Returns a retriable error if this node does not know the topic, and the controller does not respond in time.
+    /// Returns [`Error::UnknownTopic`] if the topic does not exist, or [`Error::Closed`] if the log is closed. Returns
+    /// [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if this node does not know the
+    /// topic, and the controller does not respond in time.
     pub fn describe_topic(&self, name: &str) -> Result<TopicDescription> {
         topics::describe_topic(self.node(), name)
     }
@@ -654,7 +657,7 @@ impl Log {
     /// # Errors
     ///
     /// Returns [`Error::UnknownTopic`] if this node does not know the topic, or [`Error::Closed`] if the log is closed.
-    /// Returns a retriable error if the node is starting, and has no metadata yet.
+    /// Returns [`Error::MetadataNotLoaded`] if the node is starting, and has no metadata yet.
     pub fn partition_states(&self, topic: &str) -> Result<Vec<PartitionState>> {
         let topic = self.node().find_known_topic(topic, None)?;
         Ok(topic.routes.iter().map(|route| route.state.clone()).collect())
@@ -667,8 +670,9 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Closed`] if the log is closed, or a retriable error if a starting node does not join its
-    /// cluster within [`ClusterConfig::api_timeout()`].
+    /// Returns [`Error::Closed`] if the log is closed. Returns [`Error::TimedOut`] or another
+    /// [retriable](crate::ErrorKind::Retriable) error if a starting node does not join its cluster within
+    /// [`ClusterConfig::api_timeout()`].
     pub fn list_topics(&self) -> Result<Vec<String>> {
         self.topic_names_matching(|name| !is_internal(name))
     }
@@ -741,8 +745,9 @@ impl Log {
     /// - [`Error::InvalidConfig`] if `options` asks for uncommitted records with [`ReadOptions::up_to`].
     /// - [`Error::Closed`] if the log is closed.
     /// - The errors of [`PartitionHandle::read`] if a batch cannot be read.
-    /// - In a cluster, a retriable error if the call makes no progress for [`ClusterConfig::api_timeout()`] in addition
-    ///   to `max_wait`. Until then, it follows leader changes.
+    /// - In a cluster, [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if the call makes
+    ///   no progress for [`ClusterConfig::api_timeout()`] in addition to `max_wait`. Until then, it follows leader
+    ///   changes.
     pub fn fetch(
         &self,
         partition: impl Into<TopicPartition>,
@@ -778,8 +783,9 @@ impl Log {
     /// # Errors
     ///
     /// Returns [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist, or
-    /// [`Error::Closed`] if the log is closed. In a cluster, returns a retriable error if no leader confirms its offset
-    /// within [`ClusterConfig::api_timeout()`].
+    /// [`Error::Closed`] if the log is closed. In a cluster, returns [`Error::TimedOut`], [`Error::LeaderNotAvailable`]
+    /// or another [retriable](crate::ErrorKind::Retriable) error if no leader confirms its offset within
+    /// [`ClusterConfig::api_timeout()`].
     #[doc(alias = "endOffsets", alias = "ReadIndex")]
     pub fn high_watermark(&self, partition: impl Into<TopicPartition>) -> Result<Offset> {
         self.node().scheduler().block_on(records::high_watermark(Arc::clone(self.node()), partition.into()))?
@@ -812,8 +818,8 @@ impl Log {
     /// - [`Error::AboveHighWatermark`] if `before` is in the log, but its records are still not committed.
     /// - [`Error::OffsetPinned`] if any of the records are [pinned](PartitionHandle::pin) on the leader. Nothing is
     ///   deleted. A pin on a follower makes the call time out instead.
-    /// - An error of kind [`NonRetriable`](crate::ErrorKind::NonRetriable) if the topic is internal, such as
-    ///   `__consumer_offsets`, or if its cleanup policy does not include deletion.
+    /// - [`Error::ManagedPartition`] if the topic is internal, such as `__consumer_offsets`.
+    /// - [`Error::CleanupPolicyMismatch`] if the topic's cleanup policy does not include deletion.
     /// - [`Error::Io`] if a file operation fails, or [`Error::Poisoned`] if the partition is poisoned.
     /// - The errors of [`Self::high_watermark`]. After a timeout, the records may still be deleted.
     #[doc(alias = "deleteRecords", alias = "trim")]
@@ -921,8 +927,8 @@ impl Log {
     /// # Errors
     ///
     /// Returns [`Error::UnknownGroup`] if the group does not exist, [`Error::Closed`] if the log is closed, or a
-    /// storage error if `__consumer_offsets` cannot be loaded.
-    /// In a cluster, returns a retriable error if the group's coordinator stays unavailable for
+    /// storage error if `__consumer_offsets` cannot be loaded. In a cluster, returns [`Error::TimedOut`] or another
+    /// [retriable](crate::ErrorKind::Retriable) error if the group's coordinator stays unavailable for
     /// [`ClusterConfig::api_timeout()`].
     #[doc(alias = "describeConsumerGroups")]
     pub fn describe_group(&self, name: &str) -> Result<GroupDescription> {
@@ -960,11 +966,13 @@ impl Log {
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist.
     /// - [`Error::TopicIdMismatch`] if the position is from another topic, such as an earlier one with this name.
     /// - [`Error::InvalidName`] if the group id is invalid.
-    /// - A non-retriable error if the offset is 2^63 or greater, or its metadata exceeds 4,096 bytes.
+    /// - [`Error::InvalidRecord`] if the offset is 2^63 or greater.
+    /// - [`Error::OffsetMetadataTooLarge`] if its metadata exceeds 4,096 bytes.
     ///
-    /// Also fails if the log is closed or `__consumer_offsets` cannot be written.
-    /// In a cluster, returns a retriable error if a node that the call needs stays unavailable for
-    /// [`ClusterConfig::api_timeout()`]. The outcome is then unknown.
+    /// Also returns [`Error::Closed`] if the log is closed, or an error such as [`Error::Io`] or
+    /// [`Error::NotEnoughReplicas`] if `__consumer_offsets` cannot be written. In a cluster, returns
+    /// [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if a node that the call needs
+    /// stays unavailable for [`ClusterConfig::api_timeout()`]. The outcome is then unknown.
     #[doc(alias = "alterConsumerGroupOffsets", alias = "OffsetCommit")]
     pub fn commit_offset(
         &self,
@@ -1014,9 +1022,9 @@ impl Log {
     /// # Errors
     ///
     /// Returns [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist,
-    /// [`Error::Closed`] if the log is closed, or a storage error if `__consumer_offsets` cannot be loaded.
-    /// In a cluster, returns a retriable error if the group's coordinator stays unavailable for
-    /// [`ClusterConfig::api_timeout()`].
+    /// [`Error::Closed`] if the log is closed, or a storage error if `__consumer_offsets` cannot be loaded. In a
+    /// cluster, returns [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if the group's
+    /// coordinator stays unavailable for [`ClusterConfig::api_timeout()`].
     #[doc(alias = "listConsumerGroupOffsets", alias = "OffsetFetch")]
     pub fn committed_offset(
         &self,
@@ -1071,16 +1079,17 @@ impl Log {
     ///
     /// - [`Error::GroupNotEmpty`] if the group has members. Close its consumers first, and remove the static ones with
     ///   [`Log::remove_static_member`].
-    /// - A non-retriable error if the target is a shift and a partition has no committed offset.
+    /// - [`Error::NoCommittedOffset`] if the target is a shift and a partition has no committed offset.
     /// - [`Error::UnknownGroup`] if the selector is `All` and the group does not exist, or [`Error::InvalidConfig`] if
     ///   it has no offsets.
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a selected partition does not exist.
     /// - [`Error::InvalidName`] if the group id is invalid.
     /// - Any error from [`PartitionHandle::offset_for_timestamp`].
     ///
-    /// Also fails if the log is closed or `__consumer_offsets` cannot be written.
-    /// In a cluster, returns a retriable error if a node that the call needs stays unavailable for
-    /// [`ClusterConfig::api_timeout()`]. The outcome is then unknown.
+    /// Also returns [`Error::Closed`] if the log is closed, or an error such as [`Error::Io`] or
+    /// [`Error::NotEnoughReplicas`] if `__consumer_offsets` cannot be written. In a cluster, returns
+    /// [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if a node that the call needs
+    /// stays unavailable for [`ClusterConfig::api_timeout()`]. The outcome is then unknown.
     #[doc(alias = "kafka-consumer-groups --reset-offsets")]
     pub fn reset_group_offsets<'a>(
         &self,
@@ -1098,12 +1107,13 @@ impl Log {
     /// No offset is deleted after these errors:
     ///
     /// - [`Error::UnknownGroup`] if the group does not exist.
-    /// - A non-retriable error if a member subscribes to one of the topics.
-    /// - A retriable error if a transactional offset commit is pending.
+    /// - [`Error::GroupSubscribedToTopic`] if a member subscribes to one of the topics.
+    /// - [`Error::UnstableOffsetCommit`] if a transactional offset commit is pending.
     ///
-    /// Also fails if the log is closed or `__consumer_offsets` cannot be written.
-    /// In a cluster, returns a retriable error if a node that the call needs stays unavailable for
-    /// [`ClusterConfig::api_timeout()`]. The outcome is then unknown.
+    /// Also returns [`Error::Closed`] if the log is closed, or an error such as [`Error::Io`] or
+    /// [`Error::NotEnoughReplicas`] if `__consumer_offsets` cannot be written. In a cluster, returns
+    /// [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if a node that the call needs
+    /// stays unavailable for [`ClusterConfig::api_timeout()`]. The outcome is then unknown.
     #[doc(alias = "deleteConsumerGroupOffsets")]
     pub fn delete_group_offsets(
         &self,
@@ -1123,11 +1133,12 @@ impl Log {
     /// # Errors
     ///
     /// - [`Error::UnknownGroup`] if the group does not exist.
-    /// - A non-retriable error if it has no member with this instance id.
+    /// - [`Error::UnknownInstanceId`] if it has no member with this instance id.
     ///
-    /// Also fails if the log is closed or `__consumer_offsets` cannot be written.
-    /// In a cluster, returns a retriable error if a node that the call needs stays unavailable for
-    /// [`ClusterConfig::api_timeout()`]. The outcome is then unknown.
+    /// Also returns [`Error::Closed`] if the log is closed, or an error such as [`Error::Io`] or
+    /// [`Error::NotEnoughReplicas`] if `__consumer_offsets` cannot be written. In a cluster, returns
+    /// [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if a node that the call needs
+    /// stays unavailable for [`ClusterConfig::api_timeout()`]. The outcome is then unknown.
     #[doc(alias = "removeMembersFromConsumerGroup")]
     pub fn remove_static_member(&self, group: &str, instance_id: &str) -> Result<()> {
         self.node().groups().remove_static_member(group, instance_id)
@@ -1141,11 +1152,12 @@ impl Log {
     ///
     /// - [`Error::UnknownGroup`] if the group does not exist.
     /// - [`Error::GroupNotEmpty`] if it has members.
-    /// - A retriable error if a transactional offset commit is pending.
+    /// - [`Error::UnstableOffsetCommit`] if a transactional offset commit is pending.
     ///
-    /// Also fails if the log is closed or `__consumer_offsets` cannot be written.
-    /// In a cluster, returns a retriable error if a node that the call needs stays unavailable for
-    /// [`ClusterConfig::api_timeout()`]. The outcome is then unknown.
+    /// Also returns [`Error::Closed`] if the log is closed, or an error such as [`Error::Io`] or
+    /// [`Error::NotEnoughReplicas`] if `__consumer_offsets` cannot be written. In a cluster, returns
+    /// [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if a node that the call needs
+    /// stays unavailable for [`ClusterConfig::api_timeout()`]. The outcome is then unknown.
     #[doc(alias = "deleteConsumerGroups")]
     pub fn delete_group(&self, name: &str) -> Result<()> {
         self.node().groups().delete_group(name)

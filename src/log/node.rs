@@ -96,7 +96,7 @@ use super::runtime::thread_wait::ThreadWait;
 use super::startup::{BaseComponents, NodeOptions, open_standalone};
 use super::tier::manager::UploadManager;
 use crate::clock::{Clock, MonotonicTime};
-use crate::error::{CloseReason, Error, OtherError, Result};
+use crate::error::{CloseReason, Error, Result};
 use crate::storage::checkpoint::properties::MetaProperties;
 use crate::types::TopicPartition;
 use crate::util::sync::{Mutex, MutexGuard, ProcessLocal};
@@ -469,7 +469,7 @@ impl Node {
     pub(crate) fn check_metadata_loaded(&self) -> Result<()> {
         self.check_open()?;
         match self.controller.cluster() {
-            Some(member) if !member.has_applied_metadata() => Err(Error::Other(OtherError::MetadataNotLoaded)),
+            Some(member) if !member.has_applied_metadata() => Err(Error::MetadataNotLoaded),
             _ => Ok(()),
         }
     }
@@ -494,7 +494,7 @@ impl Node {
     /// Blocks until a node that is starting has its first metadata.
     pub(crate) fn wait_for_metadata(&self, deadline: MonotonicTime) -> Result<()> {
         match self.check_metadata_loaded() {
-            Err(Error::Other(OtherError::MetadataNotLoaded)) => self.sync_metadata(deadline),
+            Err(Error::MetadataNotLoaded) => self.sync_metadata(deadline),
             result => result,
         }
     }

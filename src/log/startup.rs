@@ -23,7 +23,7 @@ use crate::clock::Clock;
 use crate::config::{
     CleanerConfig, ClusterConfig, CorruptionPolicy, DiskQuota, GroupConfig, JournalConfig, invalid_setting,
 };
-use crate::error::{Error, LogDirProblem, OtherError, Result};
+use crate::error::{Error, LogDirProblem, Result};
 use crate::log::manager::scrubber::ScrubOptions;
 use crate::log::metadata::state_machine::check_cluster_id;
 use crate::log::tier::node_tier::NodeTier;
@@ -233,7 +233,7 @@ fn check_cluster_ids_match(
 ) -> Result<()> {
     let Some(metadata_id) = metadata_id else { return Ok(()) };
     let mismatch = |found: String, expected: String| {
-        Err(Error::Other(OtherError::InconsistentClusterId { path: directory.to_owned(), found, expected }))
+        Err(Error::InconsistentClusterId { path: directory.to_owned(), found, expected })
     };
     let describe_metadata_id = || format!("cluster {metadata_id} (from the metadata log)");
     if let Some(properties_id) = meta.and_then(|meta| meta.cluster_id.as_deref())

@@ -8,7 +8,7 @@ use super::producers::state::{OpenTransaction, ProducerState, ProducerStateEntry
 use super::replica::api::LogState;
 use super::write::flusher::AppendTicket;
 use super::{Components, Partition, PartitionHandle};
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::types::{LeaderEpoch, Offset, ProducerEpoch, ProducerId};
 use crate::util::sync::{Arc, ProcessLocal, Signal};
 
@@ -100,9 +100,9 @@ impl PartitionHandle {
     /// Rejects a public call that would interfere with replication.
     pub(crate) fn check_not_replicated(&self) -> Result<()> {
         if self.is_replicated() {
-            return Err(Error::Other(OtherError::ManagedPartition {
+            return Err(Error::ManagedPartition {
                 reason: "the cluster manages the replication, truncation and recovery of this partition",
-            }));
+            });
         }
         Ok(())
     }

@@ -16,7 +16,7 @@ use super::tier::tiered_log::TieredLog;
 use super::write::quota::{DiskFullHandler, QuotaShare};
 use super::{Components, Partition, PartitionHandle};
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};
 use crate::types::{Offset, Timestamp};
 use crate::util::trace;
@@ -184,9 +184,9 @@ impl Partition {
     pub(crate) fn delete_records_if_policy_allows(&self, before: Offset) -> Result<Offset> {
         self.inner.ensure_writable()?;
         if !self.config().cleanup_policy.deletes() {
-            return Err(Error::Other(OtherError::CleanupPolicyMismatch {
+            return Err(Error::CleanupPolicyMismatch {
                 reason: "`delete_records` requires a cleanup policy that includes delete",
-            }));
+            });
         }
         self.delete_records(before)
     }
@@ -228,9 +228,10 @@ impl Partition {
     /// Returns [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
     ///
     /// Other errors, such as [`Error::Io`] and [`Error::Corrupt`], are also reported by
-    /// [`Partition::compaction_error`]. After a retriable error, compaction pauses for an increasing multiple of
-    /// [`backoff`](crate::config::CleanerConfig::backoff). After any other error, or ten failures in a row, it is
-    /// disabled until the partition is reopened. A lack of descriptors or memory does not count towards the ten.
+    /// [`Partition::compaction_error`]. After a [retriable](crate::ErrorKind::Retriable) error, compaction pauses for
+    /// an increasing multiple of [`backoff`](crate::config::CleanerConfig::backoff). After any other error, or ten
+    /// failures in a row, it is disabled until the partition is reopened. A lack of descriptors or memory does not
+    /// count towards the ten.
     pub fn compact(&self, budget_bytes: u64) -> Result<CompactionStatus> {
         self.maintenance().compact_at(self.inner.clock.now(), budget_bytes)
     }
@@ -261,7 +262,7 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// Returns a non-retriable error if the cleanup policy does not include compaction. Otherwise fails like
+    /// Returns [`Error::CleanupPolicyMismatch`] if the cleanup policy does not include compaction. Otherwise fails like
     /// [`Partition::compact`]. A full disk is reported as
     /// [`DiskFull`](crate::partition::CompactionStopReason::DiskFull) rather than as an error.
     pub fn compact_all(&self) -> Result<CompactionReport> {

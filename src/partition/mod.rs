@@ -275,7 +275,7 @@ impl Partition {
     /// - [`Error::Locked`] if the partition or its enclosing log is already open.
     /// - [`Error::InvalidConfig`] if `config` is not valid.
     /// - [`Error::InvalidName`] if the path does not end in a name, such as `.`.
-    /// - A non-retriable error if a file has an unsupported format.
+    /// - [`Error::UnsupportedVersion`] or [`Error::LegacyFormat`] if a file has an unsupported format.
     /// - [`Error::Tier`] if the partition belongs to a tiered topic, which only its `Log` can open.
     /// - [`Error::InvalidLogDir`] if the directory holds a whole log.
     /// - [`Error::Io`] if a file operation fails.

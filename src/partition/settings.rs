@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::clock::Clock;
 use crate::config::{Durability, HighWatermarkMode, PartitionConfig, TimestampType};
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::record::builder::BatchBuilder;
 use crate::record::header::{BatchHeader, HEADER_BYTES};
 use crate::types::{Compression, Offset, Timestamp};
@@ -195,7 +195,7 @@ impl AtomicSettings {
         if let Some(index) = batch.first_null_key()
             && self.is_compacted()
         {
-            return Err(Error::Other(OtherError::NullKey { index }));
+            return Err(Error::NullKey { index });
         }
         if self.uses_log_append_time() {
             return Ok(Some(clock.wall()));
@@ -225,12 +225,12 @@ impl AtomicSettings {
         self.cached_wall_time.store(now, Ordering::Relaxed);
         if min.0 < now.saturating_sub(max_before_ms) {
             let reason = "further in the past than message.timestamp.before.max.ms allows";
-            return Err(Error::Other(OtherError::InvalidTimestamp { timestamp: min, reason }));
+            return Err(Error::InvalidTimestamp { timestamp: min, reason });
         }
         if max.0 > now.saturating_add(max_after_ms) {
             let reason =
                 "further in the future than message.timestamp.after.max.ms allows; timestamps are in milliseconds";
-            return Err(Error::Other(OtherError::InvalidTimestamp { timestamp: max, reason }));
+            return Err(Error::InvalidTimestamp { timestamp: max, reason });
         }
         Ok(())
     }

@@ -138,7 +138,7 @@ impl ProducerBuilder {
         self
     }
 
-    /// Sets how long a batch is retried in a cluster before it fails with [`Error::DeliveryTimedOut`] (Kafka:
+    /// Sets how long a batch is retried in a cluster before it fails with [`Error::TimedOut`] (Kafka:
     /// `delivery.timeout.ms`). Default: 120 s. It has no effect on a standalone log.
     ///
     /// Unlike in Kafka, it does not include the [`linger`](Self::linger) time. The records of a batch share its
@@ -237,7 +237,7 @@ impl ProducerBuilder {
     ///
     /// - [`Error::InvalidConfig`] if `batch_size` is out of range or exceeds `buffer_memory`, or `delivery_timeout` is
     ///   zero.
-    /// - A non-retriable error if the codec's feature is disabled.
+    /// - [`Error::CodecDisabled`] if the codec's feature is disabled.
     /// - [`Error::Closed`] if the log is closed.
     /// - Any error from the metadata log or the controller while allocating an id for an idempotent producer.
     pub fn open(self) -> Result<Producer> {

@@ -68,7 +68,7 @@ impl Delivery {
     /// - [`Error::AppendConflict`] if an [`Appender`](super::Appender) sent the record, and another writer came first.
     /// - [`Error::Closed`] if the log was closed before the acknowledgement. The record may or may not be in the log.
     /// - [`Error::Poisoned`] if a sync failed. The record may or may not be in the log.
-    /// - [`Error::DeliveryTimedOut`] if a cluster did not acknowledge the record in time.
+    /// - [`Error::TimedOut`] if a cluster did not acknowledge the record in time.
     /// - [`Error::DeliveryUnknown`] if the record may have been written, and a retry could duplicate it. For example,
     ///   the partition was truncated or reopened before the record became durable.
     ///

@@ -217,16 +217,16 @@ impl Producer {
     /// - [`Error::UnknownTopic`] or
     ///   [`Error::UnknownPartition`] if the destination does not exist.
     /// - [`Error::InvalidName`] if the topic is internal.
-    /// - A non-retriable error if the topic is compacted and the record has no key, or if the timestamp is out of
-    ///   range.
+    /// - [`Error::NullKey`] if the topic is compacted and the record has no key.
+    /// - [`Error::InvalidTimestamp`] if the timestamp is out of range.
     /// - [`Error::BatchTooLarge`] or
     ///   [`Error::DecompressedSizeExceeded`] if the record exceeds the topic's
     ///   size limits.
     /// - [`Error::RecordTooLarge`] if it exceeds the producer's total buffer memory.
     /// - [`Error::BufferExhausted`] if no buffer memory is available. See
     ///   [`BufferFullPolicy`].
-    /// - A retriable error if that metadata does not arrive within
-    ///   [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
+    /// - [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if the latest metadata does not
+    ///   arrive within [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     /// - [`Error::Closed`] if the log is closed.
     ///
     /// Other append errors are reported through the [`Delivery`]. If a record becomes invalid while its batch is open,
@@ -353,8 +353,8 @@ impl Producer {
     /// batches are still flushed. With [`Acks::None`](crate::Acks::None), no failures are reported.
     ///
     /// The error describes only one batch, and other records may have been written, so it is never retriable. A
-    /// retriable error of the batch becomes [`Error::FlushIncomplete`]. Use each record's delivery to decide whether to
-    /// send that record again.
+    /// [retriable](crate::ErrorKind::Retriable) error of the batch becomes [`Error::FlushIncomplete`]. Use each
+    /// record's delivery to decide whether to send that record again.
     pub fn flush(&mut self) -> Result<()> {
         let result = self.flush_records();
         self.wait_for_callbacks();

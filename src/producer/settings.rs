@@ -120,7 +120,7 @@ impl ProducerBuilder {
     ///
     /// # Errors
     ///
-    /// - A non-retriable error if the key is unknown. Its message names the closest valid key.
+    /// - [`Error::UnknownSetting`] if the key is unknown. Its message names the closest valid key.
     /// - [`Error::InvalidConfig`] if the value is malformed or not supported. Ranges are
     ///   checked by [`open`](Self::open).
     #[cfg_attr(not(feature = "cluster"), doc = "", doc = "[crate::guide::configuration]: crate#cargo-features")]
@@ -133,7 +133,7 @@ impl ProducerBuilder {
     ///
     /// # Errors
     ///
-    /// Returns the first error from `set`.
+    /// Returns the first error from [`Self::set`].
     pub fn set_all(mut self, settings: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> Result<Self> {
         for (key, value) in settings {
             self = self.set(key.as_ref(), value.as_ref())?;
@@ -150,7 +150,7 @@ impl TransactionalProducerBuilder {
     ///
     /// # Errors
     ///
-    /// - A non-retriable error if the key is unknown. Its message names the closest valid key.
+    /// - [`Error::UnknownSetting`] if the key is unknown. Its message names the closest valid key.
     /// - [`Error::InvalidConfig`] if the value is malformed or not supported. Ranges are
     ///   checked by [`open`](Self::open).
     pub fn set(mut self, key: &str, value: &str) -> Result<Self> {
@@ -164,7 +164,7 @@ impl TransactionalProducerBuilder {
     ///
     /// # Errors
     ///
-    /// Returns the first error from `set`.
+    /// Returns the first error from [`Self::set`].
     pub fn set_all(mut self, settings: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> Result<Self> {
         for (key, value) in settings {
             self = self.set(key.as_ref(), value.as_ref())?;

@@ -138,12 +138,13 @@ impl TransactionalProducerBuilder {
     ///
     /// - [`Error::InvalidConfig`] if a setting is out of range.
     /// - [`Error::InvalidName`] if the id is empty or longer than 32,767 bytes.
-    /// - A retriable error if the previous transaction cannot complete because one of its partitions rejects writes.
-    /// - A non-retriable error if the codec's feature is disabled.
+    /// - [`Error::ConcurrentTransactions`] if the previous transaction cannot complete because one of its partitions
+    ///   rejects writes.
+    /// - [`Error::CodecDisabled`] if the codec's feature is disabled.
     /// - [`Error::Closed`] if the log is closed.
     /// - A storage error, such as [`Error::Io`], if the coordinator cannot write its state.
-    /// - A retriable error if a cluster has no available coordinator within its
-    ///   [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
+    /// - [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if a cluster has no available
+    ///   coordinator within its [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     #[doc(alias = "initTransactions")]
     pub fn open(self) -> Result<TransactionalProducer> {
         let Self { node, id, timeout, producer } = self;
@@ -755,9 +756,10 @@ impl Transaction<'_> {
     ///
     /// # Errors
     ///
-    /// Returns a storage error, such as [`Error::Io`], if the coordinator cannot write its state, or a retriable error
-    /// if it is unavailable. The transaction is then aborted by the next
-    /// [`begin`](TransactionalProducer::begin), by closing the log, or when its lease expires.
+    /// Returns a storage error, such as [`Error::Io`], if the coordinator cannot write its state. Returns
+    /// [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if it is unavailable. The
+    /// transaction is then aborted by the next [`begin`](TransactionalProducer::begin), by closing the log, or when its
+    /// lease expires.
     #[doc(alias = "abortTransaction")]
     pub fn abort(mut self) -> Result<()> {
         self.is_ended = true;

@@ -23,7 +23,7 @@
 
 use std::sync::Arc;
 
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::ids::PartitionId;
 use crate::log::node::Node;
 use crate::log::produce::StandaloneLeader;
@@ -260,7 +260,7 @@ impl TransactionManager {
                 state.partitions.extend(entries.iter().map(TxnPartition::key));
                 state.registration = Registration::HasPartitions;
             }
-            Err(Error::Other(OtherError::ConcurrentTransactions)) => {}
+            Err(Error::ConcurrentTransactions) => {}
             // After any other error, the request may still have added the partitions.
             Err(_) => state.registration = state.registration.max(Registration::InDoubt),
         }

@@ -66,16 +66,20 @@ pub(super) fn put_variant(code: i64, fields: &[&dyn Detail], out: &mut Vec<u8>) 
     }
 }
 
-/// Expands to a pattern or an expression for an enum variant, which may be nested in `Error::Other`:
+/// Expands to a pattern or an expression for an enum variant, which may be nested in a variant of `Error`:
 ///
 /// - `Error::UnknownTopic { name }` stays as it is.
 /// - `Error::NotController { node } in Other` becomes `Error::Other(OtherError::NotController { node })`.
+/// - `Error::Request { node } in TimedOut` becomes `Error::TimedOut { reason: TimeoutReason::Request { node } }`.
 macro_rules! variant {
     ($type:ident::$name:ident $({ $($field:tt)* })?) => {
         $type::$name $({ $($field)* })?
     };
     ($type:ident::$name:ident $({ $($field:tt)* })? in Other) => {
         $type::Other(OtherError::$name $({ $($field)* })?)
+    };
+    ($type:ident::$name:ident $({ $($field:tt)* })? in TimedOut) => {
+        $type::TimedOut { reason: TimeoutReason::$name $({ $($field)* })? }
     };
 }
 pub(super) use variant;

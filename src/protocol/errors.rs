@@ -16,7 +16,7 @@ use super::error_details::{Detail, DetailReader, put_bytes, put_variant, variant
 use super::field::Field;
 #[cfg(feature = "internals")]
 use super::sampler::Sampler;
-use crate::error::{Error, ErrorKind, OtherError};
+use crate::error::{Error, ErrorKind, OtherError, TimeoutReason};
 use crate::types::NodeId;
 
 /// The maximum nesting depth of decoded errors. Deeper causes keep only their error code.
@@ -174,7 +174,7 @@ macro_rules! error_codes {
                 Error::Closed { .. }
                 | Error::Forked
                 | Error::Locked { .. }
-                | Error::Other(OtherError::MetadataNotLoaded) => BROKER_NOT_AVAILABLE,
+                | Error::MetadataNotLoaded => BROKER_NOT_AVAILABLE,
                 // Only a consumer returns this error, so no node sends it.
                 Error::RebalanceListener { .. } => UNKNOWN_SERVER_ERROR,
                 Error::Other(OtherError::Remote { code: 0, .. }) => UNKNOWN_SERVER_ERROR,
@@ -190,7 +190,7 @@ macro_rules! error_codes {
             except Error::Closed { .. }
                 | Error::Forked
                 | Error::Locked { .. }
-                | Error::Other(OtherError::MetadataNotLoaded)
+                | Error::MetadataNotLoaded
                 | Error::RebalanceListener { .. }
         }
     };
@@ -200,13 +200,13 @@ error_codes! {
     UNKNOWN_SERVER_ERROR = -1:
         LogEndOffsetMismatch { expected, actual } = 101,
         AppendConflict { partition, expected, log_end_offset } = 208,
-        AppenderFailed { cause } in Other = 209,
+        AppenderFailed { cause } = 209,
         FlushOfOtherHandle { cause } in Other = 214,
-        NoCommittedOffset { group, partition } in Other = 102,
-        CorruptCoordinatorState { path, offset, reason } in Other = 103,
-        NotAssigned { topic, partition } in Other = 104,
-        NothingAssigned in Other = 210,
-        InputNotCommitted { partition } in Other = 211,
+        NoCommittedOffset { group, partition } = 102,
+        CorruptCoordinatorState { path, offset, reason } = 103,
+        NotAssigned { topic, partition } = 104,
+        NothingAssigned = 210,
+        InputNotCommitted { partition } = 211,
         UnfinishedRecord { partition, offset, reason } = 139,
         UnknownProducerId { producer_id } in Other = 213,
         BufferExhausted { limit } = 105,
@@ -214,8 +214,8 @@ error_codes! {
         Internal { reason } = 107;
     OFFSET_OUT_OF_RANGE = 1:
         OffsetOutOfRange { partition, requested, log_start_offset, log_end_offset } = 108,
-        BelowHighWatermark { requested, high_watermark } in Other = 109,
-        AboveHighWatermark { partition, requested, high_watermark } in Other = 110,
+        BelowHighWatermark { requested, high_watermark } = 109,
+        AboveHighWatermark { partition, requested, high_watermark } = 110,
         LogTruncation { partition, epoch, position, divergent_offset } = 111;
     CORRUPT_MESSAGE = 2:
         Corrupt { path, position, offsets, reason } = 112,
@@ -223,66 +223,66 @@ error_codes! {
     UNKNOWN_TOPIC_OR_PARTITION = 3:
         UnknownTopic { name } = 114,
         UnknownPartition { topic, partition, partitions } = 115;
-    LEADER_NOT_AVAILABLE = 5: LeaderNotAvailable { partition } in Other = 116;
+    LEADER_NOT_AVAILABLE = 5: LeaderNotAvailable { partition } = 116;
     NOT_LEADER_OR_FOLLOWER = 6:
         LogChanged { offset } = 117,
         NotLeader { partition } = 118,
         LeadershipLost { partition } in Other = 119;
     REQUEST_TIMED_OUT = 7:
-        TimedOut = 120,
-        RequestTimedOut { node } in Other = 121,
+        Operation in TimedOut = 120,
+        Request { node } in TimedOut = 121,
         CommitOutcomeUnknown { cause } = 122,
-        DeliveryTimedOut { partition, is_outcome_unknown, cause } = 123,
+        Delivery { partition, is_outcome_unknown, cause } in TimedOut = 123,
         DeliveryUnknown { partition, cause } = 124,
         FlushIncomplete { cause } = 206,
-        WaitTimedOut { condition } = 125;
+        Wait { condition } in TimedOut = 125;
     BROKER_NOT_AVAILABLE = 8: NodeUnavailable { node } in Other = 126;
-    REPLICA_NOT_AVAILABLE = 9: ReplicaUnderRepair { partition } in Other = 127;
+    REPLICA_NOT_AVAILABLE = 9: ReplicaUnderRepair { partition } = 127;
     MESSAGE_TOO_LARGE = 10:
         DecompressedSizeExceeded { codec, limit } = 128,
         BatchTooLarge { size, limit } = 129,
         RequestTooLarge { size, limit } in Other = 130,
         RecordTooLarge { size, limit, container } = 131;
-    OFFSET_METADATA_TOO_LARGE = 12: OffsetMetadataTooLarge { partition, size, limit } in Other = 132;
+    OFFSET_METADATA_TOO_LARGE = 12: OffsetMetadataTooLarge { partition, size, limit } = 132;
     COORDINATOR_LOAD_IN_PROGRESS = 14: CoordinatorLoading { group } in Other = 133;
     NOT_COORDINATOR = 16: NotCoordinator { partition } in Other = 134;
     INVALID_TOPIC_EXCEPTION = 17:
         InvalidName { name, reason } = 135,
-        TopicNameCollision { name, existing } in Other = 136;
-    NOT_ENOUGH_REPLICAS = 19: NotEnoughReplicas { partition, in_sync, required } in Other = 137;
-    NOT_ENOUGH_REPLICAS_AFTER_APPEND = 20: NotEnoughReplicasAfterAppend { partition, in_sync, required } in Other = 138;
+        TopicNameCollision { name, existing } = 136;
+    NOT_ENOUGH_REPLICAS = 19: NotEnoughReplicas { partition, in_sync, required } = 137;
+    NOT_ENOUGH_REPLICAS_AFTER_APPEND = 20: NotEnoughReplicasAfterAppend { partition, in_sync, required } = 138;
     ILLEGAL_GENERATION = 22:
         IllegalGeneration { group, generation } in Other = 140;
-    INCONSISTENT_GROUP_PROTOCOL = 23: InconsistentGroupProtocol { group, reason } in Other = 141;
+    INCONSISTENT_GROUP_PROTOCOL = 23: InconsistentGroupProtocol { group, reason } = 141;
     UNKNOWN_MEMBER_ID = 25:
         UnknownMemberId { group, member, reason } = 142,
-        UnknownInstanceId { group, instance } in Other = 143;
+        UnknownInstanceId { group, instance } = 143;
     INVALID_SESSION_TIMEOUT = 26: InvalidSessionTimeout { timeout } in Other = 144;
     REBALANCE_IN_PROGRESS = 27: RebalanceInProgress { group } in Other = 145;
-    INVALID_TIMESTAMP = 32: InvalidTimestamp { timestamp, reason } in Other = 146;
-    UNSUPPORTED_VERSION = 35: UnsupportedProtocol { node, feature } in Other = 147;
+    INVALID_TIMESTAMP = 32: InvalidTimestamp { timestamp, reason } = 146;
+    UNSUPPORTED_VERSION = 35: UnsupportedProtocol { node, feature } = 147;
     TOPIC_ALREADY_EXISTS = 36:
         TopicExists { name } = 148,
         DuplicateTopicId { name, id, existing } in Other = 149;
     INVALID_PARTITIONS = 37: InvalidPartitions { topic, partitions, requested } = 150;
-    INVALID_REPLICATION_FACTOR = 38: InvalidReplicationFactor { requested, nodes } in Other = 151;
-    INVALID_REPLICA_ASSIGNMENT = 39: InvalidReassignment { reason } in Other = 152;
+    INVALID_REPLICATION_FACTOR = 38: InvalidReplicationFactor { requested, nodes } = 151;
+    INVALID_REPLICA_ASSIGNMENT = 39: InvalidReassignment { reason } = 152;
     INVALID_CONFIG = 40:
         InvalidConfig { setting, reason } = 153,
-        UnknownSetting { kind, name, closest } in Other = 154;
+        UnknownSetting { kind, name, closest } = 154;
     NOT_CONTROLLER = 41:
         NotController { node } in Other = 155,
-        QuorumUnavailable in Other = 156,
+        NoController in TimedOut = 156,
         QuorumStopped { reason } in Other = 157;
     INVALID_REQUEST = 42:
         InvalidRequest { reason } in Other = 158,
-        InvalidVoterChange { node, reason } in Other = 159;
-    UNSUPPORTED_FOR_MESSAGE_FORMAT = 43: LegacyFormat { path, position, magic } in Other = 160;
+        InvalidVoterChange { node, reason } = 159;
+    UNSUPPORTED_FOR_MESSAGE_FORMAT = 43: LegacyFormat { path, position, magic } = 160;
     POLICY_VIOLATION = 44:
-        OffsetPinned { pinned, requested } in Other = 161,
-        CleanupPolicyMismatch { reason } in Other = 162,
-        ManagedPartition { reason } in Other = 163,
-        InvalidLeaderEpoch { reason } in Other = 164,
+        OffsetPinned { pinned, requested } = 161,
+        CleanupPolicyMismatch { reason } = 162,
+        ManagedPartition { reason } = 163,
+        InvalidLeaderEpoch { reason } = 164,
         ReplicationViolation { reason } in Other = 165;
     OUT_OF_ORDER_SEQUENCE_NUMBER = 45: OutOfOrderSequence { producer_id, expected, found } = 166;
     INVALID_PRODUCER_EPOCH = 47: TransactionTimedOut { id, timeout, reason } = 167;
@@ -290,15 +290,15 @@ error_codes! {
         TransactionAborted = 168,
         InvalidTransactionState { reason } = 169;
     INVALID_PRODUCER_ID_MAPPING = 49: InvalidProducerIdMapping { id } = 170;
-    CONCURRENT_TRANSACTIONS = 51: ConcurrentTransactions in Other = 171;
-    TRANSACTION_COORDINATOR_FENCED = 52: CoordinatorFenced { producer_id, epoch, current } in Other = 172;
+    CONCURRENT_TRANSACTIONS = 51: ConcurrentTransactions = 171;
+    TRANSACTION_COORDINATOR_FENCED = 52: CoordinatorFenced { producer_id, epoch, current } = 172;
     KAFKA_STORAGE_ERROR = 56:
         Io { operation, path, source } = 173,
         CorruptFile { path, reason } = 174,
         Tier { location, problem, detail } = 207,
         PartitionOffline { partition, cause } = 175,
         UnacknowledgedLoss { partition, reason } = 176,
-        UnsupportedVersion { path, found, supported } in Other = 177,
+        UnsupportedVersion { path, found, supported } = 177,
         InvalidLogDir { path, reason } = 178,
         CorruptMetadataLog { path, offset, reason } = 179,
         Poisoned { path, cause } = 180;
@@ -307,27 +307,27 @@ error_codes! {
     FETCH_SESSION_ID_NOT_FOUND = 70: InvalidFetchSession in Other = 183;
     FENCED_LEADER_EPOCH = 74: FencedLeaderEpoch { partition, epoch, current } in Other = 184;
     UNKNOWN_LEADER_EPOCH = 75: UnknownLeaderEpoch { partition, epoch, current } in Other = 185;
-    UNSUPPORTED_COMPRESSION_TYPE = 76: CodecDisabled { codec } in Other = 186;
+    UNSUPPORTED_COMPRESSION_TYPE = 76: CodecDisabled { codec } = 186;
     STALE_BROKER_EPOCH = 77: StaleNodeEpoch { node } in Other = 187;
     OFFSET_NOT_AVAILABLE = 78: OffsetNotAvailable { partition } in Other = 188;
-    GROUP_MAX_SIZE_REACHED = 81: GroupMaxSizeReached { group, limit } in Other = 189;
+    GROUP_MAX_SIZE_REACHED = 81: GroupMaxSizeReached { group, limit } = 189;
     FENCED_INSTANCE_ID = 82: FencedInstanceId { group, instance } = 190;
-    GROUP_SUBSCRIBED_TO_TOPIC = 86: GroupSubscribedToTopic { group, topic } in Other = 191;
+    GROUP_SUBSCRIBED_TO_TOPIC = 86: GroupSubscribedToTopic { group, topic } = 191;
     INVALID_RECORD = 87:
-        NullKey { index } in Other = 192,
+        NullKey { index } = 192,
         InvalidRecord { reason } = 193;
-    UNSTABLE_OFFSET_COMMIT = 88: UnstableOffsetCommit { group, partition } in Other = 194;
+    UNSTABLE_OFFSET_COMMIT = 88: UnstableOffsetCommit { group, partition } = 194;
     PRODUCER_FENCED = 90: ProducerFenced { producer_id, epoch, current } = 195;
     INVALID_UPDATE_VERSION = 95: StalePartitionEpoch { partition } in Other = 196;
     UNKNOWN_TOPIC_ID = 100: UnknownTopicId { id } in Other = 197;
-    DUPLICATE_BROKER_REGISTRATION = 101: DuplicateNodeId { node } in Other = 198;
+    DUPLICATE_BROKER_REGISTRATION = 101: DuplicateNodeId { node } = 198;
     INCONSISTENT_TOPIC_ID = 103:
-        InconsistentTopicId { path, found, expected } in Other = 199,
+        InconsistentTopicId { path, found, expected } = 199,
         TopicIdMismatch { name } = 212;
-    INCONSISTENT_CLUSTER_ID = 104: InconsistentClusterId { path, found, expected } in Other = 200;
+    INCONSISTENT_CLUSTER_ID = 104: InconsistentClusterId { path, found, expected } = 200;
     INELIGIBLE_REPLICA = 107: IneligibleReplica { partition, node } in Other = 201;
     FENCED_MEMBER_EPOCH = 110: FencedMemberEpoch { group, member, epoch } = 202;
     STALE_MEMBER_EPOCH = 113: StaleMemberEpoch { group, member, epoch } = 203;
     TRANSACTION_ABORTABLE = 120: TransactionAbortable { cause } = 204;
-    INVALID_REGULAR_EXPRESSION = 128: InvalidPattern { pattern, reason } in Other = 205;
+    INVALID_REGULAR_EXPRESSION = 128: InvalidPattern { pattern, reason } = 205;
 }

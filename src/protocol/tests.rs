@@ -7,7 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::*;
-use crate::error::{CloseReason, Corruption, Error, ErrorKind, LogDirProblem, MembershipProblem, OtherError};
+use crate::error::{
+    CloseReason, Corruption, Error, ErrorKind, LogDirProblem, MembershipProblem, OtherError, TimeoutReason,
+};
 use crate::ids::DirectoryId;
 use crate::types::{NodeId, Offset, TopicId};
 
@@ -191,15 +193,22 @@ fn errors_keep_their_variants_and_fields() {
     let errors = [
         Error::Poisoned { path: "a".into(), cause: Arc::new(corrupt) },
         Error::UnknownMemberId { group: "g".into(), member: "m".into(), reason },
-        Error::Other(OtherError::InconsistentTopicId {
-            path: "a".into(),
-            found: Some(TopicId([1; 16])),
-            expected: TopicId([2; 16]),
-        }),
+        Error::InconsistentTopicId { path: "a".into(), found: Some(TopicId([1; 16])), expected: TopicId([2; 16]) },
         Error::NotLeader { partition: ("t", 1).into() },
         Error::Other(OtherError::LeadershipLost { partition: ("t", 2).into() }),
         Error::invalid_record("reason"),
-        Error::Other(OtherError::ConcurrentTransactions),
+        Error::NotEnoughReplicas { partition: ("t", 3).into(), in_sync: 1, required: 2 },
+        Error::timed_out(),
+        Error::wait_timed_out("a leader".to_owned()),
+        Error::TimedOut { reason: TimeoutReason::NoController },
+        Error::TimedOut {
+            reason: TimeoutReason::Delivery {
+                partition: ("t", 4).into(),
+                is_outcome_unknown: true,
+                cause: Arc::new(Error::request_timed_out(PEER)),
+            },
+        },
+        Error::ConcurrentTransactions,
         Error::Other(OtherError::NodeUnavailable { node: NodeId(1) }),
         Error::Other(OtherError::Remote { code: 0, kind: ErrorKind::Poisoned, message: "m".into() }),
     ];
@@ -224,17 +233,20 @@ fn closed_forked_and_locked_errors_arrive_as_node_unavailable() {
     let locked = Error::Locked { path: "a".into(), owner: None };
     for error in [Error::closed("a", CloseReason::LogClosed), Error::Forked, locked] {
         assert!(matches!(round_trip_error(&error), Error::Other(OtherError::NodeUnavailable { node: PEER })));
-        let response = round_trip(&TestResponse { errors: vec![Some(error), Some(Error::TimedOut)] });
+        let response = round_trip(&TestResponse { errors: vec![Some(error), Some(Error::timed_out())] });
         assert!(matches!(
             response.errors[..],
-            [Some(Error::Other(OtherError::NodeUnavailable { node: PEER })), Some(Error::TimedOut)]
+            [
+                Some(Error::Other(OtherError::NodeUnavailable { node: PEER })),
+                Some(Error::TimedOut { reason: TimeoutReason::Operation })
+            ]
         ));
     }
 }
 
 #[test]
 fn errors_without_usable_details_keep_their_code() {
-    let encoded = TestResponse { errors: vec![Some(Error::TimedOut)] }.encode();
+    let encoded = TestResponse { errors: vec![Some(Error::timed_out())] }.encode();
     let mut unknown_variant = encoded.error_details;
     *unknown_variant.last_mut().unwrap() = b'x';
     for details in [Vec::new(), vec![0xff], unknown_variant, encode_error(&Error::TransactionAborted)] {
@@ -248,7 +260,7 @@ fn errors_without_usable_details_keep_their_code() {
 
 #[test]
 fn error_details_are_bounded() {
-    let nested = (0..50).fold(Error::TimedOut, |cause, _| Error::TransactionAbortable { cause: Arc::new(cause) });
+    let nested = (0..50).fold(Error::timed_out(), |cause, _| Error::TransactionAbortable { cause: Arc::new(cause) });
     assert_eq!(format!("{:?}", round_trip_error(&nested)).matches("TransactionAbortable").count(), 4);
 
     let errors = vec![Some(Error::UnknownGroup { group: "g".repeat(1 << 20) }); 5];
@@ -296,14 +308,14 @@ fn variant_codes_are_stable() {
         Error::VARIANT_CODES,
         "Remote LogEndOffsetMismatch NoCommittedOffset CorruptCoordinatorState NotAssigned BufferExhausted
          ProducerIdsExhausted Internal OffsetOutOfRange BelowHighWatermark AboveHighWatermark LogTruncation Corrupt
-         InvalidBatch UnknownTopic UnknownPartition LeaderNotAvailable LogChanged NotLeader LeadershipLost TimedOut
-         RequestTimedOut CommitOutcomeUnknown DeliveryTimedOut DeliveryUnknown WaitTimedOut NodeUnavailable
+         InvalidBatch UnknownTopic UnknownPartition LeaderNotAvailable LogChanged NotLeader LeadershipLost Operation
+         Request CommitOutcomeUnknown Delivery DeliveryUnknown Wait NodeUnavailable
          ReplicaUnderRepair DecompressedSizeExceeded BatchTooLarge RequestTooLarge RecordTooLarge
          OffsetMetadataTooLarge CoordinatorLoading NotCoordinator InvalidName TopicNameCollision NotEnoughReplicas
          NotEnoughReplicasAfterAppend UnfinishedRecord IllegalGeneration InconsistentGroupProtocol UnknownMemberId
          UnknownInstanceId InvalidSessionTimeout RebalanceInProgress InvalidTimestamp UnsupportedProtocol TopicExists
          DuplicateTopicId InvalidPartitions InvalidReplicationFactor InvalidReassignment InvalidConfig UnknownSetting
-         NotController QuorumUnavailable QuorumStopped InvalidRequest InvalidVoterChange LegacyFormat OffsetPinned
+         NotController NoController QuorumStopped InvalidRequest InvalidVoterChange LegacyFormat OffsetPinned
          CleanupPolicyMismatch ManagedPartition InvalidLeaderEpoch ReplicationViolation OutOfOrderSequence
          TransactionTimedOut TransactionAborted InvalidTransactionState InvalidProducerIdMapping
          ConcurrentTransactions CoordinatorFenced Io CorruptFile PartitionOffline UnacknowledgedLoss

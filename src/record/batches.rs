@@ -67,7 +67,7 @@ impl Batches {
     /// # Errors
     ///
     /// - [`Error::InvalidBatch`] with the position of the first corrupt or incomplete batch.
-    /// - A non-retriable error if a batch uses a codec whose Cargo feature is disabled.
+    /// - [`Error::CodecDisabled`] if a batch uses a codec whose Cargo feature is disabled.
     /// - [`Error::DecompressedSizeExceeded`] if a batch exceeds `max_decompressed_bytes`.
     pub fn parse(bytes: Bytes, max_decompressed_bytes: usize) -> Result<Self> {
         let mut batches = Self::new(bytes);

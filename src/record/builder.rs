@@ -12,7 +12,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use crate::clock::{Clock, SystemClock};
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::record::decode::{Header, RecordView};
 pub(crate) use crate::record::encode::CompressionBuffer;
 use crate::record::encode::{BatchEncoder, RecordParts, nullable_len, record_size};
@@ -309,8 +309,8 @@ impl BatchBuilder {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::RecordTooLarge`] if the batch would exceed 2^31 − 1 bytes, or a non-retriable error if the
-    /// timestamp is negative. The builder is unchanged on error.
+    /// Returns [`Error::RecordTooLarge`] if the batch would exceed 2^31 − 1 bytes, or [`Error::InvalidTimestamp`] if
+    /// the timestamp is negative. The builder is unchanged on error.
     #[expect(clippy::inline_always, reason = "the caller knows which fields are null, which saves a tenth of the time")]
     #[inline(always)]
     pub fn push(&mut self, record: &Record<'_>) -> Result<()> {
@@ -399,7 +399,7 @@ impl BatchBuilder {
     ///
     /// - [`Error::InvalidRecord`] if the batch is empty, is transactional without a producer, or has a negative
     ///   producer id, epoch or sequence number, or if compression fails.
-    /// - A non-retriable error if the codec's Cargo feature is disabled.
+    /// - [`Error::CodecDisabled`] if the codec's Cargo feature is disabled.
     /// - [`Error::RecordTooLarge`] if the compressed batch exceeds 2^31 − 1 bytes.
     #[inline]
     pub fn encode(&mut self) -> Result<&[u8]> {
@@ -515,7 +515,7 @@ impl BatchState {
 
 #[cold]
 pub(crate) fn negative_timestamp_error(timestamp: Timestamp) -> Error {
-    Error::Other(OtherError::InvalidTimestamp { timestamp, reason: "timestamps must not be negative" })
+    Error::InvalidTimestamp { timestamp, reason: "timestamps must not be negative" }
 }
 
 #[cfg(test)]
@@ -592,7 +592,7 @@ mod tests {
         let mut builder = two_records();
         let before = builder.encode().unwrap().to_vec();
         let negative = Record::new("3").timestamp(Timestamp(-1));
-        assert!(matches!(builder.push(&negative), Err(Error::Other(OtherError::InvalidTimestamp { .. }))));
+        assert!(matches!(builder.push(&negative), Err(Error::InvalidTimestamp { .. })));
         assert_eq!(builder.encode().unwrap(), before);
     }
 

@@ -35,7 +35,7 @@ pub use header::{BatchHeader, HEADER_BYTES, set_base_offset, set_leader_epoch, v
 pub use into_bytes::IntoBytes;
 pub use owned::{OwnedRecord, OwnedRecords};
 
-use crate::error::{Corruption, Error, OtherError};
+use crate::error::{Corruption, Error};
 
 /// The reason a batch was rejected. The caller adds the batch's location when converting it to an [`Error`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,7 +60,7 @@ impl BatchError {
     pub(crate) fn into_error(self, with_location: impl FnOnce(Corruption) -> Error) -> Error {
         match self {
             Self::Corrupt(reason) => with_location(reason),
-            Self::CodecDisabled { codec } => Error::Other(OtherError::CodecDisabled { codec }),
+            Self::CodecDisabled { codec } => Error::CodecDisabled { codec },
             Self::DecompressedSizeExceeded { codec, limit } => Error::DecompressedSizeExceeded { codec, limit },
         }
     }

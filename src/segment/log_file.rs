@@ -15,7 +15,7 @@ use super::files::{FileKind, SegmentFiles};
 use super::index::source::IndexSource;
 use super::scan::{BatchCursor, HEADER_CHUNK_BYTES};
 use super::validator::BatchValidator;
-use crate::error::{Corruption, Error, OtherError, Result};
+use crate::error::{Corruption, Error, Result};
 use crate::record::header::BatchHeader;
 use crate::storage::directory::restrict_access;
 use crate::storage::rewriter::Rewriter;
@@ -261,7 +261,7 @@ impl LogFile {
         Ok(())
     }
 
-    /// Returns [`OtherError::LegacyFormat`] if there is a valid v0 or v1 message at `position`, and [`Error::Corrupt`]
+    /// Returns [`Error::LegacyFormat`] if there is a valid v0 or v1 message at `position`, and [`Error::Corrupt`]
     /// otherwise.
     pub(super) fn corrupt_or_legacy_error(
         &self,
@@ -271,7 +271,7 @@ impl LogFile {
         reason: Corruption,
     ) -> Error {
         match cursor.legacy_magic(position) {
-            Ok(Some(magic)) => Error::Other(OtherError::LegacyFormat { path: self.path(), position, magic }),
+            Ok(Some(magic)) => Error::LegacyFormat { path: self.path(), position, magic },
             _ => self.corrupt_error(position, offsets, reason),
         }
     }

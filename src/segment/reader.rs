@@ -24,7 +24,7 @@ use super::recovery::SegmentCorruption;
 use super::timestamp_search::{OffsetAndTimestamp, TimestampSearch};
 use super::usage::Activity;
 use super::validator::{BatchValidator, ExpectedOffset};
-use crate::error::{Corruption, Error, OtherError, Result};
+use crate::error::{Corruption, Error, Result};
 use crate::record::batches::Batches;
 use crate::record::header::{BatchHeader, HEADER_BYTES, verify_checksum};
 use crate::storage::unreadable::read_or_zeros;
@@ -99,8 +99,8 @@ impl SegmentReader {
     /// # Errors
     ///
     /// - [`Error::Corrupt`] if `from` is in a corrupt range. Continue from the end of that range to skip it.
-    /// - A non-retriable error if the data at `from` is a valid message in Kafka's v0 or v1 format.
-    /// - [`Error::DecompressedSizeExceeded`] or another non-retriable error if the first batch cannot be decompressed.
+    /// - [`Error::LegacyFormat`] if the data at `from` is a valid message in Kafka's v0 or v1 format.
+    /// - [`Error::DecompressedSizeExceeded`] or [`Error::CodecDisabled`] if the first batch cannot be decompressed.
     /// - [`Error::Io`] if the `.log` file cannot be read.
     pub fn read(&self, from: Offset, max_bytes: usize, bounds: &ReadBounds<'_>) -> Result<SegmentBatches> {
         self.read_with(from, max_bytes, bounds, Decoding::Records)
@@ -190,7 +190,7 @@ impl SegmentReader {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Corrupt`], [`OtherError::LegacyFormat`] or [`Error::Io`] under the same conditions as
+    /// Returns [`Error::Corrupt`], [`Error::LegacyFormat`] or [`Error::Io`] under the same conditions as
     /// [`SegmentReader::read`].
     pub(crate) fn position_of(&self, offset: Offset, bounds: &ReadBounds<'_>) -> Result<Option<u64>> {
         let location = self.locate(offset, bounds)?;
@@ -424,8 +424,7 @@ impl SegmentReader {
     /// Skips invalid headers, but does not verify the checksum of that batch.
     pub(crate) fn end_offset_before(&self, offset: Offset) -> Result<Offset> {
         let position = match self.position_of(offset, &ReadBounds::default()) {
-            Ok(Some(position))
-            | Err(Error::Corrupt { position, .. } | Error::Other(OtherError::LegacyFormat { position, .. })) => {
+            Ok(Some(position)) | Err(Error::Corrupt { position, .. } | Error::LegacyFormat { position, .. }) => {
                 position
             }
             Ok(None) => self.size(),

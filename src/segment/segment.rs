@@ -41,7 +41,7 @@ use super::recovery::{RecoveryChecks, RecoveryOptions, RecoveryOutput, SegmentRe
 use super::roll::{self, RollParams, RollReason, SegmentState};
 use super::scan::{BatchCursor, VERIFY_CHUNK_BYTES};
 use super::validator::{BatchValidator, ExpectedOffset};
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::record::batches::Batches;
 use crate::record::builder::BatchBuilder;
 use crate::record::header::BatchHeader;
@@ -759,8 +759,7 @@ impl Segment {
     pub(crate) fn truncate(&mut self, offset: Offset, bounds: &ReadBounds<'_>) -> Result<()> {
         match self.reader.position_of(offset, bounds) {
             Ok(None) => Ok(()),
-            Ok(Some(position))
-            | Err(Error::Corrupt { position, .. } | Error::Other(OtherError::LegacyFormat { position, .. })) => {
+            Ok(Some(position)) | Err(Error::Corrupt { position, .. } | Error::LegacyFormat { position, .. }) => {
                 self.shrink(position, /* file_len */ position, offset)
             }
             Err(error) => Err(error),

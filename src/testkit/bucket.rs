@@ -62,7 +62,7 @@ pub struct ListedObject {
 ///
 /// # Errors
 ///
-/// Fails if a request fails, or one of those objects is invalid.
+/// Returns [`Error::Tier`](crate::Error::Tier) if a request fails, or one of those objects is invalid.
 pub fn list_bucket(store: Arc<dyn ObjectStore>) -> Result<BucketListing> {
     let probe = store.get(PROBE_KEY, None);
     let bucket = Bucket::new(store);

@@ -104,10 +104,10 @@ pub(super) fn message(error: &Error) -> Option<String> {
         Error::Closed { .. } => "the server is stopping, or no longer has the partition".to_owned(),
         Error::PartitionOffline { partition, cause, .. } => format!("{partition} is offline because {cause}"),
         Error::BatchTooLarge { size, limit } => format!("batch of {size} bytes exceeds the limit of {limit} bytes"),
-        Error::Other(OtherError::GroupMaxSizeReached { group, limit }) => {
+        Error::GroupMaxSizeReached { group, limit } => {
             format!("group {group:?} has reached its limit of {limit} members")
         }
-        Error::Other(OtherError::InvalidReplicationFactor { requested, nodes }) => {
+        Error::InvalidReplicationFactor { requested, nodes } => {
             format!("cannot place {requested} replicas on {nodes} nodes")
         }
         Error::DecompressedSizeExceeded { codec, limit } => {
@@ -139,7 +139,7 @@ pub(super) fn fields<T>(result: &Result<T>) -> (Option<Error>, Option<String>) {
 pub(super) fn for_partition(error: &Error) -> Error {
     match error {
         // The partition was deleted or moved, or the node is shutting down.
-        Error::Closed { .. } | Error::Other(OtherError::ReplicaUnderRepair { .. }) => NOT_LEADER_OR_FOLLOWER,
+        Error::Closed { .. } | Error::ReplicaUnderRepair { .. } => NOT_LEADER_OR_FOLLOWER,
         _ => bare(error),
     }
 }
@@ -176,8 +176,8 @@ mod tests {
             TopicConfig::new().segment_index_bytes(1).validate().unwrap_err(),
             TopicConfig::new().retention(oversized_hold).validate().unwrap_err(),
             Error::BatchTooLarge { size: 2, limit: 1 },
-            Error::Other(OtherError::GroupMaxSizeReached { group: "g".to_owned(), limit: 1 }),
-            Error::Other(OtherError::InvalidReplicationFactor { requested: 2, nodes: 1 }),
+            Error::GroupMaxSizeReached { group: "g".to_owned(), limit: 1 },
+            Error::InvalidReplicationFactor { requested: 2, nodes: 1 },
             Error::DecompressedSizeExceeded { codec: "gzip", limit: 1 },
         ] {
             let text = message(&error).unwrap();

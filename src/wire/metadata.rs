@@ -8,7 +8,7 @@ use super::security::{Operation, Resource};
 use super::{codes, topics};
 use crate::cluster::membership::ClusterMember;
 use crate::cluster::replica::ClusterReplica;
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::log::manager::local_topics::{Route, Topic};
 use crate::log::metadata::state_machine::{check_allowed_topic_name, is_internal};
 use crate::log::replica::Replica;
@@ -145,7 +145,8 @@ async fn find_or_create(context: &RequestContext, name: &str, creations: Option<
     match topics::create(context, name, context.config().topic_defaults.clone()).await {
         Err(
             error @ (Error::InvalidConfig { .. }
-            | Error::Other(OtherError::TopicNameCollision { .. } | OtherError::InvalidReplicationFactor { .. })),
+            | Error::TopicNameCollision { .. }
+            | Error::InvalidReplicationFactor { .. }),
         ) => Err(codes::bare(&error)),
         // Another client may have created the topic. After any other failure, the client should retry.
         _ => context.node().local_topics().get(name).map_err(|_| codes::LEADER_NOT_AVAILABLE),

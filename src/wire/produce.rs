@@ -302,7 +302,7 @@ fn list_invalid_records(
 ) {
     let mut budget = MAX_RECORD_ERRORS;
     let entries = partitions_without_error(response).zip(submitted).zip(attempts);
-    let invalid = entries.filter(|(_, attempt)| matches!(attempt, Err(Error::Other(OtherError::NullKey { .. }))));
+    let invalid = entries.filter(|(_, attempt)| matches!(attempt, Err(Error::NullKey { .. })));
     for ((partition, batch), _) in invalid.take(MAX_LISTED_BATCHES) {
         partition.record_errors = records_without_key(batch.records, budget);
         budget -= partition.record_errors.len();
@@ -372,9 +372,9 @@ fn to_code(error: &Error) -> Error {
     match error {
         Error::ProducerFenced { .. } => codes::INVALID_PRODUCER_EPOCH,
         // The transaction could not be verified. Kafka uses this code because every client retries after it.
-        Error::Other(
-            OtherError::ConcurrentTransactions
-            | OtherError::NotCoordinator { .. }
+        Error::ConcurrentTransactions
+        | Error::Other(
+            OtherError::NotCoordinator { .. }
             | OtherError::NodeUnavailable { .. }
             | OtherError::CoordinatorLoading { .. },
         ) => codes::NOT_ENOUGH_REPLICAS,
@@ -389,9 +389,9 @@ fn describe(error: &Error) -> Option<String> {
         Error::InvalidBatch { .. }
             | Error::InvalidRecord { .. }
             | Error::DecompressedSizeExceeded { .. }
-            | Error::Other(
-                OtherError::NullKey { .. } | OtherError::InvalidTimestamp { .. } | OtherError::CodecDisabled { .. }
-            )
+            | Error::NullKey { .. }
+            | Error::InvalidTimestamp { .. }
+            | Error::CodecDisabled { .. }
     );
     if is_invalid { codes::message(error) } else { None }
 }

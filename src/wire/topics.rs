@@ -196,7 +196,7 @@ fn check_replication_factor(context: &RequestContext, factor: i16) -> Result<u32
         return Err(codes::with_message(&codes::INVALID_REPLICATION_FACTOR, "a topic needs at least one replica"));
     }
     if requested > 1 && context.node().env().cluster().is_none() {
-        return Err(Error::Other(OtherError::InvalidReplicationFactor { requested, nodes: 1 }));
+        return Err(Error::InvalidReplicationFactor { requested, nodes: 1 });
     }
     Ok(requested)
 }
@@ -218,7 +218,7 @@ fn check_assignments(context: &RequestContext, assignments: &[Vec<NodeId>], coun
 }
 
 fn invalid_assignment(reason: &str) -> Error {
-    Error::Other(OtherError::InvalidReassignment { reason: reason.to_owned() })
+    Error::InvalidReassignment { reason: reason.to_owned() }
 }
 
 pub(super) async fn delete_topics(context: RequestContext, request: DeleteTopicsRequest) -> DeleteTopicsResponse {

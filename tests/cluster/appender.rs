@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use taffrail::producer::{Appender, Delivery};
-use taffrail::testkit::OtherError;
 use taffrail::{Acks, Error, ErrorKind, Offset, Record, TopicConfig};
 
 use crate::support::cluster::TestCluster;
@@ -136,7 +135,7 @@ fn timeout_fails_later_batches_and_ends_the_appender() {
     assert_eq!(first.wait().unwrap_err().kind(), ErrorKind::OutcomeUnknown);
     assert!(matches!(second.try_wait(), Some(Err(_))));
     let third = appender.append(&[Record::new("z")]);
-    assert!(matches!(third, Err(Error::Other(OtherError::AppenderFailed { .. }))));
+    assert!(matches!(third, Err(Error::AppenderFailed { .. })));
 }
 
 #[test]

@@ -11,10 +11,10 @@ use std::time::Duration;
 use taffrail::clock::{Clock, SystemClock};
 use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::{ClusterConfig, Durability};
-use taffrail::error::LogDirProblem;
+use taffrail::error::{LogDirProblem, TimeoutReason};
 use taffrail::record::BatchBuilder;
 use taffrail::storage::{Fault, MemoryStorage, Storage};
-use taffrail::testkit::{LogTestExt as _, OtherError};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::types::NodeId;
 use taffrail::{Error, Log, LogBuilder, Offset, Record, Result, TopicConfig};
 
@@ -131,10 +131,7 @@ fn cluster_id_can_be_corrected_until_the_node_has_joined() {
     cluster.restart(2);
     cluster.log(2).cluster().unwrap().wait_for_nodes(3, MINUTE).unwrap();
     for id in [2, 0] {
-        assert!(matches!(
-            cluster.try_restart(id, mistyped()),
-            Err(Error::Other(OtherError::InconsistentClusterId { .. }))
-        ));
+        assert!(matches!(cluster.try_restart(id, mistyped()), Err(Error::InconsistentClusterId { .. })));
     }
 }
 
@@ -265,14 +262,28 @@ fn topics_are_administered_from_any_node() {
         assert_eq!(three.describe_topic("t").unwrap().config, changed.to_description());
 
         let too_many = one.create_topic("u", config().replication_factor(4));
-        assert!(matches!(
-            too_many,
-            Err(Error::Other(OtherError::InvalidReplicationFactor { requested: 4, nodes: 3, .. }))
-        ));
+        assert!(matches!(too_many, Err(Error::InvalidReplicationFactor { requested: 4, nodes: 3, .. })));
         assert!(matches!(one.create_topic("__consumer_offsets", config()), Err(Error::InvalidName { .. })));
         two.delete_topic("t").unwrap();
         assert!(two.list_topics().unwrap().is_empty() && files(&cluster.storage(2), "t-0").is_empty());
         assert!(matches!(one.delete_topic("t"), Err(Error::UnknownTopic { .. })));
+    }
+}
+
+#[test]
+fn errors_have_the_same_variant_on_every_node() {
+    let cluster = cluster_with_record(3, TopicConfig::new());
+    cluster.create_topic("a.b", TopicConfig::new());
+    cluster.log(1).commit_offset("g", ("t", 0), Offset(0)).unwrap();
+    for id in 0..=3 {
+        let log = cluster.log(id);
+        // These errors come from the controller and from the group's coordinator.
+        let result = log.create_topic("a_b", TopicConfig::new());
+        assert!(matches!(result, Err(Error::TopicNameCollision { .. })), "node {id}: {result:?}");
+        let result = log.cluster().unwrap().cordon_node(NodeId(9));
+        assert!(matches!(result, Err(Error::InvalidReassignment { .. })), "node {id}: {result:?}");
+        let result = log.remove_static_member("g", "absent");
+        assert!(matches!(result, Err(Error::UnknownInstanceId { .. })), "node {id}: {result:?}");
     }
 }
 
@@ -282,11 +293,14 @@ fn replication_continues_while_the_controller_is_down() {
     let state = cluster.state("t", 0);
     let start = cluster.now();
     cluster.power_loss(0);
-    assert!(matches!(cluster.log(1).describe_topic("u"), Err(Error::Other(OtherError::RequestTimedOut { .. }))));
+    assert!(matches!(
+        cluster.log(1).describe_topic("u"),
+        Err(Error::TimedOut { reason: TimeoutReason::Request { .. }, .. })
+    ));
     assert!(cluster.now().since(start).abs_diff(60 * SECOND) < SECOND);
     assert!(matches!(
         cluster.log(1).create_topic("u", TopicConfig::new()),
-        Err(Error::Other(OtherError::RequestTimedOut { .. }))
+        Err(Error::TimedOut { reason: TimeoutReason::Request { .. }, .. })
     ));
     append_and_commit(&cluster, "b");
 
@@ -499,7 +513,7 @@ fn node_of_another_cluster_is_refused() {
     cluster.try_restart(2, ClusterConfig::new("other", [NodeId(0)])).unwrap();
     assert!(matches!(
         cluster.log(2).cluster().unwrap().wait_for_nodes(1, MINUTE),
-        Err(Error::Other(OtherError::InconsistentClusterId { .. }))
+        Err(Error::InconsistentClusterId { .. })
     ));
     assert_eq!(cluster.log(0).cluster().unwrap().describe().unwrap().nodes.len(), 2);
 }
@@ -512,12 +526,9 @@ fn duplicate_node_id_is_refused() {
     cluster.try_restart(1, config()).unwrap();
     assert!(matches!(
         cluster.log(1).cluster().unwrap().wait_for_nodes(1, MINUTE),
-        Err(Error::Other(OtherError::DuplicateNodeId { node: NodeId(1), .. }))
+        Err(Error::DuplicateNodeId { node: NodeId(1), .. })
     ));
-    assert!(matches!(
-        cluster.log(1).create_topic("t", TopicConfig::new()),
-        Err(Error::Other(OtherError::DuplicateNodeId { .. }))
-    ));
+    assert!(matches!(cluster.log(1).create_topic("t", TopicConfig::new()), Err(Error::DuplicateNodeId { .. })));
     assert_eq!(active_nodes(&cluster.log(0)), [0, 1]);
 }
 

@@ -115,7 +115,7 @@ fn polls_respect_their_timeouts_while_the_leader_is_down() {
     assert_eq!(cluster.now(), start);
     assert!(poll(&mut reader, LONG).is_empty());
     assert_eq!(cluster.now().since(start), LONG);
-    assert!(matches!(reader.seek_to_end("t"), Err(Error::Other(OtherError::LeaderNotAvailable { .. }))));
+    assert!(matches!(reader.seek_to_end("t"), Err(Error::LeaderNotAvailable { .. })));
     cluster.restart(1);
     assert_eq!(poll(&mut reader, LONG), [0]);
 }

@@ -72,7 +72,6 @@ mod tcp {
     use std::sync::Arc;
 
     use taffrail::storage::MemoryStorage;
-    use taffrail::testkit::OtherError;
     use taffrail::{Error, TcpTransport, Transport};
 
     use super::*;
@@ -155,9 +154,9 @@ mod tcp {
             node.log.cluster().and_then(|cluster| cluster.wait_for_nodes(1, MINUTE)).unwrap_err()
         };
         let error = join("other", 3, MemoryStorage::new(0));
-        assert!(matches!(error, Error::Other(OtherError::InconsistentClusterId { .. })), "{error}");
+        assert!(matches!(error, Error::InconsistentClusterId { .. }), "{error}");
         let error = join("test", 1, MemoryStorage::new(0));
-        assert!(matches!(error, Error::Other(OtherError::DuplicateNodeId { .. })), "{error}");
+        assert!(matches!(error, Error::DuplicateNodeId { .. }), "{error}");
         nodes[1].log.check_open().unwrap();
     }
 }

@@ -157,7 +157,7 @@ fn commit_needs_enough_in_sync_replicas() {
     let mut consumer = manual_consumer(&cluster, 0);
     let end = partition.log_end_offset();
     let error = commit(&mut consumer, 7).unwrap_err();
-    assert!(matches!(error, Error::Other(OtherError::NotEnoughReplicas { in_sync: 1, required: 2, .. })), "{error}");
+    assert!(matches!(error, Error::NotEnoughReplicas { in_sync: 1, required: 2, .. }), "{error}");
     assert_eq!(partition.log_end_offset(), end);
     cluster.restart(first);
     commit(&mut consumer, 8).unwrap();
@@ -434,10 +434,7 @@ fn client_only_node_administers_groups() {
         log.reset_group_offsets(GROUP, TOPIC, OffsetResetTarget::Latest),
         Err(Error::GroupNotEmpty { .. })
     ));
-    assert!(matches!(
-        log.delete_group_offsets(GROUP, [(TOPIC, 1)]),
-        Err(Error::Other(OtherError::GroupSubscribedToTopic { .. }))
-    ));
+    assert!(matches!(log.delete_group_offsets(GROUP, [(TOPIC, 1)]), Err(Error::GroupSubscribedToTopic { .. })));
 
     log.delete_group_offsets("a", [(TOPIC, 1)]).unwrap();
     assert_eq!(log.describe_group("a").unwrap().offsets.len(), 2);

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use taffrail::config::ClusterConfig;
-use taffrail::testkit::OtherError;
 use taffrail::types::NodeId;
 use taffrail::{Error, TopicConfig};
 
@@ -31,7 +30,7 @@ fn node_of_another_cluster_is_rejected() {
     let cluster = TestCluster::new(1);
     cluster.try_restart(2, ClusterConfig::new("other", [NodeId(0)])).unwrap();
     let error = cluster.log(2).create_topic("orders", TopicConfig::new()).unwrap_err();
-    assert!(matches!(error, Error::Other(OtherError::InconsistentClusterId { .. })), "{error}");
+    assert!(matches!(error, Error::InconsistentClusterId { .. }), "{error}");
     assert!(cluster.log(0).stats().unwrap().rejected_frames > 0);
     assert!(cluster.log(0).list_topics().unwrap().is_empty());
     assert_eq!(active_nodes(&cluster.log(0)), [0, 1]);

@@ -10,11 +10,11 @@ use std::time::Duration;
 use taffrail::clock::{Clock, SystemClock};
 use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::ClusterConfig;
+use taffrail::error::TimeoutReason;
 use taffrail::producer::{BufferFullPolicy, Delivery, ProducerBuilder};
 use taffrail::storage::MemoryStorage;
-use taffrail::testkit::OtherError;
 use taffrail::types::NodeId;
-use taffrail::{Acks, Error, Log, Producer, Record, TopicConfig};
+use taffrail::{Acks, Error, Log, Offset, Producer, Record, TopicConfig};
 
 use crate::support::cluster::{Faults, TestCluster};
 use crate::support::fault_stride;
@@ -69,11 +69,13 @@ fn wait_for_replica_values(cluster: &TestCluster, nodes: &[u32], expected: &str)
     cluster.run_until(&format!("the log is {expected}"), || nodes.iter().all(matches));
 }
 
-/// Expects `Error::DeliveryTimedOut`, and returns its `is_outcome_unknown` and `cause`.
+/// Expects a delivery timeout, and returns its `is_outcome_unknown` and `cause`.
 #[track_caller]
 fn expect_timeout(delivery: Delivery) -> (bool, Error) {
     match delivery.wait() {
-        Err(Error::DeliveryTimedOut { is_outcome_unknown, cause, .. }) => (is_outcome_unknown, (*cause).clone()),
+        Err(Error::TimedOut { reason: TimeoutReason::Delivery { is_outcome_unknown, cause, .. }, .. }) => {
+            (is_outcome_unknown, (*cause).clone())
+        }
         other => panic!("expected a delivery timeout, got {other:?}"),
     }
 }
@@ -163,10 +165,7 @@ fn acks_all_is_rejected_with_two_nodes_down() {
     for node in [leader, 0] {
         let producer = unbatched(&cluster, node).delivery_timeout(SECOND).open().unwrap();
         let failure = expect_timeout(send(&producer, "x"));
-        assert!(
-            matches!(failure, (false, Error::Other(OtherError::NotEnoughReplicas { in_sync: 1, required: 2, .. }))),
-            "{failure:?}"
-        );
+        assert!(matches!(failure, (false, Error::NotEnoughReplicas { in_sync: 1, required: 2, .. })), "{failure:?}");
     }
     assert_eq!(replica_values(&cluster, [leader]), [""]);
     assert_eq!(produce(&unbatched(&cluster, 0).acks(Acks::Leader).open().unwrap(), "a"), [0]);
@@ -302,6 +301,30 @@ fn retries_are_recognized_after_a_clean_restart_of_the_only_replica() {
 }
 
 #[test]
+fn timeouts_of_different_calls_match_one_pattern() {
+    let (cluster, [leader, follower, _]) = start();
+    let log = cluster.log(follower);
+    let mut producer = unbatched(&cluster, follower).delivery_timeout(SECOND).open().unwrap();
+    produce(&producer, "a");
+    let mut reader = log.reader().topics([TOPIC]).open().unwrap();
+    assert_eq!(reader.poll(SECOND).unwrap().len(), 1);
+    cluster.power_loss(0);
+    cluster.power_loss(leader);
+
+    let errors = [
+        send(&producer, "b").wait().unwrap_err(),
+        reader.poll_to((TOPIC, 0), Offset(2), MOMENT).unwrap_err(),
+        log.cluster().unwrap().wait_for_nodes(5, MOMENT).unwrap_err(),
+        log.create_topic("other", TopicConfig::new()).unwrap_err(),
+    ];
+    for error in errors {
+        assert!(error.is_timeout(), "{error:?}");
+        assert!(matches!(&error, Error::TimedOut { reason, .. } if reason.may_have_taken_effect()), "{error:?}");
+    }
+    assert!(producer.flush().unwrap_err().is_timeout());
+}
+
+#[test]
 fn expired_batch_is_never_appended_after_a_later_batch() {
     for (idempotent, was_written) in [(true, true), (true, false), (false, true), (false, false)] {
         let (cluster, [leader, ..]) = start();
@@ -315,7 +338,7 @@ fn expired_batch_is_never_appended_after_a_later_batch() {
         let sent_at = cluster.now();
         assert!(matches!(
             expect_timeout(send(&producer, "b")),
-            (true, Error::Other(OtherError::RequestTimedOut { .. }))
+            (true, Error::TimedOut { reason: TimeoutReason::Request { .. }, .. })
         ));
         assert_eq!(cluster.now().since(sent_at), SECOND);
         assert!(producer.flush().unwrap_err().to_string().contains("its outcome is unknown"));
@@ -335,7 +358,7 @@ fn delivery_times_out_without_a_leader() {
     let producer = unbatched(&cluster, 0).open().unwrap();
     let sent_at = cluster.now();
     for delivery in send_each(&producer, "abcdefg") {
-        assert!(matches!(expect_timeout(delivery), (false, Error::Other(OtherError::LeaderNotAvailable { .. }))));
+        assert!(matches!(expect_timeout(delivery), (false, Error::LeaderNotAvailable { .. })));
     }
     assert_eq!(cluster.now().since(sent_at), 120 * SECOND);
     let invalid = unbatched(&cluster, 0).delivery_timeout(Duration::ZERO).open();

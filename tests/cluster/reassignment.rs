@@ -10,8 +10,8 @@ use std::time::Duration;
 use taffrail::cluster::ReassignmentPlan;
 use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::{ClusterConfig, Durability};
+use taffrail::error::TimeoutReason;
 use taffrail::storage::{Fault, OperationKind, Storage};
-use taffrail::testkit::OtherError;
 use taffrail::types::NodeId;
 use taffrail::{Error, Log, Offset, Record, Result, TopicConfig};
 
@@ -78,10 +78,7 @@ fn has_directory(cluster: &TestCluster, node: u32) -> bool {
 #[track_caller]
 fn assert_rejected<T: std::fmt::Debug>(result: Result<T>, expected: &str) {
     let error = result.unwrap_err();
-    assert!(
-        matches!(&error, Error::Other(OtherError::InvalidReassignment { reason, .. }) if reason.contains(expected)),
-        "{error:?}"
-    );
+    assert!(matches!(&error, Error::InvalidReassignment { reason, .. } if reason.contains(expected)), "{error:?}");
 }
 
 #[test]
@@ -92,7 +89,7 @@ fn old_replicas_are_deleted_only_after_the_new_ones_are_in_sync() {
     cluster.block(4, 1);
     cluster.log(2).cluster().unwrap().reassign(&plan(&[4, 3])).unwrap();
     let result = cluster.log(3).cluster().unwrap().wait_for_reassignments(5 * SECOND);
-    assert!(matches!(result, Err(Error::WaitTimedOut { .. })), "{result:?}");
+    assert!(matches!(result, Err(Error::TimedOut { reason: TimeoutReason::Wait { .. }, .. })), "{result:?}");
     assert_eq!((replicas(&cluster), cluster.isr("t", 0)), (vec![1, 2, 3, 4], vec![1, 2, 3]));
     assert!(cluster.log(0).cluster().unwrap().describe().unwrap().under_replicated.is_empty());
     cluster.kill(2);
@@ -387,7 +384,7 @@ fn invalid_requests_change_nothing() {
     assert_rejected(log.cluster().unwrap().unregister_node(NodeId(2)), "drain it and wait");
     assert!(matches!(
         log.cluster().unwrap().set_replication_factor("t", 4),
-        Err(Error::Other(OtherError::InvalidReplicationFactor { .. }))
+        Err(Error::InvalidReplicationFactor { .. })
     ));
     assert!(matches!(log.cluster().unwrap().reassign(&plan(&[2, 1]).throttle(0)), Err(Error::InvalidConfig { .. })));
     assert!(matches!(

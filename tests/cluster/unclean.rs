@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use taffrail::cluster::DataLoss;
-use taffrail::testkit::OtherError;
+use taffrail::error::TimeoutReason;
 use taffrail::{Error, Offset, Record, TopicConfig};
 
 use crate::support::cluster::TestCluster;
@@ -61,7 +61,7 @@ fn election_chooses_the_longest_log_and_reports_the_lost_offsets() {
     let cluster = with_unequal_replicas();
     assert!(matches!(
         cluster.log(0).cluster().unwrap().elect_unclean_leader(("t", 0)),
-        Err(Error::Other(OtherError::LeaderNotAvailable { .. }))
+        Err(Error::LeaderNotAvailable { .. })
     ));
     assert!(matches!(
         cluster.log(0).cluster().unwrap().elect_unclean_leader(("t", 1)),
@@ -135,7 +135,10 @@ fn election_times_out_without_a_controller() {
     restart_and_join(&cluster, 1);
     cluster.kill(0);
     let result = cluster.log(1).cluster().unwrap().elect_unclean_leader(("t", 0));
-    assert!(matches!(result, Err(Error::Other(OtherError::RequestTimedOut { .. }) | Error::TimedOut)), "{result:?}");
+    assert!(
+        matches!(result, Err(Error::TimedOut { reason: TimeoutReason::Request { .. } | TimeoutReason::Operation, .. })),
+        "{result:?}"
+    );
 }
 
 /// Returns the values that a read-committed consumer gets.

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use taffrail::consumer::Position;
 use taffrail::producer::{Appender, Delivery};
-use taffrail::testkit::OtherError;
 use taffrail::{Error, ErrorKind, IsolationLevel, Offset, Record};
 
 use crate::model::Process;
@@ -244,14 +243,12 @@ fn delete_records(world: &World, rng: &mut Rng) -> Option<()> {
             assert!(allowed.contains(&start), "the log starts at {start}, not in {allowed:?}");
         }
         Err(
-            error @ Error::Other(
-                OtherError::AboveHighWatermark { .. }
-                | OtherError::BelowHighWatermark { .. }
-                | OtherError::OffsetPinned { .. }
-                | OtherError::CleanupPolicyMismatch { .. }
-                | OtherError::ManagedPartition { .. }
-                | OtherError::InvalidLeaderEpoch { .. },
-            ),
+            error @ (Error::AboveHighWatermark { .. }
+            | Error::BelowHighWatermark { .. }
+            | Error::OffsetPinned { .. }
+            | Error::CleanupPolicyMismatch { .. }
+            | Error::ManagedPartition { .. }
+            | Error::InvalidLeaderEpoch { .. }),
         ) => panic!("unexpected error: {error}"),
         Err(_) => {}
     }

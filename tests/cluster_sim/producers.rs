@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use taffrail::error::TimeoutReason;
 use taffrail::producer::Delivery;
 use taffrail::types::Compression;
 use taffrail::{Acks, Error, Producer, Record};
@@ -129,7 +130,7 @@ impl Session {
 
     fn on_error(&mut self, world: &World, id: usize, error: &Error) {
         self.is_working = false;
-        if let Error::DeliveryTimedOut { is_outcome_unknown: true, .. }
+        if let Error::TimedOut { reason: TimeoutReason::Delivery { is_outcome_unknown: true, .. }, .. }
         | Error::DeliveryUnknown { .. }
         | Error::Closed { .. } = error
         {

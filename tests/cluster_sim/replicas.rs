@@ -8,7 +8,6 @@ use taffrail::cluster::replication::IsrChange;
 use taffrail::config::Durability;
 use taffrail::error::CloseReason;
 use taffrail::storage::MemoryStorage;
-use taffrail::testkit::OtherError;
 use taffrail::types::{IsolationLevel, LeaderEpoch, NodeId, PartitionState};
 use taffrail::{Error, Offset, Partition, ReadOptions};
 
@@ -336,7 +335,7 @@ impl PartitionModel {
         let entries = match Entry::read(&replica.partition, offsets.clone()) {
             Ok(entries) => entries,
             Err(_) if !replica.is_healthy() => return false,
-            Err(Error::Other(OtherError::ReplicaUnderRepair { .. })) if may_need_repair => return false,
+            Err(Error::ReplicaUnderRepair { .. }) if may_need_repair => return false,
             Err(error) => panic!("cannot read {offsets:?} of {id:?} on node {node}: {error}"),
         };
         self.compare_entries(format_args!("on node {node}"), offsets, entries, history);

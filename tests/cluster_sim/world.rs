@@ -136,16 +136,13 @@ fn is_unexpected(error: &Error) -> bool {
         | Error::LogTruncation { .. }
         | Error::OffsetOutOfRange { .. }
         | Error::OutOfOrderSequence { .. }
-        | Error::Other(
-            OtherError::CorruptCoordinatorState { .. }
-            | OtherError::InputNotCommitted { .. }
-            | OtherError::InvalidRequest { .. }
-            | OtherError::ReplicationViolation { .. }
-            | OtherError::UnsupportedProtocol { .. }
-            | OtherError::CleanupPolicyMismatch { .. }
-            | OtherError::ManagedPartition { .. }
-            | OtherError::InvalidLeaderEpoch { .. },
-        ) => true,
+        | Error::CorruptCoordinatorState { .. }
+        | Error::InputNotCommitted { .. }
+        | Error::UnsupportedProtocol { .. }
+        | Error::CleanupPolicyMismatch { .. }
+        | Error::ManagedPartition { .. }
+        | Error::InvalidLeaderEpoch { .. }
+        | Error::Other(OtherError::InvalidRequest { .. } | OtherError::ReplicationViolation { .. }) => true,
         _ => false,
     }
 }

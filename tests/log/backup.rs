@@ -13,7 +13,7 @@ use taffrail::error::LogDirProblem;
 use taffrail::partition::TruncateMode;
 use taffrail::producer::TransactionalProducer;
 use taffrail::storage::{Fault, MemoryStorage};
-use taffrail::testkit::{LogTestExt as _, OtherError};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::tools::{BackupOptions, ReadOnlyLog};
 use taffrail::types::TopicId;
@@ -474,7 +474,7 @@ fn backup_never_overwrites_other_data() {
     let log = source(builder(&storage, "data"));
     let other = source(builder(&storage, "other"));
     log.backup("backup").unwrap();
-    assert!(matches!(other.backup("backup"), Err(Error::Other(OtherError::InconsistentClusterId { .. }))));
+    assert!(matches!(other.backup("backup"), Err(Error::InconsistentClusterId { .. })));
     builder(&storage, "backup").restore_backup_in_place().unwrap().close().unwrap();
     // `backup` has just been restored in place, so it is now a log like `other`.
     for target in ["other", "backup"] {

@@ -113,7 +113,7 @@ fn error_converts_to_io_error_and_back() {
         (io(io::ErrorKind::Interrupted), io::ErrorKind::Other),
         (fixture.log.describe_topic("t").unwrap_err(), io::ErrorKind::NotFound),
         (Error::invalid_record("empty"), io::ErrorKind::InvalidInput),
-        (Error::TimedOut, io::ErrorKind::TimedOut),
+        (Error::timed_out(), io::ErrorKind::TimedOut),
         (Error::Forked, io::ErrorKind::Other),
     ];
     for (error, kind) in cases {

@@ -9,7 +9,6 @@ use taffrail::config::{CleanupPolicy, Durability, HighWatermarkMode, Retention, 
 use taffrail::consumer::{Assignor, OffsetResetPolicy, StartOffset};
 use taffrail::producer::BufferFullPolicy;
 use taffrail::storage::MemoryStorage;
-use taffrail::testkit::OtherError;
 use taffrail::types::{Compression, IsolationLevel, ParseError};
 use taffrail::{Acks, Error, Log, Result, Timestamp, TopicConfig};
 
@@ -241,7 +240,7 @@ fn librdkafka_names_match_those_of_kafka() {
 fn suggested_key_is_one_that_can_be_set() {
     let log = memory_log();
     for key in ["socket.timeout.ms", "request.timeout", "retry.ms", "metadata.age.ms"] {
-        let Err(Error::Other(OtherError::UnknownSetting { closest, .. })) = log.producer().set(key, "7") else {
+        let Err(Error::UnknownSetting { closest, .. }) = log.producer().set(key, "7") else {
             panic!("{key} is known");
         };
         let result = log.producer().set(closest, "7");
@@ -255,10 +254,7 @@ fn unknown_key_names_the_closest_valid_key() {
     let assert_closest = |cases: &str, set: &dyn Fn(&str) -> Option<Error>| {
         for (key, expected) in pairs(cases) {
             let error = set(key).unwrap();
-            assert!(
-                matches!(error, Error::Other(OtherError::UnknownSetting { closest, .. }) if closest == expected),
-                "{error}"
-            );
+            assert!(matches!(error, Error::UnknownSetting { closest, .. } if closest == expected), "{error}");
         }
     };
     let topic_cases = "retension.ms=retention.ms RETENTION_BYTES=retention.bytes durability=taffrail.durability

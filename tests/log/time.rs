@@ -9,7 +9,7 @@ use taffrail::clock::{Clock, ManualClock};
 use taffrail::config::{CleanupPolicy, GroupConfig, TimestampType};
 use taffrail::partition::CleanupStall;
 use taffrail::storage::MemoryStorage;
-use taffrail::testkit::{LogTestExt as _, OtherError};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::{BatchBuilder, Error, Log, Offset, Partition, ReadOptions, Record, Result, Timestamp, TopicConfig};
 
 use crate::support::cluster::TestCluster;
@@ -217,9 +217,9 @@ fn topics_reject_timestamps_more_than_an_hour_ahead() {
     fixture.append(Timestamp(limit)).unwrap();
     let producer = fixture.log.producer().open().unwrap();
     for timestamp in [Timestamp(limit + 1), START_IN_MICROS] {
-        assert!(matches!(fixture.append(timestamp), Err(Error::Other(OtherError::InvalidTimestamp { .. }))));
+        assert!(matches!(fixture.append(timestamp), Err(Error::InvalidTimestamp { .. })));
         let sent = producer.send("t", Record::new("v").timestamp(timestamp));
-        assert!(matches!(sent, Err(Error::Other(OtherError::InvalidTimestamp { .. }))));
+        assert!(matches!(sent, Err(Error::InvalidTimestamp { .. })));
     }
     Fixture::new(TopicConfig::new().timestamp_type(TimestampType::LogAppendTime)).append(START_IN_MICROS).unwrap();
 }

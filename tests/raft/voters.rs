@@ -10,9 +10,8 @@ use std::time::Duration;
 use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::cluster::{QuorumDescription, QuorumMember};
 use taffrail::config::ClusterConfig;
-use taffrail::error::LogDirProblem;
+use taffrail::error::{LogDirProblem, TimeoutReason};
 use taffrail::storage::{Fault, MemoryStorage, Storage};
-use taffrail::testkit::OtherError;
 use taffrail::testkit::quorum::SingleNodeQuorum;
 use taffrail::types::NodeId;
 use taffrail::{Error, Log, Producer, Record, Result, TopicConfig};
@@ -73,10 +72,7 @@ fn wait_until_healthy(cluster: &TestCluster, id: u32) {
 #[track_caller]
 fn assert_refused(result: Result<()>, text: &str) {
     let error = result.unwrap_err();
-    assert!(
-        matches!(error, Error::Other(OtherError::InvalidVoterChange { .. })) && error.to_string().contains(text),
-        "{error}"
-    );
+    assert!(matches!(error, Error::InvalidVoterChange { .. }) && error.to_string().contains(text), "{error}");
 }
 
 #[test]
@@ -164,7 +160,7 @@ fn admin_calls_time_out_without_a_quorum_while_clients_continue() {
     for result in
         [log.create_topic("u", TopicConfig::new()).map(drop), log.cluster().unwrap().remove_voter(NodeId(third))]
     {
-        assert!(matches!(result, Err(Error::Other(OtherError::QuorumUnavailable))), "{result:?}");
+        assert!(matches!(result, Err(Error::TimedOut { reason: TimeoutReason::NoController, .. })), "{result:?}");
     }
     assert_eq!(quorum(&cluster).leader, None);
     assert!(quorum(&cluster).voters.iter().all(|voter| voter.lag.is_none()));

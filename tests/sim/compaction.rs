@@ -9,7 +9,6 @@ use std::time::Duration;
 use taffrail::clock::MonotonicTime;
 use taffrail::config::CleanerConfig;
 use taffrail::partition::CompactionStopReason;
-use taffrail::testkit::OtherError;
 use taffrail::{Error, Partition};
 
 use super::model::{KnownRecord, Model, PartitionId, PartitionModel};
@@ -46,7 +45,7 @@ impl World {
                     assert!(self.errors_allowed, "compaction ran out of disk space (no fault was injected)");
                 }
             }
-            Err(Error::Other(OtherError::CleanupPolicyMismatch { .. })) => {}
+            Err(Error::CleanupPolicyMismatch { .. }) => {}
             Err(Error::Corrupt { .. }) if self.model.partition(partition_id).may_be_corrupt() => {}
             Err(error) => self.assert_error_allowed(&error, "failed to compact"),
         }

@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use taffrail::testkit::OtherError;
 use taffrail::{Consumer, ConsumerRecords, Error, Result, TopicPartition};
 
 use super::commits::{OffsetsToCommit, is_rejection};
@@ -93,7 +92,7 @@ impl World {
                 let consumer = self.txn_producers[actor_index].instances[instance_index].driver.take_consumer();
                 self.groups[group_index].members[member_index].return_consumer(consumer.unwrap());
                 self.advance_clock(ERROR_BACKOFF);
-                if let Error::Other(OtherError::InputNotCommitted { partition }) = &error {
+                if let Error::InputNotCommitted { partition, .. } = &error {
                     self.on_input_not_committed(group_index, member_index, partition);
                     let is_committed = self.commit_sync(group_index, member_index);
                     return is_committed
@@ -246,7 +245,7 @@ impl World {
                 self.observe_member_corruption(group_index, member_index, path, &(offsets.start.0..offsets.end.0));
                 needs_seek = true;
             }
-            Error::FencedInstanceId { .. } | Error::Other(OtherError::GroupMaxSizeReached { .. }) => {
+            Error::FencedInstanceId { .. } | Error::GroupMaxSizeReached { .. } => {
                 self.on_member_poll_error(group_index, member_index, &[], error);
             }
             error => self.check_send_offsets_error(actor_index, instance_index, error),

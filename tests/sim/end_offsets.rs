@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use taffrail::error::TimeoutReason;
 use taffrail::testkit::LogTestExt as _;
 use taffrail::{ConsumerRecords, Error, Offset, Result, TopicPartition};
 
@@ -51,7 +52,8 @@ impl EndOffsets {
     /// Checks a call, and returns its result in the form of an ordinary poll's. The checks of an ordinary poll then
     /// show that no record before the positions was missed.
     pub(super) fn check(&mut self, call: PollToEnd) -> Result<ConsumerRecords> {
-        let has_looked_up = matches!(call.result, Ok(_) | Err(Error::TimedOut));
+        let has_looked_up =
+            matches!(call.result, Ok(_) | Err(Error::TimedOut { reason: TimeoutReason::Operation, .. }));
         for (name, position) in &call.positions {
             let Some(&end_before) = call.ends_before.get(name) else { continue };
             let limits = self.limits.entry(name.clone()).or_insert(EndLimits { min: end_before, max: None });
@@ -80,7 +82,7 @@ impl EndOffsets {
                 Ok(ConsumerRecords::default())
             }
             // The simulator never lets the call wait.
-            Err(Error::TimedOut) => Ok(ConsumerRecords::default()),
+            Err(Error::TimedOut { reason: TimeoutReason::Operation, .. }) => Ok(ConsumerRecords::default()),
             Err(error) => Err(error),
         }
     }

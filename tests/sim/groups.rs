@@ -6,7 +6,6 @@ use taffrail::admin::OffsetResetTarget;
 use taffrail::clock::Clock;
 use taffrail::config::GroupConfig;
 use taffrail::consumer::{OffsetResetPolicy, PartitionSelector, StartOffset};
-use taffrail::testkit::OtherError;
 use taffrail::types::IsolationLevel;
 use taffrail::{Error, Offset, Timestamp, TopicPartition};
 
@@ -386,7 +385,7 @@ impl World {
         self.trace.log(format_args!("resets {group} to {target:?} in {topic}: {result:?}"));
         let new_offsets = match &result {
             Ok(new_offsets) => new_offsets.clone(),
-            Err(Error::GroupNotEmpty { .. } | Error::Other(OtherError::NoCommittedOffset { .. })) => return,
+            Err(Error::GroupNotEmpty { .. } | Error::NoCommittedOffset { .. }) => return,
             Err(error) => {
                 self.assert_error_allowed(error, "failed to reset group offsets");
                 expected
@@ -414,11 +413,7 @@ impl World {
         self.trace.log(format_args!("deletes group {group}: {result:?}"));
         match &result {
             Ok(()) => {}
-            Err(
-                Error::GroupNotEmpty { .. }
-                | Error::Other(OtherError::UnstableOffsetCommit { .. })
-                | Error::UnknownGroup { .. },
-            ) => {
+            Err(Error::GroupNotEmpty { .. } | Error::UnstableOffsetCommit { .. } | Error::UnknownGroup { .. }) => {
                 return;
             }
             Err(error) => self.assert_error_allowed(error, "failed to delete group"),

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use taffrail::consumer::{ListenerResult, RebalanceContext, RebalanceListener};
-use taffrail::testkit::OtherError;
 use taffrail::{Error, Result, TopicPartition};
 
 /// A callback that a member received.
@@ -115,7 +114,7 @@ fn fetch_positions<'a>(
 ) -> Positions {
     let mut position_of = |topic_partition: &TopicPartition| match context.position(topic_partition) {
         Ok(position) => Some(position.offset.0),
-        Err(Error::Other(OtherError::NotAssigned { .. })) => {
+        Err(Error::NotAssigned { .. }) => {
             panic!("{topic_partition} should be assigned during the callback")
         }
         Err(_) => None,

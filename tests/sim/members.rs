@@ -475,7 +475,7 @@ impl World {
             Ok(()) => {}
             // `close_gracefully` has checked this error.
             Err(Error::UnfinishedRecord { .. }) if is_graceful => {}
-            Err(error @ (Error::FencedInstanceId { .. } | Error::Other(_))) if is_graceful => {
+            Err(error @ (Error::FencedInstanceId { .. } | Error::GroupMaxSizeReached { .. })) if is_graceful => {
                 self.on_member_poll_error(group_index, member_index, &[], error);
             }
             Err(error) => {

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use taffrail::clock::{Clock, MonotonicTime};
 use taffrail::consumer::{OffsetResetPolicy, PartitionSelector, PendingRecord};
-use taffrail::testkit::OtherError;
 use taffrail::{ConsumerRecord, ConsumerRecords, Error, Offset, Result, TopicPartition};
 
 use super::end_offsets::PollToEnd;
@@ -577,7 +576,7 @@ impl World {
                 self.groups[group_index].members[member_index].is_stalled = true;
                 return false;
             }
-            Error::Other(OtherError::GroupMaxSizeReached { limit, .. }) => {
+            Error::GroupMaxSizeReached { limit, .. } => {
                 assert_eq!(*limit, self.plan.max_members, "{error}");
                 self.trace.count("group size limit errors");
                 self.groups[group_index].members[member_index].is_stalled = true;

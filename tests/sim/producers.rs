@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use taffrail::clock::Clock;
 use taffrail::producer::{BufferFullPolicy, Delivery, RecordMetadata};
-use taffrail::testkit::OtherError;
 use taffrail::types::{Compression, TopicId};
 use taffrail::{Acks, Error, Producer, Timestamp};
 
@@ -216,7 +215,7 @@ impl World {
             Error::UnknownPartition { .. } => {
                 assert!(partition.is_some(), "the partitioner chose an unknown partition: {error}");
             }
-            Error::Other(OtherError::NullKey { .. }) => {
+            Error::NullKey { .. } => {
                 assert!(topic.is_compacted, "{name} requires keys, but is not compacted: {error}");
             }
             Error::BufferExhausted { .. } | Error::BatchTooLarge { .. } | Error::RecordTooLarge { .. } => {}
@@ -315,8 +314,7 @@ impl World {
             | Error::TransactionAbortable { .. }
             | Error::ProducerFenced { .. }
                 if is_in_transaction => {}
-            Error::Other(OtherError::NullKey { .. })
-                if self.model.is_compacted(id) || self.model.topic_by_id(id).is_none() => {}
+            Error::NullKey { .. } if self.model.is_compacted(id) || self.model.topic_by_id(id).is_none() => {}
             Error::UnknownTopic { .. } => {
                 let exists =
                     self.model.topic_by_id(id).is_some_and(super::topic_model::TopicModel::is_certainly_present);

@@ -3,7 +3,6 @@
 //! A [`RetentionPin`] keeps the records at or after its offset from being deleted or compacted.
 
 use taffrail::partition::RetentionPin;
-use taffrail::testkit::OtherError;
 use taffrail::{Error, Offset, Partition};
 
 use super::model::PartitionId;
@@ -74,12 +73,12 @@ impl World {
                 assert_eq!(new_start.0, target, "wrong log start offset after deleting records");
                 self.trace.count("explicit record deletions");
             }
-            Err(Error::Other(OtherError::OffsetPinned { pinned: reported, .. })) => {
+            Err(Error::OffsetPinned { pinned: reported, .. }) => {
                 assert_eq!(Some(reported.0), pinned, "the error reports the wrong pinned offset");
                 self.trace.count("deletions blocked by a pin");
                 return;
             }
-            Err(Error::Other(OtherError::CleanupPolicyMismatch { .. })) => {
+            Err(Error::CleanupPolicyMismatch { .. }) => {
                 assert!(self.model.is_compacted(partition_id.0), "policy violation on a non-compacted topic");
                 return;
             }

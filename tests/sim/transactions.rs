@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use taffrail::clock::Clock;
 use taffrail::producer::{BufferFullPolicy, Delivery};
-use taffrail::testkit::OtherError;
 use taffrail::types::Compression;
 use taffrail::{Acks, Error};
 
@@ -216,7 +215,7 @@ impl World {
                 Ok(self.model.transactions.len() - 1)
             }
             // Only the consumer has rejected the transaction, after the producer had begun it.
-            Err(error @ Error::Other(OtherError::InputNotCommitted { .. })) => {
+            Err(error @ Error::InputNotCommitted { .. }) => {
                 if let Some(in_doubt) = instance.in_doubt_txn.take() {
                     self.resolve_txn(in_doubt, TxnState::Committed);
                 }
@@ -340,7 +339,7 @@ impl World {
             | Error::UnknownTopic { .. }
             | Error::UnknownPartition { .. }
             | Error::OutOfOrderSequence { .. }
-            | Error::Other(OtherError::NullKey { .. })
+            | Error::NullKey { .. }
             | Error::BufferExhausted { .. }
             | Error::BatchTooLarge { .. }
             | Error::RecordTooLarge { .. } => {}

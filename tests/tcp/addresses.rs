@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use taffrail::cluster::transport::{TcpTransport, TcpTransportBuilder};
 use taffrail::storage::MemoryStorage;
-use taffrail::testkit::OtherError;
 use taffrail::{ClusterConfig, Error, Log, NodeId, Record, TopicConfig, Transport};
 
 use crate::connections::{
@@ -167,7 +166,7 @@ fn second_process_on_a_copy_stops_without_disturbing_the_first() {
 
     let copy = Node::join(1, &disk.snapshot(), seed);
     let result = copy.wait_for_nodes(1);
-    assert!(matches!(result, Err(Error::Other(OtherError::DuplicateNodeId { node: NodeId(1), .. }))), "{result:?}");
+    assert!(matches!(result, Err(Error::DuplicateNodeId { node: NodeId(1), .. })), "{result:?}");
     expect_rejection(&founder.transport, "another process is connected as node 1, from 127.0.0.1");
     assert_eq!(original.send(), 1);
     assert_eq!(founder.log.partition_states("orders").unwrap(), before);

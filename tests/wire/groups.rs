@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use taffrail::admin::{GroupProtocol, GroupState, OffsetResetTarget};
-use taffrail::testkit::OtherError;
 use taffrail::wire::{Access, Resource};
 use taffrail::{Error, Offset, TopicConfig};
 
@@ -163,7 +162,7 @@ fn an_embedded_consumer_takes_over_a_classic_group_once_it_is_empty() {
     let member = join_alone(&broker, &mut client);
     assert_eq!(client.call(&commit_request(&member, 5)).partition().i16(), 0);
     let poll = |broker: &Broker| broker.log.consumer("g").subscribe(["orders"]).open()?.poll(Duration::ZERO).map(drop);
-    assert!(matches!(poll(&broker), Err(Error::Other(OtherError::InconsistentGroupProtocol { .. }))));
+    assert!(matches!(poll(&broker), Err(Error::InconsistentGroupProtocol { .. })));
 
     let broker = broker.crash();
     let group = broker.log.describe_group("g").unwrap();

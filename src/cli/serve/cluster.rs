@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use taffrail::cluster::transport::{TcpTransport, TcpTransportBuilder, TlsConfig};
 use taffrail::config::{ClusterConfig, Durability};
+use taffrail::error::TimeoutReason;
 use taffrail::types::NodeId;
 use taffrail::{Error, Log, LogBuilder};
 
@@ -197,8 +198,12 @@ fn wait_for_nodes(log: &Log, node_count: usize, transport: &TcpTransport, interr
     while !interrupt.is_requested() {
         match log.cluster()?.wait_for_nodes(node_count, CHECK_INTERVAL) {
             Ok(()) => break,
-            Err(Error::WaitTimedOut { .. }) if has_joined_existing_cluster(log, node_count)? => break,
-            Err(Error::WaitTimedOut { condition, .. }) => {
+            Err(Error::TimedOut { reason: TimeoutReason::Wait { .. }, .. })
+                if has_joined_existing_cluster(log, node_count)? =>
+            {
+                break;
+            }
+            Err(Error::TimedOut { reason: TimeoutReason::Wait { condition, .. }, .. }) => {
                 if noted_at.elapsed() >= NOTE_INTERVAL {
                     tracing::warn!("waiting for {condition}");
                     for line in transport.status().to_string().lines() {

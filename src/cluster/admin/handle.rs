@@ -90,10 +90,10 @@ impl Cluster {
     /// # Errors
     ///
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist.
-    /// - A retriable error if none of its replicas is available.
+    /// - [`Error::LeaderNotAvailable`] if none of its replicas is available.
     /// - [`Error::Closed`] if the log is closed.
-    /// - A retriable error if the controller does not respond within [`ClusterConfig::api_timeout()`]. The outcome is
-    ///   unknown.
+    /// - [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if the controller does not
+    ///   respond within [`ClusterConfig::api_timeout()`]. The outcome is unknown.
     pub fn elect_unclean_leader(&self, partition: impl Into<TopicPartition>) -> Result<Option<DataLoss>> {
         let TopicPartition { topic, partition } = partition.into();
         let deadline = self.node.env().api_deadline();
@@ -116,8 +116,8 @@ impl Cluster {
     /// # Errors
     ///
     /// - [`Error::Closed`] if the log is closed.
-    /// - A retriable error if the controller does not respond within [`ClusterConfig::api_timeout()`]. The call can be
-    ///   repeated.
+    /// - [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if the controller does not
+    ///   respond within [`ClusterConfig::api_timeout()`]. The call can be repeated.
     pub fn acknowledge_data_loss(&self, loss: &DataLoss) -> Result<()> {
         self.block_on(self.operations().acknowledge_data_loss(loss))
     }
@@ -130,7 +130,8 @@ impl Cluster {
     /// # Errors
     ///
     /// - [`Error::Closed`] if the log is closed.
-    /// - A retriable error if the controller does not respond within [`ClusterConfig::api_timeout()`].
+    /// - [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if the controller does not
+    ///   respond within [`ClusterConfig::api_timeout()`].
     #[doc(alias = "electLeaders")]
     pub fn elect_preferred_leaders(&self) -> Result<usize> {
         self.block_on(self.operations().elect_preferred_leaders())
@@ -143,10 +144,10 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// - A non-retriable error if the node is not active, or the quorum cannot change its voters.
-    /// - A retriable error if the controller does not respond, or [`Error::WaitTimedOut`] if the change is not complete
-    ///   within [`ClusterConfig::api_timeout()`]. It may complete later. [`remove_voter`](Self::remove_voter) cancels
-    ///   it.
+    /// - [`Error::InvalidVoterChange`] if the node is not active, or the quorum cannot change its voters.
+    /// - [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if the controller does not
+    ///   respond, or the change is not complete within [`ClusterConfig::api_timeout()`]. It may complete later.
+    ///   [`remove_voter`](Self::remove_voter) cancels it.
     /// - [`Error::Closed`] if the log is closed.
     #[doc(alias = "addRaftVoter")]
     pub fn add_voter(&self, node: NodeId) -> Result<()> {
@@ -161,10 +162,10 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// - A non-retriable error if the node is the last voter, no majority of the remaining voters is reachable, or no
-    ///   node has ever had this id.
-    /// - A retriable error if the controller does not respond, or [`Error::WaitTimedOut`] if the change is not complete
-    ///   within [`ClusterConfig::api_timeout()`]. It may complete later.
+    /// - [`Error::InvalidVoterChange`] if the node is the last voter, no majority of the remaining voters is reachable,
+    ///   or no node has ever had this id.
+    /// - [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if the controller does not
+    ///   respond, or the change is not complete within [`ClusterConfig::api_timeout()`]. It may complete later.
     /// - [`Error::Closed`] if the log is closed.
     #[doc(alias = "removeRaftVoter")]
     pub fn remove_voter(&self, node: NodeId) -> Result<()> {
@@ -179,9 +180,9 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// - [`Error::WaitTimedOut`] if `timeout` passes first.
-    /// - A non-retriable error if another node stays registered with this node's id for two session timeouts, or if the
-    ///   voters belong to another cluster.
+    /// - [`Error::TimedOut`] if `timeout` passes first.
+    /// - [`Error::DuplicateNodeId`] if another node stays registered with this node's id for two session timeouts.
+    /// - [`Error::InconsistentClusterId`] if the voters belong to another cluster.
     /// - [`Error::InvalidLogDir`] if the voters were formatted again after this node first joined.
     /// - [`Error::Closed`] if the log is closed.
     pub fn wait_for_nodes(&self, count: usize, timeout: Duration) -> Result<()> {
@@ -209,8 +210,8 @@ impl Cluster {
     ///
     /// If one target is rejected, no partition is changed.
     ///
-    /// - A non-retriable error if a target has fewer replicas than `min_insync_replicas`, lists a node twice, or adds a
-    ///   node that is unknown, client-only or cordoned.
+    /// - [`Error::InvalidReassignment`] if a target has fewer replicas than `min_insync_replicas`, lists a node twice,
+    ///   or adds a node that is unknown, client-only or cordoned.
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a partition does not exist.
     /// - [`Error::InvalidConfig`] if the throttle is zero.
     #[doc(alias = "alterPartitionReassignments")]
@@ -223,7 +224,8 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Closed`] if the log is closed, or a retriable error if this node has no metadata in time.
+    /// Returns [`Error::Closed`] if the log is closed. Returns [`Error::TimedOut`] or another
+    /// [retriable](crate::ErrorKind::Retriable) error if this node has no metadata in time.
     #[doc(alias = "listPartitionReassignments")]
     pub fn reassignments(&self) -> Result<Vec<ReassignmentProgress>> {
         self.node.wait_for_metadata(self.node.env().api_deadline())?;
@@ -234,7 +236,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::WaitTimedOut`] if `timeout` passes first. The reassignments continue.
+    /// Returns [`Error::TimedOut`] if `timeout` passes first. The reassignments continue.
     pub fn wait_for_reassignments(&self, timeout: Duration) -> Result<()> {
         self.node.check_open()?;
         self.member.wait_for_reassignments(timeout)
@@ -248,8 +250,8 @@ impl Cluster {
     ///
     /// If one partition is rejected, none is changed.
     ///
-    /// - A non-retriable error if cancelling would put committed records at risk: a new replica has all of them, and
-    ///   fewer than `min_insync_replicas` of the original replicas are in sync.
+    /// - [`Error::InvalidReassignment`] if cancelling would put committed records at risk: a new replica has all of
+    ///   them, and fewer than `min_insync_replicas` of the original replicas are in sync.
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a partition does not exist.
     pub fn cancel_reassignments(&self, partitions: impl IntoIterator<Item = impl Into<TopicPartition>>) -> Result<()> {
         let targets = partitions.into_iter().map(|partition| (partition.into(), None)).collect();
@@ -263,7 +265,8 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Fails if the log is closed, or if the controller does not respond.
+    /// Returns [`Error::Closed`] if the log is closed. Returns [`Error::TimedOut`] or another
+    /// [retriable](crate::ErrorKind::Retriable) error if the controller does not respond in time.
     pub fn plan_rebalance(&self) -> Result<ReassignmentPlan> {
         self.block_on(self.operations().plan_rebalance())
     }
@@ -287,7 +290,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// - A non-retriable error if too few nodes can receive replicas.
+    /// - [`Error::InvalidReplicationFactor`] if too few nodes can receive replicas.
     /// - [`Error::UnknownTopic`] if the topic does not exist.
     pub fn plan_replication_factor(&self, topic: &str, replicas: u32) -> Result<ReassignmentPlan> {
         self.block_on(self.operations().plan_replication_factor(topic, replicas))
@@ -314,7 +317,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Returns a non-retriable error if the node is not registered, or if too few nodes would be left for the
+    /// Returns [`Error::InvalidReassignment`] if the node is not registered, or if too few nodes would be left for the
     /// replication factor of a topic.
     pub fn plan_drain(&self, node: NodeId) -> Result<ReassignmentPlan> {
         self.block_on(self.operations().plan_drain(node))
@@ -338,7 +341,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Returns a non-retriable error if the node is not registered.
+    /// Returns [`Error::InvalidReassignment`] if the node is not registered.
     pub fn cordon_node(&self, node: NodeId) -> Result<()> {
         self.execute(Command::CordonNode { node, is_cordoned: true })
     }
@@ -347,7 +350,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Returns a non-retriable error if the node is not registered.
+    /// Returns [`Error::InvalidReassignment`] if the node is not registered.
     pub fn uncordon_node(&self, node: NodeId) -> Result<()> {
         self.execute(Command::CordonNode { node, is_cordoned: false })
     }
@@ -358,7 +361,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Returns a non-retriable error if the node is active, holds replicas, is a voter, or is unknown.
+    /// Returns [`Error::InvalidReassignment`] if the node is active, holds replicas, is a voter, or is unknown.
     #[doc(alias = "unregisterBroker")]
     pub fn unregister_node(&self, node: NodeId) -> Result<()> {
         self.execute(Command::UnregisterNode { node })

@@ -188,7 +188,8 @@ impl ClusterRecovery {
     ///
     /// # Errors
     ///
-    /// Fails if the directory or the store cannot be written. After an error or a crash, repeat the recovery.
+    /// Returns [`Error::Io`] or [`Error::Poisoned`] if the directory cannot be written, or [`Error::Tier`] if the store
+    /// cannot. After an error or a crash, repeat the recovery.
     pub fn apply(self) -> Result<()> {
         #[cfg(feature = "tiering")]
         if let Some(takeover) = &self.takeover {

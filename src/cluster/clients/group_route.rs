@@ -187,7 +187,7 @@ impl ClusterRoute {
              it can read them, so check that node {leader} can connect to this node",
             join.group
         );
-        Err(Error::WaitTimedOut { condition })
+        Err(Error::wait_timed_out(condition))
     }
 
     async fn send_with_retries(&self, topic: &Topic, request: &GroupRequest, deadline: MonotonicTime) -> Result<Reply> {

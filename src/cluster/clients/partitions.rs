@@ -8,7 +8,7 @@ use super::reads::ReadClient;
 use crate::clock::MonotonicTime;
 use crate::cluster::rpc::fetch_service::MAX_PARTITIONS_PER_REQUEST;
 use crate::config::ClusterConfig;
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::log::fetch::partition_client::{PartitionClient, RetryPolicy};
 use crate::log::fetch::prefetcher::{PrefetchOptions, Prefetcher};
 use crate::log::fetch::read_service::{FetchSpec, LeaderStats, LocateSpec, OffsetSpec, PartitionQuery};
@@ -172,7 +172,7 @@ impl ClusterPartitionClient {
                         by_leader.entry(node).or_default().push(PendingQuery { index, query });
                     }
                     Err(error) => {
-                        let awaits_election = matches!(error, Error::Other(OtherError::LeaderNotAvailable { .. }));
+                        let awaits_election = matches!(error, Error::LeaderNotAvailable { .. });
                         if awaits_election && policy != RetryPolicy::BestEffort {
                             pending.push(PendingQuery { index, query });
                         }
@@ -186,7 +186,7 @@ impl ClusterPartitionClient {
                 let queries: Vec<_> = entries.iter().map(|entry| entry.query).collect();
                 let abandoned = async {
                     self.reads.router.executor().timeout_at(deadline, self.leader_change(&queries)).await;
-                    vec![Err(Error::Other(OtherError::RequestTimedOut { node })); queries.len()]
+                    vec![Err(Error::request_timed_out(node)); queries.len()]
                 };
                 let attempted = race(attempt(node, queries.clone()), abandoned).await;
                 for (entry, result) in entries.into_iter().zip(attempted) {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crate::cluster::rpc::appender::{AppendOptions, Attempt, BatchSource, LeaderAppender};
 use crate::cluster::rpc::conditions::encode_condition;
 use crate::cluster::rpc::router::Router;
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, OtherError, Result, TimeoutReason};
 use crate::log::leader::Leader;
 use crate::log::produce::{Acknowledgement, ClosedBatch};
 use crate::log::runtime::executor::{Task, yield_now};
@@ -228,7 +228,9 @@ impl Exchange {
         let topic = response.responses.get(position.topic).ok_or_else(missing)?;
         let result = topic.partition_responses.get(position.batch).ok_or_else(missing)?;
         match &result.error {
-            Some(Error::Other(OtherError::RequestTimedOut { .. })) if response.continuation.is_some() => Ok(None),
+            Some(Error::TimedOut { reason: TimeoutReason::Request { .. } }) if response.continuation.is_some() => {
+                Ok(None)
+            }
             Some(error) => Err(error.clone()),
             None => {
                 let base_offset = result.base_offset.ok_or_else(missing)?;

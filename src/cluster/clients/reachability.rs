@@ -5,7 +5,7 @@
 
 use crate::clock::MonotonicTime;
 use crate::cluster::rpc::router::Router;
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::log::group::state_machine::Subscription;
 use crate::log::manager::local_topics::{LocalTopics, Target};
 use crate::log::metadata::state_machine::is_internal;
@@ -26,7 +26,7 @@ pub(super) async fn round_trip(router: &Router, node: NodeId, deadline: Monotoni
         }
         executor.sleep_until(deadline.min(executor.now().after(backoff.next_delay()))).await;
     }
-    Err(Error::Other(OtherError::RequestTimedOut { node }))
+    Err(Error::request_timed_out(node))
 }
 
 /// Waits until every leader of a subscribed partition has answered. Returns a leader that has not done so by

@@ -124,7 +124,7 @@ impl ReadClient {
                 return fetch_result(data);
             }
             if request.max_wait.is_zero() {
-                return Err(Error::Other(OtherError::RequestTimedOut { node }));
+                return Err(Error::request_timed_out(node));
             }
             // Only a request that does not wait receives a routing error, or the offsets of an idle partition.
             request.max_wait = Duration::ZERO;

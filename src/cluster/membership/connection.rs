@@ -11,7 +11,7 @@ use super::locator::ControllerLocator;
 use crate::clock::MonotonicTime;
 use crate::cluster::rpc::router::{Call, RawCall, RawRequest, Router};
 use crate::config::ClusterConfig;
-use crate::error::{Error, ErrorKind, OtherError, Result};
+use crate::error::{Error, ErrorKind, OtherError, Result, TimeoutReason};
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{Executor, race};
 use crate::protocol::Request;
@@ -136,10 +136,14 @@ impl ControllerConnection {
     /// controller.
     pub(super) fn explain_timeout(&self, error: Error) -> Error {
         if let Some(condition) = self.locator.describe_unformed_cluster() {
-            return Error::WaitTimedOut { condition };
+            return Error::wait_timed_out(condition);
         }
         let quorum = self.locator.quorum();
-        if quorum.voters.len() > 1 && !quorum.is_active { Error::Other(OtherError::QuorumUnavailable) } else { error }
+        if quorum.voters.len() > 1 && !quorum.is_active {
+            Error::TimedOut { reason: TimeoutReason::NoController }
+        } else {
+            error
+        }
     }
 }
 

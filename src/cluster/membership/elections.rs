@@ -81,11 +81,9 @@ impl Elections {
             }
             let partitions = [partition_id];
             let collection = self.collect_logs(&image, &partitions);
-            let logs = self.connection.executor().timeout_at(deadline, collection).await.ok_or(Error::TimedOut)?;
+            let logs = self.connection.executor().timeout_at(deadline, collection).await.ok_or(Error::timed_out())?;
             if logs.is_empty() {
-                return Err(Error::Other(OtherError::LeaderNotAvailable {
-                    partition: (topic.name.as_str(), index).into(),
-                }));
+                return Err(Error::LeaderNotAvailable { partition: (topic.name.as_str(), index).into() });
             }
             self.connection.call(&ElectByLogsRequest { logs, accepts_loss: true }, deadline).await?;
         }
@@ -242,7 +240,7 @@ impl Elections {
         let mut logs = Vec::new();
         for partition in &request.partitions {
             let log = self.connection.executor().timeout_at(deadline, self.describe_log(partition, node_epoch)).await;
-            logs.extend(log.ok_or(Error::TimedOut)?);
+            logs.extend(log.ok_or(Error::timed_out())?);
         }
         Ok(ReplicaLogInfoResponse { logs })
     }

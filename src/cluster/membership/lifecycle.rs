@@ -116,7 +116,7 @@ impl Lifecycle {
                 Ok(node_epoch) => return node_epoch.ok_or_else(|| invalid_response("the node epoch is missing")),
                 // If the directory is new or an old copy, the controller may still have a session for the previous
                 // process with this node id. Retry for two session timeouts, so that the old session can expire.
-                Err(error @ Error::Other(OtherError::DuplicateNodeId { .. })) => {
+                Err(error @ Error::DuplicateNodeId { .. }) => {
                     if waited.is_zero() {
                         trace::warn!(
                             self.env,

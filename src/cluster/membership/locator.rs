@@ -19,7 +19,7 @@ use super::node_state::NodeState;
 use crate::clock::MonotonicTime;
 use crate::cluster::rpc::router::Router;
 use crate::config::ClusterConfig;
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::ids::{DirectoryId, MetadataLogId};
 use crate::log::metadata::feed::MetadataFeed;
 use crate::log::metadata::quorum::MAX_VOTERS;
@@ -419,7 +419,7 @@ impl ControllerLocator {
     /// Stops the node if the other nodes are connected to another process with its id.
     fn fail_if_duplicate(&self) {
         if self.router.transport().is_duplicate() {
-            self.fail(Error::Other(OtherError::DuplicateNodeId { node: self.router.env().node_id() }));
+            self.fail(Error::DuplicateNodeId { node: self.router.env().node_id() });
         }
     }
 

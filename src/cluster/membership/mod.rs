@@ -66,7 +66,7 @@ use super::replica_manager::{ControllerChannel, ReplicaManager, ReplicationFacto
 use super::rpc::router::Router;
 use crate::clock::MonotonicTime;
 use crate::config::ClusterConfig;
-use crate::error::{CloseReason, Error, OtherError, Result};
+use crate::error::{CloseReason, Error, Result};
 use crate::ids::{IncarnationId, NodeEpoch, PartitionId};
 use crate::log::manager::log_manager::LogManager;
 use crate::log::metadata::cache::MetadataCache;
@@ -373,10 +373,7 @@ impl ClusterMember {
         if is_known() {
             return Ok(());
         }
-        Err(Error::Other(OtherError::InvalidVoterChange {
-            node,
-            reason: "no node with this id has joined the cluster".to_owned(),
-        }))
+        Err(Error::InvalidVoterChange { node, reason: "no node with this id has joined the cluster".to_owned() })
     }
 
     fn topic_admin(&self, deadline: MonotonicTime) -> TopicAdmin<'_> {
@@ -399,13 +396,13 @@ impl ClusterMember {
         if result.is_err() {
             self.connection.locator().check_voters()?;
         }
-        result.map_err(|_| Error::WaitTimedOut { condition: self.describe_missing_nodes(count) })
+        result.map_err(|_| Error::wait_timed_out(self.describe_missing_nodes(count)))
     }
 
     /// Returns the text that follows "timed out waiting for" in the error of [`Self::wait_for_nodes`].
     fn describe_missing_nodes(&self, count: usize) -> String {
         for error in self.env.background_errors().list() {
-            if matches!(error, Error::Other(OtherError::UnsupportedProtocol { .. })) {
+            if matches!(error, Error::UnsupportedProtocol { .. }) {
                 return format!("the other nodes: {error}");
             }
         }
@@ -435,12 +432,12 @@ impl ClusterMember {
                 Ok(()) => {}
                 Err(error) if is_unavailable(&error) => {
                     let condition = format!("the controller to report the running reassignments: {error}");
-                    return Err(Error::WaitTimedOut { condition });
+                    return Err(Error::wait_timed_out(condition));
                 }
                 Err(error) => return Err(error),
             }
             let result = self.publisher.wait_for(deadline, &|image| image.reassignment_count() == 0).await;
-            result.map_err(|_| Error::WaitTimedOut { condition: "the running reassignments to finish".to_owned() })
+            result.map_err(|_| Error::wait_timed_out("the running reassignments to finish".to_owned()))
         })?
     }
 

@@ -131,7 +131,7 @@ impl MetadataPublisher {
             self.changed.until_true(|| self.applied_version.load(Ordering::Acquire) >= version).await;
         };
         let outcome = self.connection.executor().timeout_at(deadline, applied).await;
-        outcome.ok_or_else(|| self.connection.explain_timeout(Error::TimedOut))
+        outcome.ok_or_else(|| self.connection.explain_timeout(Error::timed_out()))
     }
 
     /// Asks the controller for its metadata version, and waits until that version is applied. The controller must
@@ -145,7 +145,7 @@ impl MetadataPublisher {
     pub(super) async fn wait_for_replicas(&self, topic: &str, deadline: MonotonicTime) -> Result<()> {
         let Some(id) = self.image().topic(topic).map(|topic| topic.id) else { return Ok(()) };
         let created = self.changed.until_true(|| !self.unfinished_topics.lock().contains(&id));
-        self.connection.executor().timeout_at(deadline, created).await.ok_or(Error::TimedOut)
+        self.connection.executor().timeout_at(deadline, created).await.ok_or(Error::timed_out())
     }
 
     /// Runs `operation` while no image is being applied.

@@ -11,7 +11,7 @@ use super::connection::{ControllerConnection, is_unavailable};
 use super::quorum_host::QuorumHost;
 use super::voter_changes;
 use crate::clock::MonotonicTime;
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::log::metadata::feed::{MetadataFeed, Snapshot};
 use crate::log::metadata::state_machine::{Command, MetadataImage, MetadataPosition, Reply};
 use crate::log::runtime::executor::race;
@@ -80,7 +80,7 @@ impl ControllerService {
             && voter_changes::is_member(&self.host.leadership()?, node)
         {
             let reason = format!("cannot unregister node {node}: it is a voter; remove it from the voters first");
-            return self.confirmed(Err(Error::Other(OtherError::InvalidReassignment { reason }))).await;
+            return self.confirmed(Err(Error::InvalidReassignment { reason })).await;
         }
         #[cfg(feature = "tiering")]
         let command = match self.check_store(command).await {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::connection::ControllerConnection;
 use super::lifecycle::Lifecycle;
 use super::service::ControllerService;
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result, TimeoutReason};
 use crate::log::metadata::state_machine::MetadataImage;
 use crate::log::runtime::executor::race;
 use crate::protocol::FetchMetadataRequest;
@@ -36,7 +36,7 @@ pub(super) async fn hand_over(
             !is_majority(&voters, |id| id == node_id || !image.has_shut_down(id))
         };
         service.metadata_changed().until_true(lacks_majority).await;
-        Err(Error::Other(OtherError::QuorumUnavailable))
+        Err(Error::TimedOut { reason: TimeoutReason::NoController })
     };
     race(lifecycle.shut_down(deadline), majority_lost).await?;
 
@@ -53,7 +53,7 @@ pub(super) async fn hand_over(
     let fetch_deadline = deadline.min(executor.now().after(timeout / 4));
     service.wait_for_observers(fetch_deadline).await;
     service.host().resign()?;
-    executor.timeout_at(deadline, locator.until_replaced(node_id)).await.ok_or(Error::TimedOut)?;
+    executor.timeout_at(deadline, locator.until_replaced(node_id)).await.ok_or(Error::timed_out())?;
     // Stay until the successor is active. Until then, this node can tell other nodes which voter has succeeded it.
     connection.call(&FetchMetadataRequest::default(), deadline).await?;
     Ok(())

@@ -8,7 +8,7 @@ use super::publisher::MetadataPublisher;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::cluster::rpc::admin_messages::AdminRequest;
 use crate::config::TopicConfig;
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::log::metadata::state_machine::{Command, MetadataImage, NodeImage, Reply, check_default_factor};
 use crate::log::runtime::background_errors::report_error;
 use crate::log::state_machine::StateMachine;
@@ -65,7 +65,7 @@ impl TopicAdmin<'_> {
                 "the voters {missing:?} to join the cluster, so that topic {topic:?} can have replicas on them; start \
                  them, or remove them with `Cluster::remove_voter`"
             );
-            Error::WaitTimedOut { condition }
+            Error::wait_timed_out(condition)
         })
     }
 
@@ -84,7 +84,7 @@ impl TopicAdmin<'_> {
         }
         self.publisher.wait_for(self.deadline, &can_proceed).await.map_err(|_| {
             let nodes = count_nodes(&self.publisher.image());
-            self.connection.explain_timeout(Error::Other(OtherError::InvalidReplicationFactor { requested, nodes }))
+            self.connection.explain_timeout(Error::InvalidReplicationFactor { requested, nodes })
         })
     }
 

@@ -690,10 +690,7 @@ impl ClusterReplica {
     pub(crate) fn copy_log_again(&self) {
         let mut state = self.state.lock();
         state.should_discard = true;
-        self.fail(
-            &mut state,
-            &Error::Other(OtherError::ReplicaUnderRepair { partition: self.partition.name().clone() }),
-        );
+        self.fail(&mut state, &Error::ReplicaUnderRepair { partition: self.partition.name().clone() });
     }
 
     /// After a repair, rebuilds the partition state that was derived from the corrupt data. Blocks while it reads the

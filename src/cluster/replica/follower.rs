@@ -22,7 +22,7 @@ use super::tier_announcements::announced_fault;
 use super::work_queue::WorkQueue;
 use crate::clock::MonotonicTime;
 use crate::cluster::replication::FetchPosition;
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::ids::PartitionId;
 use crate::log::leader::is_leader_starting;
 use crate::log::runtime::job_queue::Job;
@@ -405,7 +405,7 @@ impl Follower {
         if is_leader_starting(error) {
             self.backoff.set_next_delay(self.election_backoff.next_delay());
         }
-        let needs_attention = matches!(error, Error::Io { .. } | Error::Other(OtherError::OffsetPinned { .. }));
+        let needs_attention = matches!(error, Error::Io { .. } | Error::OffsetPinned { .. });
         let is_routine = error.is_transient() && !needs_attention;
         if !is_routine && !self.has_logged_error {
             self.has_logged_error = true;

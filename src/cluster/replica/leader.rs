@@ -271,11 +271,7 @@ impl LeaderReplica {
         let in_sync = self.isr_size();
         let required = self.min_isr;
         if in_sync < required {
-            return Err(Error::Other(OtherError::NotEnoughReplicas {
-                partition: partition.name().clone(),
-                in_sync,
-                required,
-            }));
+            return Err(Error::NotEnoughReplicas { partition: partition.name().clone(), in_sync, required });
         }
         Ok(())
     }
@@ -293,8 +289,8 @@ impl LeaderReplica {
     pub(super) fn commit_error(&self, partition: &Partition) -> Option<Error> {
         match self.check_min_isr(partition) {
             Ok(()) => self.violation.map(|reason| Error::Other(OtherError::ReplicationViolation { reason })),
-            Err(Error::Other(OtherError::NotEnoughReplicas { partition, in_sync, required })) => {
-                Some(Error::Other(OtherError::NotEnoughReplicasAfterAppend { partition, in_sync, required }))
+            Err(Error::NotEnoughReplicas { partition, in_sync, required }) => {
+                Some(Error::NotEnoughReplicasAfterAppend { partition, in_sync, required })
             }
             // `NotLeader` would promise that nothing was written.
             Err(_) => Some(Error::Other(OtherError::LeadershipLost { partition: partition.name().clone() })),

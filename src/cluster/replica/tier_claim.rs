@@ -1,7 +1,7 @@
 //! Makes the log of an unclean leader continue the uploaded records, so that those survive the election.
 
 use super::replicated_log::keep_records;
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::partition::{LogState, Partition, TruncateMode};
 use crate::types::{LeaderEpoch, Offset, TierId};
 #[cfg(feature = "tiering")]
@@ -44,7 +44,7 @@ impl TierClaim {
     pub(super) fn adopt(self, partition: &Partition, point: &RestartPoint) -> Result<Offset> {
         if partition.tier().config().map(|tier| tier.id) != Some(self.tier) {
             // The node has failed to reconfigure the partition, and will retry that.
-            return Err(Error::Other(OtherError::LeaderNotAvailable { partition: partition.name().clone() }));
+            return Err(Error::LeaderNotAvailable { partition: partition.name().clone() });
         }
         // An epoch has only one leader, so equal epochs mean equal records. Any other contradiction, such as a manifest
         // that ends too early, is a fault of the bucket. The uploader reports it, and the log must stay as it is.

@@ -28,7 +28,7 @@ use super::registry::Registry;
 use crate::clock::MonotonicTime;
 use crate::cluster::replica::{Assignment, ClusterReplica, ControllerQueues};
 use crate::cluster::rpc::router::Router;
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, OtherError, Result, TimeoutReason};
 use crate::ids::PartitionId;
 use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::executor::{Executor, Task};
@@ -426,7 +426,10 @@ fn take_over_loss(partition: &Partition, error: Error) -> Error {
 
 /// Returns `true` if `error` means that the other node did not handle the request in time, or is not running.
 const fn is_unreachable(error: &Error) -> bool {
-    matches!(error, Error::Other(OtherError::RequestTimedOut { .. } | OtherError::NodeUnavailable { .. }))
+    matches!(
+        error,
+        Error::TimedOut { reason: TimeoutReason::Request { .. } } | Error::Other(OtherError::NodeUnavailable { .. })
+    )
 }
 
 /// Registers the handlers that serve other nodes that are repairing their replicas.
@@ -506,7 +509,7 @@ impl SourceScrubber {
             return Ok(result.is_readable);
         }
 
-        let busy = || Error::Other(OtherError::ReplicaUnderRepair { partition: partition.name().clone() });
+        let busy = || Error::ReplicaUnderRepair { partition: partition.name().clone() };
         let _scrubbing = self.running.try_lock().ok_or_else(busy)?;
         let mut cursor = ScrubCursor::START;
         let is_readable = loop {

@@ -384,11 +384,8 @@ fn waiting_appends_fail_when_the_isr_is_too_small_or_the_leader_resigns() {
     assign(node.replicas[0].cluster().unwrap(), alone, None);
     node.replicas[1].cluster().unwrap().resign();
     node.advance(SECOND);
-    assert!(matches!(shrunk.try_take(), Some(Err(Error::Other(OtherError::NotEnoughReplicasAfterAppend { .. })))));
-    assert!(matches!(
-        node.replicas[0].check_min_isr(),
-        Err(Error::Other(OtherError::NotEnoughReplicas { in_sync: 1, required: 2, .. }))
-    ));
+    assert!(matches!(shrunk.try_take(), Some(Err(Error::NotEnoughReplicasAfterAppend { .. }))));
+    assert!(matches!(node.replicas[0].check_min_isr(), Err(Error::NotEnoughReplicas { in_sync: 1, required: 2, .. })));
     assert!(matches!(resigned.try_take(), Some(Err(Error::Other(OtherError::LeadershipLost { .. })))));
     assert!(matches!(node.replicas[1].check_leader(None), Err(Error::NotLeader { .. })));
 }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use super::conditions::Mismatch;
 use crate::clock::MonotonicTime;
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::log::fetch::read_service::{PartitionQuery, ReadService};
 use crate::log::produce::Acknowledgement;
 use crate::log::replica::Replica;
@@ -227,7 +227,7 @@ pub(super) fn retry_if_guard_cleared(error: Error) -> Error {
         // The verification guard was cleared, either by a transaction marker or when an abandoned attempt dropped its
         // own guard for the same producer. Return a retriable error, so that the next attempt asks the coordinator
         // whether the transaction has ended.
-        Error::TransactionAborted => Error::Other(OtherError::ConcurrentTransactions),
+        Error::TransactionAborted => Error::ConcurrentTransactions,
         error => error,
     }
 }
@@ -253,7 +253,7 @@ fn queue_append(
     append: impl FnOnce() -> Result<Attempt> + Send + 'static,
 ) -> Result<Job<Result<Attempt>>> {
     // The producer retries after this error, and knows that nothing was written.
-    let overloaded = || Error::Other(OtherError::LeaderNotAvailable { partition: replica.partition().name().clone() });
+    let overloaded = || Error::LeaderNotAvailable { partition: replica.partition().name().clone() };
     replica.io()?.submit_append(bytes, append).ok_or_else(overloaded)
 }
 

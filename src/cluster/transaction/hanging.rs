@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::marker_channel::MarkerChannel;
 use super::routing::ClusterTransactions;
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::ids::PartitionId;
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
 use crate::log::metadata::state_machine::MetadataImage;
@@ -136,7 +136,7 @@ impl ClusterTransactions {
             // This node is not the coordinator, so it first tried the lowest coordinator epoch. Retry with exactly the
             // coordinator epoch of the producer's previous marker, because a higher epoch could fence the real
             // coordinator.
-            Err(Error::Other(OtherError::CoordinatorFenced { current, .. })) => {
+            Err(Error::CoordinatorFenced { current, .. }) => {
                 marker.coordinator_epoch = LeaderEpoch(current);
                 self.write_marker(marker, id.topic_id, &partition).await?;
             }
@@ -192,7 +192,7 @@ impl ClusterTransactions {
         let write = self.markers.write(marker, vec![(topic_id, partition.name().clone())]);
         let router = &self.markers.router;
         let results =
-            router.executor().timeout_at(router.env().request_deadline(), write).await.ok_or(Error::TimedOut)?;
+            router.executor().timeout_at(router.env().request_deadline(), write).await.ok_or(Error::timed_out())?;
         for (_, result) in results {
             result?;
         }

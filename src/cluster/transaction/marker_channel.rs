@@ -55,7 +55,7 @@ impl MarkerChannel {
     }
 
     /// Retries until the marker is committed in every partition that still exists. Fails only with
-    /// [`OtherError::CoordinatorFenced`].
+    /// [`Error::CoordinatorFenced`].
     pub(super) async fn send(self: &Arc<Self>, marker: TxnMarkerEntry, partitions: Vec<TopicPartition>) -> Result<()> {
         let mut remaining: SortedSet<_> = partitions.into_iter().collect();
         let mut backoff = self.router.backoff();
@@ -67,7 +67,7 @@ impl MarkerChannel {
                     Ok(()) => {
                         remaining.remove(&name);
                     }
-                    Err(error @ Error::Other(OtherError::CoordinatorFenced { .. })) => return Err(error),
+                    Err(error @ Error::CoordinatorFenced { .. }) => return Err(error),
                     Err(error) => {
                         if !has_warned && !is_routing_error(&error) && !lacks_replicas(&error) {
                             has_warned = true;
@@ -85,7 +85,7 @@ impl MarkerChannel {
             let destinations = self.destinations(&remaining);
             let Some((_, name)) = destinations.values().flatten().next() else { return Ok(()) };
             // Without a result, the partition had no leader, or one that was replaced or did not respond.
-            let no_leader = || Error::Other(OtherError::LeaderNotAvailable { partition: name.clone() });
+            let no_leader = || Error::LeaderNotAvailable { partition: name.clone() };
             let cause = errors.remove(name).unwrap_or_else(no_leader);
             let delay = backoff.after_failure(
                 self.router.env().event_fields().partition(name),
@@ -240,8 +240,5 @@ fn to_request(marker: TxnMarkerEntry, partitions: &[(TopicId, TopicPartition)]) 
 
 /// Returns `true` if the ISR is too small. The partition's leader warns about that, unless the nodes were closed.
 const fn lacks_replicas(error: &Error) -> bool {
-    matches!(
-        error,
-        Error::Other(OtherError::NotEnoughReplicas { .. } | OtherError::NotEnoughReplicasAfterAppend { .. })
-    )
+    matches!(error, Error::NotEnoughReplicas { .. } | Error::NotEnoughReplicasAfterAppend { .. })
 }

@@ -12,7 +12,7 @@ use super::marker_channel::MarkerChannel;
 use super::renewals;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::cluster::rpc::handlers::transactions as handlers;
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::log::coordinator::runtime::shard_index;
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
 use crate::log::leader::Leader;
@@ -171,7 +171,7 @@ impl TransactionMode for ClusterTransactions {
             };
             loop {
                 let error = match runtime.call_coordinator(&topic, index, deadline, &mut attempt).await {
-                    Err(error @ Error::Other(OtherError::ConcurrentTransactions)) => error,
+                    Err(error @ Error::ConcurrentTransactions) => error,
                     Err(error) => return Err(error),
                     Ok(final_result) => return final_result,
                 };

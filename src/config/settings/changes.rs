@@ -20,7 +20,8 @@ impl TopicConfig {
     ///
     /// # Errors
     ///
-    /// Returns a non-retriable error if the key is unknown, or if an earlier setter was given an invalid value. The
+    /// Returns [`Error::UnknownSetting`](crate::Error::UnknownSetting) if the key is unknown, or
+    /// [`Error::InvalidConfig`](crate::Error::InvalidConfig) if an earlier setter was given an invalid value. The
     /// partition count and the replication factor cannot be reset.
     pub fn reset(mut self, key: &str) -> Result<Self> {
         let setting = table::get(key)?;

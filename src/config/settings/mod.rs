@@ -21,7 +21,7 @@ use std::num::{IntErrorKind, ParseIntError};
 use std::str::FromStr;
 use std::time::Duration;
 
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 
 #[cfg(feature = "serde")]
 pub use serialization::Settings;
@@ -198,7 +198,7 @@ impl<'a> Lookup<'a> {
 fn unknown_setting(kind: &'static str, key: &str, valid_keys: &[&'static str]) -> Error {
     let normalized = key.to_ascii_lowercase().replace(['_', '-'], ".");
     let closest = closest_name(&normalized, valid_keys.iter().copied()).unwrap_or_default();
-    Error::Other(OtherError::UnknownSetting { kind, name: key.to_owned(), closest })
+    Error::UnknownSetting { kind, name: key.to_owned(), closest }
 }
 
 /// Returns the candidate that is most similar to `name`. The first one wins a tie.

@@ -76,7 +76,7 @@ impl TopicConfig {
     ///
     /// # Errors
     ///
-    /// - A non-retriable error if the key is unknown. Its message names the closest valid key.
+    /// - [`Error::UnknownSetting`] if the key is unknown. Its message names the closest valid key.
     /// - [`Error::InvalidConfig`] if the value is malformed or not supported. Conflicts
     ///   between settings are detected when the configuration is used.
     #[cfg_attr(not(feature = "cluster"), doc = "", doc = "[crate::guide::configuration]: crate#cargo-features")]
@@ -103,7 +103,7 @@ impl TopicConfig {
     ///
     /// # Errors
     ///
-    /// Returns the first error from `set`.
+    /// Returns the first error from [`Self::set`].
     pub fn set_all(self, settings: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> Result<Self> {
         let mut config = self;
         for (key, value) in settings {

@@ -25,7 +25,7 @@ use crate::consumer::membership::MembershipManager;
 use crate::consumer::position::{FetchPosition, Position};
 use crate::consumer::processing::{Dispatcher, PendingRecord, ProcessingTracker};
 use crate::consumer::waker::PollWaker;
-use crate::error::{Error, ErrorKind, OtherError, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::log::node::Node;
 use crate::log::runtime::client_thread::{ClientThread, Reply};
 use crate::types::TopicId;
@@ -402,7 +402,7 @@ fn recurs_until_resolved(error: &Error) -> bool {
             error,
             Error::OffsetOutOfRange { .. }
                 | Error::LogTruncation { .. }
-                | Error::Other(OtherError::NoCommittedOffset { .. })
+                | Error::NoCommittedOffset { .. }
                 | Error::DecompressedSizeExceeded { .. }
         )
 }

@@ -30,7 +30,7 @@ use super::position::Position;
 use super::processing::QueueHandle;
 use super::subscription_state::{SubscriptionState, TopicPartitionState};
 use crate::clock::MonotonicTime;
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::log::group::state_machine::TransactionOffsets;
 use crate::types::{TopicId, TopicPartition};
 
@@ -410,7 +410,7 @@ fn check_ownership(
             // If the consumer is not a member, that is the more useful error.
             session.member_identity()?;
             let TopicPartition { topic, partition } = partition.clone();
-            return Err(Error::Other(OtherError::NotAssigned { topic, partition: Some(partition) }));
+            return Err(Error::NotAssigned { topic, partition: Some(partition) });
         }
     }
     Ok(())

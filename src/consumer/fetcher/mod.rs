@@ -354,7 +354,7 @@ impl Fetcher {
 
     fn not_assigned_error(&self, topic: &str, partition: Option<u32>) -> Error {
         match self.node.find_known_topic(topic, partition) {
-            Ok(_) => Error::Other(OtherError::NotAssigned { topic: topic.to_owned(), partition }),
+            Ok(_) => Error::NotAssigned { topic: topic.to_owned(), partition },
             Err(error) => error,
         }
     }
@@ -497,7 +497,7 @@ impl Fetcher {
     ) -> Result<()> {
         let indexes = self.select_existing(selector)?;
         if indexes.is_empty() {
-            return Err(Error::Other(OtherError::NothingAssigned));
+            return Err(Error::NothingAssigned);
         }
         self.look_up_and_seek(&indexes, spec, deadline)
     }
@@ -1225,7 +1225,7 @@ impl Fetcher {
         }
         let Target::Local(replica) = route.target() else { return Ok(None) };
         match read_local(replica, state.fetch_position, options) {
-            Err(Error::Other(OtherError::ReplicaUnderRepair { .. })) => Ok(None),
+            Err(Error::ReplicaUnderRepair { .. }) => Ok(None),
             // The store's errors do not depend on the leadership. Ignoring one would repeat the download at once.
             Err(error) if is_from_object_store(&error, replica) => Err(error),
             Err(error) if !replica.is_standalone() => {

@@ -86,7 +86,7 @@ impl GroupStart<'_> {
         let lookup = self.node.partitions().list_offsets(&queries, self.isolation, deadline);
         let Some(results) = self.node.scheduler().executor().timeout_at(deadline, lookup).await else {
             let condition = format!("the leaders of the partitions that the new group {:?} reads", self.group);
-            return Err(Error::WaitTimedOut { condition });
+            return Err(Error::wait_timed_out(condition));
         };
         results.into_iter().collect()
     }

@@ -17,7 +17,7 @@ use super::fetcher::Fetcher;
 use super::group_session::Wait;
 use super::position::{FetchPosition, StartOffset};
 use crate::clock::MonotonicTime;
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::log::group::client::PendingReply;
 use crate::log::group::state_machine::{CommittedOffsets, OffsetCommit};
 use crate::types::TopicPartition;
@@ -195,9 +195,7 @@ fn fetch_stable_offsets(
             result
         };
         match result {
-            Err(Error::Other(OtherError::UnstableOffsetCommit { partition, .. }))
-                if partitions.contains(&partition) =>
-            {
+            Err(Error::UnstableOffsetCommit { partition, .. }) if partitions.contains(&partition) => {
                 trace::debug!(
                     fetcher.node().env(),
                     group = group,

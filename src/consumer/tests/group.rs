@@ -7,7 +7,7 @@ use super::append;
 use crate::clock::ManualClock;
 use crate::config::{Durability, TopicConfig};
 use crate::consumer::{Consumer, ConsumerBuilder, ListenerResult, RebalanceContext, RebalanceListener, StartOffset};
-use crate::error::{Error, OtherError};
+use crate::error::Error;
 use crate::log::group::state_machine::{
     Command as GroupCommand, HeartbeatIntent, HeartbeatRequest, MemberDetails, MemberReport, OffsetAndMetadata, Reply,
 };
@@ -126,7 +126,7 @@ fn waits_for_unstable_offset() {
         assert!(
             matches!(
                 &error,
-                Error::Other(OtherError::UnstableOffsetCommit { partition, .. }) if partition.partition == 0
+                Error::UnstableOffsetCommit { partition, .. } if partition.partition == 0
             ),
             "{error}"
         );

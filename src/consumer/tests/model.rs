@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::{Fixture, append_at, append_transactional, end_transaction, is_out_of_range};
 use crate::consumer::{ConsumerRecords, PartitionRecords, PartitionSelector, Reader, ReaderBuilder};
-use crate::error::{Error, OtherError};
+use crate::error::Error;
 use crate::partition::Partition;
 use crate::record::control::TransactionResult;
 use crate::types::{IsolationLevel, Offset, Timestamp};
@@ -282,10 +282,7 @@ impl Model {
             }
             Ok(_) => {}
             Err(error) => {
-                assert!(
-                    matches!(error, Error::Other(OtherError::NotAssigned { .. }))
-                        && model.position == ExpectedPosition::Earliest
-                );
+                assert!(matches!(error, Error::NotAssigned { .. }) && model.position == ExpectedPosition::Earliest);
             }
         }
     }

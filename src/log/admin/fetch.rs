@@ -95,7 +95,7 @@ impl FetchCall<'_> {
             }
             if self.now() >= self.deadline {
                 let condition = format!("the records of {} at offset {}", self.partition, self.position.offset);
-                return Err(Error::WaitTimedOut { condition });
+                return Err(Error::wait_timed_out(condition));
             }
             yield_now().await;
         }

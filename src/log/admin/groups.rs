@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::records::find_topic_id;
 use crate::clock::MonotonicTime;
 use crate::consumer::{CommittedOffset, PartitionSelector};
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::log::fetch::read_service::{OffsetSpec, PartitionQuery};
 use crate::log::group::client::PendingReply;
 use crate::log::group::state_machine::{
@@ -244,7 +244,7 @@ pub(crate) fn reset_offsets(
             OffsetResetTarget::Offset(offset) => i128::from(offset.0),
             OffsetResetTarget::Shift(delta) => {
                 let Some(current) = current_offsets.get(&partition) else {
-                    return Err(Error::Other(OtherError::NoCommittedOffset { group: name.to_owned(), partition }));
+                    return Err(Error::NoCommittedOffset { group: name.to_owned(), partition });
                 };
                 i128::from(current.0) + i128::from(delta)
             }

@@ -32,7 +32,7 @@ pub(crate) async fn delete(node: Arc<Node>, partition: TopicPartition, before: O
 pub(crate) fn check_records_deletable(topic: &str) -> Result<()> {
     if is_internal(topic) {
         let reason = "the records of an internal topic cannot be deleted";
-        return Err(Error::Other(OtherError::ManagedPartition { reason }));
+        return Err(Error::ManagedPartition { reason });
     }
     Ok(())
 }

@@ -19,5 +19,5 @@ pub(crate) fn with_client_timeout<T, F: Future<Output = Result<T>> + Send>(
     let deadline = executor.now().after(CLIENT_TIMEOUT);
     // Each enclosing future would otherwise hold another copy of `call`.
     let call = Box::pin(call);
-    async move { executor.timeout_at(deadline, call).await.unwrap_or(Err(Error::TimedOut)) }
+    async move { executor.timeout_at(deadline, call).await.unwrap_or(Err(Error::timed_out())) }
 }

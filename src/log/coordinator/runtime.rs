@@ -175,7 +175,7 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
             };
             let delay = backoff.after_failure(self.env.event_fields(), "a request to a coordinator", &error);
             // If an earlier attempt appended its records, keep that error, because they may still be committed.
-            if let Some(earlier @ Error::Other(OtherError::NotEnoughReplicasAfterAppend { .. })) = previous_error {
+            if let Some(earlier @ Error::NotEnoughReplicasAfterAppend { .. }) = previous_error {
                 error = earlier;
             }
             let retry_at = executor.now().after(delay);
@@ -579,10 +579,7 @@ pub(crate) fn shard_index(key: &str, partition_count: usize) -> u32 {
 }
 
 const fn is_isr_too_small(error: &Error) -> bool {
-    matches!(
-        error,
-        Error::Other(OtherError::NotEnoughReplicas { .. } | OtherError::NotEnoughReplicasAfterAppend { .. })
-    )
+    matches!(error, Error::NotEnoughReplicas { .. } | Error::NotEnoughReplicasAfterAppend { .. })
 }
 
 fn not_coordinator<K: CoordinatorKind>(index: u32) -> Error {

@@ -496,8 +496,8 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         self.unloaded.notify();
         // The records of the pending requests may already be in the log, so the error must not claim that nothing was
         // written.
-        if let Error::Other(OtherError::NotEnoughReplicas { partition, in_sync, required }) = error {
-            error = Error::Other(OtherError::NotEnoughReplicasAfterAppend { partition, in_sync, required });
+        if let Error::NotEnoughReplicas { partition, in_sync, required } = error {
+            error = Error::NotEnoughReplicasAfterAppend { partition, in_sync, required };
         }
         for responder in active.runner.drain_responders() {
             responder.complete(Err(error.clone()));
@@ -701,11 +701,9 @@ fn to_client_error(name: &TopicPartition, error: Error) -> Error {
         Error::RecordTooLarge { .. }
         | Error::Corrupt { .. }
         | Error::PartitionOffline { .. }
-        | Error::Other(
-            OtherError::NotEnoughReplicas { .. }
-            | OtherError::NotEnoughReplicasAfterAppend { .. }
-            | OtherError::CorruptCoordinatorState { .. },
-        ) => error,
+        | Error::NotEnoughReplicas { .. }
+        | Error::NotEnoughReplicasAfterAppend { .. }
+        | Error::CorruptCoordinatorState { .. } => error,
         _ => Error::Other(OtherError::NotCoordinator { partition: name.clone() }),
     }
 }

@@ -16,7 +16,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::config::CorruptionPolicy;
-use crate::error::{Corruption, Error, OtherError, Result};
+use crate::error::{Corruption, Error, Result};
 use crate::log::state_machine::{CoordinatorShard, EventContext, ProducerIdentity};
 use crate::partition::{Partition, ReadLimit, ReadOptions};
 use crate::record::batches::Batch;
@@ -164,11 +164,8 @@ impl<M: CoordinatorShard + Default> LoadedShard<M> {
                 Ok(Some(event)) => self.shard.apply(context, &event),
                 Ok(None) => {}
                 Err(reason) => {
-                    let error = Error::Other(OtherError::CorruptCoordinatorState {
-                        path: directory.to_owned(),
-                        offset: record.offset(),
-                        reason,
-                    });
+                    let error =
+                        Error::CorruptCoordinatorState { path: directory.to_owned(), offset: record.offset(), reason };
                     if !M::SKIPS_CORRUPT_RECORDS {
                         return Err(error);
                     }

@@ -13,7 +13,7 @@
 use std::sync::Arc;
 
 use crate::clock::ClockReading;
-use crate::error::{Error, OtherError, Result, TierProblem};
+use crate::error::{Error, Result, TierProblem};
 use crate::log::runtime::completion::Completion;
 use crate::log::state_machine::ProducerIdentity;
 use crate::partition::{AppendInfo, AppendTicket, Partition};
@@ -65,7 +65,7 @@ impl TxnMarkerEntry {
             Err(Error::ProducerFenced { .. } | Error::Tier { problem: TierProblem::NotOwner, .. }) => Ok(None),
             // In a standalone log, `append` returns this error only if the producer has no open transaction, so there
             // is nothing to end.
-            Err(Error::Other(OtherError::CoordinatorFenced { .. })) if !partition.is_replicated() => Ok(None),
+            Err(Error::CoordinatorFenced { .. }) if !partition.is_replicated() => Ok(None),
             Err(error) => Err(error),
         }
     }
@@ -89,7 +89,7 @@ impl TxnMarkerEntry {
             timestamp: now.wall,
         };
         match partition.append_marker_in_epoch(&marker, self.version, leader_epoch) {
-            Err(Error::Other(OtherError::CoordinatorFenced { current, .. }))
+            Err(Error::CoordinatorFenced { current, .. })
                 if !partition.is_replicated() && partition.open_transaction_epoch(producer_id).is_some() =>
             {
                 marker.coordinator_epoch = current;

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use super::coordinator::{GroupCoordinator, GroupRequest, LocalMembers};
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::log::coordinator::keep_alive::{KeepAlive, KeepAlives};
 use crate::log::coordinator::shard_driver::Responder;
 use crate::log::group::state_machine::{
@@ -366,10 +366,7 @@ impl GroupClient {
             member.details.as_ref().is_some_and(|details| details.instance_id.as_deref() == Some(instance_id))
         });
         if members.is_empty() {
-            return Err(Error::Other(OtherError::UnknownInstanceId {
-                group: group.to_owned(),
-                instance: instance_id.to_owned(),
-            }));
+            return Err(Error::UnknownInstanceId { group: group.to_owned(), instance: instance_id.to_owned() });
         }
         // A replaced member is one whose instance id a newer member has taken over. Remove those first, so that none of
         // them becomes the owner of the instance id again.

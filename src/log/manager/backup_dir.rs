@@ -40,7 +40,7 @@ use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::error::{Error, LogDirProblem, OtherError, Result};
+use crate::error::{Error, LogDirProblem, Result};
 use crate::partition::is_own_file;
 use crate::storage::checkpoint::{check_readable_size, read_framed, write_framed};
 use crate::storage::directory::{
@@ -253,7 +253,7 @@ impl BackupDir {
         {
             let found = format!("cluster {}", previous.cluster_id);
             let expected = format!("cluster {cluster_id}");
-            return Err(Error::Other(OtherError::InconsistentClusterId { path: root.to_owned(), found, expected }));
+            return Err(Error::InconsistentClusterId { path: root.to_owned(), found, expected });
         }
         sync_ancestors(&**storage, root)?;
         dir.modify(&root.join(UNFINISHED_FILE), &|file| file.sync())?;

@@ -27,7 +27,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::config::MAX_PARTITIONS;
-use crate::error::{Error, LogDirProblem, OtherError, Result};
+use crate::error::{Error, LogDirProblem, Result};
 use crate::ids::{DirectoryId, NodeEpoch};
 use crate::log::manager::backup_dir;
 use crate::partition::{CheckpointKind, FLAGS_FILE, is_own_file, is_tier_file};
@@ -622,11 +622,11 @@ pub(crate) fn check_meta_properties(
 ) -> Result<()> {
     let found = meta.and_then(|meta| meta.cluster_id.as_deref());
     match (found, cluster_id) {
-        (Some(found), Some(expected)) if found != expected => Err(Error::Other(OtherError::InconsistentClusterId {
+        (Some(found), Some(expected)) if found != expected => Err(Error::InconsistentClusterId {
             path: directory.to_owned(),
             found: format!("cluster {found}"),
             expected: format!("cluster {expected}"),
-        })),
+        }),
         _ => Ok(()),
     }
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use super::batch_file::for_each_batch;
 use super::log_dir::LogDir;
 use crate::config::MAX_PARTITIONS;
-use crate::error::{Error, OtherError, Result, TierProblem};
+use crate::error::{Error, Result, TierProblem};
 use crate::log::metadata::internal_topics::KAFKA_PARTITIONS;
 use crate::log::metadata::state_machine::{MetadataImage, is_internal};
 use crate::log::state_machine::partition_for::partition_for;
@@ -36,7 +36,7 @@ pub(crate) struct TopicImport {
 ///
 /// # Errors
 ///
-/// Returns [`OtherError::InconsistentTopicId`] if the directories of a topic have different topic ids.
+/// Returns [`Error::InconsistentTopicId`] if the directories of a topic have different topic ids.
 pub(crate) fn find_imports(log_dir: &LogDir, image: &MetadataImage) -> Result<Vec<TopicImport>> {
     let mut by_topic: SortedMap<String, Vec<TopicPartition>> = SortedMap::new();
     let is_in_metadata = |name: &TopicPartition| {
@@ -106,7 +106,7 @@ fn common_topic_id(log_dir: &LogDir, names: &[TopicPartition], existing: Option<
             && found != id
         {
             let path = log_dir.path(&name.to_string());
-            return Err(Error::Other(OtherError::InconsistentTopicId { path, found, expected }));
+            return Err(Error::InconsistentTopicId { path, found, expected });
         }
         id = found;
     }

@@ -93,10 +93,10 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Tier`] if the log has no store or cannot use it, or if `timeout` passes.
-    /// The uploads then continue in the background, so a timeout of zero starts them without waiting.
-    /// Returns [`Error::NotLeader`] if a leader changes meanwhile, or another retriable error if this node has not
-    /// joined its cluster in time.
+    /// Returns [`Error::Tier`] if the log has no store or cannot use it, or if `timeout` passes. The uploads then
+    /// continue in the background, so a timeout of zero starts them without waiting. Returns [`Error::NotLeader`] if a
+    /// leader changes meanwhile. Returns [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error
+    /// if this node has not joined its cluster in time.
     pub fn upload(&self, timeout: Duration) -> Result<()> {
         let node = self.node();
         let uploads = require_store(node, "upload")?;
@@ -120,7 +120,8 @@ impl Log {
     /// Returns [`Error::Tier`] if the log has no store, a request keeps failing, or the objects belong to another log
     /// or to another copy of this one. The call can be repeated after an error or a crash.
     ///
-    /// Returns a non-retriable error if an in-sync follower has records that would be lost. Make it the leader first.
+    /// Returns a [non-retriable](crate::ErrorKind::NonRetriable) error if an in-sync follower has records that would be
+    /// lost. Make it the leader first.
     pub fn attach_store(&self, mode: AttachMode) -> Result<AttachReport> {
         let node = self.node();
         let uploads = require_store(node, "attach the store")?;

@@ -39,7 +39,7 @@ const STANDALONE_LEASE: Duration = Duration::from_secs(10);
 
 /// The entry point for transaction requests, and the owner of this node's coordinator.
 ///
-/// In a cluster, calls are retried until their deadline after [`OtherError::ConcurrentTransactions`] and after
+/// In a cluster, calls are retried until their deadline after [`Error::ConcurrentTransactions`] and after
 /// routing errors, such as [`OtherError::NotCoordinator`]. In a standalone log, they do all their work on the
 /// calling thread, and futures are ready on the first poll.
 pub(crate) struct TransactionClient {

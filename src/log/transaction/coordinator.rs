@@ -12,7 +12,7 @@ use super::held_leases::{HeldLease, HeldLeases};
 use super::request::TxnRequest;
 use super::state_machine::{Command, Reply};
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::log::coordinator::runtime::CoordinatorRuntime;
 use crate::log::coordinator::shard_driver::Responder;
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
@@ -104,15 +104,15 @@ impl TransactionCoordinator {
                     self.runtime.complete(context, &responder).await?;
                 }
                 // The previous transaction is not complete, so wait for its markers and submit the request again.
-                Ok(Reply::Aborting) | Err(Error::Other(OtherError::ConcurrentTransactions)) => {
+                Ok(Reply::Aborting) | Err(Error::ConcurrentTransactions) => {
                     if marker_waits == MAX_MARKER_WAITS {
-                        return Err(Error::Other(OtherError::ConcurrentTransactions));
+                        return Err(Error::ConcurrentTransactions);
                     }
                     marker_waits += 1;
                     let markers = self.mode.wait_for_markers(self, context, id);
                     let finished = self.executor.timeout_at(wait_until, markers).await;
                     if finished.is_none() {
-                        return Err(Error::Other(OtherError::ConcurrentTransactions));
+                        return Err(Error::ConcurrentTransactions);
                     }
                 }
                 result => return self.finish_request(context, request, received_at, result).await,

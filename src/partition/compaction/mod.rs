@@ -52,7 +52,7 @@ use super::write::flusher::Flusher;
 use super::write::writer::Writer;
 use crate::clock::{ClockReading, MonotonicTime, WallBounds};
 use crate::config::CleanerConfig;
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::partition::kind::PartitionKind;
 use crate::record::batches::Batches;
 use crate::types::Offset;
@@ -294,9 +294,9 @@ impl Cleaner {
     pub(super) fn compact_all(&self, now: ClockReading) -> Result<CompactionReport> {
         self.health.check_writable()?;
         if !self.settings.is_compacted() {
-            return Err(Error::Other(OtherError::CleanupPolicyMismatch {
+            return Err(Error::CleanupPolicyMismatch {
                 reason: "cannot compact: cleanup.policy does not include compact",
-            }));
+            });
         }
         let mut total = self.empty_report();
         // A round that is already running may not cover segments sealed since it started.

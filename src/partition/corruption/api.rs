@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::findings::Findings;
 use super::segment_repair::{CHUNK_BYTES, RepairStep, SegmentRepair, WantedRange};
 use super::tracker::Loss;
-use crate::error::{Corruption, Error, OtherError, Result};
+use crate::error::{Corruption, Error, Result};
 use crate::partition::published::{LogOffsets, LogSegments};
 use crate::partition::recovery::report::CorruptRange;
 use crate::partition::{Partition, PartitionHandle, TruncateMode};
@@ -39,11 +39,12 @@ impl PartitionHandle {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Io`] if a file operation fails, a non-retriable error for Kafka's old message formats, or
+    /// Returns [`Error::Io`] if a file operation fails, [`Error::LegacyFormat`] for Kafka's old message formats, or
     /// [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
     ///
     /// A segment file that was deleted after the partition was opened causes [`Error::Io`]. In a cluster, the replica
-    /// instead starts to restore the file, and the call returns either the segment's range or a retriable error.
+    /// instead starts to restore the file, and the call returns either the segment's range or
+    /// [`Error::ReplicaUnderRepair`].
     pub fn verify(&self) -> Result<Vec<CorruptRange>> {
         let mut found = self.repair().find_unreadable_ranges()?;
         let _writer = self.inner.lock_writer()?;
@@ -392,7 +393,7 @@ impl Repair<'_> {
         if tracker.with_state(|state| state.is_unrepairable(&range)) {
             return error;
         }
-        Error::Other(OtherError::ReplicaUnderRepair { partition: self.partition.name().clone() })
+        Error::ReplicaUnderRepair { partition: self.partition.name().clone() }
     }
 }
 

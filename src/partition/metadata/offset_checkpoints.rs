@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use super::inventory::{Inventory, NewerSegments};
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::segment::SegmentFileName;
 use crate::storage::Storage;
 use crate::storage::checkpoint::{
@@ -64,7 +64,7 @@ impl CheckpointKind {
                 trace::warn!(path, error = &reason, "ignoring corrupt checkpoint");
                 Ok(None)
             }
-            Err(error @ Error::Other(OtherError::UnsupportedVersion { .. })) if self == Self::Cleaner => {
+            Err(error @ Error::UnsupportedVersion { .. }) if self == Self::Cleaner => {
                 trace::warn!(path, error = &error, "ignoring checkpoint");
                 Ok(None)
             }

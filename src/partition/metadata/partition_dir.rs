@@ -77,7 +77,7 @@ use std::sync::Arc;
 use super::inventory::{self, InventoryWriter};
 use super::offset_checkpoints::{CheckpointKind, OffsetCheckpoints};
 use crate::config::CorruptionPolicy;
-use crate::error::{Error, LogDirProblem, OtherError, Result, TierProblem};
+use crate::error::{Error, LogDirProblem, Result, TierProblem};
 use crate::partition::corruption::findings::{FINDINGS_FILE, Findings};
 use crate::partition::corruption::tracker::{CorruptionTracker, FindingsFile};
 use crate::partition::kind::PartitionKind;
@@ -422,11 +422,7 @@ impl PartitionDir {
 
     /// Fails with `reason` if the partition belongs to a log.
     pub(crate) fn check_unmanaged(&self, reason: &'static str) -> Result<()> {
-        if self.kind == PartitionKind::Unmanaged {
-            Ok(())
-        } else {
-            Err(Error::Other(OtherError::ManagedPartition { reason }))
-        }
+        if self.kind == PartitionKind::Unmanaged { Ok(()) } else { Err(Error::ManagedPartition { reason }) }
     }
 
     /// Fails if the partition rejects clients because of corruption.
@@ -446,7 +442,7 @@ impl PartitionDir {
         {
             return Error::PartitionOffline { partition, cause: Arc::new(range.to_error()) };
         }
-        Error::Other(OtherError::ReplicaUnderRepair { partition })
+        Error::ReplicaUnderRepair { partition }
     }
 
     /// Returns whether the partition rejects clients until an operator has resolved its findings.
@@ -970,11 +966,9 @@ impl PartitionDir {
                 trace::warn!(self, "restoring the corrupt topic id from the metadata");
                 self.write_topic_id(id)
             }
-            Some(found) => Err(Error::Other(OtherError::InconsistentTopicId {
-                path: self.path.clone(),
-                found: Some(found),
-                expected: id,
-            })),
+            Some(found) => {
+                Err(Error::InconsistentTopicId { path: self.path.clone(), found: Some(found), expected: id })
+            }
         }
     }
 

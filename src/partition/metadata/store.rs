@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use super::offset_checkpoints::CheckpointKind;
 use super::partition_dir::{PartitionDir, PartitionFlags};
-use crate::error::{Corruption, Error, OtherError, Result};
+use crate::error::{Corruption, Error, Result};
 use crate::partition::handles::Handles;
 use crate::partition::health::Health;
 use crate::partition::kind::PartitionKind;
@@ -127,9 +127,9 @@ impl MetadataStore {
     /// Durably starts a leader epoch at the log end offset.
     pub(crate) fn begin_epoch(&mut self, epoch: LeaderEpoch) -> Result<()> {
         if epoch <= self.current.epoch {
-            return Err(Error::Other(OtherError::InvalidLeaderEpoch {
+            return Err(Error::InvalidLeaderEpoch {
                 reason: "a new leader epoch must be greater than the current one",
-            }));
+            });
         }
         self.begin_or_resume_epoch(epoch)?;
         Ok(())
@@ -143,9 +143,9 @@ impl MetadataStore {
 
     fn begin_or_resume_epoch(&mut self, epoch: LeaderEpoch) -> Result<Offset> {
         if epoch < self.current.epoch {
-            return Err(Error::Other(OtherError::InvalidLeaderEpoch {
+            return Err(Error::InvalidLeaderEpoch {
                 reason: "cannot lead in an epoch that is older than the current one",
-            }));
+            });
         }
         let mut epochs = self.current.epochs.clone();
         let end = self.published.log_end();

@@ -57,7 +57,7 @@ impl Partition {
     /// # Errors
     ///
     /// - [`Error::CorruptFile`] if the stored value is corrupt or its file is missing. Setting a new value replaces it.
-    /// - A non-retriable error if a newer version of this crate wrote it in another format.
+    /// - [`Error::UnsupportedVersion`] if a newer version of this crate wrote it in another format.
     /// - [`Error::Io`] if a file operation fails.
     /// - [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used.
     pub fn user_metadata(&self) -> Result<Option<Bytes>> {
@@ -103,8 +103,8 @@ impl Partition {
     /// # Errors
     ///
     /// - [`Error::RecordTooLarge`] if `value` exceeds [`Partition::MAX_USER_METADATA_BYTES`]. The old value is kept.
-    /// - A non-retriable error if the partition belongs to a `Log`, which would neither replicate the value nor back it
-    ///   up.
+    /// - [`Error::ManagedPartition`] if the partition belongs to a `Log`, which would neither replicate the value nor
+    ///   back it up.
     /// - [`Error::Io`] if a file operation fails. The call can be retried.
     /// - [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
     pub fn set_user_metadata(&self, value: &[u8]) -> Result<()> {

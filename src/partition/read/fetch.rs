@@ -10,8 +10,6 @@ use std::time::Duration;
 
 use super::raw_fetch::RawFetch;
 use crate::clock::{Clock as _, SystemClock};
-#[cfg(doc)]
-use crate::error::OtherError;
 use crate::error::{Corruption, Error, Result};
 use crate::partition::PartitionHandle;
 use crate::partition::health::Status;
@@ -147,7 +145,7 @@ impl FetchData {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::InvalidBatch`], [`OtherError::CodecDisabled`] or [`Error::DecompressedSizeExceeded`] if the
+    /// Returns [`Error::InvalidBatch`], [`Error::CodecDisabled`] or [`Error::DecompressedSizeExceeded`] if the
     /// first batch is unreadable. An unreadable batch after it ends the result.
     pub(crate) fn from_raw(
         raw: RawFetch,
@@ -569,9 +567,10 @@ impl PartitionHandle {
     /// - [`Error::OffsetOutOfRange`] if `offset` is below the log start offset or above the log end offset.
     /// - [`Error::Corrupt`] if the batch at `offset` is corrupt, or if corruption hides whether its transaction was
     ///   committed. Reading can resume at the end of the reported range.
-    /// - [`Error::DecompressedSizeExceeded`] or another non-retriable error if the batch cannot be decoded.
-    /// - [`Error::PartitionOffline`] if the partition is [offline](Self::is_offline), or a retriable error while a
-    ///   replica in a cluster restores corrupt data.
+    /// - [`Error::DecompressedSizeExceeded`], [`Error::CodecDisabled`] or [`Error::LegacyFormat`] if the batch cannot
+    ///   be decoded.
+    /// - [`Error::PartitionOffline`] if the partition is [offline](PartitionHandle::is_offline), or
+    ///   [`Error::ReplicaUnderRepair`] while a replica in a cluster restores corrupt data.
     /// - [`Error::Io`] if a file cannot be read.
     /// - [`Error::Tier`] if the object store denies access, lacks the manifest, or is unavailable for 30 seconds.
     /// - [`Error::Poisoned`] if a flush performed while waiting fails, or the call would wait in a log that has failed.

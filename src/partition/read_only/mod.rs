@@ -242,8 +242,8 @@ impl ReadOnlyPartition {
     /// - [`Error::OffsetOutOfRange`] if the position is below the log start offset or beyond the log end offset.
     /// - [`Error::LogTruncation`] if records that were already returned have been truncated.
     /// - [`Error::Corrupt`] if the next batch is corrupt or missing, or corruption hides the result of its transaction.
-    /// - [`Error::InvalidBatch`], [`Error::DecompressedSizeExceeded`] or another non-retriable error if the next batch
-    ///   cannot be decoded.
+    /// - [`Error::InvalidBatch`], [`Error::DecompressedSizeExceeded`], [`Error::CodecDisabled`] or
+    ///   [`Error::LegacyFormat`] if the next batch cannot be decoded.
     /// - [`Error::Tier`] if the next batch is only in the object store, and the log has none or cannot read it.
     /// - Any error from [`status`](Self::status).
     pub fn read(&mut self, options: ReadOptions) -> Result<FetchData> {

@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::leftover_files::files_with_suffix;
 use super::stale_journal_entries::are_stale;
-use crate::error::{Corruption, Error, LogDirProblem, OtherError, Result};
+use crate::error::{Corruption, Error, LogDirProblem, Result};
 use crate::partition::journal::{Entry, FILE_NAMES, JournalStamp, LogStamps, VERSION, check_exists};
 use crate::partition::metadata::inventory::Inventory;
 use crate::segment::SegmentFileName;
@@ -68,7 +68,7 @@ impl JournalContents {
             let header_bytes = file.slice(..framed::HEADER_BYTES.min(file.len()));
             let header = framed::unframe(&header_bytes, VERSION).map_err(|error| error.with_path(&path));
             // The entries have their own checksums, so a torn or corrupt header does not matter.
-            if let Err(error @ Error::Other(OtherError::UnsupportedVersion { .. })) = header {
+            if let Err(error @ Error::UnsupportedVersion { .. }) = header {
                 return Err(error);
             }
             for entry in Entry::decode_all(&file, |id| entries.contains_key(&id)) {

@@ -81,7 +81,7 @@ impl PartitionReplication<'_> {
     ///
     /// # Errors
     ///
-    /// Returns [`OtherError::InvalidLeaderEpoch`] if the partition has seen a later epoch, or an error from writing
+    /// Returns [`Error::InvalidLeaderEpoch`] if the partition has seen a later epoch, or an error from writing
     /// the epoch checkpoint. The role is then unchanged.
     pub(crate) fn become_leader(&self, epoch: LeaderEpoch) -> Result<Offset> {
         let start = self.inner.lock_writer()?.become_leader(epoch)?;

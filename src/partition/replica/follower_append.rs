@@ -30,7 +30,7 @@ impl Partition {
     /// - [`Error::LogEndOffsetMismatch`] if the first batch starts below the log end offset.
     /// - [`Error::LogChanged`] if the batches span several segments, and another thread changes the log between two of
     ///   them. The leading batches have then been appended.
-    /// - A non-retriable error if the partition is part of a cluster.
+    /// - [`Error::ManagedPartition`] if the partition is part of a cluster.
     /// - [`Error::Io`], [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`], as for [`Partition::append`].
     ///
     /// Invalid input appends nothing. After an I/O error, some leading batches may have been appended.

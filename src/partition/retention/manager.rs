@@ -14,7 +14,7 @@ use super::rules::{
     self, AgeLimit, DeletedSegment, DeletionLimits, DeletionReason, GroupHold, GroupProgress, RetentionPolicy,
     SegmentSummary,
 };
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::partition::handles::Handles;
 use crate::partition::health::Health;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
@@ -94,7 +94,7 @@ impl PartitionRetention {
     pub(crate) fn check_unpinned(&self, requested: Offset) -> Result<()> {
         match self.pins.min_offset() {
             Some(pinned) if pinned < requested.min(self.published.high_watermark()) => {
-                Err(Error::Other(OtherError::OffsetPinned { pinned, requested }))
+                Err(Error::OffsetPinned { pinned, requested })
             }
             _ => Ok(()),
         }
@@ -221,11 +221,7 @@ impl PartitionRetention {
         self.check_offset_in_range(requested)?;
         let high_watermark = self.published.high_watermark();
         if requested > high_watermark {
-            return Err(Error::Other(OtherError::AboveHighWatermark {
-                partition: self.dir.name.clone(),
-                requested,
-                high_watermark,
-            }));
+            return Err(Error::AboveHighWatermark { partition: self.dir.name.clone(), requested, high_watermark });
         }
         Ok(())
     }

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use super::*;
 use crate::config::TimestampType;
-use crate::error::OtherError;
 
 #[test]
 fn invalid_client_batches_are_rejected() {
@@ -42,9 +41,9 @@ fn invalid_client_batches_are_rejected() {
         batch.push(&record).unwrap();
         reject(batch.encode().unwrap())
     };
-    assert!(matches!(reject_record(Record::new("v")), Error::Other(OtherError::NullKey { index: 1 })));
+    assert!(matches!(reject_record(Record::new("v")), Error::NullKey { index: 1 }));
     let late = Record::tombstone("k").timestamp(Timestamp(NOW.0 + 1_001));
-    assert!(matches!(reject_record(late), Error::Other(OtherError::InvalidTimestamp { .. })));
+    assert!(matches!(reject_record(late), Error::InvalidTimestamp { .. }));
     assert_eq!(log_start_and_end(&partition), (0, 0));
 }
 

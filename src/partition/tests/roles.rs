@@ -52,7 +52,7 @@ fn replication_methods_are_rejected_on_leader_and_in_public_api() {
         leader.truncate_fully_and_start_at(Offset(5)),
         leader.retention().follow_log_start_offset(Offset(0)),
     ] {
-        assert!(matches!(result, Err(Error::Other(OtherError::ManagedPartition { .. }))), "{result:?}");
+        assert!(matches!(result, Err(Error::ManagedPartition { .. })), "{result:?}");
     }
 }
 

@@ -4,7 +4,7 @@ use std::fmt;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::types::{Offset, TopicPartition};
 
 /// A file that is corrupt, missing or inconsistent with the others.
@@ -74,7 +74,7 @@ impl Problem {
             Err(Error::CorruptFile { path, reason }) => (path, reason.to_string()),
             // In Kafka's text files, an unknown version cannot be distinguished from corruption, so it is reported as a
             // problem too.
-            Err(Error::Other(OtherError::UnsupportedVersion { path, found, .. })) if !is_taffrail_file(&path) => {
+            Err(Error::UnsupportedVersion { path, found, .. }) if !is_taffrail_file(&path) => {
                 (path, format!("unsupported version {found}"))
             }
             other => return other,

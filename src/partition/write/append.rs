@@ -169,9 +169,9 @@ impl Partition {
     ///
     /// - [`Error::InvalidRecord`] if the batch is empty or its offsets would overflow.
     /// - [`Error::BatchTooLarge`] or [`Error::DecompressedSizeExceeded`] if it exceeds a size limit.
-    /// - A non-retriable error if the partition is compacted and a record has no key, or if a timestamp is outside the
-    ///   configured bounds.
-    /// - A non-retriable error if the compression codec is not enabled in this build.
+    /// - [`Error::NullKey`] if the partition is compacted and a record has no key.
+    /// - [`Error::InvalidTimestamp`] if a timestamp is outside the configured bounds.
+    /// - [`Error::CodecDisabled`] if the compression codec is not enabled in this build.
     /// - [`Error::ProducerFenced`] if the partition has seen a newer producer epoch.
     /// - [`Error::OutOfOrderSequence`] if the sequence does not follow the previous batch.
     /// - [`Error::InvalidTransactionState`] if the producer has an open transaction that the batch does not
@@ -439,7 +439,7 @@ impl Partition {
     /// # Errors
     ///
     /// - [`Error::ProducerFenced`] if the producer epoch is stale or, under V2, equals that of the open transaction.
-    /// - A non-retriable error if a newer coordinator has written a marker.
+    /// - [`Error::CoordinatorFenced`] if a newer coordinator has written a marker.
     /// - [`Error::InvalidTransactionState`] if a commit belongs to a later transaction than the open one.
     /// - [`Error::InvalidRecord`] if the producer id or epoch is negative.
     /// - [`Error::NotLeader`] if the partition is a follower in a cluster.

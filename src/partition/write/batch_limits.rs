@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::clock::Clock;
 use crate::config::PartitionConfig;
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::partition::Partition;
 use crate::partition::settings::AtomicSettings;
 use crate::record::builder::BatchBuilder;
@@ -53,7 +53,7 @@ impl BatchLimits {
     #[inline]
     pub(crate) fn check_record(&self, has_key: bool, timestamp: Option<Timestamp>, clock: &dyn Clock) -> Result<()> {
         if !has_key && self.requires_keys() {
-            return Err(Error::Other(OtherError::NullKey { index: 0 }));
+            return Err(Error::NullKey { index: 0 });
         }
         let Some(timestamp) = timestamp else { return Ok(()) };
         if timestamp.0 < 0 {

@@ -21,7 +21,7 @@
 use std::ops::Range;
 
 use super::segment_swap;
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::partition::published::LogSegments;
 use crate::record::header::BatchHeader;
@@ -98,7 +98,7 @@ pub(crate) fn remove_original(mut segment: Segment, base: Offset, contiguous: bo
         Ok(None) => false,
         Ok(Some(header)) => header.base_offset() == base || reader.valid_end_offset(base)? == base,
         // An interrupted truncation can leave part of the batch. Corruption that starts earlier is left in place.
-        Err(Error::Corrupt { position, .. } | Error::Other(OtherError::LegacyFormat { position, .. })) => {
+        Err(Error::Corrupt { position, .. } | Error::LegacyFormat { position, .. }) => {
             let follows_valid_batch = reader.valid_end_offset(base)? == base;
             let follows_gap = !contiguous && starts_with_offset(&segment, position, base)?;
             follows_valid_batch || follows_gap

@@ -95,7 +95,7 @@ impl Partition {
     /// # Errors
     ///
     /// - [`Error::InvalidConfig`] if the high watermark mode is automatic.
-    /// - A non-retriable error if the partition is part of a cluster.
+    /// - [`Error::ManagedPartition`] if the partition is part of a cluster.
     /// - [`Error::OffsetOutOfRange`] if `offset` is beyond the log end offset.
     /// - [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
     pub fn advance_high_watermark(&self, offset: Offset) -> Result<()> {
@@ -125,8 +125,8 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// - A non-retriable error if `epoch` is not greater than the current epoch, or if the partition is part of a
-    ///   cluster.
+    /// - [`Error::InvalidLeaderEpoch`] if `epoch` is not greater than the current epoch.
+    /// - [`Error::ManagedPartition`] if the partition is part of a cluster.
     /// - [`Error::Io`] if the epoch checkpoint cannot be written.
     /// - [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
     pub fn begin_leader_epoch(&self, epoch: LeaderEpoch) -> Result<()> {
@@ -147,7 +147,7 @@ impl Partition {
     ///
     /// - [`Error::Io`] or [`Error::Poisoned`] if the shutdown was not clean. The partition is still closed, and the
     ///   next open recovers it.
-    /// - A non-retriable error if the partition belongs to a `Log`.
+    /// - [`Error::ManagedPartition`] if the partition belongs to a `Log`.
     /// - [`Error::Forked`] if called in a forked child process.
     pub fn close(self) -> Result<()> {
         self.inner.dir.check_unmanaged("cannot close a partition that belongs to a log; close the log instead")?;
@@ -169,8 +169,8 @@ impl Partition {
     /// # Errors
     ///
     /// Returns [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used. If recovery fails,
-    /// returns [`Error::Poisoned`] with the new cause and leaves the partition poisoned. Returns a non-retriable error
-    /// in a cluster, which recovers its replicas automatically.
+    /// returns [`Error::Poisoned`] with the new cause and leaves the partition poisoned. Returns
+    /// [`Error::ManagedPartition`] in a cluster, which recovers its replicas automatically.
     pub fn reopen(&self) -> Result<()> {
         self.check_not_replicated()?;
         self.recover()

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::decompression_slots::DecompressionSlots;
 use crate::clock::Clock;
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::partition::settings::AtomicSettings;
 use crate::record::batches::{Batch, Batches};
 use crate::record::builder::BatchBuilder;
@@ -140,7 +140,7 @@ impl LogValidator<'_> {
         if let Some(index) = records.first_null_key
             && self.settings.is_compacted()
         {
-            return Err(Error::Other(OtherError::NullKey { index }));
+            return Err(Error::NullKey { index });
         }
         let append_time = if self.settings.uses_log_append_time() { Some(self.clock.wall()) } else { None };
         if let Some(time) = append_time {

@@ -6,7 +6,7 @@ use super::batch_split::BatchSplit;
 use super::writer::{OFFSET_OVERFLOW, Writer};
 #[cfg(doc)]
 use crate::config::HighWatermarkMode;
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::partition::kind::PartitionKind;
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
@@ -68,14 +68,16 @@ impl Partition {
     /// # Errors
     ///
     /// - [`Error::OffsetOutOfRange`] if `offset` is below the log start offset. Use [`Partition::reset_to`] instead.
-    /// - A non-retriable error if the log would end below the high watermark and `mode` is not [`TruncateMode::Force`].
+    /// - [`Error::BelowHighWatermark`] if the log would end below the high watermark and `mode` is not
+    ///   [`TruncateMode::Force`].
     /// - [`Error::Corrupt`] if `offset` is inside a corrupt range. Restore the segment, or truncate to the start of
     ///   that range.
-    /// - [`Error::DecompressedSizeExceeded`] or another non-retriable error if the batch to rewrite cannot be decoded.
-    /// - A non-retriable error if the partition is part of a cluster.
+    /// - [`Error::DecompressedSizeExceeded`] or [`Error::CodecDisabled`] if the batch to rewrite cannot be decoded.
+    /// - [`Error::ManagedPartition`] if the partition is part of a cluster.
     /// - [`Error::Io`] if a file operation fails before truncation starts.
     /// - [`Error::Poisoned`] if truncation fails partway or the partition was already poisoned. Reopening recovers a
-    ///   prefix of the log. If the error is retriable, the next write reopens it, so repeat the truncation first.
+    ///   prefix of the log. If the error is [retriable](crate::ErrorKind::Retriable), the next write reopens it, so
+    ///   repeat the truncation first.
     /// - [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used.
     pub fn truncate_to(&self, offset: Offset, mode: TruncateMode) -> Result<Offset> {
         self.check_not_replicated()?;
@@ -153,7 +155,7 @@ impl Partition {
     /// # Errors
     ///
     /// - [`Error::InvalidRecord`] if `offset` is above [`Offset::MAX`].
-    /// - A non-retriable error if the partition is part of a cluster.
+    /// - [`Error::ManagedPartition`] if the partition is part of a cluster.
     /// - [`Error::Poisoned`] if a file operation fails or the partition was already poisoned.
     /// - [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used.
     #[doc(alias = "truncateFullyAndStartAt")]
@@ -258,9 +260,7 @@ impl<'w> Truncation<'w> {
             return Ok(());
         }
         match mode {
-            TruncateMode::UncommittedOnly => {
-                Err(Error::Other(OtherError::BelowHighWatermark { requested: new_end, high_watermark }))
-            }
+            TruncateMode::UncommittedOnly => Err(Error::BelowHighWatermark { requested: new_end, high_watermark }),
             TruncateMode::Force => check_may_remove_uploaded(&writer.dir),
         }
     }
@@ -431,9 +431,9 @@ impl<'w> Truncation<'w> {
 /// Fails in a tiered partition of a standalone log, which would then contradict its manifest.
 fn check_may_remove_uploaded(dir: &PartitionDir) -> Result<()> {
     if dir.kind != PartitionKind::Replica && dir.tier.id().is_some() {
-        return Err(Error::Other(OtherError::ManagedPartition {
+        return Err(Error::ManagedPartition {
             reason: "cannot truncate the committed records of a tiered partition, because they may be uploaded",
-        }));
+        });
     }
     Ok(())
 }

@@ -16,7 +16,7 @@ use super::quota::QuotaShare;
 use super::roll_state::RollState;
 use crate::clock::{Clock, MonotonicTime, WallBounds};
 use crate::config::{PartitionConfig, PartitionTiering};
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::partition::handles::Handles;
 use crate::partition::health::Health;
 use crate::partition::journal::UnsyncedTail;
@@ -279,9 +279,7 @@ impl Writer {
     /// Fails if a replicated partition is the leader.
     pub(crate) fn check_follower(&self) -> Result<()> {
         if self.role.is_some() && !self.is_follower() {
-            return Err(Error::Other(OtherError::ManagedPartition {
-                reason: "the leader of a partition cannot follow another replica",
-            }));
+            return Err(Error::ManagedPartition { reason: "the leader of a partition cannot follow another replica" });
         }
         Ok(())
     }

@@ -19,7 +19,7 @@ use super::delivery::Delivery;
 use super::metadata::TopicRoute;
 use crate::clock::MonotonicTime;
 use crate::config::invalid_setting;
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::log::fetch::position::Position;
 use crate::log::node::Node;
 use crate::partition::{AppendCondition, BatchLimits};
@@ -169,14 +169,14 @@ impl Appender {
     /// Nothing is written if this call fails. These errors mean that the appender has ended:
     ///
     /// - [`Error::AppendConflict`] if an earlier batch had a conflict.
-    /// - A non-retriable error if an earlier batch failed for another reason.
+    /// - [`Error::AppenderFailed`] if an earlier batch failed for another reason.
     /// - [`Error::UnknownTopic`] if the topic was deleted, or [`Error::Closed`] if the log is closed.
     ///
     /// After these errors, it remains usable:
     ///
     /// - [`Error::InvalidRecord`] if `records` is empty.
     /// - [`Error::BatchTooLarge`] if the uncompressed batch exceeds the topic's limit.
-    /// - A non-retriable error if the topic does not accept a record.
+    /// - [`Error::NullKey`] or [`Error::InvalidTimestamp`] if the topic does not accept a record.
     /// - [`Error::BufferExhausted`] if earlier batches do not make room in time.
     pub fn append(&mut self, records: &[Record<'_>]) -> Result<Delivery> {
         let context = &self.producer.context;
@@ -208,7 +208,7 @@ impl Appender {
         if matches!(context.mode, SendMode::Cluster(_)) && delivery.wait_timeout(timeout).is_none() {
             // Stop the retries, which could otherwise end an appender that is opened later.
             let condition = format!("a leader and enough in-sync replicas of {}", self.partition);
-            accumulator.fail_unacknowledged(&Error::WaitTimedOut { condition });
+            accumulator.fail_unacknowledged(&Error::wait_timed_out(condition));
         }
         let takeover = delivery.wait()?;
         self.next = AppendCondition::AfterOwnBatch { offset: takeover.offset.plus(1), kept_in: None };
@@ -252,7 +252,7 @@ impl Appender {
         self.producer.context.mark_failures_seen();
         match failure {
             conflict @ Error::AppendConflict { .. } => Err(conflict),
-            cause => Err(Error::Other(OtherError::AppenderFailed { cause: Arc::new(cause) })),
+            cause => Err(Error::AppenderFailed { cause: Arc::new(cause) }),
         }
     }
 
@@ -261,7 +261,7 @@ impl Appender {
         let clock = &**self.producer.context.node.clock();
         for (index, record) in (0..).zip(records) {
             if record.key.is_none() && limits.requires_keys() {
-                return Err(Error::Other(OtherError::NullKey { index }));
+                return Err(Error::NullKey { index });
             }
             limits.check_record(record.key.is_some(), record.timestamp, clock)?;
         }

@@ -2,7 +2,7 @@
 
 use super::{Fixture, HOUR, unsynced_config};
 use crate::config::{CleanupPolicy, PartitionConfig};
-use crate::error::{Error, ErrorKind, OtherError};
+use crate::error::{Error, ErrorKind};
 use crate::producer::{Delivery, Partitioner, PartitionerContext, Producer};
 use crate::record::builder::Record;
 use crate::storage::{Fault, OperationKind};
@@ -46,12 +46,12 @@ fn send_rejects_invalid_records() {
         &fixture.builder().partitioner(OutOfRangePartitioner).open().unwrap(),
         &record()
     )));
-    assert!(matches!(expect_rejected(&producer, &Record::new("a")), Error::Other(OtherError::NullKey { index: 0 })));
+    assert!(matches!(expect_rejected(&producer, &Record::new("a")), Error::NullKey { index: 0 }));
     for time in [-1, super::START.0 + 60_001] {
         let error = expect_rejected(&producer, &record().timestamp(Timestamp(time)));
         assert!(matches!(
             error,
-            Error::Other(OtherError::InvalidTimestamp { timestamp: Timestamp(found), .. }) if found == time
+            Error::InvalidTimestamp { timestamp: Timestamp(found), .. } if found == time
         ));
     }
     let _ = producer.send("orders", record().timestamp(Timestamp(super::START.0 + 60_000))).unwrap();

@@ -21,12 +21,12 @@ mod zstd;
 
 use std::fmt;
 
-use crate::error::{Corruption, Error, OtherError};
+use crate::error::{Corruption, Error};
 use crate::record::BatchError;
 use crate::types::Compression;
 
 impl Compression {
-    /// Returns [`OtherError::CodecDisabled`] if the codec's Cargo feature is disabled.
+    /// Returns [`Error::CodecDisabled`] if the codec's Cargo feature is disabled.
     pub(crate) const fn check_enabled(self) -> Result<(), Error> {
         let is_enabled = match self {
             Self::None => true,
@@ -35,7 +35,7 @@ impl Compression {
             Self::Lz4 => cfg!(feature = "lz4"),
             Self::Zstd => cfg!(feature = "zstd"),
         };
-        if is_enabled { Ok(()) } else { Err(Error::Other(OtherError::CodecDisabled { codec: self.name() })) }
+        if is_enabled { Ok(()) } else { Err(Error::CodecDisabled { codec: self.name() }) }
     }
 
     /// Decodes the codec bits of the batch attributes. The caller must mask out the other bits.

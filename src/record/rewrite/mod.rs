@@ -12,9 +12,9 @@
 
 pub(crate) mod recompression;
 
-use crate::error::Result;
 #[cfg(doc)]
-use crate::error::{Error, OtherError};
+use crate::error::Error;
+use crate::error::Result;
 use crate::record::decode::RecordView;
 use crate::record::encode::{BatchEncoder, RecordParts};
 use crate::record::header::{BatchHeader, HEADER_BYTES};
@@ -86,7 +86,7 @@ impl<'a> RewrittenBatch<'a> {
     ///
     /// # Errors
     ///
-    /// Returns [`OtherError::CodecDisabled`] if the codec's Cargo feature is disabled.
+    /// Returns [`Error::CodecDisabled`] if the codec's Cargo feature is disabled.
     pub(crate) fn finish(self) -> Result<&'a [u8]> {
         let mut header = self.header;
         if header.record_count == 0 {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::support::{SegmentDir, all_backends, append, batch, config, header, memory_dir, read_all, root_dir};
-use crate::error::{Corruption, Error, OtherError};
+use crate::error::{Corruption, Error};
 use crate::record::BatchHeader;
 use crate::segment::{AbortedTransaction, ReadBounds, RecoveryChecks, RecoveryMode, RecoveryOptions, Segment};
 use crate::storage::{Fault, MemoryStorage};
@@ -182,10 +182,7 @@ fn legacy_message_is_reported() {
     let bytes = [make_batches(1).concat(), framed.concat()].concat();
     let mut segment = load_from_bytes(&dir, &bytes);
     let result = segment.reader().read(Offset(2), 100, &ReadBounds::default());
-    assert!(
-        matches!(result, Err(Error::Other(OtherError::LegacyFormat { position: 100, magic: 0, .. }))),
-        "{result:?}"
-    );
+    assert!(matches!(result, Err(Error::LegacyFormat { position: 100, magic: 0, .. })), "{result:?}");
     let recovery = segment.recover(&RecoveryOptions::active(), &mut ()).unwrap();
     assert_eq!(recovery.invalid_tail.unwrap().legacy_magic, Some(0));
 }

@@ -16,9 +16,9 @@ use bytes::{Buf, Bytes};
 
 use super::super::Storage;
 use super::{ParseError, ParseResult, malformed, read_all, write_atomically};
-use crate::error::Result;
 #[cfg(doc)]
-use crate::error::{Error, OtherError};
+use crate::error::Error;
+use crate::error::Result;
 use crate::util::trace;
 
 const MAGIC: [u8; 4] = *b"TAFF";
@@ -35,7 +35,7 @@ pub(crate) fn write_framed(storage: &dyn Storage, path: &Path, version: u16, con
 /// Reads a framed file with at most `max_bytes` of content, or returns `None` if it does not exist.
 ///
 /// Fails with [`Error::CorruptFile`] if the file is invalid or too large, and with
-/// [`OtherError::UnsupportedVersion`] if its version is not `supported_version`.
+/// [`Error::UnsupportedVersion`] if its version is not `supported_version`.
 pub(crate) fn read_framed(
     storage: &dyn Storage,
     path: &Path,

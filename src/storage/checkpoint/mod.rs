@@ -38,7 +38,7 @@ use std::str::FromStr;
 use bytes::Bytes;
 
 use super::Storage;
-use crate::error::{Corruption, Error, OtherError, Result, is_out_of_space};
+use crate::error::{Corruption, Error, Result, is_out_of_space};
 use crate::storage::unreadable::try_read;
 use crate::types::{LeaderEpoch, Offset, TopicPartition, check_topic_name};
 use crate::util::collections::SortedMap;
@@ -170,7 +170,7 @@ impl ParseError {
         let path = path.to_path_buf();
         match self {
             Self::UnsupportedVersion { found, known: supported } => {
-                Error::Other(OtherError::UnsupportedVersion { path, found, supported })
+                Error::UnsupportedVersion { path, found, supported }
             }
             Self::Malformed(message) => Error::malformed_file(path, message),
         }

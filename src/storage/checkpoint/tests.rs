@@ -8,7 +8,6 @@ use super::super::FileStorage;
 use super::super::directory::file_exists;
 use super::framed::{frame, unframe};
 use super::*;
-use crate::error::OtherError;
 use crate::types::TopicId;
 
 const TOPIC_ID: TopicId = TopicId(0x0123_4567_89ab_cdef_fedc_ba98_7654_3210_u128.to_be_bytes());
@@ -158,7 +157,7 @@ fn frame_distinguishes_corruption_from_newer_version() {
     write_framed(&file.storage, &file.path, 7, b"content").unwrap();
     assert_eq!(read_framed(&file.storage, &file.path, 7, 7).unwrap().unwrap(), "content");
     let error = read_framed(&file.storage, &file.path, 6, 100).unwrap_err();
-    assert!(matches!(error, Error::Other(OtherError::UnsupportedVersion { found: 7, supported: 6, .. })), "{error}");
+    assert!(matches!(error, Error::UnsupportedVersion { found: 7, supported: 6, .. }), "{error}");
 
     let intact = frame(7, b"content");
     assert_eq!(intact, b"TAFF\x8f\x65\xf2\x60\x00\x07content", "the frame never changes");

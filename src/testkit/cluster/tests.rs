@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::TestCluster;
 use crate::clock::MonotonicTime;
 use crate::config::TopicConfig;
-use crate::error::{Error, OtherError};
+use crate::error::Error;
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
 use crate::log::group::coordinator::GroupRequest;
 use crate::log::group::state_machine::{Command, OFFSETS_TOPIC, OffsetAndMetadata};
@@ -185,5 +185,5 @@ fn offsets_do_not_pass_a_queued_marker_of_their_producer() {
     let offsets = log.node().groups().committed_offsets(GROUP, log.node().env().api_deadline()).unwrap();
     assert_eq!(offsets.into_values().collect::<Vec<_>>(), [Offset(2)]);
     let stable = stable_offset(&cluster, coordinator);
-    assert!(matches!(stable, Err(Error::Other(OtherError::UnstableOffsetCommit { .. }))), "{stable:?}");
+    assert!(matches!(stable, Err(Error::UnstableOffsetCommit { .. })), "{stable:?}");
 }

@@ -116,8 +116,8 @@ impl Log {
     ///
     /// After an error, `directory` holds either the earlier backup or the new one.
     ///
-    /// - [`Error::InvalidLogDir`] if `directory` is neither empty nor a backup, or a non-retriable error if it is a
-    ///   backup with another cluster id.
+    /// - [`Error::InvalidLogDir`] if `directory` is neither empty nor a backup, or [`Error::InconsistentClusterId`] if
+    ///   it is a backup with another cluster id.
     /// - [`Error::InvalidLogDir`] with [`LogDirProblem::OtherHistory`] if the earlier backup has topics or records that
     ///   the log neither has nor has deleted.
     /// - [`Error::InvalidLogDir`] if it is inside a log, or [`Error::Locked`] if another backup is writing it.

@@ -7,7 +7,7 @@ use super::metadata::{BrokerMetadata, Settings};
 use super::report::SkippedSetting;
 use crate::config::settings::table::SETTINGS;
 use crate::config::{Retention, TopicConfig};
-use crate::error::{Error, OtherError};
+use crate::error::Error;
 use crate::types::NodeId;
 
 /// The setting to apply before the others, because it determines whether `max.compaction.lag.ms` is valid.
@@ -78,7 +78,7 @@ fn apply(config: TopicConfig, name: &str, value: &str) -> Result<TopicConfig, St
         _ => {}
     }
     let to_reason = |error: Error| match error {
-        Error::Other(OtherError::UnknownSetting { .. }) => "there is no equivalent setting".to_owned(),
+        Error::UnknownSetting { .. } => "there is no equivalent setting".to_owned(),
         other => other.to_string(),
     };
     let config = config.set(name, value).map_err(to_reason)?;

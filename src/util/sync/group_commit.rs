@@ -372,8 +372,8 @@ mod loom_tests {
             let group_commit = Arc::new(GroupCommit::new(0));
             let other = Arc::clone(&group_commit);
             let thread =
-                loom::thread::spawn(move || other.sync_to(1, 0, || Err(Error::TimedOut), |_| (), || ()).is_err());
-            assert!(group_commit.sync_to(1, 0, || Err(Error::TimedOut), |_| (), || ()).is_err());
+                loom::thread::spawn(move || other.sync_to(1, 0, || Err(Error::timed_out()), |_| (), || ()).is_err());
+            assert!(group_commit.sync_to(1, 0, || Err(Error::timed_out()), |_| (), || ()).is_err());
             assert!(thread.join().unwrap());
         });
     }
@@ -386,7 +386,7 @@ mod loom_tests {
             let shared = Arc::new((GroupCommit::new(0), AtomicU64::new(0)));
             let other = Arc::clone(&shared);
             let thread = loom::thread::spawn(move || {
-                other.0.fail(&Error::TimedOut);
+                other.0.fail(&Error::timed_out());
                 other.1.store(1, Ordering::Release);
             });
             let failed_before = shared.1.load(Ordering::Acquire) == 1;
@@ -437,7 +437,7 @@ mod loom_tests {
                 let reached = other.sync_to(7, 0, || Ok(7), |end| published = end, || ()).is_ok();
                 (reached, published)
             });
-            group_commit.fail(&Error::TimedOut);
+            group_commit.fail(&Error::timed_out());
             let before = group_commit.synced_offset();
             group_commit.reset(3, before);
             let (reached, published) = thread.join().unwrap();
@@ -498,13 +498,13 @@ mod tests {
             1,
             0,
             || {
-                group_commit.fail(&Error::TimedOut);
+                group_commit.fail(&Error::timed_out());
                 Ok(1)
             },
             |_| (),
             || (),
         );
-        assert!(matches!(result, Err(Error::TimedOut)));
+        assert!(matches!(result, Err(Error::TimedOut { .. })));
         assert_eq!(group_commit.synced_offset(), 0);
         group_commit.mark_synced(1, || ());
         assert_eq!(group_commit.synced_offset(), 0);
@@ -525,9 +525,9 @@ mod tests {
     #[test]
     fn synced_offsets_stay_synced_after_failure() {
         let group_commit = GroupCommit::new(5);
-        group_commit.fail(&Error::TimedOut);
+        group_commit.fail(&Error::timed_out());
         assert!(group_commit.sync_to(5, 0, || Ok(5), |_| (), || ()).is_ok());
-        assert!(matches!(group_commit.sync_to(6, 0, || Ok(6), |_| (), || ()), Err(Error::TimedOut)));
+        assert!(matches!(group_commit.sync_to(6, 0, || Ok(6), |_| (), || ()), Err(Error::TimedOut { .. })));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use super::latest_image;
 use crate::cluster::admin::operations::ClusterOperations;
 use crate::cluster::membership::ClusterMember;
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::log::metadata::state_machine::Command;
 use crate::protocol::{
     AddRaftVoterRequest, AddRaftVoterResponse, DescribeQuorumPartition, DescribeQuorumRequest, DescribeQuorumResponse,
@@ -121,7 +121,7 @@ async fn unregister(context: &RequestContext, node: NodeId) -> Result<()> {
     }
     let removal = operations.execute(Command::UnregisterNode { node });
     match audited(context, Scope::Cluster, format!("unregister node {node}"), removal).await {
-        Err(Error::Other(OtherError::InvalidReassignment { reason })) => Err(Error::invalid_request(reason)),
+        Err(Error::InvalidReassignment { reason }) => Err(Error::invalid_request(reason)),
         result => result,
     }
 }

@@ -194,7 +194,8 @@ impl Connection {
     ///
     /// # Errors
     ///
-    /// Returns the reason for closing the connection. For an invalid request, that follows the earlier responses.
+    /// Returns a [`Disconnect`] with the reason for closing the connection. For an invalid request, that follows the
+    /// earlier responses.
     pub fn poll_output(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Output>, Disconnect>> {
         self.check_open(context)?;
         self.start_requests(context);

@@ -189,7 +189,7 @@ impl RequestContext {
     pub(super) async fn run_step<T>(&self, step: impl Future<Output = Result<T>> + Send) -> Result<T> {
         self.yield_if_due().await;
         self.check_deadline()?;
-        self.executor().timeout_at(self.deadline(), step).await.unwrap_or(Err(Error::TimedOut))
+        self.executor().timeout_at(self.deadline(), step).await.unwrap_or(Err(Error::timed_out()))
     }
 
     /// Like [`Self::run_step`], but waits only as long as a coordinator may take.
@@ -220,7 +220,7 @@ impl RequestContext {
 
     async fn acquire_one(&self, pool: &Arc<Pool>) -> Result<Reservation> {
         let reservation = Reservation::wait_for(pool, self.session.user(), 1);
-        self.executor().timeout_at(self.deadline(), reservation).await.ok_or(Error::TimedOut)
+        self.executor().timeout_at(self.deadline(), reservation).await.ok_or(Error::timed_out())
     }
 
     /// Fails unless the user has room for `item`, and for it to grow by `growth` bytes.

@@ -26,7 +26,7 @@ impl TimeLimit {
     }
 
     pub(super) fn check(&self, now: MonotonicTime) -> Result<()> {
-        if now < self.deadline { Ok(()) } else { Err(Error::TimedOut) }
+        if now < self.deadline { Ok(()) } else { Err(Error::timed_out()) }
     }
 
     pub(super) async fn yield_if_due(&self, executor: &Executor) {

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use super::{MAX_ENTRIES, check_group, execute, reserve_growth, to_code};
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::log::group::state_machine::{
     Command, Epoch, MAX_OFFSET_METADATA_BYTES, MemberIdentity, OffsetAndMetadata, Reply, check_offsets,
 };
@@ -190,7 +190,7 @@ pub(in crate::wire) async fn txn_offset_commit(
             let error = match error {
                 Error::StaleMemberEpoch { .. } | Error::FencedMemberEpoch { .. } => codes::ILLEGAL_GENERATION,
                 Error::ProducerFenced { .. } => codes::INVALID_PRODUCER_EPOCH,
-                Error::Other(OtherError::ConcurrentTransactions) => codes::COORDINATOR_LOAD_IN_PROGRESS,
+                Error::ConcurrentTransactions => codes::COORDINATOR_LOAD_IN_PROGRESS,
                 other => other,
             };
             fail_remaining(&mut results, &error);
@@ -465,11 +465,7 @@ async fn delete(context: &RequestContext, request: OffsetDeleteRequest) -> Resul
         let deletion = execute(context, Command::DeleteOffsets { group: group.clone(), partitions: valid });
         match audited(context, Scope::Offsets { group: group.as_str(), topic: &result.name }, action, deletion).await {
             Ok(_) | Err(Error::UnknownGroup { .. }) => {}
-            Err(
-                error @ Error::Other(
-                    OtherError::GroupSubscribedToTopic { .. } | OtherError::UnstableOffsetCommit { .. },
-                ),
-            ) => {
+            Err(error @ (Error::GroupSubscribedToTopic { .. } | Error::UnstableOffsetCommit { .. })) => {
                 fail_remaining(std::slice::from_mut(&mut result), &error);
             }
             Err(error) => return Err(error),

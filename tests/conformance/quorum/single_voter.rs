@@ -332,7 +332,7 @@ impl<'a> Harness<'a> {
     }
 
     fn inject_storage_fault(&mut self) {
-        self.engine.on_storage_error(Error::TimedOut);
+        self.engine.on_storage_error(Error::timed_out());
         self.engine.on_synced(self.seq);
         self.now = self.now.after(std::time::Duration::from_secs(3_600));
         self.engine.tick(self.now);

@@ -19,7 +19,7 @@ use taffrail::config::{CleanerConfig, CleanupPolicy, Ratio};
 use taffrail::partition::{CompactionStatus, CompactionStopReason, TruncateMode};
 use taffrail::record::TransactionResult;
 use taffrail::storage::MemoryStorage;
-use taffrail::testkit::{OtherError, PartitionTestExt as _};
+use taffrail::testkit::PartitionTestExt as _;
 use taffrail::types::IsolationLevel;
 use taffrail::{Error, Offset, Partition, PartitionConfig, Timestamp};
 
@@ -256,7 +256,7 @@ impl Model {
             Step::CompactAll => {
                 self.record_round_start();
                 match self.partition.compact_all() {
-                    Err(Error::Other(OtherError::CleanupPolicyMismatch { .. })) => {
+                    Err(Error::CleanupPolicyMismatch { .. }) => {
                         assert!(!self.config.get_cleanup_policy().compacts());
                     }
                     result => assert_eq!(result.unwrap().stop_reason, CompactionStopReason::Complete),

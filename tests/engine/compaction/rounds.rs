@@ -11,7 +11,7 @@ use taffrail::clock::Clock;
 use taffrail::config::CleanupPolicy;
 use taffrail::partition::{CompactionStatus, CompactionStopReason};
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
-use taffrail::testkit::{OtherError, PartitionTestExt as _};
+use taffrail::testkit::PartitionTestExt as _;
 use taffrail::{Error, ErrorKind, Partition, Timestamp};
 
 use crate::support::compacted::*;
@@ -66,10 +66,7 @@ fn policy_change_interrupts_round() {
         }
         assert_eq!(cleaned_file_count(&storage), 0);
         assert_eq!((finish_round(&partition), record_lines(&partition)), (None, before), "after {steps} steps");
-        assert!(matches!(
-            partition.compact_all_at(at_millis(1000)),
-            Err(Error::Other(OtherError::CleanupPolicyMismatch { .. }))
-        ));
+        assert!(matches!(partition.compact_all_at(at_millis(1000)), Err(Error::CleanupPolicyMismatch { .. })));
     }
 }
 

@@ -17,7 +17,7 @@ use taffrail::config::{CleanerConfig, CleanupPolicy, Durability, Ratio, Retentio
 use taffrail::partition::{CompactionStatus, CompactionStopReason, TruncateMode};
 use taffrail::record::TransactionResult;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind, Storage};
-use taffrail::testkit::{OtherError, PartitionTestExt as _};
+use taffrail::testkit::PartitionTestExt as _;
 use taffrail::types::IsolationLevel;
 use taffrail::{Error, Offset, Partition, ReadOptions, Timestamp};
 
@@ -122,10 +122,7 @@ fn records_without_key_are_removed() {
     let (partition, ..) = new_partition(config().cleanup_policy(CleanupPolicy::Delete));
     put(&partition, &[(None, Some("x"), 1), (Some(""), Some("empty"), 1), (None, Some("y"), 1)]);
     partition.roll().unwrap();
-    assert!(matches!(
-        partition.compact_all_at(at_millis(1)),
-        Err(Error::Other(OtherError::CleanupPolicyMismatch { .. }))
-    ));
+    assert!(matches!(partition.compact_all_at(at_millis(1)), Err(Error::CleanupPolicyMismatch { .. })));
     partition.set_config(config()).unwrap();
     compact(&partition, 1000);
     assert_eq!(record_lines(&partition), ["1  empty"], "an empty key is not a null key");

@@ -10,8 +10,8 @@ use taffrail::clock::ManualClock;
 use taffrail::config::{CleanerConfig, CleanupPolicy};
 use taffrail::partition::CompactionStopReason;
 use taffrail::storage::MemoryStorage;
+use taffrail::testkit::LogTestExt as _;
 use taffrail::testkit::PartitionTestExt as _;
-use taffrail::testkit::{LogTestExt as _, OtherError};
 use taffrail::types::IsolationLevel;
 use taffrail::{
     BatchBuilder, Error, Log, LogBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp,
@@ -76,7 +76,7 @@ fn dirtiest_partition_is_compacted_first() {
     fill(&first, 5, 10);
     fill(&second, 5, 50);
     fill(&log.raw_partition("b", 0).unwrap(), 5, 50);
-    assert!(matches!(log.compact(("b", 0)), Err(Error::Other(OtherError::CleanupPolicyMismatch { .. }))));
+    assert!(matches!(log.compact(("b", 0)), Err(Error::CleanupPolicyMismatch { .. })));
     let mut order = Vec::new();
     for _ in 0..40 {
         for (index, partition) in [(0, &first), (1, &second)] {

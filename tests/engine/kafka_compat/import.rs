@@ -13,7 +13,7 @@ use taffrail::config::{Durability, Retention};
 use taffrail::error::LogDirProblem;
 use taffrail::partition::ReadLimit;
 use taffrail::storage::MemoryStorage;
-use taffrail::testkit::{LogTestExt as _, OtherError};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::types::LeaderEpoch;
 use taffrail::{
     BatchBuilder, Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp, TopicConfig,
@@ -75,7 +75,7 @@ fn imported_topic_is_retained_until_configured() {
     run_maintenance(&log, &clock);
     assert_eq!(partition.log_start_offset(), Offset(0), "retention must not apply to an imported topic");
     assert!(
-        matches!(log.compact(("orders", 0)), Err(Error::Other(OtherError::CleanupPolicyMismatch { .. }))),
+        matches!(log.compact(("orders", 0)), Err(Error::CleanupPolicyMismatch { .. })),
         "an imported topic must not be compacted"
     );
     assert_eq!((partition.log_start_offset(), partition.log_end_offset()), (Offset(0), Offset(355)));
@@ -161,7 +161,7 @@ fn directory_of_another_cluster_is_rejected() {
         let before = snapshot_directory(directory.path());
         let error = Log::builder(directory.path()).cluster_id(OTHER_CLUSTER).open().unwrap_err();
         assert!(
-            matches!(&error, Error::Other(OtherError::InconsistentClusterId { path, found, expected, .. })
+            matches!(&error, Error::InconsistentClusterId { path, found, expected, .. }
                 if path == directory.path() && found.contains(CLUSTER) && expected.contains(OTHER_CLUSTER)),
             "{error}"
         );
@@ -184,10 +184,7 @@ fn cluster_id_is_checked_without_meta_properties() {
     log.close().unwrap();
     std::fs::remove_file(directory.path().join("meta.properties")).unwrap();
     let error = Log::builder(directory.path()).cluster_id(OTHER_CLUSTER).open().unwrap_err();
-    assert!(
-        matches!(&error, Error::Other(OtherError::InconsistentClusterId { found, .. }) if found.contains(&cluster)),
-        "{error}"
-    );
+    assert!(matches!(&error, Error::InconsistentClusterId { found, .. } if found.contains(&cluster)), "{error}");
     assert!(!directory.path().join("meta.properties").exists());
     assert!(directory.path().join(".kafka_cleanshutdown").exists(), "the clean-shutdown file must remain");
     let log = Log::builder(directory.path()).cluster_id(cluster.clone()).open().unwrap();
@@ -389,10 +386,7 @@ fn additional_partitions_of_existing_topic_are_imported() {
     // A partition with another topic id is rejected, and the error names it.
     std::fs::rename(from.join("bills-0"), to.join("orders-2")).unwrap();
     let error = Log::open(&to).unwrap_err();
-    assert!(
-        matches!(&error, Error::Other(OtherError::InconsistentTopicId { path, .. }) if path.ends_with("orders-2")),
-        "{error}"
-    );
+    assert!(matches!(&error, Error::InconsistentTopicId { path, .. } if path.ends_with("orders-2")), "{error}");
     std::fs::remove_dir_all(to.join("orders-2")).unwrap();
     assert_eq!(Log::open(&to).unwrap().describe_topic("orders").unwrap().partitions.len(), 2);
 }
@@ -407,7 +401,7 @@ fn import_rejects_mixed_topic_ids() {
     std::fs::create_dir(&to).unwrap();
     std::fs::rename(from.join("orders-0"), to.join("mixed-0")).unwrap();
     std::fs::rename(from.join("bills-0"), to.join("mixed-1")).unwrap();
-    assert!(matches!(Log::open(&to), Err(Error::Other(OtherError::InconsistentTopicId { .. }))));
+    assert!(matches!(Log::open(&to), Err(Error::InconsistentTopicId { .. })));
     std::fs::remove_dir_all(to.join("mixed-0")).unwrap();
     std::fs::remove_dir_all(to.join("mixed-1")).unwrap();
     assert!(Log::open(&to).unwrap().list_topics().unwrap().is_empty());

@@ -6,7 +6,6 @@ use std::time::Duration;
 use taffrail::clock::ManualClock;
 use taffrail::config::{CleanupPolicy, HighWatermarkMode, Retention, TimestampType};
 use taffrail::storage::{Fault, MemoryStorage, Storage};
-use taffrail::testkit::OtherError;
 use taffrail::types::{Compression, IsolationLevel, LeaderEpoch};
 use taffrail::{BatchBuilder, Error, ErrorKind, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp};
 
@@ -71,24 +70,21 @@ fn rejects_empty_batch() {
 fn rejects_null_key_on_compacted_partition() {
     let partition = open(PartitionConfig::new().cleanup_policy(CleanupPolicy::Compact));
     let error = assert_rejected(&partition, &mut batch(&[Record::new("a").key("k"), Record::new("b")]));
-    assert!(matches!(error, Error::Other(OtherError::NullKey { index: 1, .. })), "{error}");
+    assert!(matches!(error, Error::NullKey { index: 1, .. }), "{error}");
 }
 
 #[test]
 fn rejects_out_of_range_timestamps() {
     let mut builder = BatchBuilder::new();
     let error = builder.push(&Record::new("v").timestamp(Timestamp(-2))).unwrap_err();
-    assert!(matches!(error, Error::Other(OtherError::InvalidTimestamp { timestamp: Timestamp(-2), .. })), "{error}");
+    assert!(matches!(error, Error::InvalidTimestamp { timestamp: Timestamp(-2), .. }), "{error}");
     assert!(builder.is_empty());
 
     let second = Some(Duration::from_secs(1));
     let partition = open(PartitionConfig::new().max_timestamp_before(second).max_timestamp_after(second));
     for invalid in [NOW.0 - 1_001, NOW.0 + 1_001] {
         let error = assert_rejected(&partition, &mut batch(&[Record::new("v").timestamp(Timestamp(invalid))]));
-        assert!(
-            matches!(error, Error::Other(OtherError::InvalidTimestamp { timestamp, .. }) if timestamp.0 == invalid),
-            "{error}"
-        );
+        assert!(matches!(error, Error::InvalidTimestamp { timestamp, .. } if timestamp.0 == invalid), "{error}");
     }
     for valid in [NOW.0 - 1_000, NOW.0 + 1_000] {
         partition.append(&mut batch(&[Record::new("v").timestamp(Timestamp(valid))])).unwrap().wait().unwrap();
@@ -154,7 +150,7 @@ fn rejects_unknown_format_version() {
     framed.extend_from_slice(&future_version);
     storage.set_contents(path, &framed).unwrap();
     let error = open_on(&storage, PartitionConfig::new()).unwrap_err();
-    assert!(matches!(error, Error::Other(OtherError::UnsupportedVersion { found: 99, supported: 1, .. })), "{error}");
+    assert!(matches!(error, Error::UnsupportedVersion { found: 99, supported: 1, .. }), "{error}");
     storage.set_contents(path, &valid).unwrap();
     open_on(&storage, PartitionConfig::new()).unwrap();
 }
@@ -181,7 +177,7 @@ fn rejects_legacy_message_formats() {
         assert!(
             matches!(
                 error,
-                Error::Other(OtherError::LegacyFormat { position: 0, magic: found, .. })
+                Error::LegacyFormat { position: 0, magic: found, .. }
                     if found.cast_unsigned() == magic
             ),
             "{error}"
@@ -209,7 +205,7 @@ fn rejects_disabled_codec() {
     let mut builder = BatchBuilder::new().compression(Compression::Zstd);
     builder.push(&Record::new("v")).unwrap();
     let error = open(PartitionConfig::new()).append(&mut builder).unwrap_err();
-    assert!(matches!(error, Error::Other(OtherError::CodecDisabled { codec: "zstd", .. })), "{error}");
+    assert!(matches!(error, Error::CodecDisabled { codec: "zstd", .. }), "{error}");
 }
 
 #[cfg(feature = "zstd")]
@@ -301,10 +297,7 @@ fn rejects_policy_violations() {
     ));
     let partition = open(PartitionConfig::new().high_watermark_mode(HighWatermarkMode::Manual));
     assert!(matches!(partition.advance_high_watermark(Offset(1)), Err(Error::OffsetOutOfRange { .. })));
-    assert!(matches!(
-        partition.begin_leader_epoch(LeaderEpoch(0)),
-        Err(Error::Other(OtherError::InvalidLeaderEpoch { .. }))
-    ));
+    assert!(matches!(partition.begin_leader_epoch(LeaderEpoch(0)), Err(Error::InvalidLeaderEpoch { .. })));
 }
 
 #[test]

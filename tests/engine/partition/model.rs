@@ -11,7 +11,6 @@ use taffrail::config::{Durability, Retention};
 use taffrail::partition::{ReadLimit, TruncateMode};
 use taffrail::record::OwnedRecord;
 use taffrail::storage::MemoryStorage;
-use taffrail::testkit::OtherError;
 use taffrail::types::{Compression, IsolationLevel};
 use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp};
 
@@ -310,7 +309,7 @@ impl Model {
                 self.high_watermark = self.high_watermark.min(offset);
             }
             Err(Error::OffsetOutOfRange { .. }) => assert!(offset < self.start),
-            Err(Error::Other(OtherError::BelowHighWatermark { .. })) => {
+            Err(Error::BelowHighWatermark { .. }) => {
                 assert!(!force && offset < self.high_watermark);
             }
             Err(error) => panic!("{error}"),
@@ -329,7 +328,7 @@ impl Model {
                 self.high_watermark = self.high_watermark.min(new_end);
                 assert_eq!(end.0, new_end);
             }
-            Err(Error::Other(OtherError::BelowHighWatermark { .. })) => {
+            Err(Error::BelowHighWatermark { .. }) => {
                 assert!(!force && new_end < self.high_watermark);
             }
             Err(error) => panic!("{error}"),
@@ -345,7 +344,7 @@ impl Model {
     fn delete_unpinned_records(&mut self, offsets_forward: u8) {
         let offset = self.start + u64::from(offsets_forward % 10);
         let result = match self.partition.delete_records(Offset(offset)) {
-            Err(Error::Other(OtherError::OffsetPinned { pinned, .. })) => self.partition.delete_records(pinned),
+            Err(Error::OffsetPinned { pinned, .. }) => self.partition.delete_records(pinned),
             result => result,
         };
         match result {
@@ -368,7 +367,7 @@ impl Model {
                 self.drop_below(offset);
             }
             Err(Error::OffsetOutOfRange { .. }) => assert!(offset > self.end()),
-            Err(Error::Other(OtherError::OffsetPinned { pinned, .. })) => {
+            Err(Error::OffsetPinned { pinned, .. }) => {
                 assert!(pinned.0 == self.pinned_offset() && self.pinned_offset() < offset);
             }
             Err(error) => panic!("{error}"),

@@ -3,7 +3,6 @@
 use taffrail::config::HighWatermarkMode;
 use taffrail::partition::TruncateMode;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
-use taffrail::testkit::OtherError;
 use taffrail::{Error, Offset, ReadOptions};
 
 use crate::support::wal::{DIRECTORY, append, batch, config, open, try_open};
@@ -19,7 +18,7 @@ fn reopen_preserves_manual_high_watermark() {
     assert_eq!(partition.high_watermark(), Offset(10));
     assert!(matches!(
         partition.truncate_to(Offset(0), TruncateMode::UncommittedOnly),
-        Err(Error::Other(OtherError::BelowHighWatermark { .. }))
+        Err(Error::BelowHighWatermark { .. })
     ));
 }
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 use taffrail::config::{Durability, HighWatermarkMode};
 use taffrail::partition::TruncateMode;
 use taffrail::storage::MemoryStorage;
-use taffrail::testkit::{OtherError, PartitionTestExt as _};
+use taffrail::testkit::PartitionTestExt as _;
 use taffrail::{Error, Offset, Partition, PartitionConfig, ReadOptions};
 
 use crate::support::wal::{
@@ -79,10 +79,7 @@ fn truncation_into_gap_lowers_high_watermark() {
 fn truncation_into_committed_gap_requires_force() {
     let partition = open_with_high_watermark_in_gap(&MemoryStorage::new(1));
     let error = partition.truncate_to(Offset(18), TruncateMode::UncommittedOnly).unwrap_err();
-    assert!(
-        matches!(error, Error::Other(OtherError::BelowHighWatermark { high_watermark: Offset(16), .. })),
-        "{error}"
-    );
+    assert!(matches!(error, Error::BelowHighWatermark { high_watermark: Offset(16), .. }), "{error}");
     assert_eq!((partition.high_watermark(), partition.log_end_offset()), (Offset(16), Offset(20)));
     assert_eq!(offsets(&partition).unwrap(), [0, 1, 2, 3, 19]);
 }

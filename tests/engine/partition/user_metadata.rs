@@ -2,7 +2,6 @@
 
 use taffrail::partition::TruncateMode;
 use taffrail::storage::{Fault, MemoryStorage};
-use taffrail::testkit::OtherError;
 use taffrail::tools::verify::{ProblemKind, RepairMode, Verifier};
 use taffrail::{Error, Offset, Partition, PartitionConfig};
 
@@ -130,9 +129,6 @@ fn deletion_is_reported_once_an_older_value_has_been_read() {
 fn partition_of_a_log_has_no_value() {
     let fixture = ClientFixture::standalone(MemoryStorage::new(1));
     fixture.create_topic("t", 1);
-    assert!(matches!(
-        fixture.partition("t", 0).set_user_metadata(b"v"),
-        Err(Error::Other(OtherError::ManagedPartition { .. }))
-    ));
+    assert!(matches!(fixture.partition("t", 0).set_user_metadata(b"v"), Err(Error::ManagedPartition { .. })));
     assert_eq!(value(&fixture.partition("t", 0)), None);
 }

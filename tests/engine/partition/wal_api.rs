@@ -14,7 +14,7 @@ use taffrail::clock::{Clock, ManualClock};
 use taffrail::config::{Durability, HighWatermarkMode, Retention};
 use taffrail::partition::{ReadLimit, TruncateMode};
 use taffrail::storage::MemoryStorage;
-use taffrail::testkit::{OtherError, PartitionTestExt as _};
+use taffrail::testkit::PartitionTestExt as _;
 use taffrail::types::{IsolationLevel, LeaderEpoch};
 use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp};
 
@@ -121,10 +121,7 @@ fn truncation_below_high_watermark_requires_force() {
         append(&partition, 3, 40);
     }
     let error = partition.truncate_to(Offset(4), TruncateMode::UncommittedOnly).unwrap_err();
-    assert!(
-        matches!(error, Error::Other(OtherError::BelowHighWatermark { high_watermark: Offset(18), .. })),
-        "{error}"
-    );
+    assert!(matches!(error, Error::BelowHighWatermark { high_watermark: Offset(18), .. }), "{error}");
     assert_eq!(partition.log_end_offset(), Offset(18));
     // Offset 4 is in the batch 3..6, which is removed entirely.
     assert_eq!(partition.truncate_as_follower(Offset(4), TruncateMode::Force).unwrap(), Offset(3));
@@ -204,10 +201,7 @@ fn pin_limits_log_start_offset() {
     }
     let pin = partition.pin(Offset(5)).unwrap();
     assert_eq!(pin.offset(), Offset(5));
-    assert!(matches!(
-        partition.delete_records(Offset(11)),
-        Err(Error::Other(OtherError::OffsetPinned { pinned: Offset(5), .. }))
-    ));
+    assert!(matches!(partition.delete_records(Offset(11)), Err(Error::OffsetPinned { pinned: Offset(5), .. })));
     assert_eq!(partition.log_start_offset(), Offset(0));
     assert_eq!(partition.delete_records(Offset(5)).unwrap(), Offset(5));
     drop(pin);

@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use taffrail::error::Corruption;
 use taffrail::record::{BatchHeader, Batches, HEADER_BYTES};
-use taffrail::testkit::OtherError;
 use taffrail::types::{Compression, ProducerEpoch, ProducerId, Sequence};
 use taffrail::{BatchBuilder, Error, Offset, Record, Timestamp};
 
@@ -243,7 +242,7 @@ fn rejects_invalid_compressed_data() {
                     assert_eq!(reported, codec);
                 }
                 Err(Error::InvalidBatch { reason: Corruption::Record { .. }, .. }) => {} // The output was empty.
-                Err(Error::Other(OtherError::CodecDisabled { codec: reported, .. })) => assert_eq!(reported, codec),
+                Err(Error::CodecDisabled { codec: reported, .. }) => assert_eq!(reported, codec),
                 other => panic!("{codec}: {other:?}"),
             }
         }

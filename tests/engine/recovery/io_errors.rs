@@ -13,7 +13,7 @@ use taffrail::clock::{Clock, ManualClock};
 use taffrail::config::{Durability, Retention};
 use taffrail::partition::TruncateMode;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
-use taffrail::testkit::{OtherError, PartitionTestExt as _};
+use taffrail::testkit::PartitionTestExt as _;
 use taffrail::{
     BatchBuilder, Error, ErrorKind, Offset, Partition, PartitionConfig, ReadOptions, Record, Result, Timestamp,
 };
@@ -126,7 +126,7 @@ impl Workload {
                     .or_else(|error| match error {
                         // This error is acceptable: a reopen has made the last batch durable in the meantime, which
                         // moved the high watermark past that batch.
-                        Error::Other(OtherError::BelowHighWatermark { .. }) => Ok(()),
+                        Error::BelowHighWatermark { .. } => Ok(()),
                         other => Err(other),
                     })
             });

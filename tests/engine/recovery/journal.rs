@@ -17,7 +17,7 @@ use taffrail::config::{CleanerConfig, CleanupPolicy, JournalConfig};
 use taffrail::error::LogDirProblem;
 use taffrail::partition::TruncateMode;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
-use taffrail::testkit::{LogTestExt as _, OtherError};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::{
     BatchBuilder, Error, Log, LogBuilder, Offset, Partition, ReadOptions, Record, Result, Timestamp, TopicConfig,
@@ -648,7 +648,7 @@ fn journal_of_a_newer_version_is_kept_and_reported() {
     bytes[4..10].copy_from_slice(&[&crc32fast::hash(&[0, 2]).to_be_bytes()[..], &[0, 2]].concat());
     storage.set_contents(FIRST_FILE, &bytes).unwrap();
     let result = builder(&storage).open();
-    assert!(matches!(result, Err(Error::Other(OtherError::UnsupportedVersion { found: 2, .. }))), "{result:?}");
+    assert!(matches!(result, Err(Error::UnsupportedVersion { found: 2, .. })), "{result:?}");
     assert_eq!(storage.contents(FIRST_FILE).unwrap(), bytes);
 }
 

@@ -9,7 +9,6 @@ use taffrail::config::{CleanupPolicy, CorruptionPolicy, HighWatermarkMode};
 use taffrail::partition::{ReadLimit, TruncateMode};
 use taffrail::record::BatchHeader;
 use taffrail::storage::MemoryStorage;
-use taffrail::testkit::OtherError;
 use taffrail::types::LeaderEpoch;
 use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record};
 
@@ -96,7 +95,7 @@ fn unforced_truncation_at_corruption_respects_high_watermark() {
     partition.advance_high_watermark(partition.log_end_offset()).unwrap();
     storage.flip_bit(&path, positions[1] + 80, 1).unwrap();
     let result = partition.truncate_to(Offset(11), TruncateMode::UncommittedOnly);
-    assert!(matches!(result, Err(Error::Other(OtherError::BelowHighWatermark { .. }))), "{result:?}");
+    assert!(matches!(result, Err(Error::BelowHighWatermark { .. })), "{result:?}");
 }
 
 /// The checksum does not cover a batch's base offset, and a power loss can zero that field in the last unsynced batch.

@@ -7,7 +7,6 @@ use std::time::Duration;
 use taffrail::admin::{GroupState, MemberState, OffsetResetTarget};
 use taffrail::config::GroupConfig;
 use taffrail::consumer::{Assignor, CommittedOffset, PartitionSelector};
-use taffrail::testkit::OtherError;
 use taffrail::{Error, Offset, Record, Timestamp, TopicPartition};
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
@@ -150,7 +149,7 @@ fn resets_offsets_to_each_target(mode: Mode) {
     assert!(matches!(&results[0], Err(Error::UnknownTopic { .. })), "{results:?}");
     assert!(matches!(&results[1], Err(Error::UnknownPartition { .. })), "{results:?}");
     let result = fixture.log.reset_group_offsets("h", "orders", OffsetResetTarget::Shift(1));
-    assert!(matches!(result, Err(Error::Other(OtherError::NoCommittedOffset { .. }))), "{result:?}");
+    assert!(matches!(result, Err(Error::NoCommittedOffset { .. })), "{result:?}");
     let result = fixture.log.reset_group_offsets("", "orders", OffsetResetTarget::Latest);
     assert!(matches!(result, Err(Error::InvalidName { .. })), "{result:?}");
 }
@@ -164,7 +163,7 @@ fn deletes_individual_offsets(mode: Mode) {
     let mut consumer = fixture.member("orders").open().unwrap();
     fixture.join_and_drain(&mut consumer);
     let result = fixture.log.delete_group_offsets("g", [("orders", 0)]);
-    assert!(matches!(result, Err(Error::Other(OtherError::GroupSubscribedToTopic { .. }))), "{result:?}");
+    assert!(matches!(result, Err(Error::GroupSubscribedToTopic { .. })), "{result:?}");
     fixture.log.delete_group_offsets("g", [("visits", 0), ("visits", 9)]).unwrap();
     consumer.close().unwrap();
     let offset_count = || fixture.log.describe_group("g").map(|group| group.offsets.len()).ok();

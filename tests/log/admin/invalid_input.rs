@@ -10,8 +10,8 @@ use taffrail::consumer::{PartitionSelector, StartOffset};
 use taffrail::error::LogDirProblem;
 use taffrail::producer::BufferFullPolicy;
 use taffrail::storage::MemoryStorage;
+use taffrail::testkit::LogTestExt as _;
 use taffrail::testkit::PartitionTestExt as _;
-use taffrail::testkit::{LogTestExt as _, OtherError};
 use taffrail::{
     Acks, BatchBuilder, Error, ErrorKind, Log, Offset, Partition, PartitionConfig, ReadOptions, Reader, Record, Result,
     Timestamp, TopicConfig,
@@ -116,7 +116,7 @@ fn rejects_duplicate_and_colliding_topic_names(mode: Mode) {
     assert!(
         matches!(
             &error,
-            Error::Other(OtherError::TopicNameCollision { name, existing, .. })
+            Error::TopicNameCollision { name, existing, .. }
                 if name == "a_b" && existing == "a.b"
         ),
         "{error}"
@@ -208,7 +208,7 @@ fn rejects_unknown_topics_and_partitions(mode: Mode) {
     assert!(
         matches!(
             &error,
-            Error::Other(OtherError::NotAssigned { topic, partition: Some(0), .. }) if topic == "other"
+            Error::NotAssigned { topic, partition: Some(0), .. } if topic == "other"
         ),
         "{error}"
     );
@@ -415,9 +415,9 @@ fn partition_of_a_log_rejects_close_and_set_config() {
     let (fixture, log) = setup(Mode::Local);
     let partition = log.raw_partition("orders", 0).unwrap();
     let error = assert_rejected(&fixture, |_| partition.clone().close());
-    assert!(matches!(error, Error::Other(OtherError::ManagedPartition { .. })), "{error}");
+    assert!(matches!(error, Error::ManagedPartition { .. }), "{error}");
     let error = assert_rejected(&fixture, |_| partition.set_config(PartitionConfig::new()));
-    assert!(matches!(error, Error::Other(OtherError::ManagedPartition { .. })), "{error}");
+    assert!(matches!(error, Error::ManagedPartition { .. }), "{error}");
     append(&partition, "still open");
 }
 
@@ -497,9 +497,7 @@ fn restores_corrupt_meta_properties_and_rejects_newer_versions() {
         let cluster_id = Log::open(&path).unwrap().cluster_id();
         assert!(std::fs::read_to_string(path.join("meta.properties")).unwrap().contains(&cluster_id));
     }
-    check(b"version=9\nnode.id=1\n", &|error| {
-        matches!(error, Error::Other(OtherError::UnsupportedVersion { found: 9, .. }))
-    });
+    check(b"version=9\nnode.id=1\n", &|error| matches!(error, Error::UnsupportedVersion { found: 9, .. }));
 }
 
 /// The metadata log also records the cluster id, so replacing `meta.properties` cannot move the directory to another
@@ -510,7 +508,7 @@ fn rejects_cluster_id_that_contradicts_metadata_log() {
     log.close().unwrap();
     storage.set_contents("data/meta.properties", b"version=1\nnode.id=0\ncluster.id=AAECAwQFBgcICQoLDA0ODw\n").unwrap();
     let error = open(&storage).unwrap_err();
-    assert!(matches!(&error, Error::Other(OtherError::InconsistentClusterId { .. })), "{error}");
+    assert!(matches!(&error, Error::InconsistentClusterId { .. }), "{error}");
     assert!(storage.contents("data/.kafka_cleanshutdown").is_some(), "the clean-shutdown file must remain");
 }
 

@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use taffrail::storage::{BootId, DirEntry, FileStorage, LockMode, MemoryStorage, Storage, StorageFile, StorageLock};
-use taffrail::testkit::OtherError;
 use taffrail::{Error, Log, Partition, Record, Timestamp, TopicConfig};
 
 fn open(storage: &Arc<dyn Storage>, path: impl AsRef<Path>) -> Log {
@@ -39,7 +38,7 @@ fn names_that_differ_in_case_collide_on_every_file_system() {
         let log = open(&storage, "data");
         create_with_record(&log, "Orders");
         let error = log.create_topic("orders", TopicConfig::new()).unwrap_err();
-        assert!(matches!(error, Error::Other(OtherError::TopicNameCollision { .. })), "{error}");
+        assert!(matches!(error, Error::TopicNameCollision { .. }), "{error}");
         assert_has_own_record(&log, "Orders");
 
         log.delete_topic("Orders").unwrap();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use taffrail::admin::OffsetResetTarget;
 use taffrail::config::Retention;
 use taffrail::storage::MemoryStorage;
-use taffrail::testkit::{LogTestExt as _, OtherError};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::{
     Acks, BatchBuilder, CleanupPolicy, Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, TopicConfig,
 };
@@ -189,7 +189,7 @@ fn producer_uses_current_topic_config(mode: Mode) {
     producer.send("orders", Record::new(&large)).unwrap().wait().unwrap();
     log.set_topic_config("orders", TopicConfig::new().cleanup_policy(taffrail::config::CleanupPolicy::Compact))
         .unwrap();
-    assert!(matches!(producer.send("orders", Record::new("no key")), Err(Error::Other(OtherError::NullKey { .. }))));
+    assert!(matches!(producer.send("orders", Record::new("no key")), Err(Error::NullKey { .. })));
     producer.send("orders", Record::new("a key").key("k")).unwrap().wait().unwrap();
 }
 
@@ -219,10 +219,10 @@ fn cannot_delete_records_of_internal_or_compacted_topic() {
     log.create_topic("orders", TopicConfig::new()).unwrap();
     log.reset_group_offsets("g", "orders", OffsetResetTarget::Earliest).unwrap();
     let result = log.delete_records(("__consumer_offsets", 0), Offset(1));
-    assert!(matches!(result, Err(Error::Other(OtherError::ManagedPartition { .. }))), "{result:?}");
+    assert!(matches!(result, Err(Error::ManagedPartition { .. })), "{result:?}");
     log.create_topic("latest", TopicConfig::new().cleanup_policy(CleanupPolicy::Compact)).unwrap();
     let result = log.delete_records(("latest", 0), Offset(0));
-    assert!(matches!(result, Err(Error::Other(OtherError::CleanupPolicyMismatch { .. }))), "{result:?}");
+    assert!(matches!(result, Err(Error::CleanupPolicyMismatch { .. })), "{result:?}");
 }
 
 /// Settings that an application can name, each with a stronger and a weaker value.

@@ -12,7 +12,7 @@ use std::time::Duration;
 use taffrail::clock::{Clock, MonotonicTime, SystemClock};
 use taffrail::consumer::{CommittedOffset, OffsetResetPolicy, Position, StartOffset};
 use taffrail::storage::{Fault, MemoryStorage};
-use taffrail::testkit::{LogTestExt as _, OtherError};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::types::LeaderEpoch;
 use taffrail::{Consumer, Error, Log, Offset, Record, Timestamp, TopicConfig};
 
@@ -126,10 +126,7 @@ fn commits_explicit_offsets_with_metadata(mode: Mode) {
     assert_eq!(committed_offset(&consumer, "orders", 0), Some(5));
     let oversized = CommittedOffset::from(Offset(1)).metadata("m".repeat(4097));
     let error = consumer.commit_offsets([(("orders", 0), oversized)]).unwrap_err();
-    assert!(
-        matches!(error, Error::Other(OtherError::OffsetMetadataTooLarge { size: 4097, limit: 4096, .. })),
-        "{error}"
-    );
+    assert!(matches!(error, Error::OffsetMetadataTooLarge { size: 4097, limit: 4096, .. }), "{error}");
     consumer.commit_offsets([(("orders", 0), CommittedOffset::from(Offset(1)).metadata("m".repeat(4096)))]).unwrap();
     // A commit that names an unknown partition is rejected as a whole.
     let result = consumer.commit_offsets([(("orders", 0), Offset(2)), (("a/b", 0), Offset(1))]);

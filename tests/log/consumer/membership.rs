@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use taffrail::Error;
 use taffrail::storage::{Fault, MemoryStorage};
-use taffrail::testkit::OtherError;
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
 use crate::support::consumers::{OnePartition as _, RecordingListener, assigned_names, committed_offset};
@@ -254,13 +253,7 @@ fn invalid_config_is_rejected_without_side_effects(mode: Mode) {
     );
     assert_invalid_config(consumer().subscribe(["orders"]).session_timeout(Duration::ZERO).open(), "session_timeout");
     for pattern in ["a(", ""] {
-        assert!(
-            matches!(
-                consumer().subscribe_pattern(pattern).open(),
-                Err(Error::Other(OtherError::InvalidPattern { .. }))
-            ),
-            "{pattern}"
-        );
+        assert!(matches!(consumer().subscribe_pattern(pattern).open(), Err(Error::InvalidPattern { .. })), "{pattern}");
     }
     assert!(matches!(consumer().subscribe(["a/b"]).open(), Err(Error::InvalidName { .. })));
     assert!(matches!(consumer().subscribe(["orders"]).instance_id("").open(), Err(Error::InvalidName { .. })));
@@ -270,7 +263,7 @@ fn invalid_config_is_rejected_without_side_effects(mode: Mode) {
 
     let mut unjoined = consumer().subscribe(["orders"]).open().unwrap();
     assert!(matches!(unjoined.subscribe(["a/b"]), Err(Error::InvalidName { .. })));
-    assert!(matches!(unjoined.subscribe_pattern("a("), Err(Error::Other(OtherError::InvalidPattern { .. }))));
+    assert!(matches!(unjoined.subscribe_pattern("a("), Err(Error::InvalidPattern { .. })));
     assert!(matches!(unjoined.subscribe(Vec::<String>::new()), Err(Error::InvalidConfig { .. })));
     assert!(matches!(
         unjoined.commit_offsets([(("orders", 0), taffrail::Offset(1))]),

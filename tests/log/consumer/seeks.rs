@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use taffrail::admin::OffsetResetTarget;
 use taffrail::consumer::PartitionSelector::All;
-use taffrail::testkit::OtherError;
 use taffrail::{Consumer, Error, Offset, Result, StartOffset, Timestamp};
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
@@ -134,7 +133,7 @@ fn seek_without_partitions_fails(mode: Mode) {
     for (seek, _) in SEEKS {
         seek(&mut spare).unwrap_err();
     }
-    assert!(matches!(spare.seek_to_end("t"), Err(Error::Other(OtherError::NotAssigned { .. }))));
+    assert!(matches!(spare.seek_to_end("t"), Err(Error::NotAssigned { .. })));
 }
 
 fn seek_is_committed_after_another_client_has_moved_the_group(mode: Mode) {

@@ -4,7 +4,6 @@ use taffrail::config::CleanupPolicy;
 use taffrail::consumer::Position;
 use taffrail::producer::Appender;
 use taffrail::storage::{Fault, OperationKind};
-use taffrail::testkit::OtherError;
 use taffrail::types::LeaderEpoch;
 use taffrail::{Durability, Error, Offset, Record, Result, TopicConfig};
 
@@ -124,7 +123,7 @@ fn invalid_batch_writes_nothing_and_leaves_the_appender_usable(mode: Mode) {
     assert!(appender.append(&[]).unwrap_err().to_string().contains("the batch is empty"));
     assert!(matches!(appender.append(&batch(16)), Err(Error::BatchTooLarge { size: 205, limit: 200, .. })));
     let without_key = appender.append(&[Record::new("v").key("k"), Record::new("v")]);
-    assert!(matches!(without_key, Err(Error::Other(OtherError::NullKey { index: 1, .. }))));
+    assert!(matches!(without_key, Err(Error::NullKey { index: 1, .. })));
     assert_eq!(appender.append(&batch(15)).unwrap().wait().unwrap().offset, Offset(15));
 }
 
@@ -147,7 +146,7 @@ fn unknown_and_internal_partitions_are_rejected(mode: Mode) {
     let internal = ("__transaction_state", 0);
     assert!(matches!(log.appender(internal).open(), Err(Error::InvalidName { .. })));
     let deleted = log.delete_records(internal, Offset(0));
-    assert!(matches!(deleted, Err(Error::Other(OtherError::ManagedPartition { .. }))));
+    assert!(matches!(deleted, Err(Error::ManagedPartition { .. })));
 }
 
 fn appender_does_not_continue_in_a_recreated_topic(mode: Mode) {
@@ -185,7 +184,7 @@ fn failed_write_or_sync_ends_the_appender() {
         fixture.storage.clear_faults();
         fixture.log.reopen_partition(WAL).unwrap();
         append(&mut appender, "x").unwrap_err();
-        assert!(matches!(append(&mut appender, "x"), Err(Error::Other(OtherError::AppenderFailed { .. }))));
+        assert!(matches!(append(&mut appender, "x"), Err(Error::AppenderFailed { .. })));
         assert!(!read(&fixture).0.contains('x'));
     }
 }

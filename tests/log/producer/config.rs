@@ -33,7 +33,7 @@ fn rejects_invalid_config(mode: Mode) {
 fn open_rejects_disabled_codec(mode: Mode) {
     let fixture = Fixture::unsynced(mode, 1);
     let result = fixture.builder().compression(taffrail::types::Compression::Zstd).open();
-    assert!(matches!(result, Err(Error::Other(taffrail::testkit::OtherError::CodecDisabled { codec: "zstd", .. }))));
+    assert!(matches!(result, Err(Error::CodecDisabled { codec: "zstd", .. })));
 }
 
 fn seed_makes_partitioning_reproducible(mode: Mode) {

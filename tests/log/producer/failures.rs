@@ -7,7 +7,6 @@ use std::time::Duration;
 use taffrail::config::CleanupPolicy;
 use taffrail::producer::Delivery;
 use taffrail::storage::Fault;
-use taffrail::testkit::OtherError;
 use taffrail::{Acks, Error, ErrorKind, Producer, Record, Timestamp};
 
 use super::fixture::{DELIVERY_TIMEOUT, Fixture, HOUR, batch_size, unsynced_config};
@@ -40,12 +39,9 @@ fn send_enforces_exact_topic_limits(mode: Mode) {
     let mut producer = fixture.lingering_producer();
     let latest = fixture.now().0 + 60_000;
     let error = |record| producer.send("orders", record).unwrap_err();
-    assert!(matches!(
-        error(record().timestamp(Timestamp(latest + 1))),
-        Error::Other(OtherError::InvalidTimestamp { .. })
-    ));
+    assert!(matches!(error(record().timestamp(Timestamp(latest + 1))), Error::InvalidTimestamp { .. }));
     assert!(matches!(error(record().key("kk")), Error::BatchTooLarge { .. }));
-    assert!(matches!(error(Record::new("a")), Error::Other(OtherError::NullKey { .. })));
+    assert!(matches!(error(Record::new("a")), Error::NullKey { .. }));
     let _ = producer.send("orders", record().timestamp(Timestamp(latest))).unwrap();
     producer.flush().unwrap();
     assert_eq!(fixture.record_counts(), [1]);

@@ -4,6 +4,7 @@ use std::ops::Deref;
 use std::time::Duration;
 
 use taffrail::config::{Durability, Retention};
+use taffrail::error::TimeoutReason;
 use taffrail::partition::FetchData;
 use taffrail::producer::ProducerBuilder;
 use taffrail::{BatchBuilder, Error, Offset, Partition, Producer, ReadOptions, Record, TopicConfig};
@@ -37,11 +38,11 @@ impl Fixture {
     }
 
     /// Asserts that a batch failed on a full disk. In a cluster, the batch is retried until the delivery timeout, so
-    /// the I/O error is wrapped in `DeliveryTimedOut`.
+    /// the I/O error is wrapped in a delivery timeout.
     #[track_caller]
     pub(super) fn assert_disk_full(&self, error: &Error) {
         let cause = match error {
-            Error::DeliveryTimedOut { cause, .. } if self.is_remote() => cause,
+            Error::TimedOut { reason: TimeoutReason::Delivery { cause, .. }, .. } if self.is_remote() => cause,
             _ => error,
         };
         assert!(matches!(cause, Error::Io { .. }), "{error:?}");

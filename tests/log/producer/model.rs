@@ -15,7 +15,6 @@ use taffrail::config::{Durability, Retention};
 use taffrail::partition::{ReadLimit, TruncateMode};
 use taffrail::record::{EndTxnMarker, TransactionResult, TransactionVersion};
 use taffrail::storage::{Fault, MemoryStorage};
-use taffrail::testkit::OtherError;
 use taffrail::types::{IsolationLevel, ProducerEpoch, ProducerId, Sequence};
 use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record, Result, Timestamp};
 
@@ -375,7 +374,7 @@ impl Model {
             (Expected::InvalidTransactionState, Err(Error::InvalidTransactionState { .. })) => {
                 self.result_counts[5] += 1;
             }
-            (Expected::CoordinatorFenced, Err(Error::Other(OtherError::CoordinatorFenced { .. }))) => {
+            (Expected::CoordinatorFenced, Err(Error::CoordinatorFenced { .. })) => {
                 self.result_counts[6] += 1;
             }
             _ => panic!("{request:?}: expected {prediction:?}, got {result:?}"),

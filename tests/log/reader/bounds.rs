@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use taffrail::testkit::OtherError;
 use taffrail::{Error, Offset, Reader};
 
 use super::{append, begin_with_records, create_topic};
@@ -75,11 +74,11 @@ fn poll_reaches_the_end_of_an_empty_log(mode: Mode) {
 fn unreached_offset_is_a_timeout(mode: Mode) {
     let fixture = ClientFixture::with_topic(mode, "t", 2);
     let mut reader = fixture.log.reader().partitions([("t", 0)]).open().unwrap();
-    assert!(matches!(reader.poll_to(("t", 0), Offset(1), Duration::ZERO), Err(Error::TimedOut)));
+    assert!(matches!(reader.poll_to(("t", 0), Offset(1), Duration::ZERO), Err(Error::TimedOut { .. })));
     reader.waker().wake();
     assert!(reader.poll_to(("t", 0), Offset(1), Duration::MAX).unwrap().unwrap().is_empty());
     let unassigned = reader.poll_to(("t", 1), Offset(0), Duration::ZERO);
-    assert!(matches!(unassigned, Err(Error::Other(OtherError::NotAssigned { .. }))));
+    assert!(matches!(unassigned, Err(Error::NotAssigned { .. })));
 }
 
 fn position_beyond_the_log_is_reported(mode: Mode) {

@@ -72,7 +72,7 @@ fn ends_are_reached_past_markers_and_after_open_transactions(mode: Mode) {
     let mut reader = fixture.log.reader().topics(["t"]).open().unwrap();
     assert_eq!(fixture.drain(&mut reader).len(), 8);
     let result = reader.poll_to_end(Duration::ZERO);
-    assert!(matches!(result, Err(Error::TimedOut)), "{result:?}");
+    assert!(matches!(result, Err(Error::TimedOut { .. })), "{result:?}");
     open.commit().unwrap();
     fixture.advance(Duration::from_secs(1));
     assert_eq!(count(|| reader.poll_to_end(TIMEOUT), || {}), [0, 0, 1]);
@@ -85,7 +85,7 @@ fn consumer_waits_for_partitions_that_another_member_still_holds(mode: Mode) {
     let mut consumer = fixture.member("t").open().unwrap();
     fixture.join(&mut consumer).unwrap();
     let result = consumer.poll_to_end(Duration::ZERO);
-    assert!(matches!(result, Err(Error::TimedOut)), "{result:?}");
+    assert!(matches!(result, Err(Error::TimedOut { .. })), "{result:?}");
     holder.close().unwrap();
     fixture.poll_for(&mut [], 6);
     assert_eq!(count(|| consumer.poll_to_end(TIMEOUT), || {}), [0, 3, 5]);

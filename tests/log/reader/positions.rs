@@ -6,7 +6,6 @@
 //! `fixture.drain(reader)` polls until no records are left, and returns the partition name and offset of each record.
 
 use taffrail::consumer::{PartitionSelector, Position, StartOffset};
-use taffrail::testkit::OtherError;
 use taffrail::types::{IsolationLevel, LeaderEpoch};
 use taffrail::{Error, Offset, Record, Timestamp};
 
@@ -160,11 +159,11 @@ fn rejects_unknown_and_unassigned_partitions(mode: Mode) {
     let result = reader.seek(("other", 0), Offset(0));
     assert!(matches!(
         result,
-        Err(Error::Other(OtherError::NotAssigned { topic, partition: Some(0), .. })) if topic == "other"
+        Err(Error::NotAssigned { topic, partition: Some(0), .. }) if topic == "other"
     ));
     assert!(matches!(reader.seek(("nothing", 0), Offset(0)), Err(Error::UnknownTopic { .. })));
     assert!(matches!(reader.position(("t", 3)), Err(Error::UnknownPartition { partition: 3, .. })));
-    assert!(matches!(reader.pause("other"), Err(Error::Other(OtherError::NotAssigned { partition: None, .. }))));
+    assert!(matches!(reader.pause("other"), Err(Error::NotAssigned { partition: None, .. })));
     assert!(matches!(reader.seek_to_end("nothing"), Err(Error::UnknownTopic { .. })));
 }
 

@@ -14,7 +14,7 @@ use taffrail::config::{CorruptionPolicy, Durability};
 use taffrail::producer::{Transaction, TransactionDelivery, TransactionalProducer};
 use taffrail::record::{BatchHeader, EndTxnMarker, TransactionResult, TransactionVersion};
 use taffrail::storage::{Fault, MemoryStorage, Operation, OperationKind};
-use taffrail::testkit::{LogTestExt as _, OtherError};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::types::{IsolationLevel, ProducerEpoch, ProducerId};
 use taffrail::{Error, ErrorKind, Log, Offset, Record, TopicConfig};
 
@@ -243,10 +243,10 @@ fn poisoned_partition_receives_marker_after_reopen() {
     let next = producer.begin().unwrap();
     let result = next.send("orders", Record::new("b").partition(0)).unwrap().wait();
     assert!(
-        matches!(result, Err(Error::Other(OtherError::ConcurrentTransactions))),
+        matches!(result, Err(Error::ConcurrentTransactions)),
         "the previous transaction has not completed: {result:?}"
     );
-    assert_eq!(Error::Other(OtherError::ConcurrentTransactions).kind(), ErrorKind::Retriable);
+    assert_eq!(Error::ConcurrentTransactions.kind(), ErrorKind::Retriable);
     next.abort().unwrap();
     fixture.log.reopen_partition(("invoices", 0)).unwrap();
     tick_for(&fixture, Duration::from_secs(1));

@@ -12,7 +12,7 @@ use taffrail::config::{Durability, HighWatermarkMode};
 use taffrail::partition::{AppendInfo, TruncateMode};
 use taffrail::record::{EndTxnMarker, TransactionResult, TransactionVersion};
 use taffrail::storage::{Fault, MemoryStorage, Operation, OperationKind};
-use taffrail::testkit::{OtherError, PartitionTestExt as _};
+use taffrail::testkit::PartitionTestExt as _;
 use taffrail::types::{IsolationLevel, ProducerEpoch, ProducerId, Sequence};
 use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record, Result, Timestamp};
 
@@ -117,7 +117,7 @@ fn transaction_v1_state_transitions() {
     assert!(
         matches!(
             stale_coordinator,
-            Err(Error::Other(OtherError::CoordinatorFenced { producer_id: PRODUCER_ID, epoch: 2, current: 3, .. }))
+            Err(Error::CoordinatorFenced { producer_id: PRODUCER_ID, epoch: 2, current: 3, .. })
         ),
         "{stale_coordinator:?}"
     );
@@ -176,7 +176,7 @@ fn transaction_v2_state_transitions() {
     assert_eq!(append_marker(&partition, Aborted, 1, 4, V2).unwrap(), (103, 103));
     let stale_coordinator = append_marker(&partition, Aborted, 1, 2, V2);
     assert!(
-        matches!(stale_coordinator, Err(Error::Other(OtherError::CoordinatorFenced { epoch: 2, current: 3, .. }))),
+        matches!(stale_coordinator, Err(Error::CoordinatorFenced { epoch: 2, current: 3, .. })),
         "{stale_coordinator:?}"
     );
     let stale_producer = append_marker(&partition, Aborted, 0, 3, V2);
@@ -222,7 +222,7 @@ fn transaction_state_survives_restart() {
         assert_eq!(append_data(&partition, 1, 0, 2, /* transactional */ true).unwrap(), (103, 106), "{context}");
         let stale_coordinator = append_marker(&partition, TransactionResult::Committed, 1, 2, V1);
         assert!(
-            matches!(stale_coordinator, Err(Error::Other(OtherError::CoordinatorFenced { current: 3, .. }))),
+            matches!(stale_coordinator, Err(Error::CoordinatorFenced { current: 3, .. })),
             "{context}: {stale_coordinator:?}"
         );
         assert_eq!(append_data(&partition, 1, 3, 3, /* transactional */ true).unwrap(), (106, 107), "{context}");

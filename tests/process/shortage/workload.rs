@@ -55,7 +55,7 @@ impl Model {
             while found.keys().last().is_none_or(|offset| *offset < last) {
                 let records = reader.poll(TIMEOUT)?;
                 if records.is_empty() {
-                    return Err(Error::TimedOut);
+                    return Err(Error::timed_out());
                 }
                 found.extend(records.iter().map(|record| (record.offset(), record.value_str().unwrap().to_owned())));
             }

@@ -31,7 +31,7 @@ use self::sequencer::{NextSequence, Sequencer};
 use super::flow_control::{FlowControl, PartitionFlow, TrackedAttempt};
 use super::produce::{Destination, ProduceClient};
 use crate::clock::MonotonicTime;
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, OtherError, Result, TimeoutReason};
 use crate::log::leader::Leader;
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::metadata::producer_ids::ProducerIdManager;
@@ -250,7 +250,7 @@ impl SendWindow {
         self.context.env.check_open()?;
         match Leader::find(&self.context.topics, self.topic_id, self.partition.partition) {
             Ok(leader) => Ok(Some(leader)),
-            Err(Error::Other(OtherError::LeaderNotAvailable { .. })) => Ok(None),
+            Err(Error::LeaderNotAvailable { .. }) => Ok(None),
             Err(_) => Err(Error::UnknownTopic { name: self.partition.topic.clone() }),
         }
     }
@@ -331,7 +331,9 @@ impl SendWindow {
     fn expire_head(&mut self) {
         let is_outcome_unknown = self.batches.front().is_some_and(|head| head.is_in_doubt);
         let cause = Arc::new(self.timeout_cause());
-        self.fail_head(Error::DeliveryTimedOut { partition: self.partition.clone(), is_outcome_unknown, cause });
+        self.fail_head(Error::TimedOut {
+            reason: TimeoutReason::Delivery { partition: self.partition.clone(), is_outcome_unknown, cause },
+        });
     }
 
     fn timeout_cause(&self) -> Error {
@@ -339,9 +341,9 @@ impl SendWindow {
             return error.clone();
         }
         match self.leader {
-            Some(leader) if leader.node == self.context.env.node_id() => Error::TimedOut,
-            Some(leader) => Error::Other(OtherError::RequestTimedOut { node: leader.node }),
-            None => Error::Other(OtherError::LeaderNotAvailable { partition: self.partition.clone() }),
+            Some(leader) if leader.node == self.context.env.node_id() => Error::timed_out(),
+            Some(leader) => Error::request_timed_out(leader.node),
+            None => Error::LeaderNotAvailable { partition: self.partition.clone() },
         }
     }
 

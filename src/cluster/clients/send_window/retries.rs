@@ -109,12 +109,10 @@ pub(super) const fn may_have_been_written(error: &Error) -> bool {
             | Error::ProducerFenced { .. }
             | Error::DecompressedSizeExceeded { .. }
             | Error::OutOfOrderSequence { .. }
-            | Error::Other(
-                OtherError::CodecDisabled { .. }
-                    | OtherError::RequestTooLarge { .. }
-                    | OtherError::NullKey { .. }
-                    | OtherError::InvalidTimestamp { .. }
-            )
+            | Error::CodecDisabled { .. }
+            | Error::NullKey { .. }
+            | Error::InvalidTimestamp { .. }
+            | Error::Other(OtherError::RequestTooLarge { .. })
     );
     let is_wrong_leader = matches!(
         error,
@@ -122,9 +120,9 @@ pub(super) const fn may_have_been_written(error: &Error) -> bool {
             | Error::UnknownPartition { .. }
             | Error::Tier { .. }
             | Error::NotLeader { .. }
+            | Error::LeaderNotAvailable { .. }
             | Error::Other(
-                OtherError::LeaderNotAvailable { .. }
-                    | OtherError::FencedLeaderEpoch { .. }
+                OtherError::FencedLeaderEpoch { .. }
                     | OtherError::UnknownLeaderEpoch { .. }
                     | OtherError::UnknownTopicId { .. }
             )
@@ -134,7 +132,8 @@ pub(super) const fn may_have_been_written(error: &Error) -> bool {
         error,
         Error::Io { .. }
             | Error::PartitionOffline { .. }
-            | Error::Other(OtherError::NotEnoughReplicas { .. } | OtherError::ReplicaUnderRepair { .. })
+            | Error::NotEnoughReplicas { .. }
+            | Error::ReplicaUnderRepair { .. }
     );
     // The leader verifies a transaction with its coordinator before it appends the batch.
     let is_transaction_unverified = matches!(
@@ -144,7 +143,8 @@ pub(super) const fn may_have_been_written(error: &Error) -> bool {
             | Error::InvalidTransactionState { .. }
             | Error::TransactionAborted
             | Error::TransactionTimedOut { .. }
-            | Error::Other(OtherError::NotCoordinator { .. } | OtherError::ConcurrentTransactions)
+            | Error::ConcurrentTransactions
+            | Error::Other(OtherError::NotCoordinator { .. })
     );
     let is_condition_unmet = matches!(error, Error::AppendConflict { .. } | Error::LogEndOffsetMismatch { .. });
     let was_rejected =
@@ -165,6 +165,6 @@ mod tests {
         assert!(may_have_been_written(&Error::Other(OtherError::LeadershipLost { partition: partition() })));
         // A leader is not expected to return these errors.
         assert!(may_have_been_written(&Error::LogChanged { offset: Offset(1) }));
-        assert!(may_have_been_written(&Error::TimedOut.after_append(partition())));
+        assert!(may_have_been_written(&Error::timed_out().after_append(partition())));
     }
 }

@@ -14,7 +14,7 @@ pub(super) mod list;
 use super::connection::{ControllerConnection, is_unavailable};
 use super::quorum_host::QuorumHost;
 use crate::clock::MonotonicTime;
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::ids::DirectoryId;
 use crate::log::metadata::quorum::{ReplicaKey, VoterChange};
 use crate::log::metadata::state_machine::MetadataImage;
@@ -42,7 +42,7 @@ pub(super) async fn request(
             let node = request.node_id;
             let action = if request.is_removal { "leave" } else { "catch up and join" };
             let condition = format!("node {node} to {action} the quorum; check the lag of the voters");
-            return Err(Error::WaitTimedOut { condition });
+            return Err(Error::wait_timed_out(condition));
         }
     }
 }
@@ -165,12 +165,12 @@ async fn check_remaining_voters(
     }
     let reason =
         format!("the quorum would lose its majority: voters {silent:?} are unreachable; restart or remove them first");
-    Err(Error::Other(OtherError::InvalidVoterChange { node: removed, reason }))
+    Err(Error::InvalidVoterChange { node: removed, reason })
 }
 
 /// Asks a node to create a metadata log, and returns its identity in the quorum: its node id and directory id.
 async fn invite(connection: &ControllerConnection, image: &MetadataImage, node_id: NodeId) -> Result<ReplicaKey> {
-    let reject = |reason| Error::Other(OtherError::InvalidVoterChange { node: node_id, reason });
+    let reject = |reason| Error::InvalidVoterChange { node: node_id, reason };
     if image.active_node_epoch(node_id).is_none() {
         return Err(reject("it is not an active node of the cluster; start it first".to_owned()));
     }

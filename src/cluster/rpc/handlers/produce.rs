@@ -100,7 +100,7 @@ impl ProduceHandler {
     }
 
     async fn resume(self: Arc<Self>, from: NodeId, continuation: u64) -> Result<ProduceResultsResponse> {
-        let expired = Error::Other(OtherError::RequestTimedOut { node: self.node });
+        let expired = Error::request_timed_out(self.node);
         let request = self.continuations.take(continuation).ok_or(expired)?;
         Ok(ProduceResultsResponse { produce: self.respond(from, request).await })
     }
@@ -266,7 +266,7 @@ impl PendingBatch {
                 response.log_append_time = append_time;
             }
             Poll::Ready(Err(error)) => response.error = Some(error),
-            Poll::Pending => response.error = Some(Error::Other(OtherError::RequestTimedOut { node })),
+            Poll::Pending => response.error = Some(Error::request_timed_out(node)),
         }
         response
     }

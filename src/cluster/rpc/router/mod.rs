@@ -6,7 +6,7 @@
 //! - If call A finished or was abandoned before call B was sent to the same node, A's handler never starts after B's.
 //!   The exception is that [control handlers](Router::register_control) have their own task queue, so they are not
 //!   ordered relative to other handlers. Concurrent calls may be reordered.
-//! - [`OtherError::RequestTimedOut`] means that the outcome is unknown. It is returned before the deadline if the
+//! - [`Error::TimedOut`] means that the outcome is unknown. It is returned before the deadline if the
 //!   response can no longer arrive, for example because the peer has restarted.
 //! - A node of another cluster runs no call and ends none. To the caller, the peer seems to be down.
 //!
@@ -281,7 +281,7 @@ impl Router {
         }
         let found = format!("cluster {own_id}");
         let expected = format!("cluster {} (from node {node})", foreign.cluster_id);
-        Err(Error::Other(OtherError::InconsistentClusterId { path, found, expected }))
+        Err(Error::InconsistentClusterId { path, found, expected })
     }
 
     /// Makes rejections tell the nodes that still follow one of these logs that their cluster was superseded.
@@ -375,7 +375,7 @@ impl Router {
             },
             Outcome::Unknown => {
                 self.env.check_open()?;
-                Err(Error::Other(OtherError::RequestTimedOut { node: to }))
+                Err(Error::request_timed_out(to))
             }
             Outcome::Rejected { version } => {
                 // Most callers are background tasks that retry without reporting anything.
@@ -601,17 +601,17 @@ impl Router {
             return Ok(Arc::clone(handler));
         }
         self.rejected_frames.fetch_add(1, Ordering::Relaxed);
-        Err(Error::Other(OtherError::UnsupportedProtocol {
+        Err(Error::UnsupportedProtocol {
             node: self.env.node_id(),
             feature: format!("version {version} of API key {key}"),
-        }))
+        })
     }
 
     async fn run_handler(&self, handler: &Handler, context: RequestContext, payload: Encoded) -> Result<Encoded> {
         let handling = handler(context, &payload).map_err(|error| self.malformed(error.into()))?;
         drop(payload);
         let Some(result) = self.executor.timeout_at(context.deadline, handling).await else {
-            return Err(Error::Other(OtherError::RequestTimedOut { node: self.env.node_id() }));
+            return Err(Error::request_timed_out(self.env.node_id()));
         };
         let response = result?;
         check_size(&response)?;
@@ -752,7 +752,7 @@ fn unsupported_version(node: NodeId, closest: u16) -> Error {
     } else {
         format!("protocol version {} (it is newer, and needs at least version {closest})", VERSIONS.end())
     };
-    Error::Other(OtherError::UnsupportedProtocol { node, feature })
+    Error::UnsupportedProtocol { node, feature }
 }
 
 fn check_size(payload: &Encoded) -> Result<()> {

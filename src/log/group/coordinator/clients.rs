@@ -109,7 +109,7 @@ impl ClientRequests<'_> {
             match self.coordinator.submit_to_shard(context, attempt) {
                 Ok((responder, _)) => return self.coordinator.runtime.complete(context, &responder).await,
                 // A marker may have ended the transaction, so verify it again.
-                Err(Error::Other(OtherError::ConcurrentTransactions)) => {}
+                Err(Error::ConcurrentTransactions) => {}
                 Err(error) => return Err(error),
             }
         }

@@ -21,7 +21,7 @@ use std::time::Duration;
 use self::context::{GroupContext, ShardMetadata, leave_requests};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::GroupConfig;
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::log::coordinator::runtime::{CoordinatorKind, CoordinatorRuntime, shard_index};
 use crate::log::coordinator::shard_driver::{Input, Responder};
 use crate::log::coordinator::txn_marker::{MarkerResponder, TxnMarkerEntry};
@@ -419,7 +419,7 @@ pub(crate) struct GroupRequest {
     /// coordinator accepted in between.
     pub(crate) coordinator_epoch: Option<LeaderEpoch>,
     /// Set for a Kafka client's transactional commit. The request fails with
-    /// [`OtherError::ConcurrentTransactions`] if a marker may have ended the transaction since its verification.
+    /// [`Error::ConcurrentTransactions`] if a marker may have ended the transaction since its verification.
     pub(crate) verified_at: Option<VerifiedAt>,
     /// Whether the sender of a heartbeat is known to receive the responses.
     pub(crate) contact: Contact,
@@ -485,7 +485,7 @@ impl GroupRequest {
         if let Some(VerifiedAt { producer, marker_count }) = self.verified_at
             && context.markers.has_since(producer, marker_count)
         {
-            return Err(Error::Other(OtherError::ConcurrentTransactions));
+            return Err(Error::ConcurrentTransactions);
         }
         self.check_topic_ids(|name| topics.id(name))
     }

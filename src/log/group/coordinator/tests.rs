@@ -7,7 +7,6 @@ use super::*;
 use crate::clock::{Clock, ManualClock};
 use crate::config::{CorruptionPolicy, Durability, TopicConfig};
 use crate::consumer::MembershipManager;
-use crate::error::OtherError;
 use crate::ids::PartitionId;
 use crate::log::close_timer::CloseTimer;
 use crate::log::coordinator::shard_driver::SyncRole;
@@ -345,7 +344,7 @@ fn transactional_offsets_apply_on_commit() {
         .groups()
         .fetch_offsets("g", None, /* require stable */ true, fixture.node.env().api_deadline())
         .unwrap_err();
-    assert!(matches!(unstable, Error::Other(OtherError::UnstableOffsetCommit { .. })), "{unstable:?}");
+    assert!(matches!(unstable, Error::UnstableOffsetCommit { .. }), "{unstable:?}");
     // The commit is still pending after the coordinator reloads.
     let fixture = Fixture::open(fixture.storage.kill());
     let unstable = fixture
@@ -353,7 +352,7 @@ fn transactional_offsets_apply_on_commit() {
         .groups()
         .fetch_offsets("g", None, /* require stable */ true, fixture.node.env().api_deadline())
         .unwrap_err();
-    assert!(matches!(unstable, Error::Other(OtherError::UnstableOffsetCommit { .. })), "{unstable:?}");
+    assert!(matches!(unstable, Error::UnstableOffsetCommit { .. }), "{unstable:?}");
     let producer = end_transaction(&fixture, "t", producer, TransactionResult::Committed);
     assert_eq!(committed_offset(&fixture, "g"), Some(10));
     commit_in_transaction(&fixture, "t", producer, "g", 20);
@@ -502,7 +501,7 @@ fn load_skips_and_reports_corrupt_records() {
     let errors = fixture.node.groups().local_coordinator().load_errors();
     let error_offset = |error: &Error| match error {
         Error::Corrupt { offsets, .. } => Some(offsets.start),
-        Error::Other(OtherError::CorruptCoordinatorState { offset, .. }) => Some(*offset),
+        Error::CorruptCoordinatorState { offset, .. } => Some(*offset),
         _ => None,
     };
     assert_eq!(errors.iter().map(error_offset).collect::<Vec<_>>(), [Some(Offset(1)), Some(corrupt_offset)]);

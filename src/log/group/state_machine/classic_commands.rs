@@ -14,7 +14,7 @@ use super::protocol::{
 use super::state::GroupCoordinatorShard;
 use super::validation::{check_group_id, check_name_length};
 use super::{CommandResult, Event, PartitionSet, Reply};
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::types::Timestamp;
 use crate::util::collections::SortedSet;
 
@@ -46,7 +46,7 @@ pub(super) fn decide(
 fn check_join(state: &GroupCoordinatorShard, group: &str, join: &JoinRequest) -> Result<()> {
     if state.group(group).is_some_and(|entry| entry.consumer_group.has_members()) {
         let reason = "its members use the consumer protocol (KIP-848); set group.protocol=consumer".to_owned();
-        return Err(Error::Other(OtherError::InconsistentGroupProtocol { group: group.to_owned(), reason }));
+        return Err(Error::InconsistentGroupProtocol { group: group.to_owned(), reason });
     }
     let too_long_reason = "the names in a join request must not exceed 32,767 bytes";
     for name in [&join.new_member_id, &join.client_id, &join.client_host, &join.protocol_type] {

@@ -9,7 +9,7 @@ use super::state::{GroupCoordinatorShard, GroupEntry, TopicIds};
 use super::validation::check_group_id;
 use super::{CommandResult, Event, MAX_OFFSET_METADATA_BYTES, Reply};
 use crate::clock::ClockReading;
-use crate::error::{Error, MembershipProblem, OtherError, Result};
+use crate::error::{Error, MembershipProblem, Result};
 use crate::types::{Offset, TopicPartition, check_topic_name};
 use crate::util::collections::SortedSet;
 use crate::util::mutants;
@@ -156,10 +156,7 @@ pub(super) fn delete_offsets(
         None => entry.consumer_group.subscribed_topics(state.transient.resolver.as_mut()),
     };
     if let Some(partition) = partitions.iter().find(|partition| subscribed.contains(&partition.topic)) {
-        return Err(Error::Other(OtherError::GroupSubscribedToTopic {
-            group: group.to_owned(),
-            topic: partition.topic.clone(),
-        }));
+        return Err(Error::GroupSubscribedToTopic { group: group.to_owned(), topic: partition.topic.clone() });
     }
     check_stable(group, &entry, partitions)?;
     let distinct: SortedSet<_> = partitions.iter().collect();
@@ -244,11 +241,7 @@ pub(crate) fn check_offsets(group: &str, offsets: &[(TopicPartition, OffsetAndMe
         let size = offset.metadata.len();
         if size > MAX_OFFSET_METADATA_BYTES {
             let partition = partition.clone();
-            return Err(Error::Other(OtherError::OffsetMetadataTooLarge {
-                partition,
-                size,
-                limit: MAX_OFFSET_METADATA_BYTES,
-            }));
+            return Err(Error::OffsetMetadataTooLarge { partition, size, limit: MAX_OFFSET_METADATA_BYTES });
         }
         if offset.offset > Offset::MAX || i32::try_from(*index).is_err() {
             return Err(Error::invalid_record("offset must be below 2^63 and partition index below 2^31"));
@@ -273,10 +266,7 @@ fn check_empty(state: &GroupCoordinatorShard, group: &str) -> Result<()> {
 fn check_stable(group: &str, entry: &GroupEntry, partitions: &[TopicPartition]) -> Result<()> {
     for partition in partitions {
         if entry.offsets.is_pending(partition) {
-            return Err(Error::Other(OtherError::UnstableOffsetCommit {
-                group: group.to_owned(),
-                partition: partition.clone(),
-            }));
+            return Err(Error::UnstableOffsetCommit { group: group.to_owned(), partition: partition.clone() });
         }
     }
     Ok(())

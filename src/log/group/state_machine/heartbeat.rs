@@ -72,7 +72,7 @@ pub(super) fn add_member(
     let HeartbeatRequest { group, member_id, details, report, .. } = request;
     if state.transient.classic.get(&group).is_some() {
         let reason = "its members use the classic protocol; stop them first, or use another group".to_owned();
-        return Err(Error::Other(OtherError::InconsistentGroupProtocol { group, reason }));
+        return Err(Error::InconsistentGroupProtocol { group, reason });
     }
     let consumer_group = state.group(&group).map(|group| &group.consumer_group);
     check_details(&details)?;
@@ -83,7 +83,7 @@ pub(super) fn add_member(
         && grows_group(consumer_group, &member_id, &details)
         && consumer_group.assignable_members().count() >= limit
     {
-        return Err(Error::Other(OtherError::GroupMaxSizeReached { group, limit }));
+        return Err(Error::GroupMaxSizeReached { group, limit });
     }
 
     let mut staged = StagedGroup::new(&group, consumer_group, now.wall);

@@ -38,7 +38,7 @@ use super::protocol::{
     MemberReport, Subscription,
 };
 use crate::clock::{MonotonicTime, SteppedClock};
-use crate::error::{Error, MembershipProblem, OtherError, Result};
+use crate::error::{Error, MembershipProblem, Result};
 use crate::types::TopicId;
 use crate::util::random::Random;
 
@@ -296,7 +296,7 @@ impl MemberStateMachine {
             self.config.group
         );
         let error = self.heartbeat_error.take();
-        Some(error.unwrap_or(Error::WaitTimedOut { condition }))
+        Some(error.unwrap_or(Error::wait_timed_out(condition)))
     }
 
     fn clear_failure(&mut self) {
@@ -569,10 +569,8 @@ const fn is_fatal(error: &Error) -> bool {
         Error::FencedInstanceId { .. }
             | Error::InvalidName { .. }
             | Error::InvalidConfig { .. }
-            | Error::Other(
-                OtherError::GroupMaxSizeReached { .. }
-                    | OtherError::InconsistentGroupProtocol { .. }
-                    | OtherError::InvalidPattern { .. }
-            )
+            | Error::GroupMaxSizeReached { .. }
+            | Error::InconsistentGroupProtocol { .. }
+            | Error::InvalidPattern { .. }
     )
 }

@@ -6,7 +6,7 @@ use regex_lite::{Regex, RegexBuilder};
 
 use super::partition_set::PartitionSet;
 use super::protocol::{PatternScope, Subscription};
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::types::TopicId;
 use crate::util::collections::{SortedMap, SortedSet};
 
@@ -132,9 +132,8 @@ pub(crate) fn compile_pattern_within(pattern: &str, max_bytes: usize) -> Result<
     /// A search needs about the compiled size again for each capture group.
     const MAX_SEARCH_BYTES: usize = 16 << 20;
 
-    let invalid = |error: regex_lite::Error| {
-        Error::Other(OtherError::InvalidPattern { pattern: pattern.to_owned(), reason: error.to_string() })
-    };
+    let invalid =
+        |error: regex_lite::Error| Error::InvalidPattern { pattern: pattern.to_owned(), reason: error.to_string() };
     // Validate the bare pattern first: wrapping `a)|(b` in parentheses would make it valid.
     let bare = RegexBuilder::new(pattern).size_limit(max_bytes).build().map_err(invalid)?;
     let limit = MAX_SEARCH_BYTES / bare.captures_len();

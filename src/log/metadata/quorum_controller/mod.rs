@@ -319,9 +319,7 @@ impl QuorumController {
             // `InProgress` is not a failure, because the requester retries until it sees the change committed.
             Ok(()) | Err(VoterChangeError::InProgress) => Ok(Reply::Done),
             Err(VoterChangeError::NotLeader(_)) => Err(self.not_leader_error()),
-            Err(VoterChangeError::Rejected(reason)) => {
-                Err(Error::Other(OtherError::InvalidVoterChange { node, reason }))
-            }
+            Err(VoterChangeError::Rejected(reason)) => Err(Error::InvalidVoterChange { node, reason }),
         }
     }
 

@@ -156,7 +156,7 @@ fn create_topic(
     check_name_and_id(image, &name, id)?;
     check_portable_topic_name(&name).map_err(|reason| Error::InvalidName { name: name.clone(), reason })?;
     if let Some(existing) = image.topics().find(|topic| names_collide(&topic.name, &name)) {
-        return Err(Error::Other(OtherError::TopicNameCollision { name, existing: existing.name.clone() }));
+        return Err(Error::TopicNameCollision { name, existing: existing.name.clone() });
     }
     config.validate()?;
     let events = if image.is_cluster() {

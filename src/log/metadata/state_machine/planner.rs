@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 
 use super::replicated_topics::internal_replication_factor;
 use super::{MetadataImage, PartitionImage, TopicImage, is_internal};
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::types::{NodeId, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 
@@ -50,7 +50,7 @@ pub(crate) fn nodes_awaiting_rebalance(image: &MetadataImage) -> Vec<NodeId> {
 pub(crate) fn plan_drain(image: &MetadataImage, node: NodeId) -> Result<Targets> {
     if image.node(node).is_none() {
         let reason = format!("cannot drain node {node}: it is not registered");
-        return Err(Error::Other(OtherError::InvalidReassignment { reason }));
+        return Err(Error::InvalidReassignment { reason });
     }
     let mut planner = Planner::new(image);
     planner.assignable.retain(|other| *other != node);
@@ -66,7 +66,7 @@ pub(crate) fn plan_drain(image: &MetadataImage, node: NodeId) -> Result<Targets>
                 topic.name,
                 replicas.len()
             );
-            return Err(Error::Other(OtherError::InvalidReassignment { reason }));
+            return Err(Error::InvalidReassignment { reason });
         };
         planner.exchange(partition, node, replacement);
     }
@@ -86,7 +86,7 @@ pub(crate) fn plan_replication_factor(image: &MetadataImage, topic: &str, reques
         let has_enough_nodes = planner.grow(partition, requested as usize);
         if !has_enough_nodes {
             let nodes = planner.assignable.len().try_into().unwrap_or(u32::MAX);
-            return Err(Error::Other(OtherError::InvalidReplicationFactor { requested, nodes }));
+            return Err(Error::InvalidReplicationFactor { requested, nodes });
         }
     }
     Ok(planner.finish())

@@ -15,7 +15,7 @@ use super::{
     planner,
 };
 use crate::config::default_min_isr;
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::types::{NodeId, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 
@@ -229,5 +229,5 @@ fn find_node(image: &MetadataImage, id: NodeId) -> Result<&NodeImage> {
 }
 
 const fn invalid(reason: String) -> Error {
-    Error::Other(OtherError::InvalidReassignment { reason })
+    Error::InvalidReassignment { reason }
 }

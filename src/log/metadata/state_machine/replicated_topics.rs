@@ -5,7 +5,7 @@ use std::ops::Range;
 use super::entry_size::{check_capacity, partitions_changed_bytes};
 use super::{ControllerResult, Event, MetadataImage, PartitionImage, Reply, TopicImage, is_internal, placement};
 use crate::config::{ClusterConfig, TopicConfig, default_min_isr};
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::ids::MetadataLogId;
 use crate::types::{LeaderEpoch, NodeId, TopicId};
 
@@ -121,7 +121,7 @@ pub(super) fn create_partitions(
     let requested = config.replication_factor.unwrap_or(1);
     let nodes = assignable_node_count(image);
     if requested > nodes {
-        return Err(Error::Other(OtherError::InvalidReplicationFactor { requested, nodes }));
+        return Err(Error::InvalidReplicationFactor { requested, nodes });
     }
     let count = indexes.end - indexes.start;
     check_capacity(image, partitions_changed_bytes(count, requested))?;
@@ -151,7 +151,7 @@ pub(crate) fn check_assignments(
     replication_factor: u32,
     nodes: &[NodeId],
 ) -> Result<()> {
-    let invalid = |reason: &str| Err(Error::Other(OtherError::InvalidReassignment { reason: reason.to_owned() }));
+    let invalid = |reason: &str| Err(Error::InvalidReassignment { reason: reason.to_owned() });
     if assignments.len() != count as usize {
         return invalid("there must be one assignment for each new partition");
     }

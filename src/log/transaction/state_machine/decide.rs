@@ -20,7 +20,7 @@ use super::{
     MAX_TRANSACTION_TIMEOUT, REFRESH_AGE, Reply,
 };
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::log::state_machine::ProducerIdentity;
 use crate::record::control::{TransactionResult, TransactionVersion};
 use crate::types::{ProducerEpoch, ProducerId, Timestamp, TopicPartition};
@@ -81,7 +81,7 @@ fn init_producer_id(
     };
     let metadata = &transaction.metadata;
     if matches!(metadata.state, TransactionState::Prepared(_)) {
-        return Err(Error::Other(OtherError::ConcurrentTransactions));
+        return Err(Error::ConcurrentTransactions);
     }
     let is_ongoing = metadata.state == TransactionState::Ongoing;
     let bump_reason = match expected {
@@ -151,7 +151,7 @@ fn set_timeout(
     let metadata = &transaction.metadata;
     let timeout_ms = timeout_to_millis(timeout, max_timeout(metadata.lease))?;
     if matches!(metadata.state, TransactionState::Ongoing | TransactionState::Prepared(_)) {
-        return Err(Error::Other(OtherError::ConcurrentTransactions));
+        return Err(Error::ConcurrentTransactions);
     }
     let next = TransactionMetadata { timeout_ms, updated_at: now.wall, ..metadata.clone() };
     Ok((vec![update_event(id, next, None)], Reply::Done))
@@ -168,7 +168,7 @@ fn add_partitions(
     check_owner(&id, transaction, producer)?;
     let metadata = &transaction.metadata;
     if matches!(metadata.state, TransactionState::Prepared(_)) {
-        return Err(Error::Other(OtherError::ConcurrentTransactions));
+        return Err(Error::ConcurrentTransactions);
     }
     let is_ongoing = metadata.state == TransactionState::Ongoing;
     if partitions.iter().all(|partition| is_ongoing && metadata.contains(partition)) {
@@ -208,7 +208,7 @@ fn end_txn(
     check_owner(&id, transaction, producer)?;
     match metadata.state {
         TransactionState::Ongoing => {}
-        TransactionState::Prepared(_) => return Err(Error::Other(OtherError::ConcurrentTransactions)),
+        TransactionState::Prepared(_) => return Err(Error::ConcurrentTransactions),
         TransactionState::Empty | TransactionState::Complete(_) => {
             // An abort is accepted even without an ongoing transaction. It still bumps the epoch, which fences any
             // delayed request.
@@ -248,9 +248,7 @@ fn end_txn_in_epoch(
             let next = TransactionMetadata { state, version: 0, ..prepare_update(metadata, now) };
             Ok((vec![update_event(id, next, None)], Reply::Done))
         }
-        TransactionState::Prepared(decided) if decided == outcome => {
-            Err(Error::Other(OtherError::ConcurrentTransactions))
-        }
+        TransactionState::Prepared(decided) if decided == outcome => Err(Error::ConcurrentTransactions),
         TransactionState::Complete(decided) if decided == outcome => Ok((Vec::new(), Reply::Done)),
         _ => Err(Error::InvalidTransactionState { reason: "there is no ongoing transaction to end" }),
     }
@@ -301,9 +299,7 @@ fn handle_end_retry(
     }
     match metadata.state {
         // The markers are still being written, so the producer must retry.
-        TransactionState::Prepared(decided) if decided == outcome => {
-            Err(Error::Other(OtherError::ConcurrentTransactions))
-        }
+        TransactionState::Prepared(decided) if decided == outcome => Err(Error::ConcurrentTransactions),
         // The maximum epoch is never given to a producer, so the caller must reinitialize.
         TransactionState::Complete(_) if metadata.is_epoch_reserved() => {
             if let Some(error) = timeout {
@@ -629,7 +625,7 @@ fn check_owner(id: &str, transaction: &TransactionEntry, producer: ProducerIdent
     }
     // The producer already uses its new producer id, which takes effect only when the transaction completes.
     if metadata.next_producer_id == Some(producer.id) && producer.epoch == ProducerEpoch(0) {
-        return Err(Error::Other(OtherError::ConcurrentTransactions));
+        return Err(Error::ConcurrentTransactions);
     }
     if metadata.producer_id == producer.id {
         return Err(fenced_error(metadata, producer));

@@ -26,7 +26,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::transactions::UnstableTransactions;
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::record::batches::Batches;
 use crate::record::control::{ControlRecord, EndTxnMarker, TransactionResult, TransactionVersion};
 use crate::record::header::BatchHeader;
@@ -227,11 +227,7 @@ impl ProducerState {
         if let Some(current) = producer.coordinator_epoch
             && marker.coordinator_epoch < current
         {
-            return Err(Error::Other(OtherError::CoordinatorFenced {
-                producer_id,
-                epoch: marker.coordinator_epoch,
-                current,
-            }));
+            return Err(Error::CoordinatorFenced { producer_id, epoch: marker.coordinator_epoch, current });
         }
         if marker.result == TransactionResult::Committed
             && producer.txn_first_offset.is_some()

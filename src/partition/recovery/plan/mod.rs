@@ -169,7 +169,7 @@ use super::scan::{ClosedSegment, LastSegment, ScanSettings, ScannedLog, Verifica
 use super::stale_segments::segment_after_clean_end;
 use super::survey::{JournalStatus, RecoveryCause, StoredFlags, Survey};
 use crate::config::{BucketAccess, Durability, HighWatermarkMode};
-use crate::error::{Corruption, Error, OtherError, Result};
+use crate::error::{Corruption, Error, Result};
 use crate::partition::kind::PartitionKind;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::metadata::partition_dir::PartitionFlags;
@@ -434,7 +434,7 @@ impl<'a> Planner<'a> {
         let position = tail.position;
         let reason = tail.reason.clone();
         if let Some(magic) = tail.legacy_magic {
-            return Err(Error::Other(OtherError::LegacyFormat { path, position, magic }));
+            return Err(Error::LegacyFormat { path, position, magic });
         }
         self.estimate_loss(segment, tail);
         // If the estimate has counted an offset as lost, no crash explains the tail any more.

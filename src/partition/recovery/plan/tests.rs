@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use super::action::{EndAction, FileAction, TailAction};
 use super::{EndPlan, Planner, Policy};
 use crate::config::{BucketAccess, Durability, HighWatermarkMode};
-use crate::error::{Corruption, Error, OtherError, Result};
+use crate::error::{Corruption, Error, Result};
 use crate::partition::corruption::findings::Findings;
 use crate::partition::kind::PartitionKind;
 use crate::partition::metadata::inventory::{Inventory, NewerSegments};
@@ -343,7 +343,7 @@ mod tails {
     fn old_message_format_fails() {
         let legacy = InvalidTail { legacy_magic: Some(1), ..tail(TailCause::Other) };
         let result = Planner::new(STANDALONE, &after(Stop::PowerLoss)).plan_tail(ending_at(150), &legacy);
-        assert!(matches!(result, Err(Error::Other(OtherError::LegacyFormat { magic: 1, .. }))));
+        assert!(matches!(result, Err(Error::LegacyFormat { magic: 1, .. })));
     }
 
     #[test]

@@ -364,7 +364,7 @@ impl<'a> Simulation<'a> {
         let surviving = self.random.usize(..2);
         let host = &mut self.hosts[node];
         host.check_running(&self.history)?;
-        host.quorum.on_storage_error(Error::TimedOut);
+        host.quorum.on_storage_error(Error::timed_out());
         host.sync(surviving, &mut self.history);
         let output = host.quorum.poll();
         check(output.is_none(), "6: there must be no output after a storage fault")?;

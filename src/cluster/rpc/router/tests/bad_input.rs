@@ -34,7 +34,7 @@ fn unknown_protocol_version_is_rejected() {
     for _ in 0..2 {
         pair.deliver(pair.take_frames().iter().map(|(to, frame)| (*to, edit(frame, |bytes| bytes[5] = 99))));
     }
-    assert!(matches!(call.try_take(), Some(Err(Error::Other(OtherError::UnsupportedProtocol { node: CALLEE, .. })))));
+    assert!(matches!(call.try_take(), Some(Err(Error::UnsupportedProtocol { node: CALLEE, .. }))));
     assert!(pair.started.lock().is_empty() && pair.take_frames().is_empty());
 }
 
@@ -63,7 +63,7 @@ fn call_continues_with_the_version_in_a_rejection() {
 fn unknown_api_key_is_rejected() {
     let pair = Pair::new();
     let result = pair.finish(&pair.call(CALLEE, OtherRequest::default()));
-    assert!(matches!(result, Err(Error::Other(OtherError::UnsupportedProtocol { node: CALLEE, .. }))));
+    assert!(matches!(result, Err(Error::UnsupportedProtocol { node: CALLEE, .. })));
     assert_eq!(pair.routers[&CALLEE].rejected_frames(), 1);
 }
 

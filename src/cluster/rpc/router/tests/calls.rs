@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::cluster::rpc::router::inbound::SMALL_RESPONSE_BYTES;
-use crate::error::OtherError;
+use crate::error::TimeoutReason;
 use crate::util::random::Random;
 
 #[test]
@@ -32,7 +32,7 @@ fn unreachable_peer_times_out_at_the_deadline() {
     pair.advance(TIMEOUT.saturating_sub(STEP));
     assert!(call.try_take().is_none());
     pair.advance(STEP);
-    assert!(matches!(call.try_take(), Some(Err(Error::Other(OtherError::RequestTimedOut { node: CALLEE })))));
+    assert!(matches!(call.try_take(), Some(Err(Error::TimedOut { reason: TimeoutReason::Request { node: CALLEE } }))));
 }
 
 #[test]
@@ -56,7 +56,7 @@ fn restarted_callee_does_not_run_old_frames() {
     pair.restart(CALLEE, "test");
     pair.deliver([request.clone(), request].concat());
     pair.deliver(pair.take_frames());
-    assert!(matches!(call.try_take(), Some(Err(Error::Other(OtherError::RequestTimedOut { .. })))));
+    assert!(matches!(call.try_take(), Some(Err(Error::TimedOut { reason: TimeoutReason::Request { .. } }))));
     pair.finish(&pair.call(CALLEE, echo(2, 0))).unwrap();
     assert_eq!(*pair.started.lock(), [1, 2]);
 }
@@ -118,7 +118,7 @@ fn run_with_faults(seed: u64, with_restarts: bool) {
                     assert_eq!(response.tag, *tag, "seed {seed}");
                     successes += 1;
                 }
-                Some(Err(Error::Other(OtherError::RequestTimedOut { .. }))) if with_restarts => {}
+                Some(Err(Error::TimedOut { reason: TimeoutReason::Request { .. } })) if with_restarts => {}
                 Some(Err(error)) => panic!("seed {seed}: {error}"),
                 None if index == 0 && random.one_in(5) => {}
                 None => continue,

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::config::TopicConfig;
-use crate::error::OtherError;
+use crate::error::{OtherError, TimeoutReason};
 use crate::log::manager::local_topics::{Route, Topic, Topics};
 use crate::log::runtime::scheduler::Scheduler;
 use crate::types::{LeaderEpoch, PartitionState};
@@ -66,9 +66,9 @@ fn retries_back_off_and_end_with_the_last_error() {
     assert_eq!(pair.started.lock().len(), 5);
     assert!(matches!(
         pair.finish(&start(&pair, Some(SILENT)).1),
-        Err(Error::Other(OtherError::RequestTimedOut { node: SILENT }))
+        Err(Error::TimedOut { reason: TimeoutReason::Request { node: SILENT } })
     ));
-    assert!(matches!(pair.finish(&start(&pair, None).1), Err(Error::Other(OtherError::LeaderNotAvailable { .. }))));
+    assert!(matches!(pair.finish(&start(&pair, None).1), Err(Error::LeaderNotAvailable { .. })));
 }
 
 #[test]

@@ -359,10 +359,7 @@ impl ClassicGroup {
             Err(problem) => return Err(self.name_error(name, problem)),
         };
         if joiner == Joiner::New && self.members.len() + self.pending.len() >= config.max_members {
-            return Err(Error::Other(OtherError::GroupMaxSizeReached {
-                group: self.id.clone(),
-                limit: config.max_members,
-            }));
+            return Err(Error::GroupMaxSizeReached { group: self.id.clone(), limit: config.max_members });
         }
         if request.protocol_type.is_empty() || !(1..=MAX_PROTOCOLS).contains(&protocols.len()) {
             return Err(self.protocol_error("a member needs a protocol type, and between 1 and 32 protocols"));
@@ -781,7 +778,7 @@ impl ClassicGroup {
     }
 
     fn protocol_error(&self, reason: &str) -> Error {
-        Error::Other(OtherError::InconsistentGroupProtocol { group: self.id.clone(), reason: reason.to_owned() })
+        Error::InconsistentGroupProtocol { group: self.id.clone(), reason: reason.to_owned() }
     }
 
     fn rebalance_error(&self) -> Error {

@@ -204,7 +204,7 @@ fn issued_member_ids_count_towards_the_limit_and_expire() {
     a.request.requires_member_id = true;
     a.join(&mut harness).unwrap();
     assert_eq!((&*a.id(), harness.run(Command::List).unwrap()), ("a1", Reply::Groups(Vec::new())));
-    assert!(matches!(b.join(&mut harness), Err(Error::Other(OtherError::GroupMaxSizeReached { limit: 1, .. }))));
+    assert!(matches!(b.join(&mut harness), Err(Error::GroupMaxSizeReached { limit: 1, .. })));
     harness.run_for(CLASSIC_SESSION + SECOND);
     assert!(harness.coordinator.transient.classic.is_empty());
     assert!(matches!(a.join(&mut harness), Err(Error::UnknownMemberId { .. })));
@@ -229,15 +229,9 @@ fn invalid_joins_do_not_disturb_the_group() {
         join(|join| join.session_timeout = 1801 * SECOND),
         Error::Other(OtherError::InvalidSessionTimeout { .. })
     ));
-    assert!(matches!(
-        join(|join| join.protocol_type = "connect".into()),
-        Error::Other(OtherError::InconsistentGroupProtocol { .. })
-    ));
-    assert!(matches!(
-        join(|join| join.protocols = protocols(&["sticky"])),
-        Error::Other(OtherError::InconsistentGroupProtocol { .. })
-    ));
-    assert!(matches!(join(|join| join.protocols.clear()), Error::Other(OtherError::InconsistentGroupProtocol { .. })));
+    assert!(matches!(join(|join| join.protocol_type = "connect".into()), Error::InconsistentGroupProtocol { .. }));
+    assert!(matches!(join(|join| join.protocols = protocols(&["sticky"])), Error::InconsistentGroupProtocol { .. }));
+    assert!(matches!(join(|join| join.protocols.clear()), Error::InconsistentGroupProtocol { .. }));
     assert!(matches!(join(|join| join.name.member_id = "x".into()), Error::UnknownMemberId { .. }));
     assert!(matches!(join(|join| join.client_host = "x".repeat(40_000)), Error::InvalidName { .. }));
     assert!(matches!(join(|join| join.protocols[0].metadata = vec![0; 16 << 20].into()), Error::RecordTooLarge { .. }));
@@ -419,17 +413,14 @@ fn only_an_empty_group_changes_its_protocol() {
     let (mut harness, a, b) = stable_pair(Client::new("a"), Client::new("b"));
     harness.commit(Some(a.identity()), "orders", 7).unwrap();
     let mut member = TestMember::new("m", details(&["orders"]));
-    assert!(matches!(
-        member.send(&mut harness, HeartbeatIntent::Join),
-        Err(Error::Other(OtherError::InconsistentGroupProtocol { .. }))
-    ));
+    assert!(matches!(member.send(&mut harness, HeartbeatIntent::Join), Err(Error::InconsistentGroupProtocol { .. })));
     assert!(matches!(harness.run(Command::DeleteGroup { group: GROUP.to_owned() }), Err(Error::GroupNotEmpty { .. })));
     a.leave(&mut harness);
     b.leave(&mut harness);
     member.send(&mut harness, HeartbeatIntent::Join).unwrap();
     assert!(harness.coordinator.group(GROUP).unwrap().classic.is_none());
     let mut c = Client::new("c");
-    assert!(matches!(c.join(&mut harness), Err(Error::Other(OtherError::InconsistentGroupProtocol { .. }))));
+    assert!(matches!(c.join(&mut harness), Err(Error::InconsistentGroupProtocol { .. })));
     member.leave(&mut harness, HeartbeatIntent::Leave);
     rebalance(&mut harness, &mut [&mut c]);
     assert!(harness.coordinator.group(GROUP).unwrap().consumer_group.has_no_records());
@@ -487,10 +478,7 @@ fn offsets_expire_unless_a_member_may_use_them() {
         harness.commit(Some(a.identity()), "orders", 1).unwrap();
         harness.commit(Some(a.identity()), "payments", 2).unwrap();
         let delete = Command::DeleteOffsets { group: GROUP.to_owned(), partitions: vec![partition("orders")] };
-        assert!(matches!(
-            harness.run(delete),
-            Err(Error::GroupNotEmpty { .. } | Error::Other(OtherError::GroupSubscribedToTopic { .. }))
-        ));
+        assert!(matches!(harness.run(delete), Err(Error::GroupNotEmpty { .. } | Error::GroupSubscribedToTopic { .. })));
         let expire_after = |harness: &mut Harness, seconds: u32| {
             harness.advance_clock(seconds * SECOND);
             harness.run(Command::Expire).unwrap();

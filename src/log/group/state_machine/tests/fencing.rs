@@ -149,10 +149,7 @@ fn enforces_max_group_size() {
     let mut a = TestMember::join(&mut harness, "a", details(&["orders"]));
     TestMember::join(&mut harness, "b", details(&["orders"]));
     let mut c = TestMember::new("c", details(&["orders"]));
-    assert!(matches!(
-        c.send(&mut harness, HeartbeatIntent::Join),
-        Err(Error::Other(OtherError::GroupMaxSizeReached { limit: 2, .. }))
-    ));
+    assert!(matches!(c.send(&mut harness, HeartbeatIntent::Join), Err(Error::GroupMaxSizeReached { limit: 2, .. })));
     a.leave(&mut harness, HeartbeatIntent::Leave);
     c.send(&mut harness, HeartbeatIntent::Join).unwrap();
 }
@@ -170,7 +167,7 @@ fn validates_heartbeat_fields() {
     for text in ["a(", "a)|(b", "[z-a]"] {
         assert!(matches!(
             join_error(pattern(text)),
-            Error::Other(OtherError::InvalidPattern { pattern, .. }) if pattern == text
+            Error::InvalidPattern { pattern, .. } if pattern == text
         ));
     }
     assert!(matches!(join_error(details(&["a/b"])), Error::InvalidName { .. }));

@@ -1,7 +1,6 @@
 //! Tests committing, fetching, resetting and deleting offsets, with and without transactions.
 
 use super::*;
-use crate::error::OtherError;
 
 fn fetch(harness: &mut Harness, topics: &[&str], require_stable: bool) -> Result<Vec<u64>> {
     let partitions = Some(topics.iter().map(|topic| partition(topic)).collect());
@@ -100,7 +99,7 @@ fn transactional_offset_is_pending_until_marker() {
         let unstable = fetch(&mut harness, &["orders"], /* require_stable */ true).unwrap_err();
         assert!(matches!(
             &unstable,
-            Error::Other(OtherError::UnstableOffsetCommit { partition, .. }) if partition.topic == "orders"
+            Error::UnstableOffsetCommit { partition, .. } if partition.topic == "orders"
         ));
         assert_eq!(unstable.kind(), crate::error::ErrorKind::Retriable);
         assert_eq!(fetch(&mut harness, &["bills"], /* require_stable */ true).unwrap(), [0; 0]);
@@ -154,7 +153,7 @@ fn invalid_offset_rejects_entire_commit() {
         harness.run(command).unwrap_err()
     };
     let too_long = commit_error(&|_, value| value.metadata = "m".repeat(4097));
-    assert!(matches!(too_long, Error::Other(OtherError::OffsetMetadataTooLarge { size: 4097, limit: 4096, .. })));
+    assert!(matches!(too_long, Error::OffsetMetadataTooLarge { size: 4097, limit: 4096, .. }));
     assert!(matches!(commit_error(&|partition, _| partition.topic = "a/b".to_owned()), Error::InvalidName { .. }));
     assert!(matches!(commit_error(&|_, value| value.offset = Offset(1 << 63)), Error::InvalidRecord { .. }));
     assert!(matches!(commit_error(&|partition, _| partition.partition = 1 << 31), Error::InvalidRecord { .. }));
@@ -191,7 +190,7 @@ fn reset_and_delete_require_empty_group() {
     assert!(matches!(harness.run(delete()), Err(Error::GroupNotEmpty { .. })));
     a.leave(&mut harness, HeartbeatIntent::Leave);
     harness.run(commit_command(None, "orders", 7, Some(producer(1)))).unwrap();
-    assert!(matches!(harness.run(delete()), Err(Error::Other(OtherError::UnstableOffsetCommit { .. }))));
+    assert!(matches!(harness.run(delete()), Err(Error::UnstableOffsetCommit { .. })));
     harness.end_transaction(producer(1), TransactionResult::Aborted);
     harness.run(delete()).unwrap();
     assert_eq!(harness.run(Command::List).unwrap(), Reply::Groups(Vec::new()));
@@ -218,7 +217,7 @@ fn cannot_delete_offsets_of_subscribed_topics() {
     for topic in ["orders", "bills"] {
         assert!(matches!(
             harness.run(delete(topic)),
-            Err(Error::Other(OtherError::GroupSubscribedToTopic { topic: actual, .. })) if actual == topic
+            Err(Error::GroupSubscribedToTopic { topic: actual, .. }) if actual == topic
         ));
     }
     assert_eq!(harness.run_counting_records(delete("parcels")), 1);

@@ -124,14 +124,14 @@ fn storage_error_is_permanent() {
     let mut quorum = elected_leader(&log_with_epoch_and_entries(0, 0));
     assert_eq!(quorum.propose(LeaderEpoch(1), BATCH), Ok(Offset(0)));
     let Some(Output::Persist(persist)) = quorum.poll() else { panic!("expected a Persist with one entry") };
-    quorum.on_storage_error(Error::TimedOut);
+    quorum.on_storage_error(Error::timed_out());
     quorum.on_storage_error(Error::Forked);
     quorum.on_synced(persist.seq);
     assert_eq!(quorum.poll(), None);
     assert_eq!(quorum.propose(LeaderEpoch(1), BATCH), Err(NotLeader { epoch: LeaderEpoch(1), leader: None }));
     let status = quorum.status();
     assert_eq!((status.role, status.leader), (Role::Stopped, None));
-    assert!(matches!(status.error, Some(Error::TimedOut)));
+    assert!(matches!(status.error, Some(Error::TimedOut { .. })));
 }
 
 #[test]

@@ -125,7 +125,7 @@ fn check_previous_process_stopped(image: &MetadataImage, node: NodeId, now: Mono
         // This does not prove that the previous process is alive, so return an error that the new process retries. A
         // persistent `DuplicateNodeId` would stop that process.
         Some(SessionOrigin::Presumed) => Err(Error::Other(OtherError::NodeUnavailable { node })),
-        Some(SessionOrigin::Contact) => Err(Error::Other(OtherError::DuplicateNodeId { node })),
+        Some(SessionOrigin::Contact) => Err(Error::DuplicateNodeId { node }),
     }
 }
 

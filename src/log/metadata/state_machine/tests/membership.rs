@@ -32,15 +32,12 @@ fn duplicate_node_id_is_rejected_while_the_session_is_live() {
     let mut cluster = Cluster::new(1);
     let other =
         Registration { incarnation_id: IncarnationId([9; 16]), directory_id: DirectoryId([9; 16]), ..registration(1) };
-    assert!(matches!(
-        cluster.register(other.clone()),
-        Err(Error::Other(OtherError::DuplicateNodeId { node: NodeId(1) }))
-    ));
+    assert!(matches!(cluster.register(other.clone()), Err(Error::DuplicateNodeId { node: NodeId(1) })));
     cluster.reload();
     // A new controller does not know whether the registered node is still running, so the error is retriable.
     assert_eq!(cluster.register(other.clone()).unwrap_err().kind(), crate::error::ErrorKind::Retriable);
     cluster.send_heartbeat(1, 2, /* shutting_down */ false);
-    assert!(matches!(cluster.register(other.clone()), Err(Error::Other(OtherError::DuplicateNodeId { .. }))));
+    assert!(matches!(cluster.register(other.clone()), Err(Error::DuplicateNodeId { .. })));
     cluster.advance(SESSION_TIMEOUT);
     cluster.register(other).unwrap();
 }

@@ -153,7 +153,7 @@ fn rejects_duplicate_name_or_id() {
     let collision = expect_rejected(&image, create("a_b", 3, new()));
     assert!(matches!(
         collision,
-        Error::Other(OtherError::TopicNameCollision { name, existing }) if name == "a_b" && existing == "a.b"
+        Error::TopicNameCollision { name, existing } if name == "a_b" && existing == "a.b"
     ));
     for (id_byte, owner) in [(1, "a.b"), (2, "gone")] {
         let commands = [create("c", id_byte, new()), ensure("c", id_byte, new()), import("c", id_byte, 1)];

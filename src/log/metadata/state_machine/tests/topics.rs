@@ -2,7 +2,6 @@
 
 use super::cluster::{Cluster, enable_cluster, registration};
 use super::*;
-use crate::error::OtherError;
 use crate::util::collections::SortedSet;
 
 /// Returns, for each node, the number of partitions that list it among their first `positions` replicas. Pass 1 to
@@ -129,14 +128,14 @@ fn defaults_depend_on_the_number_of_data_nodes() {
         let error = cluster.run(create("t", 1, TopicConfig::new().replication_factor(nodes + 1))).unwrap_err();
         assert!(matches!(
             error,
-            Error::Other(OtherError::InvalidReplicationFactor { nodes: found, .. }) if found == nodes
+            Error::InvalidReplicationFactor { nodes: found, .. } if found == nodes
         ));
         cluster.run(create("t", 1, TopicConfig::new().partitions(9))).unwrap();
         assert_eq!((cluster.topic().replication_factor(), cluster.topic().min_insync_replicas()), expected);
         assert_eq!(load(&cluster, expected.0 as usize).last(), Some(&0));
     }
     let error = Cluster::new(0).run(create("t", 1, TopicConfig::new())).unwrap_err();
-    assert!(matches!(error, Error::Other(OtherError::InvalidReplicationFactor { requested: 1, nodes: 0 })));
+    assert!(matches!(error, Error::InvalidReplicationFactor { requested: 1, nodes: 0 }));
 }
 
 #[test]

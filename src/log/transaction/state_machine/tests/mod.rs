@@ -1,7 +1,7 @@
 //! Tests of the transaction coordinator's command handling.
 
 use super::*;
-use crate::error::{Error, OtherError};
+use crate::error::Error;
 use crate::types::{Offset, ProducerEpoch, Timestamp};
 use crate::util::collections::SortedMap;
 
@@ -152,8 +152,8 @@ fn each_transaction_bumps_epoch() {
     let second = identity(fixture.end(first, TransactionResult::Committed));
     assert_eq!((second, fixture.state()), (producer(1, 1), TransactionState::Prepared(TransactionResult::Committed)));
     // New transactions and new producers are rejected until the markers are written.
-    assert!(matches!(fixture.add(second, "orders", 0), Err(Error::Other(OtherError::ConcurrentTransactions))));
-    assert!(matches!(fixture.try_init(None), Err(Error::Other(OtherError::ConcurrentTransactions))));
+    assert!(matches!(fixture.add(second, "orders", 0), Err(Error::ConcurrentTransactions)));
+    assert!(matches!(fixture.try_init(None), Err(Error::ConcurrentTransactions)));
     assert_eq!(fixture.run_actions(), [(producer(1, 1), TransactionResult::Committed, 2)]);
     assert_eq!(fixture.state(), TransactionState::Complete(TransactionResult::Committed));
     fixture.add(second, "orders", 0).unwrap();
@@ -194,7 +194,7 @@ fn init_aborts_ongoing_transaction() {
     let old = fixture.init();
     fixture.add(old, "orders", 0).unwrap();
     assert_eq!(fixture.try_init(None).unwrap(), Reply::Aborting);
-    assert!(matches!(fixture.try_init(None), Err(Error::Other(OtherError::ConcurrentTransactions))));
+    assert!(matches!(fixture.try_init(None), Err(Error::ConcurrentTransactions)));
     // The old producer's request must be fenced, not mistaken for a retry.
     for outcome in [TransactionResult::Aborted, TransactionResult::Committed] {
         assert!(matches!(fixture.end(old, outcome), Err(Error::ProducerFenced { .. })));
@@ -236,10 +236,7 @@ fn end_txn_retry_is_idempotent() {
     let first = fixture.init();
     fixture.add(first, "orders", 0).unwrap();
     let second = identity(fixture.end(first, TransactionResult::Committed));
-    assert!(matches!(
-        fixture.end(first, TransactionResult::Committed),
-        Err(Error::Other(OtherError::ConcurrentTransactions))
-    ));
+    assert!(matches!(fixture.end(first, TransactionResult::Committed), Err(Error::ConcurrentTransactions)));
     assert!(matches!(fixture.end(first, TransactionResult::Aborted), Err(Error::InvalidTransactionState { .. })));
     fixture.run_actions();
     let before = fixture.coordinator.clone();
@@ -277,7 +274,7 @@ fn producer_id_is_replaced_when_its_epochs_are_exhausted() {
     assert_eq!(fixture.run(command(None)).unwrap(), Reply::NeedsProducerId);
     let next = identity(fixture.run(command(Some(ProducerId(77)))));
     assert_eq!(next, producer(77, 0));
-    assert!(matches!(fixture.add(next, "orders", 0), Err(Error::Other(OtherError::ConcurrentTransactions))));
+    assert!(matches!(fixture.add(next, "orders", 0), Err(Error::ConcurrentTransactions)));
     assert_eq!(fixture.run_actions(), [(producer(1, i16::MAX), TransactionResult::Committed, 1)]);
     assert_eq!(
         identity(fixture.end(last, TransactionResult::Committed)),

@@ -2,7 +2,6 @@
 //! one result, and that replay restores the state.
 
 use super::*;
-use crate::error::OtherError;
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::random::Random;
 
@@ -131,7 +130,7 @@ impl Model {
                 );
             }
             Ok(Reply::Identity(identity)) => self.record_issued(id, identity),
-            Ok(Reply::Aborting) | Err(Error::Other(OtherError::ConcurrentTransactions)) => {}
+            Ok(Reply::Aborting) | Err(Error::ConcurrentTransactions) => {}
             Err(Error::ProducerFenced { .. }) => assert!(expected.is_some()),
             other => panic!("{other:?}"),
         }
@@ -153,7 +152,7 @@ impl Model {
                 Error::InvalidProducerIdMapping { .. }
                 | Error::TransactionAborted
                 | Error::TransactionTimedOut { .. }
-                | Error::Other(OtherError::ConcurrentTransactions)
+                | Error::ConcurrentTransactions
                 | Error::ProducerFenced { .. },
             ) => {}
             other => panic!("{other:?}"),
@@ -177,7 +176,7 @@ impl Model {
                         | Error::InvalidProducerIdMapping { .. }
                         | Error::TransactionAborted
                         | Error::TransactionTimedOut { .. }
-                        | Error::Other(OtherError::ConcurrentTransactions)
+                        | Error::ConcurrentTransactions
                         | Error::ProducerFenced { .. })
                 ),
                 "{reply:?}"
