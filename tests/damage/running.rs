@@ -6,7 +6,7 @@
 //!
 //! A tiered log finally runs out of space while its store is down, and must keep its segments.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::io::ErrorKind;
 use std::panic::catch_unwind;
@@ -410,6 +410,8 @@ fn is_derived(kind: &str) -> bool {
 struct Twins {
     intact: Node,
     damaged: Node,
+    /// The checksums of correct indexes that differed from the intact ones. A checkpoint outlasts a rebuild.
+    incomparable_checksums: BTreeSet<String>,
 }
 
 impl Twins {
@@ -433,14 +435,16 @@ impl Twins {
         assert!(found == expected, "{step:?} gives a different number of results");
 
         // Damage can make an open start another leader epoch, and the checksums cover that field of the last batches.
-        if self.damaged.partition().leader_epoch() != self.intact.partition().leader_epoch() {
-            return;
-        }
-        if self.damaged.has_index_entry_for_first_batch() {
+        let has_other_epoch = self.damaged.partition().leader_epoch() != self.intact.partition().leader_epoch();
+        if has_other_epoch || self.damaged.has_index_entry_for_first_batch() {
+            self.incomparable_checksums.extend(self.damaged.index_checksums().into_values());
             return;
         }
         let true_checksums = self.intact.index_checksums();
         for (sizes, checksum) in self.damaged.index_checksums() {
+            if self.incomparable_checksums.contains(&checksum) {
+                continue;
+            }
             // A rebuilt transaction index is correct, but does not cover the aborted records that compaction has removed.
             let has_aborts = !sizes.ends_with("-0");
             if has_aborts && self.intact.plan.is_compacted {
@@ -456,7 +460,7 @@ fn run(seed: u64) {
     let rng = &mut Rng::with_seed(seed);
     let plan = Plan::new(seed, rng);
     trace(format_args!("{plan:?}"));
-    let mut twins = Twins { intact: Node::new(&plan), damaged: Node::new(&plan) };
+    let mut twins = Twins { intact: Node::new(&plan), damaged: Node::new(&plan), incomparable_checksums: BTreeSet::new() };
     for (targets, count) in [(Targets::Derived, 60), (Targets::AllButSegments, 25)] {
         for _ in 0..count {
             twins.step(plan.choose_step(targets, rng), targets, rng);
