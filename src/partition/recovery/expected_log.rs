@@ -212,7 +212,6 @@ impl Evidence<'_> {
                 && let Some((base, len)) = self.file_at(offsets.start)
                 && self.has_changed_size(base, len)
                 && let Some(&(next_base, _)) = self.files.iter().find(|(other, _)| *other > base)
-                && next_base <= self.known_end()
             {
                 offsets = base..next_base;
             }

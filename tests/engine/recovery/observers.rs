@@ -183,6 +183,25 @@ fn segment_list_from_before_a_compaction_is_no_loss() {
     assert!(builder(&storage).open().unwrap().recovery_problems().is_empty());
 }
 
+#[test]
+fn segment_list_from_before_a_merge_with_a_newer_segment_is_no_loss() {
+    let add_segment = |log: &Log| {
+        send_three(log);
+        log.partition(("t", 0)).unwrap().roll().unwrap();
+    };
+    let (storage, log) = log_with_sealed_segment(CleanupPolicy::Compact);
+    add_segment(&log);
+    log.close().unwrap();
+    let log = builder(&storage).open().unwrap();
+    let outdated = storage.contents(SEGMENT_LIST).unwrap();
+    add_segment(&log);
+    log.compact(("t", 0)).unwrap();
+
+    let storage = storage.kill();
+    storage.set_contents(SEGMENT_LIST, &outdated).unwrap();
+    assert!(builder(&storage).open().unwrap().recovery_problems().is_empty());
+}
+
 fn repair(storage: &MemoryStorage) {
     let report = Verifier::new("/log").storage(storage.shared()).repair(RepairMode::Write).unwrap();
     assert_ne!(report.repaired, []);
