@@ -219,8 +219,8 @@ impl Reader {
     /// limits only waiting: even `Duration::ZERO` skips aborted transactions to reach the available records after them.
     ///
     /// In a cluster, an unreachable leader or an election is not an error: the poll keeps waiting for records, as in
-    /// Kafka. To tell an idle partition from an unavailable one, call [`Log::high_watermark`](crate::Log::high_watermark). A
-    /// zero timeout does not wait for records from other nodes.
+    /// Kafka. To tell an idle partition from an unavailable one, call
+    /// [`Log::high_watermark`](crate::Log::high_watermark). A zero timeout does not wait for records from other nodes.
     ///
     /// # Errors
     ///
@@ -293,9 +293,9 @@ impl Reader {
     /// Returns the next records of all partitions, or `None` once each one has been read up to the end that it had at
     /// the first call. Use this to load a compacted topic before a service starts.
     ///
-    /// The first call looks up the ends, like [`Log::high_watermark`](crate::Log::high_watermark), so the loop returns every
-    /// record that was acknowledged before it began. It waits for the outcome of transactions that were open then.
-    /// Later records are left to later polls, so the loop finishes even while producers keep writing.
+    /// The first call looks up the ends, like [`Log::high_watermark`](crate::Log::high_watermark), so the loop returns
+    /// every record that was acknowledged before it began. It waits for the outcome of transactions that were open
+    /// then. Later records are left to later polls, so the loop finishes even while producers keep writing.
     ///
     /// Paused partitions are left out. After `None`, or after an ordinary poll, the next call looks up new ends. The
     /// records are empty only if the [waker](Self::waker) interrupted the wait.

@@ -209,8 +209,8 @@ pub enum LogDirProblem {
     /// The directory of a standalone log was used for a node in a cluster, or the node has lost `node.taffrail`.
     #[error(
         "it contains a standalone log, which cannot join a cluster; give the node another directory, or make the log \
-         the first node of a new cluster with `LogBuilder::convert_to_cluster`; if it was this node's directory before, \
-         then `node.taffrail` is missing, so keep the directory and start the node on a new one"
+         the first node of a new cluster with `LogBuilder::convert_to_cluster`; if it was this node's directory \
+         before, then `node.taffrail` is missing, so keep the directory and start the node on a new one"
     )]
     Standalone,
     /// The directory belongs to another node.

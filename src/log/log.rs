@@ -715,8 +715,8 @@ impl Log {
     /// was visible before the call. Otherwise it has at least one record. The call skips transaction markers and
     /// aborted records, and waits for downloads from an object store. The position can thus advance without records.
     ///
-    /// In a cluster, an empty result costs as much as [`Log::high_watermark`], because the leader must confirm it. To wait
-    /// for new records, set [`ReadOptions::max_wait`] instead of calling this in a tight loop.
+    /// In a cluster, an empty result costs as much as [`Log::high_watermark`], because the leader must confirm it. To
+    /// wait for new records, set [`ReadOptions::max_wait`] instead of calling this in a tight loop.
     ///
     /// # Examples
     ///

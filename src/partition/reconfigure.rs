@@ -26,8 +26,8 @@ impl Partition {
     ///   mode, or uses [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups).
     /// - [`Error::ManagedPartition`](crate::Error::ManagedPartition) if the partition belongs to a `Log`. Set the topic
     ///   config instead.
-    /// - Any error from [`PartitionHandle::sync`]. On a poisoned partition, the call fails only if the change needs a sync.
-    ///   In that case, the durability is unchanged, but all other settings are applied.
+    /// - Any error from [`PartitionHandle::sync`]. On a poisoned partition, the call fails only if the change needs a
+    ///   sync. In that case, the durability is unchanged, but all other settings are applied.
     pub fn set_config(&self, config: PartitionConfig) -> Result<()> {
         self.inner
             .dir

@@ -6,8 +6,8 @@ use std::ops::Range;
 use crate::error::{Error, Result, TierProblem};
 use crate::types::{Offset, TopicPartition};
 
-/// How a log that [`LogBuilder::restore_from_store`](crate::LogBuilder::restore_from_store) creates uses the bucket. The log keeps its mode
-/// when it is opened again.
+/// How a log that [`LogBuilder::restore_from_store`](crate::LogBuilder::restore_from_store) creates uses the bucket.
+/// The log keeps its mode when it is opened again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum RestoreMode {

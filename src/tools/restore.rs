@@ -16,8 +16,8 @@ impl LogBuilder {
     /// Turns the backup in the builder's directory into a log, and opens it. Retention then applies to its records, and
     /// it is no longer a backup.
     ///
-    /// Use this on a copy of a backup. Unlike [`ReadOnlyLog::restore_backup`](super::ReadOnlyLog::restore_backup), it needs no
-    /// further space, and accepts a backup that is corrupt or whose files are not all in place.
+    /// Use this on a copy of a backup. Unlike [`ReadOnlyLog::restore_backup`](super::ReadOnlyLog::restore_backup), it
+    /// needs no further space, and accepts a backup that is corrupt or whose files are not all in place.
     ///
     /// # Errors
     ///

@@ -445,7 +445,7 @@ impl Twins {
             if self.incomparable_checksums.contains(&checksum) {
                 continue;
             }
-            // A rebuilt transaction index is correct, but does not cover the aborted records that compaction has removed.
+            // A rebuilt transaction index is correct, but omits the aborted records that compaction has removed.
             let has_aborts = !sizes.ends_with("-0");
             if has_aborts && self.intact.plan.is_compacted {
                 continue;

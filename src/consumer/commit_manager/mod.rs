@@ -36,8 +36,8 @@ use crate::types::{TopicId, TopicPartition};
 
 pub(super) type CommitCallback = Box<dyn FnOnce(Result<()>) + Send>;
 
-/// Maximum number of pending commits. Once there are this many, the next `commit_with_callback` blocks until all of them have
-/// finished.
+/// Maximum number of pending commits. Once there are this many, the next `commit_with_callback` blocks until all of
+/// them have finished.
 const MAX_PENDING_COMMITS: usize = 100_000;
 
 /// Tracks the auto-commit timer and the pending commits.

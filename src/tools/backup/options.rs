@@ -58,7 +58,8 @@ impl fmt::Debug for BackupOptions {
     }
 }
 
-/// The result of [`Log::backup`](crate::Log::backup) or [`ReadOnlyLog::restore_backup`](crate::tools::ReadOnlyLog::restore_backup).
+/// The result of [`Log::backup`](crate::Log::backup) or
+/// [`ReadOnlyLog::restore_backup`](crate::tools::ReadOnlyLog::restore_backup).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BackupReport {
