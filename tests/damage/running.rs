@@ -460,7 +460,8 @@ fn run(seed: u64) {
     let rng = &mut Rng::with_seed(seed);
     let plan = Plan::new(seed, rng);
     trace(format_args!("{plan:?}"));
-    let mut twins = Twins { intact: Node::new(&plan), damaged: Node::new(&plan), incomparable_checksums: BTreeSet::new() };
+    let mut twins =
+        Twins { intact: Node::new(&plan), damaged: Node::new(&plan), incomparable_checksums: BTreeSet::new() };
     for (targets, count) in [(Targets::Derived, 60), (Targets::AllButSegments, 25)] {
         for _ in 0..count {
             twins.step(plan.choose_step(targets, rng), targets, rng);

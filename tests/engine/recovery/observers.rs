@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use taffrail::config::{CorruptionPolicy, JournalConfig};
+use taffrail::config::{CorruptionPolicy, JournalConfig, Ratio};
 use taffrail::storage::{MemoryStorage, Storage as _};
 use taffrail::tools::KafkaExport;
 use taffrail::tools::verify::{RepairMode, Verifier};
@@ -190,6 +190,9 @@ fn segment_list_from_before_a_merge_with_a_newer_segment_is_no_loss() {
         log.partition(("t", 0)).unwrap().roll().unwrap();
     };
     let (storage, log) = log_with_sealed_segment(CleanupPolicy::Compact);
+    // Without a sync at each roll, the last segment does not show how far the log was synced.
+    let config = TopicConfig::new().durability(Durability::Os);
+    log.set_topic_config("t", config.min_cleanable_dirty_ratio(Ratio::new(1.0))).unwrap();
     add_segment(&log);
     log.close().unwrap();
     let log = builder(&storage).open().unwrap();
