@@ -314,6 +314,25 @@ fn attach_explains_how_to_pass_a_batch_that_has_no_intact_copy() {
 }
 
 #[test]
+fn attach_explains_how_to_pass_a_batch_that_is_corrupt_on_every_replica() {
+    let (store, cluster) = uploaded_cluster(keeping_all());
+    for node in 1..=3 {
+        cluster.storage(node).flip_bit(format!("/log/events-0/{:020}.log", 0), 100, 0).unwrap();
+    }
+    delete(&store, &format!("/{:020}-", 0));
+    let leader = || cluster.log(cluster.leader(TOPIC, 0));
+    leader().raw_partition(TOPIC, 0).unwrap().verify().unwrap();
+    cluster.run_for(SETTLE);
+    let error = leader().attach_store(AttachMode::Write).unwrap_err();
+    assert!(error.to_string().contains("verify the partition and acknowledge the corruption"), "{error}");
+
+    leader().partition((TOPIC, 0)).unwrap().acknowledge_corruption().unwrap();
+    cluster.run_for(SETTLE);
+    attach(&leader(), AttachMode::Write);
+    assert_eq!(restored(&store), (1..60).collect::<Vec<_>>());
+}
+
+#[test]
 fn sweep_keeps_an_unlisted_object_whose_replacement_is_damaged() {
     for damage in [delete, corrupt] {
         let (fixture, log) = uploaded(keeping_all());

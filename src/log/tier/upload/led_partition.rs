@@ -203,13 +203,12 @@ impl LedPartition {
         self.remote.back_off(activity.description(), Some(self.partition().name()), error, backoff).await;
     }
 
-    /// Explains how to resume the uploads after a corrupt batch, unless the cluster repairs it.
+    /// Explains how to resume the uploads after a corrupt batch.
     pub(crate) fn with_remedy(&self, error: &Error) -> Error {
         let mut error = error.clone();
-        if let Error::Corrupt { reason, .. } = &mut error
-            && self.replica.is_standalone()
-        {
-            let remedy = "to resume the uploads, verify the partition and acknowledge the corruption";
+        if let Error::Corrupt { reason, .. } = &mut error {
+            let remedy = "if no other copy can repair the batch, verify the partition and acknowledge the corruption \
+                          to resume the uploads";
             *reason = Corruption::Malformed { reason: format!("{reason}; {remedy}") };
         }
         error
