@@ -288,13 +288,17 @@ impl World<'_> {
 
     fn attach_each_node(&mut self) -> Result<()> {
         let had_lost_catalog = !self.store.objects().contains_key(METADATA);
-        let mut result = Ok(());
+        let mut result: Result<()> = Ok(());
         for (node, log) in self.nodes.running.clone() {
+            // The deletion may have failed, or an old copy of the log may not know of it.
+            let mut deleted = self.oracle.disabled.clone();
+            deleted.retain(|prefix| !self.is_in_tier(node, prefix));
             // The listing is the operator's consent, even if the second call fails halfway.
             let attached = [AttachMode::DryRun, AttachMode::Write].into_iter().try_for_each(|mode| {
                 let lost = log.attach_store(mode)?.lost_offsets.remove(&self.name().into()).unwrap_or_default();
                 trace(format_args!("    {mode:?} lists {lost:?}"));
-                self.oracle.release(|record, census| exemptions::given_up_by_attaching(record, census, node, &lost));
+                self.oracle
+                    .release(|record, census| exemptions::given_up_by_attaching(record, census, node, &lost, &deleted));
                 Ok(())
             });
             if had_lost_catalog && attached.is_ok() {
@@ -302,6 +306,8 @@ impl World<'_> {
             }
             result = result.and(attached);
         }
+        self.attach_needs_acknowledgement =
+            result.as_ref().is_err_and(|error| error.to_string().contains("acknowledge the corruption"));
         // A log on an empty disk has nothing to attach.
         if result.is_ok() && self.nodes.running[&0].describe_topic(INPUT).is_ok() {
             self.store.give_up_damaged_objects();

@@ -127,7 +127,7 @@ impl World<'_> {
             self.step(Step::RecoverObjects);
             self.step(Step::TakeOver);
         }
-        let remedies: [fn(&mut Self); 8] = [
+        let remedies: [fn(&mut Self); 9] = [
             |world| world.step(Step::Wait { seconds: 3 }),
             |world| world.step(Step::Attach),
             Self::repair_with_store,
@@ -137,6 +137,7 @@ impl World<'_> {
             |world| world.step(Step::Wait { seconds: 30 }),
             // Attaching can elect a replica with corrupt records that the previous leader had evicted.
             Self::verify_and_acknowledge,
+            Self::repeat_interrupted_attach,
         ];
         self.step(Step::Wait { seconds: 2 });
         let mut verdict = self.judge();
@@ -154,6 +155,12 @@ impl World<'_> {
     fn verify_and_acknowledge(&mut self) {
         self.step(Step::Verify);
         self.step(Step::AcknowledgeCorruption);
+    }
+
+    fn repeat_interrupted_attach(&mut self) {
+        if self.attach_needs_acknowledgement {
+            self.step(Step::Attach);
+        }
     }
 
     /// A log never deletes the objects of another history, so the operator has to move them away.

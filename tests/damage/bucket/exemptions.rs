@@ -55,6 +55,12 @@ pub(super) fn deleted_without_manifest(record: &Record, disabled: &[String], bef
     before.prefixes(record).into_iter().any(is_unprotected) && after.prefixes(record).is_empty()
 }
 
+/// A user who moves a replica asks for the deletion of the old one. If an old disk brings that replica back after the
+/// move has finished, its node deletes it again.
+pub(super) fn deleted_by_move(oracle: &Oracle, record: &Record, before: &Census) -> bool {
+    before.holders(record).iter().all(|node| oracle.moved_replicas.contains(node))
+}
+
 /// "Only the inventory tells a short segment from a compacted one", unless the bucket can restore the records.
 /// Returns whether a crash has left that file without the size of a sealed segment.
 pub(super) fn loss_resembles_compaction(disk: &MemoryStorage, directory: &Path) -> bool {
@@ -70,10 +76,19 @@ pub(super) fn loss_resembles_compaction(disk: &MemoryStorage, directory: &Path) 
     })
 }
 
-/// Attaching the store gives up the offsets that it lists, unless the bucket or the attaching node has them.
-pub(super) fn given_up_by_attaching(record: &Record, census: &Census, node: u32, lost: &[Range<Offset>]) -> bool {
+/// Attaching the store gives up the offsets that it lists, unless the bucket or the attaching node has them. An
+/// outdated bucket can bring back tiers that a user has deleted. Copies under those `deleted` prefixes do not count.
+pub(super) fn given_up_by_attaching(
+    record: &Record,
+    census: &Census,
+    node: u32,
+    lost: &[Range<Offset>],
+    deleted: &[String],
+) -> bool {
     let is_listed = lost.iter().any(|offsets| offsets.contains(&Offset(record.offset)));
-    is_listed && !census.restorable.contains(record) && !census.holders(record).contains(&node)
+    let is_in_live_tier = census.prefixes(record).into_iter().any(|prefix| !deleted.contains(prefix));
+    let is_in_bucket = census.restorable.contains(record) && is_in_live_tier;
+    is_listed && !is_in_bucket && !census.holders(record).contains(&node)
 }
 
 /// A repair and an acknowledgement of corruption give up the records that have no copy in reach.

@@ -20,6 +20,8 @@ pub(super) struct Oracle {
     pub(super) corrupt_before_commit: Records,
     /// The prefixes that a user has deleted with their tier or topic.
     pub(super) disabled: Vec<String>,
+    /// The nodes whose old disk still has a replica that a user has since moved to other nodes.
+    pub(super) moved_replicas: Vec<u32>,
     /// Whether damage has removed what some node knew about the uploads.
     pub(super) has_forgotten_uploads: bool,
     /// The uploaded records that an old copy of the whole log has never had.
@@ -40,6 +42,7 @@ impl Oracle {
             uploaded: Records::new(),
             corrupt_before_commit: Records::new(),
             disabled: Vec::new(),
+            moved_replicas: Vec::new(),
             has_forgotten_uploads: false,
             foreign: Records::new(),
             released_foreign: Records::new(),
@@ -157,7 +160,7 @@ impl Oracle {
             if after.is_available(record) || after.set_aside.contains(record) || after.cut.contains(record) {
                 continue;
             }
-            if is_wanted && before.is_local(record) {
+            if is_wanted && before.is_local(record) && !exemptions::deleted_by_move(self, record, &before) {
                 let is_readable = after.readable.contains(record);
                 assert!(is_readable, "the last local copy was destroyed, but the bucket cannot restore it: {record:?}");
                 let holders = before.holders(record);
@@ -168,5 +171,6 @@ impl Oracle {
             let is_deleted = !before.prefixes(record).is_empty() && after.prefixes(record).is_empty();
             assert!(may_delete || !is_deleted, "the last object was deleted: {record:?}");
         }
+        self.moved_replicas.retain(|node| after.local.contains_key(node));
     }
 }

@@ -51,6 +51,8 @@ pub(super) struct World<'a> {
     pub(super) has_old_metadata: bool,
     /// Whether an operator has continued the partition without its manifest, beside its old objects.
     pub(super) has_started_over: bool,
+    /// Whether the latest attach has failed, and has asked for an acknowledgement of corruption.
+    pub(super) attach_needs_acknowledgement: bool,
     pub(super) reported_losses: Vec<DataLoss>,
     snapshot: Snapshot,
 }
@@ -68,6 +70,7 @@ impl<'a> World<'a> {
             is_old_copy: false,
             has_old_metadata: false,
             has_started_over: false,
+            attach_needs_acknowledgement: false,
             reported_losses: Vec::new(),
             snapshot: Snapshot::default(),
         }
@@ -178,6 +181,12 @@ impl<'a> World<'a> {
         self.nodes.disk(leader).paths().iter().any(|path| path.to_str().unwrap().contains(&name))
     }
 
+    /// Returns whether a node's replica belongs to the tier with this prefix. A former tier does not count.
+    pub(super) fn is_in_tier(&self, node: u32, prefix: &str) -> bool {
+        let name = format!("/tier-{}", prefix.split('/').next().unwrap());
+        self.nodes.disk(node).paths().iter().any(|path| path.to_str().unwrap().contains(&name))
+    }
+
     pub(super) fn accept_damage(&mut self) {
         let before = self.oracle.census.clone();
         self.oracle.accept(self.census());
@@ -234,6 +243,16 @@ impl<'a> World<'a> {
         !self.oracle.required.is_empty() && replica.is_ok_and(|replica| replica.log_end_offset().0 == 0)
     }
 
+    /// Returns the nodes that have segments of the partition, although the running controller assigns it to others.
+    fn unassigned_replicas(&self) -> Vec<u32> {
+        let controller = self.nodes.running.get(&0).filter(|_| self.nodes.is_cluster());
+        let Some(Ok(states)) = controller.map(|log| log.partition_states(self.plan.topic.name())) else {
+            return Vec::new();
+        };
+        let is_assigned = |node: u32| states[0].replicas.iter().any(|replica| replica.0 == node);
+        self.oracle.census.local.keys().copied().filter(|node| !is_assigned(*node)).collect()
+    }
+
     fn damage_bucket(&mut self, objects: Objects, fault: Fault) {
         self.store.damage(objects, fault, &self.snapshot.objects, &mut self.rng);
         self.accept_damage();
@@ -267,6 +286,9 @@ impl<'a> World<'a> {
         let affects_all_replicas =
             self.oracle.census.local.keys().all(|node| nodes.contains(node) || self.has_yet_to_copy(*node));
         self.accept_damage();
+        if fault == DiskFault::OldDisk {
+            self.oracle.moved_replicas = self.unassigned_replicas();
+        }
         if resembles_compaction {
             self.oracle.release(|record, census| !census.is_available(record));
         }
