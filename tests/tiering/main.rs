@@ -19,6 +19,7 @@ mod fuzzing;
 mod isolation;
 mod log_start;
 mod older_formats;
+mod panics;
 mod probe;
 mod progress;
 mod read_replicas;

@@ -18,7 +18,7 @@ impl LogBuilder {
     /// store. Its errors appear in [`Log::background_errors`], and [`Log::upload`] returns them.
     #[doc(alias = "remote.log.storage.system.enable")]
     pub fn object_store(mut self, store: Arc<dyn ObjectStore>) -> Self {
-        self.tier.store = Some(store);
+        self.tier.store = Some(self.panics.wrap_object_store(store));
         self
     }
 
