@@ -1,6 +1,7 @@
 //! The public [`Consumer`] type: polling, offset commits, seeking and subscriptions.
 
 use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -885,12 +886,17 @@ impl Consumer {
     fn close_with(&mut self, timer: CloseTimer) -> Result<()> {
         let timer = Arc::new(timer);
         self.core.session.close_timer = Some(Arc::clone(&timer));
+        // The consumer outlives a callback that panics in `unsubscribe`, and the timer must not limit later commits.
+        let outcome = catch_unwind(AssertUnwindSafe(|| self.commit_and_leave(&timer)));
+        self.core.session.close_timer = None;
+        outcome.unwrap_or_else(|panic| resume_unwind(panic))
+    }
+
+    fn commit_and_leave(&mut self, timer: &CloseTimer) -> Result<()> {
         // Finish the pending commits first, because the coordinator rejects commits once the member has left.
         self.core.wait_for_pending_commits();
         let has_abandoned_commits = timer.has_expired();
-        let result = self.rebalancer.leave_group(&mut self.core, &timer);
-        self.core.session.close_timer = None;
-        result?;
+        self.rebalancer.leave_group(&mut self.core, timer)?;
         if has_abandoned_commits {
             return Err(close_timed_out(&format!("commit the offsets of group {:?}", self.core.session.group())));
         }

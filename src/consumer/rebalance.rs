@@ -8,6 +8,9 @@
 //!
 //! A partition is released only after the listener was notified, so revocations that arrive during a callback wait for
 //! the next poll. Partitions that stay assigned keep their position and pause state.
+//!
+//! A callback that panics ends the poll. The next poll repeats the callback of step 1 or 4 before it returns any record
+//! of those partitions. The callback of step 3 is not repeated, because lost partitions cannot be kept.
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -33,6 +36,10 @@ pub type ListenerResult = std::result::Result<(), Box<dyn std::error::Error + Se
 /// The callbacks run during a poll or [`Consumer::close`](crate::Consumer::close), or when a seek or pause joins the
 /// group. An error does not stop the rebalance: the change is applied, and the call then returns the error. It
 /// returns an [`Error`] as it is, and wraps any other type in [`Error::RebalanceListener`].
+///
+/// A panic unwinds into that call. If the application catches it, the next poll calls `on_partitions_assigned` or
+/// `on_partitions_revoked` again. Until `on_partitions_assigned` has returned, the consumer returns no record of its
+/// partitions, and does not report them as revoked or lost. `on_partitions_lost` is not called again.
 ///
 /// ```
 /// use std::time::Duration;
@@ -221,11 +228,14 @@ enum RebalanceEvent {
 /// Applies assignment changes to a consumer and notifies its listener.
 pub(super) struct Rebalancer {
     listener: Option<Box<dyn RebalanceListener>>,
+    /// The assigned partitions for which `on_partitions_assigned` has not returned yet, in sorted order. Only a panic
+    /// leaves any here between polls.
+    unannounced: Vec<TopicPartition>,
 }
 
 impl Rebalancer {
     pub(super) fn new(listener: Option<Box<dyn RebalanceListener>>) -> Self {
-        Self { listener }
+        Self { listener, unannounced: Vec::new() }
     }
 
     /// Applies any pending assignment changes.
@@ -247,7 +257,8 @@ impl Rebalancer {
         };
         // An unresolved partition is assigned by the group, but is not in this node's metadata yet. A metadata change
         // may make it usable even though the assignment is unchanged.
-        if is_unchanged(&changes) && !core.session.should_retry_unresolved(&core.fetcher) {
+        if is_unchanged(&changes) && self.unannounced.is_empty() && !core.session.should_retry_unresolved(&core.fetcher)
+        {
             return revoke_result;
         }
         // The changes are applied even if the commit or the listener has failed.
@@ -285,28 +296,44 @@ impl Rebalancer {
         let commit_result = core.check_no_progress_is_lost(&changes.lost);
         // The member may have rejoined, so its lease no longer tells the handlers that their records are lost.
         core.fetcher.assignment_mut().discard_unfinished_of(&|state| state.is_in(&changes.lost));
-        let listener_result = self.handle_lost_partitions(core, &lost, |core| core.unassign(&changes.lost));
-        let lost_result = commit_result.and(listener_result);
+        let lost_result = self.handle_lost_partitions(core, &lost, |this, core| this.update_assignment(core, changes));
+        let assigned_result = self.announce_assigned(core);
+        // Every step runs even if an earlier one has failed. The first error is returned.
+        commit_result?;
+        lost_result?;
+        assigned_result
+    }
+
+    /// Unassigns the lost and revoked partitions, and assigns the new ones.
+    fn update_assignment(&mut self, core: &mut ConsumerCore, changes: &AssignmentChanges) {
+        core.unassign(&changes.lost);
         core.unassign(&changes.revoked);
+        let assignment = core.fetcher.assignment();
+        self.unannounced.retain(|TopicPartition { topic, partition }| assignment.index_of(topic, *partition).is_some());
         let assigned = core.session.assign(&mut core.fetcher, &changes.assigned);
         trace::debug!(
             core.fetcher.node().env(),
             group = core.session.group(),
             "a consumer has revoked {} partitions, lost {}, and received {:?}",
             changes.revoked.count(),
-            lost.len(),
+            changes.lost.count(),
             assigned.iter().map(ToString::to_string).collect::<Vec<_>>()
         );
-        if assigned.is_empty() {
-            return lost_result;
+        self.unannounced.extend(assigned);
+        self.unannounced.sort();
+    }
+
+    /// Initializes the positions of the new partitions, and then notifies the listener even if that has failed.
+    fn announce_assigned(&mut self, core: &mut ConsumerCore) -> Result<()> {
+        if self.unannounced.is_empty() {
+            return Ok(());
         }
         core.initializer.schedule_now();
         let init_result = core.maybe_initialize_positions();
-        let assigned_result = self.notify_listener(core, RebalanceEvent::Assigned, &assigned);
-        // Every step runs even if an earlier one has failed. The first error is returned.
-        lost_result?;
-        init_result?;
-        assigned_result
+        let assigned = self.unannounced.clone();
+        let listener_result = self.notify_listener(core, RebalanceEvent::Assigned, &assigned);
+        self.unannounced.clear();
+        init_result.and(listener_result)
     }
 
     /// Unassigns everything after the membership has ended. Partitions in `revoked` are not reported again.
@@ -317,19 +344,19 @@ impl Rebalancer {
                 partitions.push(state.topic_partition());
             }
         }
-        self.handle_lost_partitions(core, &partitions, ConsumerCore::unassign_all)
+        self.handle_lost_partitions(core, &partitions, |_, core| core.unassign_all())
     }
 
-    /// Notifies the listener, then calls `unassign` even if the listener panics, because lost partitions must not be
-    /// read.
+    /// Notifies the listener, then calls `apply` even if the listener panics. Lost partitions must not be read, and the
+    /// membership reports each change only once.
     fn handle_lost_partitions(
         &mut self,
         core: &mut ConsumerCore,
         lost: &[TopicPartition],
-        unassign: impl FnOnce(&mut ConsumerCore),
+        apply: impl FnOnce(&mut Self, &mut ConsumerCore),
     ) -> Result<()> {
         let listener_result = catch_unwind(AssertUnwindSafe(|| self.notify_listener(core, RebalanceEvent::Lost, lost)));
-        unassign(core);
+        apply(self, core);
         match listener_result {
             Ok(result) => result,
             Err(panic) => resume_unwind(panic),
@@ -369,15 +396,20 @@ impl Rebalancer {
         event: RebalanceEvent,
         partitions: &[TopicPartition],
     ) -> Result<()> {
+        let Some(listener) = &mut self.listener else { return Ok(()) };
+        let mut partitions = partitions.to_vec();
+        if event != RebalanceEvent::Assigned {
+            // The listener may not have set the positions of these partitions, so it must not store them.
+            partitions.retain(|partition| self.unannounced.binary_search(partition).is_err());
+        }
         if partitions.is_empty() {
             return Ok(());
         }
-        let Some(listener) = &mut self.listener else { return Ok(()) };
         let mut context = RebalanceContext { core, is_lost: event == RebalanceEvent::Lost };
         let result = match event {
-            RebalanceEvent::Assigned => listener.on_partitions_assigned(&mut context, partitions),
-            RebalanceEvent::Revoked => listener.on_partitions_revoked(&mut context, partitions),
-            RebalanceEvent::Lost => listener.on_partitions_lost(&mut context, partitions),
+            RebalanceEvent::Assigned => listener.on_partitions_assigned(&mut context, &partitions),
+            RebalanceEvent::Revoked => listener.on_partitions_revoked(&mut context, &partitions),
+            RebalanceEvent::Lost => listener.on_partitions_lost(&mut context, &partitions),
         };
         result.map_err(|error| match error.downcast::<Error>() {
             Ok(own_error) => *own_error,

@@ -198,10 +198,17 @@ fn fetched_records_are_withheld_once_another_member_owns_them() {
     assert_eq!(block_on(slow.recv()).unwrap().value_str(), Some("new"));
 }
 
-struct PanicOnAssign;
+#[derive(Default)]
+struct PanicOnFirstAssign {
+    has_panicked: bool,
+}
 
-impl RebalanceListener for PanicOnAssign {
+impl RebalanceListener for PanicOnFirstAssign {
     fn on_partitions_assigned(&mut self, _: &mut RebalanceContext<'_>, _: &[TopicPartition]) -> ListenerResult {
+        if self.has_panicked {
+            return Ok(());
+        }
+        self.has_panicked = true;
         panic!("a bug in the listener");
     }
 }
@@ -210,7 +217,7 @@ impl RebalanceListener for PanicOnAssign {
 fn listener_panic_reaches_the_task_and_the_consumer_continues() {
     let fixture = Fixture::standalone();
     let builder = fixture.log.consumer("g").subscribe([fixture.topic_with_records(1)]);
-    let mut consumer = block_on(builder.rebalance_listener(PanicOnAssign).open_async()).unwrap();
+    let mut consumer = block_on(builder.rebalance_listener(PanicOnFirstAssign::default()).open_async()).unwrap();
     let panic = on_executor(|| catch_unwind(AssertUnwindSafe(|| block_on(consumer.recv())))).unwrap_err();
     assert_eq!(panic.downcast_ref(), Some(&"a bug in the listener"));
     assert_eq!(block_on(consumer.recv()).unwrap().offset(), Offset(0));

@@ -48,6 +48,8 @@ pub(super) struct CommitManager {
     queue: Arc<CommitQueue>,
     /// Sorted by id.
     pending: VecDeque<PendingCommit>,
+    /// The callbacks whose commits have finished, oldest first. If one panics, the others wait here for the next call.
+    due_callbacks: VecDeque<(CommitCallback, Result<()>)>,
     /// The error of a failed automatic commit that ran in the background. The next poll returns it.
     auto_commit_error: Option<Error>,
     /// Set from the final commit of a revocation until that revocation ends.
@@ -85,6 +87,7 @@ impl CommitManager {
             next_auto_commit,
             queue: CommitQueue::new(fetcher.node(), group, fetcher.signal()),
             pending: VecDeque::new(),
+            due_callbacks: VecDeque::new(),
             auto_commit_error: None,
             final_commit: None,
             transaction: None,
@@ -308,6 +311,14 @@ impl CommitManager {
 
     /// Reports the results of the commits that have finished, oldest first, without blocking.
     pub(super) fn poll_pending(&mut self, fetcher: &mut Fetcher) {
+        self.collect_results(fetcher);
+        while let Some((callback, result)) = self.due_callbacks.pop_front() {
+            callback(result);
+        }
+    }
+
+    /// Records the results of the commits that have finished, without calling the application.
+    fn collect_results(&mut self, fetcher: &mut Fetcher) {
         if self.pending.is_empty() {
             return;
         }
@@ -316,7 +327,7 @@ impl CommitManager {
             let merged_count = self.pending.partition_point(|pending| pending.id <= id);
             for pending in self.pending.drain(..merged_count) {
                 match (pending.recipient, &result) {
-                    (Recipient::Callback(callback), _) => callback(result.clone()),
+                    (Recipient::Callback(callback), _) => self.due_callbacks.push_back((callback, result.clone())),
                     // A topic was deleted meanwhile. The next commit leaves it out, and covers the other partitions.
                     (Recipient::Poll, Err(Error::UnknownTopic { .. })) => self.final_commit = None,
                     (Recipient::Poll, Err(error)) => self.auto_commit_error = Some(error.clone()),
@@ -330,8 +341,8 @@ impl CommitManager {
     pub(super) fn wait_for_pending(&mut self, fetcher: &mut Fetcher, session: &GroupSession) {
         if !self.pending.is_empty() {
             self.queue.wait(session.close_timer.as_deref());
-            self.poll_pending(fetcher);
         }
+        self.poll_pending(fetcher);
     }
 
     fn take_finished(&self, fetcher: &mut Fetcher) -> Option<FinishedCommit> {

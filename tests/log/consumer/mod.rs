@@ -11,6 +11,7 @@ mod leases;
 mod leaving;
 mod max_poll_records;
 mod membership;
+mod panicking_callbacks;
 mod polls;
 mod processing;
 mod rebalance_listeners;
