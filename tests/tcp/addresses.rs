@@ -95,6 +95,36 @@ fn nodes_join_move_and_restart_with_outdated_peer_lists() {
 }
 
 #[test]
+fn voters_that_have_all_moved_find_each_other_through_a_node_that_is_no_voter() {
+    // A seed that keeps its address also keeps the voters' old ones, and passes them on.
+    for does_seed_move in [true, false] {
+        let disks = [0, 1, 2].map(MemoryStorage::new);
+        Log::builder("/log").storage(disks[0].shared()).format(NodeId(0), &config()).unwrap();
+        let start_all = |seed_address: &str| {
+            let seed = Node::open(0, &disks[0], listen(member(0), seed_address));
+            let address = seed.transport.local_addr();
+            [seed, Node::join(1, &disks[1], address), Node::join(2, &disks[2], address)]
+        };
+        let nodes = start_all(ANY_PORT);
+        nodes[0].wait_for_nodes(3).unwrap();
+        let cluster = nodes[0].log.cluster().unwrap();
+        cluster.add_voter(NodeId(1)).unwrap();
+        cluster.add_voter(NodeId(2)).unwrap();
+        cluster.remove_voter(NodeId(0)).unwrap();
+        nodes[0].log.create_topic("orders", TopicConfig::new().replication_factor(3)).unwrap();
+        assert_eq!(nodes[0].send(), 0);
+        let old_address = nodes[0].transport.local_addr().to_string();
+        for node in nodes {
+            node.log.close().unwrap();
+        }
+
+        let nodes = start_all(if does_seed_move { ANY_PORT } else { &old_address });
+        nodes[0].wait_for_nodes(3).unwrap();
+        assert_eq!(nodes[0].send(), 1);
+    }
+}
+
+#[test]
 fn known_address_and_valid_certificate_do_not_admit_a_node() {
     let first = listen(secure(0).allow_nodes(NodeId(1)..=NodeId(1)), ANY_PORT);
     let [second, third] = [1, 2].map(|id| listen(secure(id).peer(NodeId(0), first.local_addr()), ANY_PORT));

@@ -10,13 +10,21 @@
 //! 2. From the metadata, it adopts a new address only if that node is active.
 //! 3. The controller registers a node at a new address only once each active node has contacted it or been fenced. A
 //!    node applies no metadata before its own registration, so it never sees a node of the original as active.
+//!
+//! Registration needs a controller, and if the voters have all moved, they cannot elect one without each other's new
+//! addresses. A node that searches for the controller therefore states its own address in its requests. A node that has
+//! no controller either passes that address on. Suppose that voters 2 and 3 list only node 1: each learns from node 1
+//! where the other one is. Such an address comes from a running process that has contacted this cluster, and is never
+//! stored, so it cannot lead a copy to its original.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use crate::clock::MonotonicTime;
 use crate::cluster::transport::Transport;
 use crate::ids::NodeEpoch;
-use crate::log::metadata::state_machine::MetadataImage;
-use crate::protocol::{NodeAddress, stored_struct};
+use crate::log::metadata::state_machine::{MAX_PEER_ADDRESS_BYTES, MetadataImage};
+use crate::protocol::{NodeAddress, SearchingNode, stored_struct};
 use crate::types::NodeId;
 use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
@@ -34,6 +42,8 @@ stored_struct! {
 /// The last known address of each node.
 pub(super) struct AddressBook {
     transport: Arc<dyn Transport>,
+    /// How long the address of a searching node is kept after it was last received.
+    search_address_lifetime: Duration,
     state: Mutex<State>,
 }
 
@@ -42,6 +52,22 @@ struct State {
     addresses: Addresses,
     /// The version of the metadata from which the addresses were last replaced.
     metadata_version: u64,
+    /// The addresses that searching nodes have stated to this node. It passes on only these, so that the address of a
+    /// process that has ended does not circulate.
+    stated: SearchAddresses,
+    /// The addresses that searching nodes have stated to other nodes. They take precedence over the registered ones.
+    relayed: SearchAddresses,
+    /// What the transport has last received.
+    published: Vec<(NodeId, String)>,
+}
+
+type SearchAddresses = SortedMap<NodeId, SearchAddress>;
+
+/// The address of a node that is searching for the controller.
+struct SearchAddress {
+    address: String,
+    /// In running time.
+    expires_at: MonotonicTime,
 }
 
 impl AddressBook {
@@ -51,14 +77,16 @@ impl AddressBook {
         node_id: NodeId,
         stored: Addresses,
         metadata_version: u64,
+        search_address_lifetime: Duration,
     ) -> Self {
         let own_address = transport.advertised_address();
         let has_same_address = stored.get(&node_id).is_some_and(|own| Some(&own.address) == own_address.as_ref());
-        let book = Self { transport, state: Mutex::default() };
+        let book = Self { transport, search_address_lifetime, state: Mutex::default() };
         if has_same_address {
             let mut state = book.state.lock();
             state.metadata_version = metadata_version;
-            book.publish(&mut state.addresses, stored);
+            state.addresses = stored;
+            book.publish(&mut state);
         }
         book
     }
@@ -76,26 +104,58 @@ impl AddressBook {
             }
         }
         state.metadata_version = image.version();
-        self.publish(&mut state.addresses, addresses);
+        state.addresses = addresses;
+        self.publish(&mut state);
     }
 
     pub(super) fn to_stored(&self) -> Addresses {
         self.state.lock().addresses.clone()
     }
 
-    /// Adopts the addresses that come from later registrations than the known ones.
-    pub(super) fn merge(&self, reported: Vec<NodeAddress>) {
+    /// Adopts the addresses that come from later registrations than the known ones, and those of the `searching` nodes.
+    pub(super) fn merge(&self, registered: Vec<NodeAddress>, searching: Vec<SearchingNode>, now: MonotonicTime) {
         let mut state = self.state.lock();
-        let mut merged = state.addresses.clone();
-        for NodeAddress { node_id, node_epoch, address } in reported {
-            let is_known = merged.get(&node_id).is_some_and(|known| known.node_epoch >= node_epoch);
+        for NodeAddress { node_id, node_epoch, address } in registered {
+            let is_known = state.addresses.get(&node_id).is_some_and(|known| known.node_epoch >= node_epoch);
             // The metadata has had this registration. If the address is missing, the node has left or is not active.
             let is_applied = node_epoch.metadata_version() <= state.metadata_version;
             if !is_known && !is_applied {
-                merged.insert(node_id, RegisteredAddress { node_epoch, address });
+                state.addresses.insert(node_id, RegisteredAddress { node_epoch, address });
             }
         }
-        self.publish(&mut state.addresses, merged);
+        state.relayed.retain(|_, relayed| relayed.expires_at > now);
+        let expires_at = now.after(self.search_address_lifetime);
+        for SearchingNode { node_id, address } in searching {
+            state.relayed.insert(node_id, SearchAddress { address, expires_at });
+        }
+        self.publish(&mut state);
+    }
+
+    /// Records the address that `node_id` has stated in its search for the controller.
+    pub(super) fn add_searching_node(&self, node_id: NodeId, address: String, now: MonotonicTime) {
+        if address.len() <= MAX_PEER_ADDRESS_BYTES {
+            let expires_at = now.after(self.search_address_lifetime);
+            self.state.lock().stated.insert(node_id, SearchAddress { address, expires_at });
+        }
+    }
+
+    /// Returns the nodes that have recently stated their addresses to this node.
+    pub(super) fn searching_nodes(&self, now: MonotonicTime) -> Vec<SearchingNode> {
+        let mut state = self.state.lock();
+        state.stated.retain(|_, stated| stated.expires_at > now);
+        let mut nodes = Vec::new();
+        for (&node_id, stated) in &state.stated {
+            nodes.push(SearchingNode { node_id, address: stated.address.clone() });
+        }
+        nodes
+    }
+
+    /// Forgets the addresses of the searching nodes, which can register now that there is a controller.
+    pub(super) fn end_search(&self) {
+        let mut state = self.state.lock();
+        state.stated.clear();
+        state.relayed.clear();
+        self.publish(&mut state);
     }
 
     pub(super) fn describe(&self) -> Vec<NodeAddress> {
@@ -107,12 +167,18 @@ impl AddressBook {
     }
 
     /// Runs under the lock, so that the transport sees the changes in order.
-    fn publish(&self, current: &mut Addresses, next: Addresses) {
-        if *current == next {
-            return;
+    fn publish(&self, state: &mut State) {
+        let mut addresses = SortedMap::new();
+        for (&node_id, registered) in &state.addresses {
+            addresses.insert(node_id, &registered.address);
         }
-        let list: Vec<_> = next.iter().map(|(node, known)| (*node, known.address.clone())).collect();
-        self.transport.learn_addresses(&list);
-        *current = next;
+        for (&node_id, relayed) in &state.relayed {
+            addresses.insert(node_id, &relayed.address);
+        }
+        let list: Vec<_> = addresses.into_iter().map(|(node_id, address)| (node_id, address.clone())).collect();
+        if list != state.published {
+            self.transport.learn_addresses(&list);
+            state.published = list;
+        }
     }
 }

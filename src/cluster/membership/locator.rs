@@ -34,6 +34,9 @@ use crate::util::{metrics, trace};
 
 /// The number of nodes to ask in each round of the search for the controller, in addition to the known voters.
 const OTHER_NODES_PER_ROUND: usize = 3;
+/// The number of rounds for which the address of a searching node is kept. A node that is not a voter is asked only in
+/// some of the rounds.
+const SEARCH_ADDRESS_ROUNDS: u32 = 10;
 
 /// This node's knowledge of the quorum.
 pub(super) struct ControllerLocator {
@@ -137,6 +140,7 @@ impl ControllerLocator {
         stored: &NodeState,
     ) -> Self {
         let voters = stored.known_voters(&config);
+        let search_address_lifetime = config.election_timeout.saturating_mul(SEARCH_ADDRESS_ROUNDS);
         let state = Mutex::new(LocatorState {
             quorum: quorum_of(voters),
             last_contact: context.scheduler.executor().running_time(),
@@ -154,6 +158,7 @@ impl ControllerLocator {
                 context.env.node_id(),
                 stored.addresses.clone(),
                 stored.applied.version,
+                search_address_lifetime,
             ),
             state,
             changed: Notify::default(),
@@ -412,6 +417,7 @@ impl ControllerLocator {
         loop {
             // Search until a controller is active, and then watch it until it is not.
             race(self.until(&|quorum| quorum.is_active), self.search()).await;
+            self.addresses.end_search();
             race(self.until(&|quorum| !quorum.is_active), self.detect_silence()).await;
         }
     }
@@ -476,6 +482,7 @@ impl ControllerLocator {
     async fn search(&self) {
         let executor = self.router.executor();
         let timeout = self.config.election_timeout;
+        let request = &FindControllerRequest { address: self.router.transport().advertised_address() };
         for round in 0_usize.. {
             self.report_foreign_voters();
             self.fail_if_duplicate();
@@ -494,12 +501,12 @@ impl ControllerLocator {
             }
             let ask_repeatedly = |node: NodeId, interval: Duration| async move {
                 loop {
-                    if let Ok(response) = self.router.call(node, &FindControllerRequest::default(), deadline).await {
+                    if let Ok(response) = self.router.call(node, request, deadline).await {
                         if self.log_id().is_none() {
                             self.state.lock().directories.insert(node, DirectoryStage::of(&response));
                         }
                         if !self.is_unrelated(&response.quorum) {
-                            self.addresses.merge(response.addresses);
+                            self.addresses.merge(response.addresses, response.searching_nodes, executor.running_time());
                         }
                         self.observe(node, response.quorum);
                     }

@@ -201,11 +201,25 @@ impl QuorumHost {
     }
 
     /// Responds to a node that is looking for the controller, or to a leader that is confirming its epoch.
-    pub(crate) fn describe(&self) -> FindControllerResponse {
-        let quorum = self.connection.locator().quorum();
-        let addresses = self.connection.locator().addresses().describe();
+    pub(crate) fn find_controller(&self, from: NodeId, request: FindControllerRequest) -> FindControllerResponse {
+        let locator = self.connection.locator();
+        let now = self.connection.executor().running_time();
+        let quorum = locator.quorum();
+        if !quorum.is_active
+            && let Some(address) = request.address
+        {
+            locator.addresses().add_searching_node(from, address, now);
+        }
+        let addresses = locator.addresses().describe();
+        let searching_nodes = locator.addresses().searching_nodes(now);
         let state = self.state.lock();
-        FindControllerResponse { quorum, directory_id: state.directory_id, member_epoch: state.epoch, addresses }
+        FindControllerResponse {
+            quorum,
+            directory_id: state.directory_id,
+            member_epoch: state.epoch,
+            addresses,
+            searching_nodes,
+        }
     }
 
     /// Checks that no other node had been elected when this call started, like Raft's `ReadIndex`. A leader that was

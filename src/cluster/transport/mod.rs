@@ -158,7 +158,7 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
 
     /// Receives the last known [addresses](Self::advertised_address) of all nodes, whenever they change. The node
     /// stores them, and repeats the call after a restart if it advertises the same address as before. The default
-    /// implementation ignores them.
+    /// implementation ignores them. While there is no controller, they include nodes that have not registered yet.
     ///
     /// A node that is missing from `addresses` advertises no address, is not registered, or is not active. Once it has
     /// disconnected, the transport should release whatever it holds for that node, and accept it again if it returns.

@@ -41,7 +41,10 @@ structs! {
     }
 
     /// Asks which node is the active controller. It can be sent to any node.
-    struct FindControllerRequest {}
+    struct FindControllerRequest {
+        /// The address that the sender advertises, if it is searching for the controller.
+        address: Option<String> [tag 10000],
+    }
 
     struct FindControllerResponse {
         quorum: QuorumState,
@@ -51,6 +54,14 @@ structs! {
         member_epoch: Option<LeaderEpoch>,
         /// The addresses that the responding node knows. The sender may need them to reach the controller.
         addresses: Vec<NodeAddress> [tag 10000],
+        /// The nodes that have recently asked the responding node for the controller, while it knew none either.
+        searching_nodes: Vec<SearchingNode> [tag 10001],
+    }
+
+    struct SearchingNode {
+        node_id: NodeId,
+        /// The address in the node's request. It may not be registered yet.
+        address: String,
     }
 
     struct NodeAddress {

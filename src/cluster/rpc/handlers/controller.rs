@@ -20,9 +20,9 @@ use crate::protocol::{
     BrokerHeartbeatRequest, BrokerHeartbeatResponse, BrokerRegistrationRequest, BrokerRegistrationResponse,
     ChangeVotersRequest, ChangeVotersResponse, ElectByLogsRequest, ElectByLogsResponse, FetchMetadataRequest,
     FetchMetadataResponse, FetchSnapshotPartitionResult, FetchSnapshotRequest, FetchSnapshotResponse,
-    FetchSnapshotTopicResult, FindControllerRequest, JoinQuorumRequest, JoinQuorumResponse, QuorumMessageRequest,
-    QuorumMessageResponse, ReportDivergenceRequest, ReportDivergenceResponse, ReportLossRequest, ReportLossResponse,
-    ReportReplicasRequest, ReportReplicasResponse, Request,
+    FetchSnapshotTopicResult, FindControllerRequest, FindControllerResponse, JoinQuorumRequest, JoinQuorumResponse,
+    QuorumMessageRequest, QuorumMessageResponse, ReportDivergenceRequest, ReportDivergenceResponse, ReportLossRequest,
+    ReportLossResponse, ReportReplicasRequest, ReportReplicasResponse, Request,
 };
 use crate::types::{NodeId, ProducerId, TopicId};
 use crate::util::collections::SortedMap;
@@ -41,7 +41,7 @@ pub(crate) fn register(router: &Router, service: &Arc<ControllerService>) {
     add(router, service, Handler::fetch_metadata);
     add(router, service, |handler, request| std::future::ready(handler.fetch_snapshot(&request)));
     add(router, service, |handler, request| std::future::ready(Ok(handler.quorum_message(&request))));
-    add(router, service, |handler, _: FindControllerRequest| std::future::ready(Ok(handler.service.host().describe())));
+    add(router, service, |handler, request| std::future::ready(Ok(handler.find_controller(request))));
     add(router, service, Handler::join_quorum);
     add(router, service, Handler::change_voters);
 }
@@ -95,6 +95,10 @@ impl Handler {
         let reply = self.service.execute(Command::RegisterNode { registration, previous_run }).await?;
         let Reply::Registered { node_epoch } = reply else { return Err(Reply::UNEXPECTED) };
         Ok(BrokerRegistrationResponse { broker_epoch: Some(node_epoch), ..Default::default() })
+    }
+
+    fn find_controller(&self, request: FindControllerRequest) -> FindControllerResponse {
+        self.service.host().find_controller(self.from, request)
     }
 
     async fn heartbeat(self, request: BrokerHeartbeatRequest) -> Result<BrokerHeartbeatResponse> {

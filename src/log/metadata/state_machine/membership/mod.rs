@@ -39,7 +39,7 @@ use crate::util::mutants;
 const MAX_NODES: usize = 10_000;
 const MAX_RACK_BYTES: usize = 255;
 const MAX_HOST_BYTES: usize = 255;
-const MAX_PEER_ADDRESS_BYTES: usize = 512;
+pub(crate) const MAX_PEER_ADDRESS_BYTES: usize = 512;
 /// The longest session timeout that the metadata log can encode.
 const MAX_SESSION_TIMEOUT: Duration = Duration::from_nanos(u64::MAX);
 
