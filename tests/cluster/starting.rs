@@ -26,7 +26,7 @@ const CALLS: &[(&str, Call)] = &[
     ("create_topic", |log| done(log.create_topic("new", TopicConfig::new()))),
     ("ensure_topic", |log| Ok(!log.ensure_topic("t", TopicConfig::new())?.created)),
     ("delete_topic", |log| done(log.delete_topic("t"))),
-    ("add_partitions", |log| done(log.increase_partitions_to("t", 2))),
+    ("increase_partitions_to", |log| done(log.increase_partitions_to("t", 2))),
     ("set_topic_config", |log| done(log.set_topic_config("t", TopicConfig::new().max_message_bytes(4096)))),
     ("describe_topic", |log| Ok(log.describe_topic("t")?.unavailable.is_empty())),
     ("list_topics", |log| Ok(log.list_topics()? == ["t"])),

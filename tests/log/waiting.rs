@@ -105,7 +105,7 @@ const CALLS: &[Call] = &[
     ("high_watermark_async", SHORT, |c| poll_future(c.log.high_watermark_async(PARTITION))),
     ("delete_records_async", SHORT, |c| poll_future(c.log.delete_records_async(PARTITION, Offset(0)))),
     ("create_topic", LONG, |c| Some(c.log.create_topic("new", TopicConfig::new()).map(drop))),
-    ("add_partitions", LONG, |c| Some(c.log.increase_partitions_to("t", 2).map(drop))),
+    ("increase_partitions_to", LONG, |c| Some(c.log.increase_partitions_to("t", 2).map(drop))),
     ("describe_topic", LONG, |c| Some(c.log.describe_topic("t").map(drop))),
     ("list_groups", LONG, |c| Some(c.log.list_groups().map(drop))),
     ("describe_group", LONG, |c| Some(c.log.describe_group("g").map(drop))),
