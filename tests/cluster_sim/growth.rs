@@ -1,4 +1,4 @@
-//! Grows a cluster from one node to three voters, and then loses disks and rolls back the list of voters.
+//! Grows a cluster from one node to three voters, and then loses disks, restores old ones and changes the voters.
 //!
 //! Every node sets `format_if_empty`, so one that has lost its disk may create a second cluster, which the main model
 //! cannot follow. The model here tells clusters apart by the id of their topic:
@@ -6,6 +6,7 @@
 //! - Once the nodes can reach each other, only the first cluster acknowledges writes, whatever the clocks say.
 //! - If the transports know their peers, no second cluster forms by itself.
 //! - A node of a second cluster keeps its records, and does not start again.
+//! - A copy of node 1 from before the growth stops, even if node 1 has since been removed or has had another disk.
 //! - The voters are the listed or added ones, without those that the operator has removed.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,6 +14,7 @@ use std::time::Duration;
 
 use taffrail::cluster::{Cluster, Readiness};
 use taffrail::error::LogDirProblem;
+use taffrail::storage::MemoryStorage;
 use taffrail::types::TopicId;
 use taffrail::{Error, NodeId, Record, Result, Timestamp, TopicConfig};
 
@@ -35,12 +37,14 @@ pub(crate) fn run(plan: Plan, model: &SharedModel) {
         return;
     }
     let mut deployment = Deployment::start(plan, model, rng);
+    let first_disk = deployment.cluster.storage(1).snapshot();
     deployment.grow();
     for _ in 0..3 {
-        match deployment.rng.below(6) {
+        match deployment.rng.below(8) {
             0 => deployment.roll_back_to_one_node(),
-            1 => deployment.remove_voter(),
-            2 => deployment.restart_all(),
+            1 | 2 => deployment.remove_voter(),
+            3 => deployment.restart_all(),
+            4 => deployment.restore_first_disk(first_disk.snapshot()),
             _ => deployment.lose_disks(),
         }
         deployment.check_recovery();
@@ -166,6 +170,24 @@ impl<'a> Deployment<'a> {
         self.note("voters removed from a grown cluster");
         let voter = self.voters.remove(self.rng.index(3));
         self.cluster.run_until("a voter is removed", || self.admin().remove_voter(NodeId(voter)).is_ok());
+    }
+
+    /// Starts node 1 from a copy from when it was the only voter, and then puts its latest disk back.
+    fn restore_first_disk(&mut self, copy: MemoryStorage) {
+        self.note("disks restored from before the growth");
+        self.cluster.kill(1);
+        let latest = self.cluster.storage(1).snapshot();
+        self.cluster.restore(1, copy);
+        self.cluster.run_for(millis(self.rng.below(3_000)));
+        self.restart(1);
+        self.cluster.run_for(STOP_TIME);
+        let result = self.cluster.log(1).check_open();
+        assert!(
+            matches!(result, Err(Error::InvalidLogDir { reason: LogDirProblem::OutdatedVoter, .. })),
+            "two clusters acknowledge writes: the old copy of node 1 reports {result:?}"
+        );
+        self.cluster.restore(1, latest);
+        self.restart(1);
     }
 
     /// Replaces the disks of one or two nodes, which then start while they may be cut off from the others.

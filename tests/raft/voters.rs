@@ -525,6 +525,45 @@ fn voter_from_when_it_was_the_only_one_stops_and_the_others_continue() {
     }
 }
 
+/// Grows a cluster to three voters, calls `change`, and then starts node 1 from a copy from before the growth.
+fn assert_first_voter_stops_after(change: impl Fn(&TestCluster)) {
+    let cluster = start(TestCluster::builder(3).voters([1]));
+    let copy = cluster.storage(1).snapshot();
+    for id in [2, 3] {
+        cluster.log(0).cluster().unwrap().add_voter(NodeId(id)).unwrap();
+    }
+    change(&cluster);
+    cluster.run_for(SECOND);
+    cluster.restore(1, copy);
+    cluster.run_for(15 * SECOND);
+    cluster.restart(1);
+    cluster.run_for(3 * SECOND);
+    let result = cluster.log(1).check_open();
+    assert!(matches!(result, Err(Error::InvalidLogDir { reason: LogDirProblem::OutdatedVoter, .. })), "{result:?}");
+    write(&cluster.log(0).producer().open().unwrap(), "a");
+}
+
+#[test]
+fn voter_from_when_it_was_the_only_one_stops_although_it_was_removed() {
+    for removed in [&[1][..], &[1, 2]] {
+        assert_first_voter_stops_after(|cluster| {
+            for &id in removed {
+                cluster.log(0).cluster().unwrap().remove_voter(NodeId(id)).unwrap();
+            }
+        });
+    }
+}
+
+#[test]
+fn voter_from_when_it_was_the_only_one_stops_although_its_disk_was_replaced() {
+    assert_first_voter_stops_after(|cluster| {
+        cluster.wipe(1);
+        cluster.try_restart(1, ClusterConfig::new("test", [1, 2, 3].map(NodeId))).unwrap();
+        cluster.run_for(15 * SECOND);
+        wait_until_healthy(cluster, 1);
+    });
+}
+
 #[test]
 fn voter_that_joined_later_does_not_pass_for_the_founder_without_its_identity() {
     let cluster = start(TestCluster::builder(2).voters([1]));

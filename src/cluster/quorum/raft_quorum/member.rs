@@ -10,6 +10,8 @@
 //! - A leader that is the only voter expects no *rival*: another node that campaigns or acts as a leader. If one
 //!   appears, the leader asks for its state. Either the rival has missed its own removal, or this node is *outdated*: a
 //!   copy from before other voters were added. An outdated node stops.
+//! - Such a copy need not be a member any more. A leader therefore keeps sending notices to the removed voters, and the
+//!   copy also takes a message for another directory of its node as the sign of a rival.
 
 use std::time::Duration;
 
@@ -35,6 +37,9 @@ use crate::log::metadata::quorum::{
 use crate::types::{LeaderEpoch, NodeId, Offset};
 use crate::util::mutants;
 
+/// Stands in for the directory id of a recipient if the sender does not know it.
+const UNKNOWN_DIRECTORY: DirectoryId = DirectoryId([0; 16]);
+
 /// This node's part in the quorum. Every call that changes its state must be followed by [`Member::flush`].
 pub(super) struct Member {
     local: ReplicaKey,
@@ -57,6 +62,8 @@ pub(super) struct Member {
     has_led_alone: bool,
     /// Whether a rival has shown that this node is an old copy.
     is_outdated: bool,
+    /// The earliest time at which this node, as the leader, contacts the removed voters again.
+    next_notice_at: MonotonicTime,
     max_message_bytes: usize,
     tick_interval: Duration,
     /// The time of the engine's latest tick.
@@ -93,6 +100,7 @@ impl Member {
             offered_quorum_id: None,
             has_led_alone: false,
             is_outdated: false,
+            next_notice_at: MonotonicTime::default(),
             max_message_bytes: context.max_message_bytes,
             tick_interval: context.election_timeout / ELECTION_TICKS.into(),
             last_tick: None,
@@ -166,6 +174,13 @@ impl Member {
                 self.engine.finish_snapshot(member);
             }
         }
+        // Nothing else would reach a removed voter that is restored from when it was the only one.
+        if self.now >= self.next_notice_at {
+            self.next_notice_at = self.now.after(self.duration_of(ELECTION_TICKS.into()));
+            for &node_id in &voter_set.removed {
+                self.notify_removed(ReplicaKey { node_id, directory_id: UNKNOWN_DIRECTORY });
+            }
+        }
     }
 
     /// Processes a message, or describes why it is invalid.
@@ -180,6 +195,10 @@ impl Member {
         // Ignore messages for this node's previous directory id, which peers send until the voter set is updated. The
         // sender of a discovery request does not know any directory id yet.
         if is_for_other_directory && !matches!(body, Body::DiscoveryRequest(_)) {
+            // If this node is the only voter, the sender may know a later voter set, which lacks this directory.
+            if self.has_led_alone && self.can_follow(header.quorum_id) {
+                self.send(from, &Body::StateRequest { round: self.vote_guard.round() });
+            }
             return Ok(());
         }
         let precedes_quorum = matches!(body, Body::DiscoveryRequest(_) | Body::DiscoveryResponse { .. });
@@ -451,7 +470,7 @@ impl Member {
             }
             for (node_id, request) in discovery.requests(self.now, request_interval) {
                 // The recipient's directory id is not known yet.
-                let to = ReplicaKey { node_id, directory_id: DirectoryId([0; 16]) };
+                let to = ReplicaKey { node_id, directory_id: UNKNOWN_DIRECTORY };
                 self.send(to, &Body::DiscoveryRequest(request));
             }
         }

@@ -48,7 +48,7 @@ stored_struct! {
     #[derive(Clone, Copy)]
     pub(super) struct Header {
         pub(super) from: ReplicaKey,
-        /// The directory id is zero in a discovery request.
+        /// The directory id is zero in a discovery request, and in the periodic notice to a removed voter.
         pub(super) to: ReplicaKey,
         /// Zero during discovery.
         pub(super) quorum_id: QuorumId,
