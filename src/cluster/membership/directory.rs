@@ -102,6 +102,7 @@ impl ClusterDirectory {
             checkpoints: Arc::clone(checkpoints),
             clock: Arc::clone(clock),
             feed: Arc::new(MetadataFeed::new(config.metadata_snapshot_interval)),
+            applied: self.state.applied,
             random: Random::seeded(self.next_seed()),
         };
         if !log_dir.has_metadata_log {

@@ -14,11 +14,12 @@ use bytes::Bytes;
 
 use super::connection::{ControllerConnection, invalid_response, is_unavailable, single_result};
 use super::directory::check_log_id;
+use super::known_history::KnownHistory;
 use crate::error::{Error, LogDirProblem, OtherError, Result};
 use crate::log::metadata::feed::{MetadataFeed, Snapshot};
 use crate::log::metadata::metadata_log::{MAX_SNAPSHOT_BYTES, tiering_disabled_error};
 use crate::log::metadata::quorum::{Entry, EntryId};
-use crate::log::metadata::state_machine::{MetadataImage, MetadataPosition};
+use crate::log::metadata::state_machine::MetadataImage;
 use crate::protocol::{
     FetchMetadataRequest, FetchSnapshotPartition, FetchSnapshotRequest, FetchSnapshotTopic, QuorumState, SnapshotId,
     Unreadable, check_error_field,
@@ -30,9 +31,8 @@ use crate::util::trace;
 pub(super) struct MetadataFetcher {
     pub(super) connection: Arc<ControllerConnection>,
     pub(super) feed: Arc<MetadataFeed>,
-    /// Identifies the last metadata image that this node applied before it restarted. If the controller's log does not
-    /// include that image, the log was rolled back.
-    pub(super) applied: MetadataPosition,
+    /// If the controller's log does not include this history, the log was rolled back.
+    pub(super) history: KnownHistory,
 }
 
 impl MetadataFetcher {
@@ -63,7 +63,7 @@ impl MetadataFetcher {
         let connection = &self.connection;
         let start = self.feed.end();
         // Send the latest position that this node has ever seen, so that the controller can detect a rollback.
-        let known = std::cmp::max_by_key(self.feed.image().position(), self.applied, |position| position.version);
+        let known = self.history.position();
         let request = FetchMetadataRequest {
             start: Some(start),
             known_version: known.version,

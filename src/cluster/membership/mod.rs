@@ -22,6 +22,7 @@ mod elections;
 mod events;
 mod fetcher;
 mod isolation;
+mod known_history;
 mod leader_balancer;
 mod lifecycle;
 mod locator;
@@ -49,6 +50,7 @@ use std::time::Duration;
 use self::connection::{ControllerConnection, invalid_response};
 use self::elections::Elections;
 use self::fetcher::MetadataFetcher;
+use self::known_history::KnownHistory;
 use self::leader_balancer::LeaderBalancer;
 use self::lifecycle::Lifecycle;
 use self::locator::ControllerLocator;
@@ -175,15 +177,15 @@ impl ClusterMember {
         let connection = Arc::new(ControllerConnection::new(context, config, locator));
         executor.spawn(isolation::watch(Arc::clone(&connection), Arc::clone(replicas))).detach();
         let is_empty = state.log_id.is_none() && voter.is_none();
-        let host = QuorumHost::start(context, Arc::clone(&connection), voter_storage, voter);
+        let history = KnownHistory { feed: Arc::clone(&feed), applied: state.applied };
+        let host = QuorumHost::start(context, Arc::clone(&connection), history.clone(), voter_storage, voter);
         if format_if_empty && is_empty && connection.config().voters.contains(&id) {
             executor.spawn(Arc::clone(&host).format_unless_cluster_exists(state.directory_id)).detach();
         }
         #[cfg(feature = "tiering")]
         catalog_host::CatalogHost::start(context, &host, &feed);
         let service = Arc::new(ControllerService::new(id, Arc::clone(&connection), host, Arc::clone(&feed)));
-        let fetcher =
-            MetadataFetcher { connection: Arc::clone(&connection), feed: Arc::clone(&feed), applied: state.applied };
+        let fetcher = MetadataFetcher { connection: Arc::clone(&connection), feed: Arc::clone(&feed), history };
         if let Some(recovery) = &state.recovery {
             router.set_former_log_ids(recovery.superseded_log_ids());
         }

@@ -20,21 +20,25 @@ use bytes::Bytes;
 
 use super::MemberContext;
 use super::connection::ControllerConnection;
+use super::known_history::{Comparison, KnownHistory};
 use super::voter_storage::{LocalVoter, MAX_QUORUM_MESSAGE_BYTES, VoterStorage};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::cluster::disk_monitor::DiskMonitor;
+#[cfg(feature = "raft")]
+use crate::cluster::quorum::is_state_request;
 use crate::error::{Error, LogDirProblem, OtherError, Result};
 use crate::ids::DirectoryId;
 use crate::log::manager::log_dir::LogDir;
 use crate::log::manager::log_manager::LogManager;
 use crate::log::metadata::quorum::{QuorumStatus, ReplicaStatus, Role, VoterChange};
 use crate::log::metadata::quorum_controller::{Input, Outbound, QuorumController, Responder};
-use crate::log::metadata::state_machine::{Command, Reply};
+use crate::log::metadata::state_machine::{Command, MetadataPosition, Reply};
 use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::completion::Completion;
 use crate::log::runtime::executor::{BoxFuture, join_all, race, yield_now};
 use crate::protocol::{
-    FindControllerRequest, FindControllerResponse, QuorumMessageRequest, QuorumReplica, QuorumState,
+    FindControllerRequest, FindControllerResponse, QuorumMessageRequest, QuorumMessageResponse, QuorumPosition,
+    QuorumReplica, QuorumState,
 };
 use crate::types::{LeaderEpoch, NodeId};
 use crate::util::collections::SortedMap;
@@ -56,6 +60,7 @@ const LISTENING_TIMEOUTS: u32 = 2;
 /// Runs the rounds of this node's controller. Nothing runs until the node has a metadata log.
 pub(crate) struct QuorumHost {
     connection: Arc<ControllerConnection>,
+    history: KnownHistory,
     log_manager: Arc<LogManager>,
     disk: Arc<DiskMonitor>,
     /// Whether this node has already resigned as the controller because of its disk's current failure. Cleared when the
@@ -96,11 +101,13 @@ impl QuorumHost {
     pub(super) fn start(
         context: &MemberContext<'_>,
         connection: Arc<ControllerConnection>,
+        history: KnownHistory,
         storage: VoterStorage,
         voter: Option<LocalVoter>,
     ) -> Arc<Self> {
         let host = Arc::new(Self {
             connection,
+            history,
             log_manager: Arc::clone(context.log_manager),
             disk: Arc::clone(context.disk),
             has_resigned: AtomicBool::new(false),
@@ -274,15 +281,37 @@ impl QuorumHost {
         self.enqueue(Input::Resign)
     }
 
-    /// Passes another member's message to the quorum, which validates the sender and the content.
-    pub(crate) fn receive(&self, from: NodeId, message: &[u8]) -> Result<()> {
+    /// Passes another member's message to the quorum, which validates the sender and the content. Drops the message
+    /// unless the sender has the same [history](super::known_history) as this node.
+    pub(crate) fn receive(&self, from: NodeId, request: &QuorumMessageRequest) -> Result<QuorumMessageResponse> {
+        let message = &request.message;
         if message.len() > MAX_QUORUM_MESSAGE_BYTES {
             return Err(Error::Other(OtherError::RequestTooLarge {
                 size: message.len(),
                 limit: MAX_QUORUM_MESSAGE_BYTES,
             }));
         }
-        self.enqueue(Input::Message(from, Bytes::copy_from_slice(message)))
+        // A sole voter follows no other node. If it is an old copy, the quorum finds out by asking for the other node's
+        // state, so those messages must pass in both directions.
+        if !self.is_sole_voter() && !is_state_request(message) {
+            let checked = request.checked_position.as_ref().map(decode_position);
+            match self.history.compare(decode_position(&request.position), checked) {
+                Comparison::Same => {}
+                Comparison::Different => {
+                    report_other_history(&self.connection, from);
+                    return Ok(QuorumMessageResponse::default());
+                }
+                Comparison::NeedsCheck(own) => {
+                    return Ok(QuorumMessageResponse { error: None, position_to_check: Some(encode_position(own)) });
+                }
+            }
+        }
+        self.enqueue(Input::Message(from, Bytes::copy_from_slice(message)))?;
+        Ok(QuorumMessageResponse::default())
+    }
+
+    fn is_sole_voter(&self) -> bool {
+        self.state.lock().leadership.as_ref().is_some_and(|quorum| quorum.voters.len() == 1)
     }
 
     async fn submit(&self, input: impl FnOnce(Responder) -> Input) -> Result<Reply> {
@@ -463,10 +492,20 @@ impl QuorumHost {
 
     fn send(&self, to: NodeId, message: Bytes) {
         let connection = Arc::clone(&self.connection);
-        let request = QuorumMessageRequest { message };
+        let history = self.history.clone();
+        let position = encode_position(history.position());
+        let mut request = QuorumMessageRequest { message, position, checked_position: None };
         let send = async move {
+            let timeout = connection.config().election_timeout;
             // Errors are ignored, because the quorum resends lost messages.
-            let _ = connection.call_node(to, &request, connection.config().election_timeout).await;
+            let Ok(response) = connection.call_node(to, &request, timeout).await else { return };
+            let Some(position) = response.position_to_check else { return };
+            if history.contradicts(decode_position(&position)) {
+                report_other_history(&connection, to);
+                return;
+            }
+            request.checked_position = Some(position);
+            let _ = connection.call_node(to, &request, timeout).await;
         };
         self.connection.executor().spawn_control(send).detach();
     }
@@ -531,4 +570,26 @@ impl QuorumHost {
             locator.observe_election(status.epoch, leader);
         }
     }
+}
+
+/// Without Raft, the quorum has no messages.
+#[cfg(not(feature = "raft"))]
+const fn is_state_request(_message: &[u8]) -> bool {
+    false
+}
+
+fn report_other_history(connection: &ControllerConnection, node: NodeId) {
+    let error = Error::invalid_request(format!(
+        "node {node} has another history of this cluster's metadata; one of the two nodes runs on a copy of a \
+         directory, so stop the copy or correct its peers"
+    ));
+    report_error!(connection.env(), &error, "ignoring a member of the quorum");
+}
+
+const fn encode_position(MetadataPosition { version, incarnation_id }: MetadataPosition) -> QuorumPosition {
+    QuorumPosition { version, incarnation_id }
+}
+
+const fn decode_position(&QuorumPosition { version, incarnation_id }: &QuorumPosition) -> MetadataPosition {
+    MetadataPosition { version, incarnation_id }
 }

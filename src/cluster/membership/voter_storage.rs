@@ -21,7 +21,7 @@ use crate::log::metadata::feed::MetadataFeed;
 use crate::log::metadata::metadata_log::MetadataLog;
 use crate::log::metadata::quorum::{QuorumContext, QuorumFactory, RaftLog, ReplicaKey, SingleNodeQuorum};
 use crate::log::metadata::quorum_controller::QuorumController;
-use crate::log::metadata::state_machine::Command;
+use crate::log::metadata::state_machine::{Command, MetadataPosition};
 use crate::partition::{OffsetCheckpoints, is_own_file};
 use crate::protocol::{stored, stored_struct};
 use crate::storage::checkpoint::{read_framed, write_framed};
@@ -129,6 +129,8 @@ pub(crate) struct VoterStorage {
     pub(super) checkpoints: Arc<OffsetCheckpoints>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) feed: Arc<MetadataFeed>,
+    /// The position of the last image that the node applied before it restarted.
+    pub(super) applied: MetadataPosition,
     pub(super) random: Random,
 }
 
@@ -225,11 +227,15 @@ impl VoterStorage {
             quorum.map_err(|reason| Error::InvalidConfig { setting: "quorum", reason })
         };
         let mut controller = QuorumController::with_quorum(log, node_id, Arc::clone(&self.feed), Box::new(factory))?;
-        let log_id = MetadataLogId::new(self.clock.wall(), self.random.uuid());
+        let run_id = self.random.uuid();
+        controller.record_elections(u128::from_be_bytes(run_id));
+        let log_id = MetadataLogId::new(self.clock.wall(), run_id);
         controller.set_bootstrap_commands(bootstrap_commands(&self.cluster_id, node_id, log_id));
         let is_only_voter = is_only_voter(controller.raft_log(), local, is_only_founder);
         if is_only_voter {
             controller.publish_stored_entries()?;
+        } else {
+            controller.publish_applied_entries(self.applied)?;
         }
         Ok(LocalVoter { controller: Box::new(controller), directory_id, is_only_voter })
     }

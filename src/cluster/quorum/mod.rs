@@ -3,3 +3,4 @@
 mod raft_quorum;
 
 pub use self::raft_quorum::RaftQuorum;
+pub(crate) use self::raft_quorum::is_state_request;

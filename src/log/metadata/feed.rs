@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use crate::config::ClusterConfig;
 use crate::log::metadata::quorum::{Entry, EntryId};
-use crate::log::metadata::state_machine::{Event, MetadataImage};
+use crate::log::metadata::state_machine::{Event, MetadataImage, MetadataPosition};
 use crate::log::state_machine::{EventContext, StateMachine};
 use crate::protocol::Unreadable;
 use crate::types::Offset;
@@ -115,6 +115,22 @@ impl MetadataFeed {
         drop(state);
         self.changed.notify();
         Ok(())
+    }
+
+    /// Returns the leading `entries` that take the image to exactly `position`, or none if they lead elsewhere. The
+    /// entries must start at [`Self::end`].
+    pub(crate) fn entries_leading_to<'a>(&self, entries: &'a [Entry], position: MetadataPosition) -> &'a [Entry] {
+        let mut image = MetadataImage::clone(&self.image());
+        for (index, entry) in entries.iter().enumerate() {
+            // An invalid entry is reported if the quorum commits it.
+            if image.version() >= position.version || replay_entry(&mut image, entry).is_err() {
+                break;
+            }
+            if image.position() == position {
+                return &entries[..=index];
+            }
+        }
+        &[]
     }
 
     /// Replaces the image with that of a snapshot, unless `last_included` is already applied.

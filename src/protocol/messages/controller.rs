@@ -177,8 +177,8 @@ structs! {
         max_wait: Duration,
         /// The version of the newest metadata image that the sender has seen.
         known_version: u64 [tag 0],
-        /// The incarnation id of the latest node registration in that image. If the controller has a different
-        /// registration at that version, the controller's metadata log was rolled back, for example to a backup.
+        /// The incarnation id of the latest election in that image. If the controller has a different
+        /// election at that version, the controller's metadata log was rolled back, for example to a backup.
         known_incarnation_id: IncarnationId [tag 1],
     }
 

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::error::Error;
-use crate::ids::{DirectoryId, MetadataLogId, NodeEpoch};
+use crate::ids::{DirectoryId, IncarnationId, MetadataLogId, NodeEpoch};
 use crate::protocol::structs;
 use crate::types::{LeaderEpoch, NodeId, Offset};
 
@@ -11,10 +11,22 @@ structs! {
     /// Carries an opaque message from one member of the quorum to another.
     struct QuorumMessageRequest {
         message: Bytes,
+        /// The latest committed metadata that the sender has seen.
+        position: QuorumPosition,
+        /// A `position_to_check` of the recipient, with which the sender's history does not conflict.
+        checked_position: Option<QuorumPosition> [tag 10000],
     }
 
     struct QuorumMessageResponse {
         error: Option<Error>,
+        /// Set if the recipient has dropped the message, because it is too far behind to check the sender's position.
+        position_to_check: Option<QuorumPosition> [tag 10000],
+    }
+
+    /// A metadata version, and the incarnation id of the latest election up to that version.
+    struct QuorumPosition {
+        version: u64,
+        incarnation_id: IncarnationId,
     }
 
     /// The last state of the quorum that the sender knows.

@@ -29,6 +29,7 @@ use std::path::PathBuf;
 use bytes::Bytes;
 
 use self::member::Member;
+use self::message::{Body, Header};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, LogDirProblem, OtherError};
 use crate::log::metadata::quorum::{
@@ -177,6 +178,11 @@ impl fmt::Debug for RaftQuorum {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RaftQuorum").field("status", &self.status()).finish_non_exhaustive()
     }
+}
+
+/// Returns `true` if `message` only asks a member to describe its log, which changes nothing on that member.
+pub(crate) fn is_state_request(message: &[u8]) -> bool {
+    Header::decode(message).is_ok_and(|(_, body)| matches!(Body::decode(body), Ok(Body::StateRequest { .. })))
 }
 
 fn catch_panic<T>(operation: impl FnOnce() -> Result<T, String>) -> Result<T, String> {

@@ -280,7 +280,8 @@ impl Handler {
     }
 
     fn quorum_message(&self, request: &QuorumMessageRequest) -> QuorumMessageResponse {
-        QuorumMessageResponse { error: self.service.host().receive(self.from, &request.message).err() }
+        let result = self.service.host().receive(self.from, request);
+        result.unwrap_or_else(|error| QuorumMessageResponse { error: Some(error), position_to_check: None })
     }
 
     async fn join_quorum(self, _: JoinQuorumRequest) -> Result<JoinQuorumResponse> {

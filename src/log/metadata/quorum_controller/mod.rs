@@ -27,12 +27,13 @@ use super::feed::{MetadataFeed, encode_entry};
 use super::metadata_log::MetadataLog;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, OtherError, Result};
+use crate::ids::IncarnationId;
 use crate::log::metadata::quorum::record::RaftRecord;
 use crate::log::metadata::quorum::{
     Entry, EntryId, MetadataQuorum, Output, Persist, PersistSeq, QuorumStatus, RaftLog, SingleNodeQuorum, VoterChange,
     VoterChangeError, VoterSet,
 };
-use crate::log::metadata::state_machine::{Command, MetadataImage, Reply};
+use crate::log::metadata::state_machine::{Command, MetadataImage, MetadataPosition, Reply};
 use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::completion::Completion;
 use crate::log::runtime::environment::Environment;
@@ -79,11 +80,13 @@ pub(crate) struct QuorumController {
     raft_log: RaftLog,
     metadata_log: MetadataLog,
     feed: Arc<MetadataFeed>,
-    /// The index after the last entry that the quorum reported as committed. The feed can be further ahead, because
-    /// the node also fetches metadata from the active controller.
+    /// The index after the last entry of the local log that is known to be committed. The feed can be further ahead,
+    /// because the node also fetches metadata from the active controller.
     committed_end: Offset,
     /// The commands that each new leader executes first.
     bootstrap_commands: Vec<Command>,
+    /// The random number from which this node derives the ids of its elections. `None` outside a running cluster.
+    election_seed: Option<u128>,
     /// The last leader other than this node.
     previous_leader: Option<PreviousLeader>,
     /// The earliest time at which another invalid message is logged.
@@ -149,6 +152,7 @@ impl QuorumController {
         Ok(Self {
             committed_end: raft_log.start_index(),
             bootstrap_commands: Vec::new(),
+            election_seed: None,
             previous_leader: None,
             next_warning: MonotonicTime(0),
             node_id,
@@ -169,6 +173,20 @@ impl QuorumController {
     /// full disk prevents an election.
     pub(crate) fn publish_stored_entries(&self) -> Result<()> {
         self.publish(self.raft_log.entries())
+    }
+
+    /// Publishes the entries that led to `applied`, the node's position before it restarted. The quorum does not store
+    /// which entries are committed, so it would let a leader from another history replace them.
+    pub(crate) fn publish_applied_entries(&mut self, applied: MetadataPosition) -> Result<()> {
+        let entries = self.feed.entries_leading_to(self.raft_log.entries(), applied);
+        self.publish(entries)?;
+        self.committed_end = self.committed_end.plus(entries.len() as u64);
+        Ok(())
+    }
+
+    /// Makes this node record each of its elections in the metadata, with an id that is derived from `seed`.
+    pub(crate) const fn record_elections(&mut self, seed: u128) {
+        self.election_seed = Some(seed);
     }
 
     pub(crate) fn set_bootstrap_commands(&mut self, commands: Vec<Command>) {
@@ -334,7 +352,12 @@ impl QuorumController {
             image.shorten_session(previous.node, silence, now.monotonic);
         }
         self.leadership = Some(Leadership { epoch, image, end: self.feed.end(), deferred: VecDeque::new() });
-        for command in self.bootstrap_commands.clone() {
+        let mut commands = self.bootstrap_commands.clone();
+        if let Some(seed) = self.election_seed {
+            let id = seed ^ u128::from(epoch.0.cast_unsigned());
+            commands.push(Command::RecordElection { incarnation_id: IncarnationId(id.to_be_bytes()) });
+        }
+        for command in commands {
             // No caller waits for the reply.
             let _ = self.propose(now, command);
         }
@@ -450,6 +473,10 @@ impl QuorumController {
     }
 
     fn persist(&mut self, persist: &Persist) -> Result<()> {
+        if persist.entries.first().is_some_and(|entry| entry.index < self.committed_end) {
+            let reason = "the leader lacks committed entries; it may run on a copy of a voter's directory".to_owned();
+            return Err(Error::Other(OtherError::QuorumStopped { reason }));
+        }
         if let Err(reason) = self.raft_log.apply_write(persist) {
             return Err(self.metadata_log.corruption_error(self.raft_log.end_index(), reason));
         }

@@ -282,3 +282,35 @@ fn entry_with_many_large_configurations_is_stored() {
     assert!(!fixture.controller.has_failed(), "{:?}", fixture.controller.failure);
     assert_eq!(Fixture::open(fixture.storage.crash(1)).controller.raft_log().end_index(), Offset(1));
 }
+
+#[test]
+fn entries_that_were_applied_before_a_restart_are_not_replaced() {
+    let mut fixture = Fixture::new();
+    fixture.emit([persist(1, vec![entry(0, 1, "a"), entry(1, 1, "b")]), committed(0)]);
+    let applied = fixture.controller.image().position();
+
+    let mut fixture = Fixture::open(fixture.storage.snapshot());
+    fixture.controller.publish_applied_entries(applied).unwrap();
+    assert_eq!(fixture.topics(), "a");
+    fixture.emit([persist(2, vec![entry(0, 2, "x")])]);
+    assert!(fixture.controller.has_failed());
+
+    fixture.controller.recover();
+    fixture.emit([persist(2, vec![entry(1, 2, "c")]), committed(1)]);
+    assert_eq!(fixture.topics(), "ac");
+    assert_eq!(fixture.controller.raft_log().entry(Offset::ZERO), Some(&entry(0, 1, "a")));
+}
+
+#[test]
+fn histories_differ_from_their_first_separate_election() {
+    let [original, copy] = [(1 << 64, "a"), (2 << 64, "b")].map(|(seed, topic)| {
+        let mut fixture = Fixture::new();
+        fixture.controller.record_elections(seed);
+        fixture.emit([leader(1, LOCAL)]);
+        fixture.submit(create(topic));
+        fixture.emit([committed(0), committed(1)]);
+        fixture.controller.image()
+    });
+    assert_eq!(original.version(), copy.version());
+    assert!(copy.contradicts(original.position()));
+}

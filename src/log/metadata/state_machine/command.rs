@@ -17,6 +17,8 @@ use crate::util::collections::{SortedMap, SortedSet};
 pub(crate) enum Command {
     /// Sets the cluster id, unless one is already set.
     Format { cluster_id: String },
+    /// Records that a cluster has a new controller.
+    RecordElection { incarnation_id: IncarnationId },
     /// Makes a restored log skip the leader epochs below `first_leader_epoch`, and the producer ids below
     /// `min_producer_id`.
     FinishRestore { first_leader_epoch: LeaderEpoch, min_producer_id: ProducerId },

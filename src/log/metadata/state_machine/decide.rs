@@ -15,6 +15,9 @@ use crate::types::{NodeId, ProducerId, TopicId};
 pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Command) -> ControllerResult {
     match command {
         Command::Format { cluster_id } => format_cluster(image, cluster_id),
+        Command::RecordElection { incarnation_id } => {
+            Ok((vec![Event::ControllerElected { incarnation_id }], Reply::Done))
+        }
         Command::FinishRestore { first_leader_epoch, min_producer_id } => {
             let events =
                 vec![Event::ProducerIdsAllocated { next: min_producer_id }, Event::Restored { first_leader_epoch }];

@@ -1,9 +1,10 @@
 //! Keeps two histories of a log apart, after a rollback of its metadata log or a restore.
 //!
 //! The version of a metadata image is the number of events applied to it. Comparing versions is not enough, because new
-//! events soon bring a rolled-back log to its former version. However, a voter registers with a random incarnation id
-//! whenever it starts, so a log that was rolled back has different registrations at the same versions. The image
-//! remembers the most recent registrations for this comparison.
+//! events soon bring a rolled-back log to its former version. Nor is comparing quorum epochs, which two copies of a log
+//! count up independently. However, the first event of every controller records its election with a random incarnation
+//! id. Two histories can part only at an election, so they have different ids at every later version. The image
+//! remembers the most recent elections for this comparison.
 //!
 //! A restored log instead skips leader epochs and producer ids. The original may have continued after its last backup
 //! or upload, and clients may still have the epochs and ids of that time.
@@ -15,9 +16,9 @@ use crate::protocol::stored_struct;
 use crate::types::LeaderEpoch;
 use crate::util::random::Random;
 
-/// The number of registrations to remember. An image that is older than all of these registrations cannot be used to
-/// detect a rollback.
-const MAX_REGISTRATIONS: usize = 1024;
+/// The number of elections to remember. An image that is older than all of these elections cannot be used to detect a
+/// rollback.
+const MAX_ELECTIONS: usize = 1024;
 /// Allows for a billion blocks of producer ids that the lost history has assigned.
 pub(crate) const SKIPPED_PRODUCER_IDS: i64 = 1 << 40;
 /// More leader epochs than a partition can have had in the lost history.
@@ -41,30 +42,30 @@ stored_struct! {
     pub(crate) struct MetadataPosition {
         /// The image version, which is the number of events applied.
         pub(crate) version: u64,
-        /// The incarnation id of the latest registration of any node, or zeros if no node has registered.
+        /// The incarnation id of the latest election of a controller, or zeros if there was none.
         pub(crate) incarnation_id: IncarnationId,
     }
 }
 
 stored_struct! {
-    /// The positions of the most recent registrations, oldest first.
+    /// The positions of the most recent elections, oldest first.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub(super) struct History {
-        registrations: VecDeque<MetadataPosition>,
+        elections: VecDeque<MetadataPosition>,
     }
 }
 
 impl History {
-    pub(super) fn push(&mut self, registration: MetadataPosition) {
-        if self.registrations.len() >= MAX_REGISTRATIONS {
-            self.registrations.pop_front();
+    pub(super) fn push(&mut self, election: MetadataPosition) {
+        if self.elections.len() >= MAX_ELECTIONS {
+            self.elections.pop_front();
         }
-        self.registrations.push_back(registration);
+        self.elections.push_back(election);
     }
 
-    /// Returns the incarnation id of the latest registration up to `version`, if it is remembered.
+    /// Returns the incarnation id of the latest election up to `version`, if it is remembered.
     pub(super) fn incarnation_at(&self, version: u64) -> Option<IncarnationId> {
-        let latest = self.registrations.iter().rfind(|position| position.version <= version)?;
+        let latest = self.elections.iter().rfind(|position| position.version <= version)?;
         Some(latest.incarnation_id)
     }
 }

@@ -53,7 +53,7 @@ mod validation;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::TopicConfig;
 use crate::error::Result;
-use crate::ids::{DirectoryId, MetadataLogId, NodeEpoch};
+use crate::ids::{DirectoryId, IncarnationId, MetadataLogId, NodeEpoch};
 use crate::log::state_machine::{Decision, EventContext, StateMachine};
 use crate::protocol::stored_enum;
 use crate::types::{LeaderEpoch, NodeId, ProducerId, TopicId};
@@ -120,6 +120,8 @@ stored_enum! {
         Tier(event: TierEvent) = 16,
         /// Starts the history of a restored log, whose partitions continue in `first_leader_epoch`.
         Restored { first_leader_epoch: LeaderEpoch } = 17,
+        /// Precedes the changes of a new controller. `incarnation_id` is random, and differs for each election.
+        ControllerElected { incarnation_id: IncarnationId } = 18,
     }
 }
 

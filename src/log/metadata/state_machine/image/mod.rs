@@ -212,7 +212,7 @@ impl MetadataImage {
         self.version
     }
 
-    /// Returns this image's version and latest registration, which `includes` can later check for a rollback.
+    /// Returns this image's version and latest election, which `includes` can later check for a rollback.
     pub(crate) fn position(&self) -> MetadataPosition {
         let incarnation_id = self.history.incarnation_at(self.version).unwrap_or_default();
         MetadataPosition { version: self.version, incarnation_id }
@@ -226,9 +226,14 @@ impl MetadataImage {
         }
         match self.history.incarnation_at(position.version) {
             Some(incarnation_id) => incarnation_id == position.incarnation_id,
-            // Without a registration to compare, a rollback cannot be detected.
+            // Without an election to compare, a rollback cannot be detected.
             None => true,
         }
+    }
+
+    /// Returns `true` if this image has reached the version of `position` through other events.
+    pub(crate) fn contradicts(&self, position: MetadataPosition) -> bool {
+        position.version <= self.version && !self.includes(position)
     }
 
     /// Returns the version that the image will have once `events` are applied.
@@ -510,6 +515,9 @@ impl MetadataImage {
                 self.first_leader_epoch = Some(*first_leader_epoch);
                 self.backed_up_epoch = None;
             }
+            Event::ControllerElected { incarnation_id } => {
+                self.history.push(MetadataPosition { version: self.version, incarnation_id: *incarnation_id });
+            }
         }
         self.update_tiers_after(event);
         debug_invariant!(self.topic_ids.len() == self.topics.len(), "each topic has one name");
@@ -531,7 +539,6 @@ impl MetadataImage {
         let node = NodeImage { registration: registration.clone(), epoch, stored_epoch, status: NodeStatus::Fenced };
         self.nodes.insert(registration.id, node);
         self.unregistered_nodes.remove(&registration.id);
-        self.history.push(MetadataPosition { version: self.version, incarnation_id: registration.incarnation_id });
     }
 
     fn set_node_status(&mut self, id: NodeId, status: NodeStatus) {

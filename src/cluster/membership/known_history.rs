@@ -1,0 +1,57 @@
+//! Keeps the members of the quorum from exchanging messages with a copy of the cluster.
+//!
+//! Suppose that copies of two voters run as a staging cluster, and can reach the third voter of the original. They have
+//! the right node ids, directory ids and log id, and they may have written other entries under the same indexes and
+//! epochs. Raft would take these entries for the ones that the third voter has.
+//!
+//! Each message therefore carries the latest committed [`MetadataPosition`] that its sender knows, and the node that is
+//! further ahead checks that the other's position is part of its history. If that node is the sender, the recipient
+//! responds with its own position. The sender checks it, and sends the message again together with that position.
+
+use std::sync::Arc;
+
+use crate::log::metadata::feed::MetadataFeed;
+use crate::log::metadata::state_machine::MetadataPosition;
+
+/// The committed metadata that this node has seen, in this run or an earlier one.
+#[derive(Clone)]
+pub(super) struct KnownHistory {
+    pub(super) feed: Arc<MetadataFeed>,
+    /// The position of the last image that the node applied before it restarted.
+    pub(super) applied: MetadataPosition,
+}
+
+/// How the history of another node relates to that of this node.
+pub(super) enum Comparison {
+    Same,
+    Different,
+    /// The other node is further ahead, and must check this position of this node.
+    NeedsCheck(MetadataPosition),
+}
+
+impl KnownHistory {
+    /// Returns the latest position that this node has ever seen.
+    pub(super) fn position(&self) -> MetadataPosition {
+        std::cmp::max_by_key(self.feed.image().position(), self.applied, |position| position.version)
+    }
+
+    /// Compares this history with that of a node that is at `other`, and has found no conflict with `checked`.
+    pub(super) fn compare(&self, other: MetadataPosition, checked: Option<MetadataPosition>) -> Comparison {
+        let image = self.feed.image();
+        if other.version <= image.version() {
+            return if image.includes(other) { Comparison::Same } else { Comparison::Different };
+        }
+        let own = self.position();
+        // A controller writes only one history.
+        if other.incarnation_id == own.incarnation_id || checked == Some(own) {
+            Comparison::Same
+        } else {
+            Comparison::NeedsCheck(own)
+        }
+    }
+
+    /// Returns `true` if `other` is known to belong to another history.
+    pub(super) fn contradicts(&self, other: MetadataPosition) -> bool {
+        self.feed.image().contradicts(other)
+    }
+}
