@@ -27,11 +27,11 @@ pub enum OtherError {
          the topic's `producer_id_expiration` above the producer's delivery timeout"
     )]
     UnknownProducerId { producer_id: ProducerId },
-    /// A clone of a producer was flushed on behalf of its original, whose failure another flush has already reported.
+    /// A producer was flushed on behalf of earlier records, whose failure another flush has already reported.
     #[error(
-        "this clone of a producer has sent no records, so its flush cannot tell whether an earlier failure affects the \
-         caller, and repeating it will fail again; clone the producer first, send through the clone, and flush that \
-         same clone; the earlier failure: {cause}"
+        "this handle of a producer has sent no records since a failure, so its flush cannot tell whether the caller's \
+         records are stored, and repeating it will fail again; send the records again; to share a producer, clone it \
+         first, send through the clone, and flush that same clone; the earlier failure: {cause}"
     )]
     FlushOfOtherHandle { cause: Arc<Error> },
 

@@ -11,6 +11,7 @@ use std::task::{Context, Poll};
 use super::Producer;
 use super::buffer_pool::Reservation;
 use super::builder::{BufferFullPolicy, ProducerBuilder};
+use super::callers::Caller;
 use super::context::{SendMode, ThreadRole};
 use super::delivery::{Delivery, RecordMetadata};
 use crate::clock::MonotonicTime;
@@ -72,8 +73,7 @@ impl fmt::Debug for AsyncProducer {
 
 impl AsyncProducer {
     /// Wraps a producer that has no incomplete batches.
-    pub(super) fn new(mut producer: Producer, thread: ClientThread<()>) -> Self {
-        producer.failure_cursor.ignore_threads();
+    pub(super) fn new(producer: Producer, thread: ClientThread<()>) -> Self {
         producer.attach_thread(thread.clone(), ThreadRole::CallbacksAndAppends);
         Self { producer, thread }
     }
@@ -119,7 +119,8 @@ impl AsyncProducer {
         let mut memory_deadline = None;
         let mut reservation = None;
         loop {
-            let error = match self.producer.push(&destination, record, BufferFullPolicy::Fail, reservation) {
+            let caller = Caller::current_task().await;
+            let error = match self.producer.push(caller, &destination, record, BufferFullPolicy::Fail, reservation) {
                 Err(error @ Error::BufferExhausted { .. }) => error,
                 result => return result.map(DeliveryFuture::new),
             };
@@ -159,7 +160,11 @@ impl AsyncProducer {
 
     /// Waits until every record sent before the first poll has failed or is acknowledged, like [`Producer::flush`].
     ///
-    /// Each task that flushes needs a clone of its own, and sends its records through that clone.
+    /// Give each task that flushes a clone of its own, and send its records through that clone.
+    ///
+    /// Tasks can also share one handle through a mutex, as threads can share a [`Producer`]. The producer recognizes a
+    /// task by its waker. Futures that are joined within one task therefore count as one caller, and need clones of
+    /// their own. So does a task that calls [`Self::try_send`], which has no waker.
     ///
     /// # Errors
     ///
@@ -169,9 +174,10 @@ impl AsyncProducer {
     ///
     /// If the future is dropped, the records are still written, and this handle's next flush reports any failure.
     pub async fn flush(&mut self) -> Result<()> {
+        let caller = Caller::current_task().await;
         let context = &self.producer.context;
         let producer = self.producer.clone();
-        let position = self.producer.failure_cursor.flush_position(context);
+        let position = self.producer.failure_cursor.flush_position(context, caller);
         let result = match context.mode {
             SendMode::Standalone => {
                 let flush = move |(): &mut ()| {

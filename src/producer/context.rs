@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use super::buffer_pool::BufferPool;
 use super::builder::ProducerConfig;
+use super::callers::{Caller, UnflushedCallers};
 use super::sync_backlog::SyncBacklog;
 use super::sync_thread::{SyncJob, SyncThread};
-use super::thread_sends::ThreadSends;
 use super::transaction_manager::TransactionManager;
 use crate::error::{CloseReason, Error, OtherError, Result};
 use crate::log::node::Node;
@@ -39,6 +39,7 @@ pub(super) struct ProducerContext {
     /// The number of failed batches. It changes only under the lock of `failures`.
     failure_count: AtomicU64,
     failures: Mutex<Failures>,
+    unflushed_callers: UnflushedCallers,
     waiting_callers: AtomicUsize,
 }
 
@@ -117,29 +118,29 @@ impl Failures {
 /// The handles share their batches, so a failure is not attributed to any of them. A handle instead reports all
 /// failures after a position, which is a value of the producer's failure count.
 ///
-/// Suppose that callers A and B send through one shared handle, and that their batch fails. A flushes a clone, and gets
-/// the error. Caller C sends a record, and then another clone is flushed. That flush must fail if it is B's, and should
-/// succeed if it is C's, but nothing tells the two apart. It therefore fails, with an error that names the remedy.
+/// Suppose that callers A and B send through one shared handle, and that their batch fails. A flushes, and gets the
+/// error. If B flushes on the thread or task that sent, [`UnflushedCallers`] makes that flush fail too. B may also
+/// flush from elsewhere, so the handle keeps failing until it sends again, with an error that names the remedy.
 pub(super) struct FailureCursor {
     /// The position until the handle sends a record.
     start: Start,
     /// The failure count before the handle's first record since its last flush. No earlier failure affects its records.
     first_send: OnceLock<u64>,
-    /// `None` for an async handle, whose callers move between threads, and for a transactional one, which has one caller.
-    thread_sends: Option<ThreadSends>,
 }
 
 #[derive(Clone, Copy)]
 enum Start {
     /// The failure count when the handle was created or last flushed.
     Own(u64),
-    /// The position of the handle from which this one was cloned, and whose records were not flushed yet.
+    /// The position of earlier records that a flush may be meant to cover. Either the handle from which this one was
+    /// cloned had not flushed them, or this handle's flush of them has failed.
     Inherited(u64),
 }
 
 /// The failures that one flush reports.
 #[derive(Clone, Copy)]
 pub(super) struct FlushPosition {
+    caller: Caller,
     /// The flush reports the failures after this position as its own.
     own: u64,
     /// If there are none, it still fails for those after this position.
@@ -149,63 +150,47 @@ pub(super) struct FlushPosition {
 impl FailureCursor {
     /// Returns a cursor that is past all failures so far.
     pub(super) fn new(context: &ProducerContext) -> Self {
-        let thread_sends = context.txn_manager.is_none().then(ThreadSends::default);
-        Self { start: Start::Own(context.failure_count()), first_send: OnceLock::new(), thread_sends }
+        Self::starting_at(Start::Own(context.failure_count()))
+    }
+
+    const fn starting_at(start: Start) -> Self {
+        Self { start, first_send: OnceLock::new() }
     }
 
     /// Returns the cursor for a clone of the handle. The clone may have been made only to flush the handle's records.
     pub(super) fn for_clone(&self, context: &ProducerContext) -> Self {
-        let start = match (self.first_send.get().copied(), self.start) {
-            (Some(position), _) | (None, Start::Inherited(position)) => Start::Inherited(position),
-            (None, Start::Own(_)) => Start::Own(context.failure_count()),
-        };
-        let thread_sends = self.thread_sends.as_ref().map(ThreadSends::for_clone);
-        Self { start, first_send: OnceLock::new(), thread_sends }
+        self.successor(context.failure_count())
     }
 
-    #[cfg(feature = "async")]
-    pub(super) fn ignore_threads(&mut self) {
-        self.thread_sends = None;
+    /// Returns a cursor that inherits the unflushed records of this one, or starts at `position` if there are none.
+    fn successor(&self, position: u64) -> Self {
+        Self::starting_at(match (self.first_send.get().copied(), self.start) {
+            (Some(inherited), _) | (None, Start::Inherited(inherited)) => Start::Inherited(inherited),
+            (None, Start::Own(_)) => Start::Own(position),
+        })
     }
 
     /// Must be called before the handle adds a record to a batch.
     #[inline]
-    pub(super) fn before_send(&self, context: &ProducerContext) {
+    pub(super) fn before_send(&self, context: &ProducerContext, caller: Caller) {
         let position = context.failure_count();
         self.first_send.get_or_init(|| position);
-        if let Some(thread_sends) = &self.thread_sends {
-            thread_sends.record_send(position);
+        // A transaction answers for all of its records, whoever has sent them.
+        if context.txn_manager.is_none() {
+            context.unflushed_callers.insert(caller, position);
         }
     }
 
     /// Returns the position for a flush that starts now. The flush also reports the failures that no other flush has
     /// reported, because their handles may have been dropped.
-    pub(super) fn flush_position(&self, context: &ProducerContext) -> FlushPosition {
+    pub(super) fn flush_position(&self, context: &ProducerContext, caller: Caller) -> FlushPosition {
         let reported = context.failures.lock().reported;
-        let earliest = self.thread_position().map_or(reported, |position| position.min(reported));
+        let earliest = context.unflushed_callers.position(caller).map_or(reported, |position| position.min(reported));
         match (self.first_send.get().copied(), self.start) {
             (Some(position), _) | (None, Start::Own(position)) => {
-                FlushPosition { own: position.min(earliest), inherited: None }
+                FlushPosition { caller, own: position.min(earliest), inherited: None }
             }
-            (None, Start::Inherited(position)) => FlushPosition { own: earliest, inherited: Some(position) },
-        }
-    }
-
-    /// Returns the position of the calling thread's first record that a flush of this handle is meant to cover.
-    fn thread_position(&self) -> Option<u64> {
-        let thread_sends = self.thread_sends.as_ref()?;
-        match self.first_send.get() {
-            Some(_) => thread_sends.first_through_handle(),
-            None => thread_sends.first_through_any_handle(),
-        }
-    }
-
-    /// Records that a flush has ended at `position`.
-    fn restart_at(&mut self, position: u64) {
-        self.start = Start::Own(position);
-        self.first_send = OnceLock::new();
-        if let Some(thread_sends) = &self.thread_sends {
-            thread_sends.clear();
+            (None, Start::Inherited(position)) => FlushPosition { caller, own: earliest, inherited: Some(position) },
         }
     }
 }
@@ -234,6 +219,7 @@ impl ProducerContext {
             sync_thread: OnceLock::new(),
             failure_count: AtomicU64::new(0),
             failures: Mutex::default(),
+            unflushed_callers: UnflushedCallers::new(),
             waiting_callers: AtomicUsize::new(0),
             producer_id,
             config,
@@ -350,16 +336,26 @@ impl ProducerContext {
     pub(super) fn discard_failures(&self, cursor: &mut FailureCursor) {
         let mut failures = self.failures.lock();
         failures.reported = self.failure_count();
-        cursor.restart_at(failures.reported);
+        *cursor = FailureCursor::starting_at(Start::Own(failures.reported));
     }
 
-    /// Ends a flush like [`Self::discard_failures`], but returns the latest failure if it came after `position`, which
-    /// is from [`FailureCursor::flush_position`]. Always succeeds with [`Acks::None`].
+    /// Ends a flush, and marks all failures so far as reported. Returns the latest failure if it came after `position`,
+    /// which is from [`FailureCursor::flush_position`]. Always succeeds with [`Acks::None`].
     pub(super) fn report_failures(&self, cursor: &mut FailureCursor, position: FlushPosition) -> Result<()> {
+        self.unflushed_callers.remove(position.caller);
         let mut failures = self.failures.lock();
         failures.reported = self.failure_count();
-        cursor.restart_at(failures.reported);
         failures.mark_seen(&self.node);
+        let result = self.check_failures(&failures, position);
+        *cursor = if result.is_err() && self.txn_manager.is_none() {
+            cursor.successor(failures.reported)
+        } else {
+            FailureCursor::starting_at(Start::Own(failures.reported))
+        };
+        result
+    }
+
+    fn check_failures(&self, failures: &Failures, position: FlushPosition) -> Result<()> {
         let Some(last) = &failures.last else { return Ok(()) };
         if self.config.acks == Acks::None {
             return Ok(());

@@ -42,6 +42,7 @@ mod async_transaction;
 mod batch_size;
 mod buffer_pool;
 mod builder;
+mod callers;
 mod context;
 mod delivery;
 mod linger_queue;
@@ -56,7 +57,6 @@ mod sync_backlog;
 mod sync_thread;
 #[cfg(test)]
 mod tests;
-mod thread_sends;
 mod transaction;
 mod transaction_manager;
 
@@ -89,6 +89,7 @@ pub use transaction::{Transaction, TransactionalProducer, TransactionalProducerB
 
 use accumulator::RecordAccumulator;
 use builder::ProducerConfig;
+use callers::Caller;
 use context::{FailureCursor, ProducerContext, ProducerThread, SendMode, ThreadRole};
 use metadata::{PartitionChoice, ProducerMetadata, TopicRoute};
 use partition_queue::{AcceptedRecord, FlushScope, NoRoom, PartitionQueue, PushResult, StandaloneSender};
@@ -320,8 +321,8 @@ impl Producer {
     /// deadlock. It skips this wait if it is called from one of this producer's callbacks, or from a callback of
     /// another producer that one of this producer's callbacks is flushing.
     ///
-    /// A handle reports each failure once, so this method needs exclusive access to it. A caller that shares a producer
-    /// clones it, sends through the clone, and flushes the clone:
+    /// A handle tracks the failures that it has to report, so this method needs exclusive access to it. A caller that
+    /// shares a producer clones it, sends through the clone, and flushes the clone:
     ///
     /// ```
     /// use taffrail::{Producer, Record};
@@ -340,14 +341,21 @@ impl Producer {
     /// producer has failed, every later flush of this kind returns a non-retriable error that says so. Callers that
     /// share a producer without cloning it should wait for their deliveries instead.
     ///
-    /// Threads can also share one handle through a mutex. A flush then reports the failures since the calling thread's
-    /// first unflushed record, even if the flush of another thread has reported them too.
+    /// Threads can also share one handle through a mutex, if each thread flushes its own records. Do not send on one
+    /// thread and flush a shared handle on another. Suppose that the records of callers A and B fail, and that A
+    /// flushes and sends again. A flush for B on another thread then looks exactly like A's retry, and succeeds. The
+    /// same happens if A and B take turns on one thread. If they send through temporary clones and flush on another
+    /// thread, only the first flush fails.
     ///
     /// # Errors
     ///
-    /// Returns an error if a record that this handle has sent since its previous flush has failed, even if a delivery
-    /// or the flush of a clone has already returned that error. Clones share their batches, so the flush also fails if
-    /// a clone's record has failed in the meantime, or has failed earlier and no flush has reported it.
+    /// Returns an error if a record has failed that this handle has sent since its previous flush, or that the calling
+    /// thread has sent since its previous flush. That holds even if a delivery or another flush has already returned
+    /// the error. Clones share their batches, so the flush also fails if a clone's record has failed in the meantime,
+    /// or has failed earlier and no flush has reported it.
+    ///
+    /// Flushing again does not store the failed records. Until the handle sends another record, its later flushes and
+    /// its [`close`](Self::close) therefore return a non-retriable error.
     ///
     /// If several batches failed, returns the latest error. See [`Delivery::wait`] for the possible errors. The other
     /// batches are still flushed. With [`Acks::None`](crate::Acks::None), no failures are reported.
@@ -369,7 +377,7 @@ impl Producer {
 
     /// Like [`Self::flush`], but does not wait for the application's callbacks.
     fn flush_records(&mut self) -> Result<()> {
-        let position = self.failure_cursor.flush_position(&self.context);
+        let position = self.failure_cursor.flush_position(&self.context, Caller::current_thread());
         let result = match self.context.mode {
             SendMode::Standalone => append_and_sync(&self.accumulator, &self.metadata),
             SendMode::Cluster(_) => {
@@ -394,7 +402,7 @@ impl Producer {
     /// callbacks are still running.
     #[must_use = "records may have failed, or may still be in flight"]
     pub fn flush_timeout(&mut self, timeout: Duration) -> Option<Result<()>> {
-        let position = self.failure_cursor.flush_position(&self.context);
+        let position = self.failure_cursor.flush_position(&self.context, Caller::current_thread());
         let scheduler = self.context.node.scheduler();
         let executor = scheduler.executor();
         let deadline = executor.now().after(timeout);
@@ -480,7 +488,7 @@ impl Producer {
         if let Some(overload) = destination.queue()?.sender.overload() {
             policy = overload.wait(self.context.node.scheduler(), policy)?;
         }
-        self.push(&destination, record, policy, None)
+        self.push(Caller::current_thread(), &destination, record, policy, None)
     }
 
     #[inline]
@@ -494,13 +502,14 @@ impl Producer {
     /// Adds `record` to a batch.
     fn push(
         &self,
+        caller: Caller,
         destination: &Destination,
         record: &Record<'_>,
         policy: BufferFullPolicy,
         mut reservation: Option<buffer_pool::Reservation>,
     ) -> Result<Delivery> {
         let Self { context, accumulator, .. } = self;
-        self.failure_cursor.before_send(context);
+        self.failure_cursor.before_send(context, caller);
         let route = &destination.route;
         let timestamp = record.timestamp.unwrap_or_else(|| context.node.clock().wall());
         let mut buffer = None;

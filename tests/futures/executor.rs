@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::mpsc::{Sender, channel};
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::task::{Context, Poll, Wake, Waker};
 
 use crate::support::WATCHDOG;
@@ -29,6 +29,29 @@ impl Wake for ChannelWaker {
     fn wake(self: Arc<Self>) {
         // The send fails if the future has been dropped.
         let _ = self.0.send(());
+    }
+}
+
+/// Polls all of its futures with the same waker, as a task of a runtime does.
+pub(super) struct Task {
+    waker: Waker,
+    wakeups: Receiver<()>,
+}
+
+impl Task {
+    pub(super) fn new() -> Self {
+        let (sender, wakeups) = channel();
+        Self { waker: Waker::from(Arc::new(ChannelWaker(sender))), wakeups }
+    }
+
+    pub(super) fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
+        let mut future = pin!(future);
+        loop {
+            if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&self.waker)) {
+                return output;
+            }
+            self.wakeups.recv_timeout(WATCHDOG).expect("the future was never woken");
+        }
     }
 }
 

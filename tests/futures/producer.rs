@@ -8,7 +8,7 @@ use taffrail::producer::BufferFullPolicy;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::{Error, Log, Record, TopicConfig};
 
-use super::executor::{IS_EXECUTOR, block_on, on_executor, poll_once};
+use super::executor::{IS_EXECUTOR, Task, block_on, on_executor, poll_once};
 use super::fixture::Fixture;
 use crate::support::wait_until;
 
@@ -310,8 +310,37 @@ fn every_task_learns_of_its_own_failure(fixture: &Fixture) {
         first.flush().await.unwrap_err();
         second.flush().await.unwrap_err();
         closed.close().await.unwrap_err();
-        second.flush().await.expect("a handle should report a failure only once");
+        second.flush().await.expect_err("the record is still lost");
     });
+}
+
+#[test]
+fn tasks_that_share_a_handle_learn_of_their_failures() {
+    for uses_temporary_clones in [false, true] {
+        let log = Log::builder("/log").storage(MemoryStorage::new(1).shared()).open().unwrap();
+        log.create_topic("deleted", TopicConfig::new()).unwrap();
+        log.create_topic("kept", TopicConfig::new()).unwrap();
+        let mut shared = block_on(log.producer().linger(HOUR).open_async()).unwrap();
+        let mut run = |task: &Task, topic: Option<&str>| {
+            let mut clone = shared.clone();
+            let producer = if uses_temporary_clones { &mut clone } else { &mut shared };
+            match topic {
+                Some(topic) => task.block_on(producer.send(topic, Record::new("a"))).map(drop),
+                None => task.block_on(producer.flush()),
+            }
+        };
+        let tasks = [(); 3].map(|()| Task::new());
+        for task in &tasks {
+            run(task, Some("deleted")).unwrap();
+        }
+        log.delete_topic("deleted").unwrap();
+        // Each task finishes its retry before the next one flushes.
+        for task in &tasks {
+            assert!(matches!(run(task, None), Err(Error::UnknownTopic { .. })));
+            run(task, Some("kept")).unwrap();
+            run(task, None).unwrap();
+        }
+    }
 }
 
 fn clone_that_only_flushes_names_the_remedy_for_an_old_failure(fixture: &Fixture) {

@@ -91,7 +91,7 @@ fn write_failure_affects_only_its_batch() {
     let Err(Error::FlushIncomplete { cause }) = &result else { panic!("{result:?}") };
     assert!(matches!(**cause, Error::Io { .. }), "{result:?}");
     fixture.storage.clear_faults();
-    producer.flush().expect("the failure should be reported only once");
+    producer.flush().expect_err("the records are still lost");
     let after = producer.send("orders", Record::new("d").partition(0)).unwrap();
     assert!(after.wait().is_ok() && other_partition.wait().is_ok() && before.wait().is_ok());
     for delivery in failed {

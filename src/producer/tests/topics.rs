@@ -17,7 +17,7 @@ fn topic_deletion_fails_open_batches() {
     assert!(producer.send("orders", Record::new("c")).is_err_and(|error| is_unknown_topic(&error)));
     assert_eq!((partition.log_end_offset().0, producer.accumulator.memory_used()), (0, 0));
     assert!(producer.flush().is_err_and(|error| is_unknown_topic(&error)));
-    producer.flush().unwrap();
+    producer.flush().expect_err("the records are still lost");
 }
 
 /// The deletion closes the partition before the record is synced.

@@ -21,6 +21,8 @@ local_and_remote!(
     clone_that_only_flushes_reports_the_failure_of_its_original,
     clone_that_only_flushes_names_the_remedy_for_an_old_failure,
     each_thread_learns_of_its_failure_however_it_shares_the_producer,
+    flush_from_another_thread_fails_until_the_handle_sends_again,
+    later_send_through_another_handle_does_not_hide_a_failure,
     reported_failure_does_not_fail_later_records
 );
 
@@ -106,7 +108,10 @@ fn every_clone_learns_of_its_own_failure(mode: Mode) {
     timed.flush_timeout(HOUR).unwrap().unwrap_err();
     closed.close().unwrap_err();
     for mut producer in [first, flushed, timed] {
-        producer.flush().expect("a handle should report a failure only once");
+        producer.flush().expect_err("the records are still lost");
+        let _delivery = send(&producer, "stored");
+        producer.flush().unwrap();
+        producer.flush().unwrap();
     }
 }
 
@@ -157,6 +162,40 @@ fn each_thread_learns_of_its_failure_however_it_shares_the_producer(mode: Mode) 
     let _deliveries = [send(&locked, "stored"), send(&cloned.clone(), "stored")];
     locked.flush().unwrap();
     cloned.clone().flush().unwrap();
+}
+
+fn flush_on_another_thread(producer: &mut Producer) -> taffrail::Result<()> {
+    std::thread::scope(|scope| scope.spawn(|| producer.flush()).join().unwrap())
+}
+
+fn flush_from_another_thread_fails_until_the_handle_sends_again(mode: Mode) {
+    let fixture = Fixture::unsynced(mode, 1);
+    let mut locked = fixture.lingering_producer();
+    with_full_disks(&fixture, || {
+        let _deliveries = [(); 3].map(|()| send(&locked, "lost"));
+        flush_on_another_thread(&mut locked).unwrap_err();
+    });
+    for _ in 0..2 {
+        let error = flush_on_another_thread(&mut locked).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::NonRetriable, "{error}");
+        assert!(error.to_string().contains("send the records again"), "{error}");
+    }
+    let _delivery = send(&locked, "stored");
+    flush_on_another_thread(&mut locked).unwrap();
+}
+
+fn later_send_through_another_handle_does_not_hide_a_failure(mode: Mode) {
+    let fixture = Fixture::unsynced(mode, 1);
+    let mut locked = fixture.lingering_producer();
+    let mut parent = fixture.lingering_producer();
+    with_full_disks(&fixture, || {
+        let _deliveries = [send(&locked, "lost"), send(&parent.clone(), "lost")];
+        flush_on_another_thread(&mut locked).unwrap_err();
+        flush_on_another_thread(&mut parent.clone()).unwrap_err();
+    });
+    let _deliveries = [send(&locked.clone(), "stored"), send(&locked, "stored"), send(&parent, "stored")];
+    locked.flush().unwrap_err();
+    parent.flush().unwrap_err();
 }
 
 fn reported_failure_does_not_fail_later_records(mode: Mode) {
