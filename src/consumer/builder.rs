@@ -336,9 +336,8 @@ impl ConsumerBuilder {
     /// - [`Error::InvalidConfig`] if a new group would start beyond the end of a partition.
     /// - With [`StartOffset::Latest`] or [`StartOffset::Offset`], a storage error if the group cannot be read or
     ///   created.
-    /// - In a cluster, [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if such a start or
-    ///   a manual assignment needs a node that stays unavailable for
-    ///   [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
+    /// - In a cluster, [`Error::TimedOut`] if such a start or a manual assignment needs a node that stays unavailable
+    ///   for [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     /// - [`Error::Closed`] if the log is closed.
     pub fn open(self) -> Result<Consumer> {
         self.node.check_open()?;

@@ -90,7 +90,7 @@ impl ConsumerCore {
             return Ok(());
         }
         match self.initialize_positions(Wait::Never) {
-            Err(Error::Other(OtherError::CoordinatorLoading { .. })) => Ok(()),
+            Err(error) if matches!(error.last_attempt(), Error::Other(OtherError::CoordinatorLoading { .. })) => Ok(()),
             result => result,
         }
     }

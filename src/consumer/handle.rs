@@ -177,9 +177,9 @@ impl Consumer {
     ///   the group is full, or [`Error::InconsistentGroupProtocol`] if its members use Kafka's classic protocol. These
     ///   persist until [`Consumer::subscribe`] is called.
     /// - A storage error, such as [`Error::Io`], if it keeps the consumer from joining or its session has expired. In a
-    ///   cluster, [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error instead, once the
-    ///   coordinator has been unavailable for [`api_timeout`](crate::config::ClusterConfig::api_timeout()). The
-    ///   consumer keeps trying, and these errors recur until it succeeds.
+    ///   cluster, [`Error::TimedOut`] instead, once the coordinator has been unavailable for
+    ///   [`api_timeout`](crate::config::ClusterConfig::api_timeout()). The consumer keeps trying, and these errors
+    ///   recur until it succeeds.
     /// - Any error from an automatic commit (see [`Consumer::commit`]) or from the rebalance listener. That includes
     ///   [`Error::UnknownMemberId`] if processing took so long that the group has removed the consumer.
     /// - [`Error::Closed`] if the log is closed.
@@ -535,8 +535,7 @@ impl Consumer {
     ///
     /// Returns a [retriable](crate::ErrorKind::Retriable) error if the coordinator is not ready, [`Error::Closed`] if
     /// the log is closed, or a storage error if the offsets cannot be loaded. In a cluster, returns [`Error::TimedOut`]
-    /// or another [retriable](crate::ErrorKind::Retriable) error if the coordinator stays unavailable for
-    /// [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
+    /// if the coordinator stays unavailable for [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     pub fn committed(
         &self,
         partitions: impl IntoIterator<Item = impl Into<TopicPartition>>,

@@ -130,8 +130,7 @@ impl ReaderBuilder {
     /// - With [`StartOffset::Time`], any error of
     ///   [`PartitionHandle::offset_for_timestamp`](crate::partition::PartitionHandle::offset_for_timestamp).
     /// - In a cluster, the errors of [`Reader::seek_to_end`], if the start offset must be looked up.
-    /// - [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if this node does not know a
-    ///   topic, and the controller does not respond within
+    /// - [`Error::TimedOut`] if this node does not know a topic, and the controller does not respond within
     ///   [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     pub fn open(self) -> Result<Reader> {
         self.node.check_open()?;
@@ -387,8 +386,7 @@ impl Reader {
     /// # Errors
     ///
     /// Returns the same errors as [`Reader::seek_to_beginning`]. In a cluster, this call waits for the leaders, and
-    /// returns [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error after
-    /// [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
+    /// returns [`Error::TimedOut`] after [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     #[doc(alias = "seekToEnd")]
     pub fn seek_to_end<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
         self.fetcher.seek_to(partitions.into(), StartOffset::Latest)

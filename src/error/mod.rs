@@ -1719,6 +1719,24 @@ impl Error {
         Self::TimedOut { reason: TimeoutReason::Request { node } }
     }
 
+    /// Returns the error of a call that has retried until its deadline, and whose last attempt failed with this error.
+    #[cfg(feature = "log")]
+    pub(crate) fn at_deadline(self) -> Self {
+        match self {
+            Self::TimedOut { .. } => self,
+            _ => Self::TimedOut { reason: TimeoutReason::Retries { cause: Arc::new(self) } },
+        }
+    }
+
+    /// Undoes `at_deadline`. Other nodes and Kafka clients retry by themselves, and need the cause to decide how.
+    #[cfg(feature = "log")]
+    pub(crate) fn last_attempt(&self) -> &Self {
+        match self {
+            Self::TimedOut { reason: TimeoutReason::Retries { cause } } => cause,
+            _ => self,
+        }
+    }
+
     #[cold]
     pub(crate) fn closed(path: impl Into<PathBuf>, reason: CloseReason) -> Self {
         Self::Closed { path: path.into(), reason }
@@ -1751,10 +1769,11 @@ impl Error {
     /// [`Self::kind`] still tells how to recover. For an [`Error::TimedOut`], [`TimeoutReason::may_have_taken_effect`]
     /// tells whether the work may have been done. For the other errors, their own variant does.
     ///
-    /// A call that knows what it lacked at its deadline may report that instead of a timeout. Examples are
-    /// [`Error::LeaderNotAvailable`], [`Error::BufferExhausted`], [`TierProblem::Unavailable`], and a
-    /// [retriable](ErrorKind::Retriable) error that names a missing coordinator. [`Error::TransactionTimedOut`] does
-    /// not count either, because it reports that a transaction was aborted.
+    /// A call that has retried until its deadline keeps its last error in [`TimeoutReason::Retries`].
+    ///
+    /// A wait for a local resource or for the object store reports what was missing instead, as in
+    /// [`Error::BufferExhausted`] and [`TierProblem::Unavailable`]. [`Error::TransactionTimedOut`] does not count
+    /// either, because it reports that a transaction was aborted.
     ///
     /// ```
     /// use taffrail::Error;
@@ -1769,7 +1788,7 @@ impl Error {
     /// Returns this error, followed by the errors that made its delivery, flush or transaction fail.
     fn with_causes(&self) -> impl Iterator<Item = &Self> {
         std::iter::successors(Some(self), |error| match error {
-            Self::TimedOut { reason: TimeoutReason::Delivery { cause, .. } }
+            Self::TimedOut { reason: TimeoutReason::Delivery { cause, .. } | TimeoutReason::Retries { cause } }
             | Self::DeliveryUnknown { cause, .. }
             | Self::FlushIncomplete { cause }
             | Self::CommitOutcomeUnknown { cause }

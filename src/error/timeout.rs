@@ -55,6 +55,14 @@ pub enum TimeoutReason {
     /// This node found no active controller among the voters.
     #[error("timed out without an active controller; check that a majority of the voters is running and reachable")]
     NoController,
+    /// The call kept trying until its deadline. The error has the same [kind](Error::kind) as `cause`.
+    #[error("the operation timed out; last error: {cause}")]
+    #[non_exhaustive]
+    Retries {
+        /// The last reason why the call could not finish, such as [`Error::LeaderNotAvailable`] or
+        /// [`Error::NotEnoughReplicas`].
+        cause: Arc<Error>,
+    },
 }
 
 impl TimeoutReason {
@@ -68,12 +76,15 @@ impl TimeoutReason {
     pub const fn may_have_taken_effect(&self) -> bool {
         match self {
             Self::Delivery { is_outcome_unknown, .. } => *is_outcome_unknown,
-            Self::Operation | Self::Wait { .. } | Self::Request { .. } | Self::NoController => true,
+            Self::Operation | Self::Wait { .. } | Self::Request { .. } | Self::NoController | Self::Retries { .. } => {
+                true
+            }
         }
     }
 
-    pub(super) const fn kind(&self) -> ErrorKind {
+    pub(super) fn kind(&self) -> ErrorKind {
         match self {
+            Self::Retries { cause } => cause.kind(),
             Self::Delivery { is_outcome_unknown: true, .. } => ErrorKind::OutcomeUnknown,
             Self::Delivery { is_outcome_unknown: false, .. }
             | Self::Operation

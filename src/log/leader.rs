@@ -50,9 +50,9 @@ impl Leader {
 ///
 /// Unknown topics and partitions count as routing errors, because the peer's metadata may be older. The caller must
 /// stop retrying once its own metadata no longer has the partition.
-pub(crate) const fn is_routing_error(error: &Error) -> bool {
+pub(crate) fn is_routing_error(error: &Error) -> bool {
     matches!(
-        error,
+        error.last_attempt(),
         Error::NotLeader { .. }
             | Error::UnknownTopic { .. }
             | Error::UnknownPartition { .. }
@@ -93,7 +93,7 @@ pub(crate) struct LeaderCall<'a> {
 
 impl<'a> LeaderCall<'a> {
     /// Runs `attempt` against the current leader of a partition until it returns anything but a
-    /// [routing error](is_routing_error). At `deadline`, returns the last error.
+    /// [routing error](is_routing_error). At `deadline`, returns a timeout with the last error as its cause.
     ///
     /// An attempt on another node is abandoned when the leader changes. Attempts with an unknown outcome are repeated,
     /// so they must be idempotent. Fails at once if this node does not know the partition.
@@ -132,7 +132,7 @@ impl<'a> LeaderCall<'a> {
                 backoff.reset();
             }
             if self.executor.now() >= self.deadline {
-                return Err(error);
+                return Err(error.at_deadline());
             }
         }
     }

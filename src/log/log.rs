@@ -473,8 +473,8 @@ impl Log {
     /// - [`Error::TopicExists`] if the name is in use, or [`Error::TopicNameCollision`] if it differs from a topic's
     ///   name only in case, dots and underscores.
     /// - [`Error::InvalidName`] or [`Error::InvalidConfig`] if an argument is invalid.
-    /// - [`Error::InvalidReplicationFactor`] if the cluster still has too few nodes after
-    ///   [`ClusterConfig::api_timeout()`].
+    /// - [`Error::TimedOut`], caused by [`Error::InvalidReplicationFactor`], if the cluster still has too few nodes
+    ///   after [`ClusterConfig::api_timeout()`].
     /// - [`Error::TimedOut`], which names the missing voters, if they have not joined within
     ///   [`ClusterConfig::api_timeout()`].
     /// - [`Error::InvalidLogDir`] if a file or a non-empty directory has the name of one of its partitions.
@@ -484,8 +484,7 @@ impl Log {
     ///
     /// - [`Error::Io`] if a file operation fails. Creating the missing partitions is retried automatically.
     /// - [`Error::Poisoned`] if writing the metadata log fails. The next topic change reopens the metadata log.
-    /// - [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if the controller of a cluster
-    ///   does not respond within [`ClusterConfig::api_timeout()`].
+    /// - [`Error::TimedOut`] if the controller of a cluster does not respond within [`ClusterConfig::api_timeout()`].
     pub fn create_topic(&self, name: &str, config: TopicConfig) -> Result<TopicId> {
         let id = self.node().env().new_topic_id();
         let command = Command::CreateTopic { name: name.to_owned(), id, config, assignments: Vec::new() };
@@ -539,8 +538,8 @@ impl Log {
     /// - [`Error::Closed`] if the log is closed.
     /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. The topic may still have been deleted, in
     ///   which case removing its files is retried automatically.
-    /// - [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if the controller of a cluster
-    ///   does not respond within [`ClusterConfig::api_timeout()`]. The outcome is unknown.
+    /// - [`Error::TimedOut`] if the controller of a cluster does not respond within [`ClusterConfig::api_timeout()`].
+    ///   The outcome is unknown.
     pub fn delete_topic(&self, name: &str) -> Result<()> {
         self.node().admin().execute(name, Command::DeleteTopic { name: name.to_owned() })?;
         Ok(())
@@ -630,8 +629,8 @@ impl Log {
     /// - [`Error::InvalidPartitions`] if `config` names a different partition count.
     /// - [`Error::Closed`] if the log is closed.
     /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. The change may still take effect.
-    /// - [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if the controller of a cluster
-    ///   does not respond within [`ClusterConfig::api_timeout()`]. The outcome is unknown.
+    /// - [`Error::TimedOut`] if the controller of a cluster does not respond within [`ClusterConfig::api_timeout()`].
+    ///   The outcome is unknown.
     pub fn set_topic_config(&self, name: &str, config: TopicConfig) -> Result<()> {
         self.node().scheduler().block_on(topics::set_topic_config(self.node(), name, config))?
     }
@@ -645,8 +644,7 @@ impl Log {
     /// # Errors
     ///
     /// Returns [`Error::UnknownTopic`] if the topic does not exist, or [`Error::Closed`] if the log is closed. Returns
-    /// [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if this node does not know the
-    /// topic, and the controller does not respond in time.
+    /// [`Error::TimedOut`] if this node does not know the topic, and the controller does not respond in time.
     pub fn describe_topic(&self, name: &str) -> Result<TopicDescription> {
         topics::describe_topic(self.node(), name)
     }
@@ -670,9 +668,8 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Closed`] if the log is closed. Returns [`Error::TimedOut`] or another
-    /// [retriable](crate::ErrorKind::Retriable) error if a starting node does not join its cluster within
-    /// [`ClusterConfig::api_timeout()`].
+    /// Returns [`Error::Closed`] if the log is closed. Returns [`Error::TimedOut`] if a starting node does not join its
+    /// cluster within [`ClusterConfig::api_timeout()`].
     pub fn list_topics(&self) -> Result<Vec<String>> {
         self.topic_names_matching(|name| !is_internal(name))
     }
@@ -745,9 +742,8 @@ impl Log {
     /// - [`Error::InvalidConfig`] if `options` asks for uncommitted records with [`ReadOptions::up_to`].
     /// - [`Error::Closed`] if the log is closed.
     /// - The errors of [`PartitionHandle::read`] if a batch cannot be read.
-    /// - In a cluster, [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if the call makes
-    ///   no progress for [`ClusterConfig::api_timeout()`] in addition to `max_wait`. Until then, it follows leader
-    ///   changes.
+    /// - In a cluster, [`Error::TimedOut`] if the call makes no progress for [`ClusterConfig::api_timeout()`] in
+    ///   addition to `max_wait`. Until then, it follows leader changes.
     pub fn fetch(
         &self,
         partition: impl Into<TopicPartition>,
@@ -783,9 +779,8 @@ impl Log {
     /// # Errors
     ///
     /// Returns [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist, or
-    /// [`Error::Closed`] if the log is closed. In a cluster, returns [`Error::TimedOut`], [`Error::LeaderNotAvailable`]
-    /// or another [retriable](crate::ErrorKind::Retriable) error if no leader confirms its offset within
-    /// [`ClusterConfig::api_timeout()`].
+    /// [`Error::Closed`] if the log is closed. In a cluster, returns [`Error::TimedOut`] if no leader confirms its
+    /// offset within [`ClusterConfig::api_timeout()`].
     #[doc(alias = "endOffsets", alias = "ReadIndex")]
     pub fn high_watermark(&self, partition: impl Into<TopicPartition>) -> Result<Offset> {
         self.node().scheduler().block_on(records::high_watermark(Arc::clone(self.node()), partition.into()))?
@@ -927,9 +922,8 @@ impl Log {
     /// # Errors
     ///
     /// Returns [`Error::UnknownGroup`] if the group does not exist, [`Error::Closed`] if the log is closed, or a
-    /// storage error if `__consumer_offsets` cannot be loaded. In a cluster, returns [`Error::TimedOut`] or another
-    /// [retriable](crate::ErrorKind::Retriable) error if the group's coordinator stays unavailable for
-    /// [`ClusterConfig::api_timeout()`].
+    /// storage error if `__consumer_offsets` cannot be loaded. In a cluster, returns [`Error::TimedOut`] if the group's
+    /// coordinator stays unavailable for [`ClusterConfig::api_timeout()`].
     #[doc(alias = "describeConsumerGroups")]
     pub fn describe_group(&self, name: &str) -> Result<GroupDescription> {
         groups::describe(self.node(), name)
@@ -971,8 +965,8 @@ impl Log {
     ///
     /// Also returns [`Error::Closed`] if the log is closed, or an error such as [`Error::Io`] or
     /// [`Error::NotEnoughReplicas`] if `__consumer_offsets` cannot be written. In a cluster, returns
-    /// [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if a node that the call needs
-    /// stays unavailable for [`ClusterConfig::api_timeout()`]. The outcome is then unknown.
+    /// [`Error::TimedOut`] if a node that the call needs stays unavailable for [`ClusterConfig::api_timeout()`]. The
+    /// outcome is then unknown.
     #[doc(alias = "alterConsumerGroupOffsets", alias = "OffsetCommit")]
     pub fn commit_offset(
         &self,
@@ -1023,8 +1017,8 @@ impl Log {
     ///
     /// Returns [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist,
     /// [`Error::Closed`] if the log is closed, or a storage error if `__consumer_offsets` cannot be loaded. In a
-    /// cluster, returns [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if the group's
-    /// coordinator stays unavailable for [`ClusterConfig::api_timeout()`].
+    /// cluster, returns [`Error::TimedOut`] if the group's coordinator stays unavailable for
+    /// [`ClusterConfig::api_timeout()`].
     #[doc(alias = "listConsumerGroupOffsets", alias = "OffsetFetch")]
     pub fn committed_offset(
         &self,
@@ -1088,8 +1082,8 @@ impl Log {
     ///
     /// Also returns [`Error::Closed`] if the log is closed, or an error such as [`Error::Io`] or
     /// [`Error::NotEnoughReplicas`] if `__consumer_offsets` cannot be written. In a cluster, returns
-    /// [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if a node that the call needs
-    /// stays unavailable for [`ClusterConfig::api_timeout()`]. The outcome is then unknown.
+    /// [`Error::TimedOut`] if a node that the call needs stays unavailable for [`ClusterConfig::api_timeout()`]. The
+    /// outcome is then unknown.
     #[doc(alias = "kafka-consumer-groups --reset-offsets")]
     pub fn reset_group_offsets<'a>(
         &self,
@@ -1112,8 +1106,8 @@ impl Log {
     ///
     /// Also returns [`Error::Closed`] if the log is closed, or an error such as [`Error::Io`] or
     /// [`Error::NotEnoughReplicas`] if `__consumer_offsets` cannot be written. In a cluster, returns
-    /// [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if a node that the call needs
-    /// stays unavailable for [`ClusterConfig::api_timeout()`]. The outcome is then unknown.
+    /// [`Error::TimedOut`] if a node that the call needs stays unavailable for [`ClusterConfig::api_timeout()`]. The
+    /// outcome is then unknown.
     #[doc(alias = "deleteConsumerGroupOffsets")]
     pub fn delete_group_offsets(
         &self,
@@ -1137,8 +1131,8 @@ impl Log {
     ///
     /// Also returns [`Error::Closed`] if the log is closed, or an error such as [`Error::Io`] or
     /// [`Error::NotEnoughReplicas`] if `__consumer_offsets` cannot be written. In a cluster, returns
-    /// [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if a node that the call needs
-    /// stays unavailable for [`ClusterConfig::api_timeout()`]. The outcome is then unknown.
+    /// [`Error::TimedOut`] if a node that the call needs stays unavailable for [`ClusterConfig::api_timeout()`]. The
+    /// outcome is then unknown.
     #[doc(alias = "removeMembersFromConsumerGroup")]
     pub fn remove_static_member(&self, group: &str, instance_id: &str) -> Result<()> {
         self.node().groups().remove_static_member(group, instance_id)
@@ -1156,8 +1150,8 @@ impl Log {
     ///
     /// Also returns [`Error::Closed`] if the log is closed, or an error such as [`Error::Io`] or
     /// [`Error::NotEnoughReplicas`] if `__consumer_offsets` cannot be written. In a cluster, returns
-    /// [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if a node that the call needs
-    /// stays unavailable for [`ClusterConfig::api_timeout()`]. The outcome is then unknown.
+    /// [`Error::TimedOut`] if a node that the call needs stays unavailable for [`ClusterConfig::api_timeout()`]. The
+    /// outcome is then unknown.
     #[doc(alias = "deleteConsumerGroups")]
     pub fn delete_group(&self, name: &str) -> Result<()> {
         self.node().groups().delete_group(name)

@@ -226,8 +226,8 @@ impl Producer {
     /// - [`Error::RecordTooLarge`] if it exceeds the producer's total buffer memory.
     /// - [`Error::BufferExhausted`] if no buffer memory is available. See
     ///   [`BufferFullPolicy`].
-    /// - [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if the latest metadata does not
-    ///   arrive within [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
+    /// - [`Error::TimedOut`] if the latest metadata does not arrive within
+    ///   [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     /// - [`Error::Closed`] if the log is closed.
     ///
     /// Other append errors are reported through the [`Delivery`]. If a record becomes invalid while its batch is open,

@@ -143,8 +143,8 @@ impl TransactionalProducerBuilder {
     /// - [`Error::CodecDisabled`] if the codec's feature is disabled.
     /// - [`Error::Closed`] if the log is closed.
     /// - A storage error, such as [`Error::Io`], if the coordinator cannot write its state.
-    /// - [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if a cluster has no available
-    ///   coordinator within its [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
+    /// - [`Error::TimedOut`] if a cluster has no available coordinator within its
+    ///   [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     #[doc(alias = "initTransactions")]
     pub fn open(self) -> Result<TransactionalProducer> {
         let Self { node, id, timeout, producer } = self;
@@ -757,9 +757,8 @@ impl Transaction<'_> {
     /// # Errors
     ///
     /// Returns a storage error, such as [`Error::Io`], if the coordinator cannot write its state. Returns
-    /// [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if it is unavailable. The
-    /// transaction is then aborted by the next [`begin`](TransactionalProducer::begin), by closing the log, or when its
-    /// lease expires.
+    /// [`Error::TimedOut`] if it is unavailable. The transaction is then aborted by the next
+    /// [`begin`](TransactionalProducer::begin), by closing the log, or when its lease expires.
     #[doc(alias = "abortTransaction")]
     pub fn abort(mut self) -> Result<()> {
         self.is_ended = true;

@@ -111,7 +111,7 @@ impl Detail for Arc<Error> {
 /// Appends an entry of the side table: the error's code and its details.
 fn put_entry(error: &Error, out: &mut Vec<u8>) {
     let mut details = Vec::new();
-    error.put(&mut details);
+    error.last_attempt().put(&mut details);
     error_code(error).put(out);
     put_bytes(&details, out);
 }
@@ -175,6 +175,8 @@ macro_rules! error_codes {
                 | Error::Forked
                 | Error::Locked { .. }
                 | Error::MetadataNotLoaded => BROKER_NOT_AVAILABLE,
+                // The receiver has a deadline of its own, so it gets only the cause.
+                Error::TimedOut { reason: TimeoutReason::Retries { cause } } => error_code(cause),
                 // Only a consumer returns this error, so no node sends it.
                 Error::RebalanceListener { .. } => UNKNOWN_SERVER_ERROR,
                 Error::Other(OtherError::Remote { code: 0, .. }) => UNKNOWN_SERVER_ERROR,
@@ -192,6 +194,7 @@ macro_rules! error_codes {
                 | Error::Locked { .. }
                 | Error::MetadataNotLoaded
                 | Error::RebalanceListener { .. }
+                | Error::TimedOut { reason: TimeoutReason::Retries { .. } }
         }
     };
 }

@@ -245,6 +245,13 @@ fn closed_forked_and_locked_errors_arrive_as_node_unavailable() {
 }
 
 #[test]
+fn timeout_after_retries_arrives_as_its_cause() {
+    let error = Error::LeaderNotAvailable { partition: ("t", 0).into() }.at_deadline();
+    assert_eq!(super::error_code(&error), 5);
+    assert!(matches!(round_trip_error(&error), Error::LeaderNotAvailable { .. }));
+}
+
+#[test]
 fn errors_without_usable_details_keep_their_code() {
     let encoded = TestResponse { errors: vec![Some(Error::timed_out())] }.encode();
     let mut unknown_variant = encoded.error_details;

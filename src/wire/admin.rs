@@ -76,7 +76,7 @@ pub(super) async fn call(context: &RequestContext, topic: &str, command: Command
     {
         context.session.server.user_state.release(context.principal(), &growth);
     }
-    match result {
+    match result.map_err(|error| error.last_attempt().clone()) {
         Err(error @ Error::Other(OtherError::NodeUnavailable { .. })) => {
             Err(codes::with_message(&codes::REQUEST_TIMED_OUT, error))
         }

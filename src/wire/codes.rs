@@ -97,6 +97,7 @@ pub(super) fn with_message(error: &Error, message: impl std::fmt::Display) -> Er
 /// Returns the text for a response's `error_message`, or `None` if the error is bare. Clients know Kafka's settings,
 /// but not this crate's API, so errors that refer to the API get a text of their own.
 pub(super) fn message(error: &Error) -> Option<String> {
+    let error = error.last_attempt();
     let mut text = match error {
         Error::Other(OtherError::Remote { message, .. }) => message.clone(),
         Error::Other(OtherError::InvalidRequest { reason }) => reason.clone(),
@@ -137,7 +138,7 @@ pub(super) fn fields<T>(result: &Result<T>) -> (Option<Error>, Option<String>) {
 
 /// Returns the bare error for a failed read or write of a partition.
 pub(super) fn for_partition(error: &Error) -> Error {
-    match error {
+    match error.last_attempt() {
         // The partition was deleted or moved, or the node is shutting down.
         Error::Closed { .. } | Error::ReplicaUnderRepair { .. } => NOT_LEADER_OR_FOLLOWER,
         _ => bare(error),

@@ -18,7 +18,7 @@ use taffrail::testkit::LogTestExt as _;
 use taffrail::types::NodeId;
 use taffrail::{Error, Log, LogBuilder, Offset, Record, Result, TopicConfig};
 
-use crate::support::cluster::{DIRECTORY, Faults, TestCluster, active_nodes};
+use crate::support::cluster::{DIRECTORY, Faults, TestCluster, active_nodes, timeout_cause};
 use crate::support::{fault_stride, sample};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -262,7 +262,10 @@ fn topics_are_administered_from_any_node() {
         assert_eq!(three.describe_topic("t").unwrap().config, changed.to_description());
 
         let too_many = one.create_topic("u", config().replication_factor(4));
-        assert!(matches!(too_many, Err(Error::InvalidReplicationFactor { requested: 4, nodes: 3, .. })));
+        assert!(matches!(
+            timeout_cause(&too_many.unwrap_err()),
+            Error::InvalidReplicationFactor { requested: 4, nodes: 3, .. }
+        ));
         assert!(matches!(one.create_topic("__consumer_offsets", config()), Err(Error::InvalidName { .. })));
         two.delete_topic("t").unwrap();
         assert!(two.list_topics().unwrap().is_empty() && files(&cluster.storage(2), "t-0").is_empty());

@@ -12,7 +12,7 @@ use taffrail::testkit::{LogTestExt as _, OtherError};
 use taffrail::types::{IsolationLevel, LeaderEpoch};
 use taffrail::{Error, ErrorKind, Offset, Reader, Record, Timestamp, TopicConfig};
 
-use crate::support::cluster::{Faults, TestCluster};
+use crate::support::cluster::{Faults, TestCluster, timeout_cause};
 use crate::support::consumers::OnePartition as _;
 
 /// Enough for several round trips, but much less than a retry backoff or the time for which a leader lets an empty
@@ -115,7 +115,8 @@ fn polls_respect_their_timeouts_while_the_leader_is_down() {
     assert_eq!(cluster.now(), start);
     assert!(poll(&mut reader, LONG).is_empty());
     assert_eq!(cluster.now().since(start), LONG);
-    assert!(matches!(reader.seek_to_end("t"), Err(Error::LeaderNotAvailable { .. })));
+    let error = reader.seek_to_end("t").unwrap_err();
+    assert!(matches!(timeout_cause(&error), Error::LeaderNotAvailable { .. }), "{error}");
     cluster.restart(1);
     assert_eq!(poll(&mut reader, LONG), [0]);
 }
@@ -274,7 +275,8 @@ fn new_leader_with_a_lagging_high_watermark_does_not_move_readers_back() {
     assert_eq!(cluster.wait_for_new_leader("t", 0, old_leader), followers[0]);
     assert!(poll(&mut reader, LONG / 4).is_empty());
     assert_eq!(partition(followers[0]).high_watermark(), Offset(0));
-    assert!(matches!(reader.seek_to_end("t"), Err(Error::Other(OtherError::OffsetNotAvailable { .. }))));
+    let error = reader.seek_to_end("t").unwrap_err();
+    assert!(matches!(timeout_cause(&error), Error::Other(OtherError::OffsetNotAvailable { .. })), "{error}");
     cluster.heal();
     reader.seek_to_end("t").unwrap();
     assert_eq!(reader.position(("t", 0)).unwrap().offset, Offset(1));

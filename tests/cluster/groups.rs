@@ -18,7 +18,7 @@ use taffrail::testkit::{LogTestExt as _, OtherError};
 use taffrail::types::NodeId;
 use taffrail::{Consumer, Error, ErrorKind, Log, Offset, Result, TopicConfig};
 
-use crate::support::cluster::{Faults, TestCluster, TestClusterBuilder};
+use crate::support::cluster::{Faults, TestCluster, TestClusterBuilder, timeout_cause};
 use crate::support::{sample, wal};
 
 const TOPIC: &str = "orders";
@@ -157,7 +157,7 @@ fn commit_needs_enough_in_sync_replicas() {
     let mut consumer = manual_consumer(&cluster, 0);
     let end = partition.log_end_offset();
     let error = commit(&mut consumer, 7).unwrap_err();
-    assert!(matches!(error, Error::NotEnoughReplicas { in_sync: 1, required: 2, .. }), "{error}");
+    assert!(matches!(timeout_cause(&error), Error::NotEnoughReplicas { in_sync: 1, required: 2, .. }), "{error}");
     assert_eq!(partition.log_end_offset(), end);
     cluster.restart(first);
     commit(&mut consumer, 8).unwrap();
@@ -235,7 +235,8 @@ fn isolated_coordinator_does_not_return_outdated_offsets() {
     commit(&mut isolated, 1).unwrap();
     cluster.isolate(coordinator);
     commit(&mut manual_consumer(&cluster, 0), 2).unwrap();
-    assert!(matches!(isolated.position((TOPIC, 0)), Err(Error::Other(OtherError::NotCoordinator { .. }))));
+    let error = isolated.position((TOPIC, 0)).unwrap_err();
+    assert!(matches!(timeout_cause(&error), Error::Other(OtherError::NotCoordinator { .. })), "{error}");
     cluster.heal();
     assert_eq!(isolated.position((TOPIC, 0)).unwrap().offset, Offset(2));
 }

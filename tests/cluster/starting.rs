@@ -1,4 +1,4 @@
-//! Tests every blocking call on a node that starts before its peers.
+//! Tests every blocking call on a node that starts before its peers, or has lost them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,7 +7,7 @@ use std::time::Duration;
 use taffrail::admin::OffsetResetTarget;
 use taffrail::clock::MonotonicTime;
 use taffrail::consumer::StartOffset;
-use taffrail::{Error, ErrorKind, Log, NodeId, Offset, Record, Result, TopicConfig};
+use taffrail::{Error, ErrorKind, Log, NodeId, Offset, ReadOptions, Record, Result, TopicConfig};
 
 use crate::support::cluster::TestCluster;
 
@@ -32,6 +32,9 @@ const CALLS: &[(&str, Call)] = &[
     ("list_topics", |log| Ok(log.list_topics()? == ["t"])),
     ("list_internal_topics", |log| Ok(!log.list_internal_topics()?.is_empty())),
     ("high_watermark", |log| Ok(log.high_watermark(PARTITION)? == Offset(2))),
+    ("fetch", |log| done(log.fetch(PARTITION, Offset(0), ReadOptions::default()))),
+    ("commit_offset", |log| done(log.commit_offset("g", PARTITION, Offset(2)))),
+    ("committed_offset", |log| Ok(log.committed_offset("g", PARTITION)?.is_some())),
     ("delete_records", |log| done(log.delete_records(PARTITION, Offset(1)))),
     ("partition", |log| done(log.partition(PARTITION))),
     ("reopen_partition", |log| done(log.reopen_partition(PARTITION))),
@@ -144,7 +147,13 @@ fn check_calls(
 
 fn is_timeout(result: Result<bool>, elapsed: Duration, text: &str) -> bool {
     let Err(error) = result else { return false };
-    elapsed.abs_diff(API_TIMEOUT) < SECOND && error.kind() == ErrorKind::Retriable && error.to_string().contains(text)
+    let is_retriable_timeout = error.is_timeout() && error.kind() == ErrorKind::Retriable;
+    elapsed.abs_diff(API_TIMEOUT) < SECOND && is_retriable_timeout && error.to_string().contains(text)
+}
+
+/// Returns `false` if a call has failed at its deadline with anything but a timeout.
+fn reports_deadline(result: Result<bool>, elapsed: Duration) -> bool {
+    elapsed + 2 * SECOND < API_TIMEOUT || result.err().is_none_or(|error| error.is_timeout())
 }
 
 #[test]
@@ -183,7 +192,30 @@ fn steps_of_a_call_share_its_timeout() {
         start_later(&cluster, &[0], 2 * SECOND);
         cluster
     };
-    check_calls(4, prepare, |_, elapsed| elapsed < API_TIMEOUT + SECOND);
+    check_calls(4, prepare, |result, elapsed| elapsed < API_TIMEOUT + SECOND && reports_deadline(result, elapsed));
+}
+
+#[test]
+fn calls_report_a_timeout_whichever_nodes_are_lost() {
+    // The caller loses every leader, the controller, a majority of the voters, or the minimum ISR.
+    let cases: [(&[u32], &[u32]); 4] = [(&[0], &[1, 2, 3]), (&[1], &[1]), (&[1, 2, 3], &[1, 2]), (&[0], &[1, 2])];
+    let mut failures = Vec::new();
+    for (voters, lost) in cases {
+        for (name, call) in CALLS {
+            let builder = TestCluster::builder(3).voters(voters.iter().copied());
+            let cluster = builder.config(|config| config.api_timeout(API_TIMEOUT)).start();
+            fill(&cluster);
+            for &id in lost {
+                cluster.kill(id);
+            }
+            let start = cluster.now();
+            let result = call(&cluster.log(0));
+            if !reports_deadline(result.clone(), cluster.now().since(start)) {
+                failures.push(format!("{name} with voters {voters:?}, without {lost:?}: {result:?}"));
+            }
+        }
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
 #[test]

@@ -402,3 +402,12 @@ fn new_windows_disk(seed: u64) -> MemoryStorage {
     storage.enforce_windows_rules();
     storage
 }
+
+/// Returns the last error of a call that has retried until its deadline.
+#[track_caller]
+pub fn timeout_cause(error: &taffrail::Error) -> &taffrail::Error {
+    match error {
+        taffrail::Error::TimedOut { reason: taffrail::error::TimeoutReason::Retries { cause, .. }, .. } => cause,
+        _ => panic!("expected a timeout after retries, but got: {error}"),
+    }
+}

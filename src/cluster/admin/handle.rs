@@ -92,8 +92,8 @@ impl Cluster {
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist.
     /// - [`Error::LeaderNotAvailable`] if none of its replicas is available.
     /// - [`Error::Closed`] if the log is closed.
-    /// - [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if the controller does not
-    ///   respond within [`ClusterConfig::api_timeout()`]. The outcome is unknown.
+    /// - [`Error::TimedOut`] if the controller does not respond within [`ClusterConfig::api_timeout()`]. The outcome is
+    ///   unknown.
     pub fn elect_unclean_leader(&self, partition: impl Into<TopicPartition>) -> Result<Option<DataLoss>> {
         let TopicPartition { topic, partition } = partition.into();
         let deadline = self.node.env().api_deadline();
@@ -116,8 +116,8 @@ impl Cluster {
     /// # Errors
     ///
     /// - [`Error::Closed`] if the log is closed.
-    /// - [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if the controller does not
-    ///   respond within [`ClusterConfig::api_timeout()`]. The call can be repeated.
+    /// - [`Error::TimedOut`] if the controller does not respond within [`ClusterConfig::api_timeout()`]. The call can
+    ///   be repeated.
     pub fn acknowledge_data_loss(&self, loss: &DataLoss) -> Result<()> {
         self.block_on(self.operations().acknowledge_data_loss(loss))
     }
@@ -130,8 +130,7 @@ impl Cluster {
     /// # Errors
     ///
     /// - [`Error::Closed`] if the log is closed.
-    /// - [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if the controller does not
-    ///   respond within [`ClusterConfig::api_timeout()`].
+    /// - [`Error::TimedOut`] if the controller does not respond within [`ClusterConfig::api_timeout()`].
     #[doc(alias = "electLeaders")]
     pub fn elect_preferred_leaders(&self) -> Result<usize> {
         self.block_on(self.operations().elect_preferred_leaders())
@@ -145,9 +144,8 @@ impl Cluster {
     /// # Errors
     ///
     /// - [`Error::InvalidVoterChange`] if the node is not active, or the quorum cannot change its voters.
-    /// - [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if the controller does not
-    ///   respond, or the change is not complete within [`ClusterConfig::api_timeout()`]. It may complete later.
-    ///   [`remove_voter`](Self::remove_voter) cancels it.
+    /// - [`Error::TimedOut`] if the controller does not respond, or the change is not complete within
+    ///   [`ClusterConfig::api_timeout()`]. It may complete later. [`remove_voter`](Self::remove_voter) cancels it.
     /// - [`Error::Closed`] if the log is closed.
     #[doc(alias = "addRaftVoter")]
     pub fn add_voter(&self, node: NodeId) -> Result<()> {
@@ -164,8 +162,8 @@ impl Cluster {
     ///
     /// - [`Error::InvalidVoterChange`] if the node is the last voter, no majority of the remaining voters is reachable,
     ///   or no node has ever had this id.
-    /// - [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error if the controller does not
-    ///   respond, or the change is not complete within [`ClusterConfig::api_timeout()`]. It may complete later.
+    /// - [`Error::TimedOut`] if the controller does not respond, or the change is not complete within
+    ///   [`ClusterConfig::api_timeout()`]. It may complete later.
     /// - [`Error::Closed`] if the log is closed.
     #[doc(alias = "removeRaftVoter")]
     pub fn remove_voter(&self, node: NodeId) -> Result<()> {
@@ -224,8 +222,8 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Closed`] if the log is closed. Returns [`Error::TimedOut`] or another
-    /// [retriable](crate::ErrorKind::Retriable) error if this node has no metadata in time.
+    /// Returns [`Error::Closed`] if the log is closed. Returns [`Error::TimedOut`] if this node has no metadata in
+    /// time.
     #[doc(alias = "listPartitionReassignments")]
     pub fn reassignments(&self) -> Result<Vec<ReassignmentProgress>> {
         self.node.wait_for_metadata(self.node.env().api_deadline())?;
@@ -265,8 +263,8 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Closed`] if the log is closed. Returns [`Error::TimedOut`] or another
-    /// [retriable](crate::ErrorKind::Retriable) error if the controller does not respond in time.
+    /// Returns [`Error::Closed`] if the log is closed. Returns [`Error::TimedOut`] if the controller does not respond
+    /// in time.
     pub fn plan_rebalance(&self) -> Result<ReassignmentPlan> {
         self.block_on(self.operations().plan_rebalance())
     }

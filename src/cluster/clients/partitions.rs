@@ -201,6 +201,14 @@ impl ClusterPartitionClient {
                 backoff.after_failure(self.reads.router.env().event_fields(), "a query to a partition's leader", error);
             let retry_at = self.reads.router.executor().now().after(delay);
             if retry_at >= deadline {
+                // A best-effort caller has no deadline of its own, and reports why each partition is unavailable.
+                if policy != RetryPolicy::BestEffort {
+                    for entry in &pending {
+                        if let Some(Err(error)) = results.get_mut(&entry.index) {
+                            *error = error.clone().at_deadline();
+                        }
+                    }
+                }
                 return results;
             }
             self.reads.router.executor().sleep_until(retry_at).await;

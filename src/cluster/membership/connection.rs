@@ -132,8 +132,8 @@ impl ControllerConnection {
         })
     }
 
-    /// Replaces `error` with its cause if the cluster has not formed yet, or has several voters but no active
-    /// controller.
+    /// Returns the timeout of a call whose last error was `error`. If the cluster has not formed yet, or has several
+    /// voters but no active controller, the timeout names that cause instead.
     pub(super) fn explain_timeout(&self, error: Error) -> Error {
         if let Some(condition) = self.locator.describe_unformed_cluster() {
             return Error::wait_timed_out(condition);
@@ -142,7 +142,7 @@ impl ControllerConnection {
         if quorum.voters.len() > 1 && !quorum.is_active {
             Error::TimedOut { reason: TimeoutReason::NoController }
         } else {
-            error
+            error.at_deadline()
         }
     }
 }

@@ -182,7 +182,7 @@ impl TransactionMode for ClusterTransactions {
                 );
                 let retry_at = executor.now().after(delay);
                 if retry_at >= deadline {
-                    return Err(error);
+                    return Err(error.at_deadline());
                 }
                 executor.sleep_until(retry_at).await;
             }

@@ -180,7 +180,7 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
             }
             let retry_at = executor.now().after(delay);
             if retry_at >= deadline {
-                return Err(error);
+                return Err(error.at_deadline());
             }
             previous_error = Some(error);
             executor.sleep_until(retry_at).await;

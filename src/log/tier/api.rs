@@ -95,8 +95,7 @@ impl Log {
     ///
     /// Returns [`Error::Tier`] if the log has no store or cannot use it, or if `timeout` passes. The uploads then
     /// continue in the background, so a timeout of zero starts them without waiting. Returns [`Error::NotLeader`] if a
-    /// leader changes meanwhile. Returns [`Error::TimedOut`] or another [retriable](crate::ErrorKind::Retriable) error
-    /// if this node has not joined its cluster in time.
+    /// leader changes meanwhile. Returns [`Error::TimedOut`] if this node has not joined its cluster in time.
     pub fn upload(&self, timeout: Duration) -> Result<()> {
         let node = self.node();
         let uploads = require_store(node, "upload")?;

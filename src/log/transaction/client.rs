@@ -281,7 +281,11 @@ impl TransactionVerifier for TransactionClient {
         partitions: &'a [(TopicId, TopicPartition)],
         deadline: MonotonicTime,
     ) -> BoxFuture<'a, Result<()>> {
-        Box::pin(self.add_partitions_async(transactional_id, producer, partitions, deadline))
+        Box::pin(async move {
+            let result = self.add_partitions_async(transactional_id, producer, partitions, deadline).await;
+            // The producer needs the cause to tell whether its batch may have been written.
+            result.map_err(|error| error.last_attempt().clone())
+        })
     }
 }
 

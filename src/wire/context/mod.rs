@@ -189,7 +189,8 @@ impl RequestContext {
     pub(super) async fn run_step<T>(&self, step: impl Future<Output = Result<T>> + Send) -> Result<T> {
         self.yield_if_due().await;
         self.check_deadline()?;
-        self.executor().timeout_at(self.deadline(), step).await.unwrap_or(Err(Error::timed_out()))
+        let result = self.executor().timeout_at(self.deadline(), step).await.ok_or(Error::timed_out())?;
+        result.map_err(|error| error.last_attempt().clone())
     }
 
     /// Like [`Self::run_step`], but waits only as long as a coordinator may take.

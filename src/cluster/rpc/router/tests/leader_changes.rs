@@ -61,14 +61,16 @@ fn new_leader_is_tried_without_delay() {
 #[test]
 fn retries_back_off_and_end_with_the_last_error() {
     let pair = Pair::new();
-    assert!(matches!(pair.finish(&start(&pair, Some(DEPOSED)).1), Err(Error::NotLeader { .. })));
+    let error = pair.finish(&start(&pair, Some(DEPOSED)).1).unwrap_err();
+    assert!(error.is_timeout() && matches!(error.last_attempt(), Error::NotLeader { .. }), "{error}");
     // The attempts start at 0, 100, 300, 550 and 800 ms.
     assert_eq!(pair.started.lock().len(), 5);
     assert!(matches!(
         pair.finish(&start(&pair, Some(SILENT)).1),
         Err(Error::TimedOut { reason: TimeoutReason::Request { node: SILENT } })
     ));
-    assert!(matches!(pair.finish(&start(&pair, None).1), Err(Error::LeaderNotAvailable { .. })));
+    let error = pair.finish(&start(&pair, None).1).unwrap_err();
+    assert!(error.is_timeout() && matches!(error.last_attempt(), Error::LeaderNotAvailable { .. }), "{error}");
 }
 
 #[test]
