@@ -54,8 +54,7 @@ pub const MAX_FRAME_BYTES: usize = 2 * MAX_BATCH_BYTES;
 ///
 /// A frame has at most 4,000,000 bytes, however large the batches are. It therefore fits gRPC's default limit of 4 MiB,
 /// with room for the application's own envelope. A larger message is sent as several frames in a row, so the queue for
-/// a peer should hold at least 32 MiB. Only with a peer that is limited to version 2 of the protocol, a message is one
-/// frame of up to [`MAX_FRAME_BYTES`].
+/// a peer should hold at least 32 MiB.
 ///
 /// # Examples
 ///

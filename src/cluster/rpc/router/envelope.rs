@@ -19,7 +19,7 @@
 //! A rejection ends with the 16-byte ids of any metadata logs whose clusters were recovered into new ones.
 //!
 //! A [`Roster`] follows the rejection of a call from another cluster with the same id. It continues with its `u32`
-//! length and its stored form. It needs no new protocol version, because an older node rejects it as foreign.
+//! length and its stored form.
 //!
 //! A [`Fragment`] continues with its `u32` index, the `u32` number of fragments, and a part of another frame.
 //!
@@ -43,11 +43,7 @@ use crate::ids::MetadataLogId;
 use crate::protocol::{Encoded, Request, request_name, stored};
 
 /// The protocol versions that this build supports. `.ci/run upgrade` also makes builds with other ranges.
-pub(super) const VERSIONS: RangeInclusive<u16> = 2..=4;
-/// The first protocol version that has fragments.
-pub(super) const FRAGMENTS_VERSION: u16 = 3;
-/// The first protocol version that has bundles.
-pub(super) const BUNDLES_VERSION: u16 = 4;
+pub(super) const VERSIONS: RangeInclusive<u16> = 5..=5;
 /// A bundle ends once it has this size, so that it never needs fragments.
 const BUNDLE_BYTES: usize = 1 << 20;
 /// The limit on one node's outstanding calls to another, over all API keys.
@@ -270,13 +266,10 @@ impl Envelope {
     }
 }
 
-/// Encodes small envelopes with the same version and bulk flag into as few frames as that version allows.
+/// Encodes small envelopes with the same version and bulk flag into as few frames as possible.
 pub(super) fn encode_bundles(envelopes: Vec<Envelope>, cluster: &ClusterIdentity) -> Vec<Frame> {
     let Some(call) = envelopes.first().map(|envelope| envelope.call) else { return Vec::new() };
     let mut frames = envelopes.into_iter().map(|envelope| envelope.encode(cluster));
-    if call.version < BUNDLES_VERSION {
-        return frames.collect();
-    }
     let mut bundles = Vec::new();
     while frames.len() > 0 {
         let mut contents = start_header(BUNDLE, call, cluster);

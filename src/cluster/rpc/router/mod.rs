@@ -47,8 +47,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use self::envelope::{
-    Body, CallId, Decoded, Envelope, FRAGMENTS_VERSION, MAX_PAYLOAD_BYTES, Query, RawResponse, Reply, VERSIONS,
-    payload_len,
+    Body, CallId, Decoded, Envelope, MAX_PAYLOAD_BYTES, Query, RawResponse, Reply, VERSIONS, payload_len,
 };
 use self::fragments::Reassembly;
 use self::inbound::{Action, Inbound, Permit};
@@ -640,7 +639,7 @@ impl Router {
     fn send(&self, to: NodeId, envelope: Envelope) {
         let call = envelope.call;
         let frame = envelope.encode(self.cluster());
-        if call.version < FRAGMENTS_VERSION || !fragments::needs_split(&frame) {
+        if !fragments::needs_split(&frame) {
             self.transport.send(to, frame);
             return;
         }

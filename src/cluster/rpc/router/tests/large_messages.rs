@@ -32,20 +32,3 @@ fn messages_of_any_size_pass_a_queue_that_holds_one_large_frame() {
         assert_eq!(pair.routers[&CALLEE].malformed_frames(), 0);
     }
 }
-
-#[test]
-fn older_node_receives_whole_frames_until_it_restarts() {
-    let mut pair = Pair::connected();
-    pair.routers[&CALLER].with_peer(CALLEE, |peer| peer.set_version(2));
-    let count_frames = |pair: &Pair| {
-        let call = pair.call(CALLEE, echo(1, LIMIT));
-        let count = pair.wire.0.lock().len();
-        pair.finish(&call).unwrap();
-        count
-    };
-    assert_eq!(count_frames(&pair), 1);
-    pair.restart(CALLEE, "test");
-    assert!(pair.finish(&pair.call(CALLEE, echo(2, 0))).is_err());
-    pair.take_frames();
-    assert_eq!(count_frames(&pair), 2);
-}

@@ -78,17 +78,6 @@ fn lost_responses_do_not_count_as_slowness() {
 }
 
 #[test]
-fn older_node_receives_a_frame_for_each_query() {
-    let pair = Pair::connected();
-    pair.routers[&CALLER].with_peer(CALLEE, |peer| peer.set_version(3));
-    let calls = [1, 2, 3].map(|tag| pair.call(CALLEE, echo(tag, 0)));
-    pair.take_frames();
-    pair.advance(2 * STEP);
-    assert_eq!(pair.wire.0.lock().len(), 3);
-    assert!(calls.iter().all(|call| pair.finish(call).is_ok()));
-}
-
-#[test]
 fn bundle_starts_no_request() {
     let pair = Pair::connected();
     let _call = pair.call(CALLEE, echo(1, 0));

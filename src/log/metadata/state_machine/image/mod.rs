@@ -46,8 +46,8 @@ stored_struct! {
         /// The first unallocated producer id.
         next_producer_id: i64,
         version: u64,
-        /// The most recent node registrations, which [`Self::includes`] uses to detect that the metadata log was
-        /// *rolled back*, for example to a backup. Such a log has different registrations at the same versions.
+        /// The most recent elections, which [`Self::includes`] uses to detect that the metadata log was
+        /// *rolled back*, for example to a backup. Such a log has different elections at the same versions.
         history: History,
         pub(super) bucket: Option<super::BucketImage>,
         /// The lowest leader epoch in which the partitions of a standalone log append. Each restore raises it.
