@@ -196,6 +196,7 @@ fn steps_of_a_call_share_its_timeout() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn calls_report_a_timeout_whichever_nodes_are_lost() {
     // The caller loses every leader, the controller, a majority of the voters, or the minimum ISR.
     let cases: [(&[u32], &[u32]); 4] = [(&[0], &[1, 2, 3]), (&[1], &[1]), (&[1, 2, 3], &[1, 2]), (&[0], &[1, 2])];

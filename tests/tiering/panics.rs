@@ -91,7 +91,7 @@ fn panic_in_an_upload_fails_the_log_and_loses_nothing() {
 
         let log = fixture.open(tiered_topic());
         log.upload(TIMEOUT).unwrap();
-        assert_eq!(read_all(&log), Vec::from_iter(0..20));
+        assert_eq!(read_all(&log), (0..20).collect::<Vec<_>>());
     }
 }
 

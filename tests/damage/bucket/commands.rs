@@ -17,7 +17,7 @@ use super::formats::{Record, Records, records_in};
 use super::nodes::SECOND;
 use super::plan::{Fault, Step, Topic, Who};
 use super::store::METADATA;
-use super::world::{INPUT, INPUT_RECORDS, World, report};
+use super::world::{INPUT, INPUT_RECORDS, Rollback, World, report};
 use crate::damage::is_segment;
 use crate::machine::START;
 use crate::plan::one_in;
@@ -136,7 +136,7 @@ impl World<'_> {
 
     fn expire(&mut self, log: &Log) -> Result<()> {
         let Some(&last) = self.rng.choice(self.sent.keys()) else { return Ok(()) };
-        self.oracle.foreign.retain(|record| self.has_old_metadata || record.timestamp > last);
+        self.oracle.foreign.retain(|record| self.rollback == Some(Rollback::Metadata) || record.timestamp > last);
         self.oracle.release(|record, _| record.timestamp <= last);
         self.configure(log, |config| config.set("retention.ms", &(START.0 - last).to_string()))
     }
@@ -177,7 +177,7 @@ impl World<'_> {
         let assigned: Vec<_> = log.partition_states(name)?[0].replicas.iter().map(|node| node.0).collect();
         let replicas = if self.nodes.is_cluster() { assigned } else { vec![0] };
         if was_enabled {
-            self.oracle.foreign.retain(|_| self.has_old_metadata);
+            self.oracle.foreign.retain(|_| self.rollback == Some(Rollback::Metadata));
             self.oracle.disable_tier(&replicas, self.store.prefixes());
         }
         let toggled = self
@@ -197,7 +197,7 @@ impl World<'_> {
 
     fn recreate_topic(&mut self, log: &Log) -> Result<()> {
         log.describe_topic(self.plan.topic.name())?;
-        self.oracle.foreign.retain(|_| self.has_old_metadata);
+        self.oracle.foreign.retain(|_| self.rollback == Some(Rollback::Metadata));
         self.oracle.release(|_, _| true);
         self.oracle.disabled = self.store.prefixes();
         log.delete_topic(self.plan.topic.name())?;
@@ -218,7 +218,7 @@ impl World<'_> {
         let is_reported = leader.recovery_problems().iter().any(|(name, _)| name == partition.name());
         partition.acknowledge_corruption()?;
         self.has_started_over |= is_reported && self.oracle.census.offsets.is_none();
-        if is_reported && self.is_old_copy {
+        if is_reported && self.rollback.is_some() {
             self.oracle.release(exemptions::given_up_by_old_copy);
         } else if is_reported {
             self.oracle.release(exemptions::given_up_by_repair);
@@ -348,7 +348,7 @@ impl World<'_> {
     fn restore(&mut self, disk: &MemoryStorage, mode: RestoreMode) -> Option<(Log, RestoreReport)> {
         let before = self.store.objects();
         let mut restored = self.nodes.builder(disk).restore_from_store(mode);
-        if restored.is_err() && (self.rng.bool() || self.is_old_copy) {
+        if restored.is_err() && (self.rng.bool() || self.rollback.is_some()) {
             trace(format_args!("    in part"));
             restored = self.nodes.builder(disk).restore_from_store_partially(mode);
         }
@@ -396,8 +396,7 @@ impl World<'_> {
         let may_return = self.plan.steps.iter().any(|step| matches!(step, Step::DamageBucket(_, Fault::Outdated)));
         self.has_started_over |= self.oracle.census.offsets.is_none() && may_return;
         self.store.give_up_damaged_objects();
-        self.is_old_copy = false;
-        self.has_old_metadata = false;
+        self.rollback = None;
         self.oracle.foreign.clear();
         // A user may have set this retention in an old copy of the log. It now applies to all restored records.
         if let Some(age) = retention {

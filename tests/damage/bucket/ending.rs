@@ -119,11 +119,11 @@ impl World<'_> {
     /// Tries ever stronger remedies until the log works.
     pub(super) fn end(&mut self) {
         self.step(Step::EndOutage);
-        if self.is_old_copy {
+        if self.rollback.is_some() {
             self.step(Step::Wait { seconds: 3 });
             self.step(Step::TakeOver);
         }
-        if self.is_old_copy {
+        if self.rollback.is_some() {
             self.step(Step::RecoverObjects);
             self.step(Step::TakeOver);
         }

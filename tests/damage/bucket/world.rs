@@ -37,6 +37,14 @@ struct Snapshot {
     records: Records,
 }
 
+/// What was replaced with an old copy.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Rollback {
+    /// The metadata is current, so changes to the topic apply to all of its uploads.
+    AllReplicas,
+    Metadata,
+}
+
 pub(super) struct World<'a> {
     pub(super) plan: &'a Plan,
     pub(super) rng: Rng,
@@ -45,10 +53,8 @@ pub(super) struct World<'a> {
     pub(super) oracle: Oracle,
     /// Every record that was sent to a user topic, by its timestamp, with its offset if it was acknowledged.
     pub(super) sent: BTreeMap<i64, (Record, Option<u64>)>,
-    /// Whether the log's metadata or all replicas were rolled back, so that only a restore may be able to continue.
-    pub(super) is_old_copy: bool,
-    /// Whether that includes the metadata. Otherwise, changes to the topic apply to all of its uploads.
-    pub(super) has_old_metadata: bool,
+    /// After a rollback, only a restore may be able to continue the log.
+    pub(super) rollback: Option<Rollback>,
     /// Whether an operator has continued the partition without its manifest, beside its old objects.
     pub(super) has_started_over: bool,
     /// Whether the latest attach has failed, and has asked for an acknowledgement of corruption.
@@ -67,8 +73,7 @@ impl<'a> World<'a> {
             store,
             oracle: Oracle::new(plan.topic),
             sent: BTreeMap::new(),
-            is_old_copy: false,
-            has_old_metadata: false,
+            rollback: None,
             has_started_over: false,
             attach_needs_acknowledgement: false,
             reported_losses: Vec::new(),
@@ -295,8 +300,8 @@ impl<'a> World<'a> {
         if (fault == DiskFault::OldDisk && affects_all_replicas)
             || (fault == DiskFault::EmptyDisk && nodes.contains(&0))
         {
-            self.is_old_copy = true;
-            self.has_old_metadata |= nodes.contains(&0);
+            let rollback = if nodes.contains(&0) { Rollback::Metadata } else { Rollback::AllReplicas };
+            self.rollback = self.rollback.max(Some(rollback));
             self.oracle.foreign = self.oracle.census.listed.clone();
             if fault == DiskFault::OldDisk {
                 self.oracle.foreign.retain(|record| !self.snapshot.records.contains(record));

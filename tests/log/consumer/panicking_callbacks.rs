@@ -137,5 +137,5 @@ fn panic_in_the_second_of_three_commit_callbacks(mode: Mode) {
     }
     assert_panics(|| consumer.commit());
     consumer.commit().unwrap();
-    assert_eq!(Vec::from_iter(calls.try_iter()), [1, 2, 3]);
+    assert_eq!(calls.try_iter().collect::<Vec<_>>(), [1, 2, 3]);
 }

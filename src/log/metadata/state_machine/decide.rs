@@ -10,7 +10,7 @@ use super::{
 use crate::clock::MonotonicTime;
 use crate::config::{CleanupPolicy, ConfigDifference, TopicConfig, invalid_setting};
 use crate::error::{Error, OtherError, Result};
-use crate::types::{NodeId, ProducerId, TopicId};
+use crate::types::{LeaderEpoch, NodeId, ProducerId, TopicId};
 
 pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Command) -> ControllerResult {
     match command {
@@ -19,9 +19,7 @@ pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Com
             Ok((vec![Event::ControllerElected { incarnation_id }], Reply::Done))
         }
         Command::FinishRestore { first_leader_epoch, min_producer_id } => {
-            let events =
-                vec![Event::ProducerIdsAllocated { next: min_producer_id }, Event::Restored { first_leader_epoch }];
-            Ok((events, Reply::Done))
+            Ok((finish_restore(first_leader_epoch, min_producer_id), Reply::Done))
         }
         Command::EnableCluster { log_id, node, leader_epoch } => {
             replicated_topics::enable_cluster(image, log_id, node, leader_epoch)
@@ -115,6 +113,10 @@ pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Com
             Ok(leadership::elect_preferred_leaders(image, is_selected))
         }
     }
+}
+
+fn finish_restore(first_leader_epoch: LeaderEpoch, min_producer_id: ProducerId) -> Vec<Event> {
+    vec![Event::ProducerIdsAllocated { next: min_producer_id }, Event::Restored { first_leader_epoch }]
 }
 
 fn allocate_producer_ids(image: &MetadataImage, min_id: ProducerId) -> ControllerResult {

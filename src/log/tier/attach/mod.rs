@@ -87,7 +87,7 @@ pub(super) async fn attach(
     let mut result = Ok(());
     for (led, survey) in surveys {
         let rebuilt = rebuild::run(controller, led, survey).await;
-        result = result.and(rebuilt.map_err(|error| led.with_remedy(&error)));
+        result = result.and(rebuilt.map_err(|error| LedPartition::with_remedy(&error)));
     }
     result.map(|()| report)
 }

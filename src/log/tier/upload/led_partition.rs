@@ -196,7 +196,7 @@ impl LedPartition {
 
     /// Reports an error, and waits until the next attempt.
     pub(crate) async fn back_off(&self, activity: Activity, error: &Error, backoff: &mut StoreBackoff) {
-        let error = &self.with_remedy(error);
+        let error = &Self::with_remedy(error);
         let failure = Failure { error: error.clone(), time: self.remote.executor().now() };
         self.progress.lock().failures.insert(activity, failure);
         self.changed.notify();
@@ -204,7 +204,7 @@ impl LedPartition {
     }
 
     /// Explains how to resume the uploads after a corrupt batch.
-    pub(crate) fn with_remedy(&self, error: &Error) -> Error {
+    pub(crate) fn with_remedy(error: &Error) -> Error {
         let mut error = error.clone();
         if let Error::Corrupt { reason, .. } = &mut error {
             let remedy = "if no other copy can repair the batch, verify the partition and acknowledge the corruption \
