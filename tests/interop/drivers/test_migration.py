@@ -78,11 +78,12 @@ def export(log, kafka, *options):
 def log(tmp_path_factory):
     """A log with every kind of state, whose application has crashed a third of the way through its pipeline."""
     directory = tmp_path_factory.mktemp("log") / "data"
-    run([EMBEDDED, directory, "seed"])
     for topic in ("input", "output"):
-        taffrail("create-topic", directory, topic, "--partitions", 3)
+        taffrail("create-topic", directory, topic, "--partitions", 3, "--create-log")
     taffrail("produce", directory, "input", "--key-separator", ":", input="".join(f"{n}:{n}\n" for n in INPUT))
     run([EMBEDDED, directory, "pipeline", len(INPUT) // 3])
+    # This comes last, because opening the log would abort the transaction that it leaves open.
+    run([EMBEDDED, directory, "seed"])
     return directory
 
 
