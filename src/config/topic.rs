@@ -179,6 +179,9 @@ impl TopicConfig {
     /// Sets the age and size limits for each partition (Kafka: `retention.ms`, `retention.bytes`). Default: 7 days by
     /// record timestamp, and no size limit.
     ///
+    /// This names both limits, so [`Retention::forever`] with only a size also removes an existing age limit.
+    /// [`Self::set`] names a single one, as in `set("retention.bytes", "1000000")`.
+    ///
     /// Under [`CleanupPolicy::Compact`], the limits are stored but do not apply until the policy includes deletion.
     ///
     /// An existing hold stays, unless `retention` replaces it with [`Retention::hold_for_groups`] or removes it with

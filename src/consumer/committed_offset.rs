@@ -13,7 +13,7 @@ use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 /// let annotated = CommittedOffset::from(Offset(40)).metadata("May invoices processed");
 /// assert_eq!(plain.offset, annotated.offset);
 /// ```
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[doc(alias = "OffsetAndMetadata")]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]

@@ -495,8 +495,8 @@ impl Log {
     /// Creates a topic unless it already exists.
     ///
     /// An existing topic is not changed. It may have more than `config` asks for, such as more partitions, more
-    /// replicas or a longer retention, so an older version of an application still starts after a newer one has changed
-    /// the topic. [`EnsureTopicResult::differences`] reports such settings. Producers use all the topic's partitions.
+    /// replicas or a longer retention, so an older version of an application still starts after a newer one has raised
+    /// them. [`EnsureTopicResult::differences`] reports such settings. Producers use all the topic's partitions.
     ///
     /// The topic must keep and protect its records at least as well as each setting that `config` sets, even to
     /// its default value. This covers retention and holds, the cleanup policy and the delays of compaction, durability
