@@ -5,8 +5,6 @@
 //! default clock are not wrapped.
 
 mod clock;
-#[cfg(feature = "tiering")]
-mod object_store;
 mod storage;
 
 use std::fmt;
@@ -18,12 +16,10 @@ use std::thread;
 use crate::clock::Clock;
 use crate::error::Error;
 use crate::storage::Storage;
-#[cfg(feature = "tiering")]
-use crate::tiering::ObjectStore;
 use crate::util::sync::Mutex;
 
-const PANICKED: &str = "the application's storage, object store, clock, transport or replication has panicked; close \
-                        the log or partition, and open it again";
+pub(crate) const PANICKED: &str = "the application's storage, object store, clock, transport or replication has \
+                                   panicked; close the log or partition, and open it again";
 
 type Listener = Box<dyn FnOnce(Error) + Send>;
 
@@ -38,12 +34,6 @@ impl PanicGuard {
     /// Returns a storage that reports a panic of `inner` as an error, and changes no file after any panic.
     pub(crate) fn wrap_storage(self: &Arc<Self>, inner: Arc<dyn Storage>) -> Arc<dyn Storage> {
         Arc::new(storage::GuardedStorage::new(inner, Arc::clone(self)))
-    }
-
-    /// Returns a store that reports a panic of `inner` as an error, and changes no object after any panic.
-    #[cfg(feature = "tiering")]
-    pub(crate) fn wrap_object_store(self: &Arc<Self>, inner: Arc<dyn ObjectStore>) -> Arc<dyn ObjectStore> {
-        Arc::new(object_store::GuardedObjectStore::new(inner, Arc::clone(self)))
     }
 
     /// Returns a clock that keeps running after a panic of `inner`.
@@ -81,7 +71,7 @@ impl PanicGuard {
     }
 
     #[inline]
-    fn has_panicked(&self) -> bool {
+    pub(crate) fn has_panicked(&self) -> bool {
         self.has_panicked.load(Ordering::Acquire)
     }
 

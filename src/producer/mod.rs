@@ -355,7 +355,7 @@ impl Producer {
     /// or has failed earlier and no flush has reported it.
     ///
     /// Flushing again does not store the failed records. Until the handle sends another record, its later flushes and
-    /// its [`close`](Self::close) therefore return a non-retriable error.
+    /// its [`close`](Self::close) therefore fail too.
     ///
     /// If several batches failed, returns the latest error. See [`Delivery::wait`] for the possible errors. The other
     /// batches are still flushed. With [`Acks::None`](crate::Acks::None), no failures are reported.

@@ -180,7 +180,8 @@ fn commit_is_rejected_while_the_group_has_members(mode: Mode) {
 fn invalid_commit_changes_nothing(mode: Mode) {
     let fixture = ClientFixture::with_topic(mode, "t", 1);
     let log = &fixture.log;
-    for offset in [CommittedOffset::from(Offset(u64::MAX)), CommittedOffset::from(Offset(0)).metadata("x".repeat(4097))] {
+    for offset in [CommittedOffset::from(Offset(u64::MAX)), CommittedOffset::from(Offset(0)).metadata("x".repeat(4097))]
+    {
         assert_eq!(log.commit_offset("g", PARTITION, offset).unwrap_err().kind(), ErrorKind::NonRetriable);
     }
     assert!(matches!(log.commit_offset("", PARTITION, Offset(0)), Err(Error::InvalidName { .. })));

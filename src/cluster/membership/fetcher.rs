@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 use super::connection::{ControllerConnection, invalid_response, is_unavailable, single_result};
 use super::directory::check_log_id;
-use super::known_history::KnownHistory;
+use super::quorum_host::KnownHistory;
 use crate::error::{Error, LogDirProblem, OtherError, Result};
 use crate::log::metadata::feed::{MetadataFeed, Snapshot};
 use crate::log::metadata::metadata_log::{MAX_SNAPSHOT_BYTES, tiering_disabled_error};

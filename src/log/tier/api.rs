@@ -9,6 +9,7 @@ use crate::config::TieringConfig;
 use crate::error::{Error, Result, TierProblem};
 use crate::log::log::{Log, LogBuilder};
 use crate::log::node::Node;
+use crate::tiering::store::guarded::GuardedObjectStore;
 use crate::tiering::{AttachMode, AttachReport, ObjectStore, RestoreMode, RestoreReport};
 
 impl LogBuilder {
@@ -18,7 +19,7 @@ impl LogBuilder {
     /// store. Its errors appear in [`Log::background_errors`], and [`Log::upload`] returns them.
     #[doc(alias = "remote.log.storage.system.enable")]
     pub fn object_store(mut self, store: Arc<dyn ObjectStore>) -> Self {
-        self.tier.store = Some(self.panics.wrap_object_store(store));
+        self.tier.store = Some(Arc::new(GuardedObjectStore::new(store, Arc::clone(&self.panics))));
         self
     }
 

@@ -3,6 +3,7 @@
 #[cfg(feature = "cloud")]
 pub(super) mod cloud;
 pub(super) mod directory;
+pub(crate) mod guarded;
 #[cfg(feature = "internals")]
 pub(super) mod memory;
 

@@ -11,6 +11,8 @@
 //! and start an election. To prevent that, the task keeps resending the latest message that it sent to each of them.
 //! This is safe, because the network can duplicate messages too, and the quorum's protocol already allows for that.
 
+mod known_history;
+
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -18,9 +20,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use self::known_history::Comparison;
+pub(super) use self::known_history::KnownHistory;
 use super::MemberContext;
 use super::connection::ControllerConnection;
-use super::known_history::{Comparison, KnownHistory};
 use super::voter_storage::{LocalVoter, MAX_QUORUM_MESSAGE_BYTES, VoterStorage};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::cluster::disk_monitor::DiskMonitor;
@@ -282,7 +285,7 @@ impl QuorumHost {
     }
 
     /// Passes another member's message to the quorum, which validates the sender and the content. Drops the message
-    /// unless the sender has the same [history](super::known_history) as this node.
+    /// unless the sender has the same [history](known_history) as this node.
     pub(crate) fn receive(&self, from: NodeId, request: &QuorumMessageRequest) -> Result<QuorumMessageResponse> {
         let message = &request.message;
         if message.len() > MAX_QUORUM_MESSAGE_BYTES {

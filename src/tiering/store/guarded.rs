@@ -8,16 +8,16 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 
-use super::{PANICKED, PanicGuard};
-use crate::tiering::{Object, ObjectStore, PutCondition, PutOutcome};
+use super::{Object, ObjectStore, PutCondition, PutOutcome};
+use crate::panic_guard::{PANICKED, PanicGuard};
 
-pub(super) struct GuardedObjectStore {
+pub(crate) struct GuardedObjectStore {
     inner: Arc<dyn ObjectStore>,
     guard: Arc<PanicGuard>,
 }
 
 impl GuardedObjectStore {
-    pub(super) const fn new(inner: Arc<dyn ObjectStore>, guard: Arc<PanicGuard>) -> Self {
+    pub(crate) const fn new(inner: Arc<dyn ObjectStore>, guard: Arc<PanicGuard>) -> Self {
         Self { inner, guard }
     }
 

@@ -15,10 +15,10 @@ use crate::log::metadata::state_machine::MetadataPosition;
 
 /// The committed metadata that this node has seen, in this run or an earlier one.
 #[derive(Clone)]
-pub(super) struct KnownHistory {
-    pub(super) feed: Arc<MetadataFeed>,
+pub(crate) struct KnownHistory {
+    pub(crate) feed: Arc<MetadataFeed>,
     /// The position of the last image that the node applied before it restarted.
-    pub(super) applied: MetadataPosition,
+    pub(crate) applied: MetadataPosition,
 }
 
 /// How the history of another node relates to that of this node.
@@ -31,7 +31,7 @@ pub(super) enum Comparison {
 
 impl KnownHistory {
     /// Returns the latest position that this node has ever seen.
-    pub(super) fn position(&self) -> MetadataPosition {
+    pub(crate) fn position(&self) -> MetadataPosition {
         std::cmp::max_by_key(self.feed.image().position(), self.applied, |position| position.version)
     }
 
