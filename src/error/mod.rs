@@ -1771,9 +1771,9 @@ impl Error {
     ///
     /// A call that has retried until its deadline keeps its last error in [`TimeoutReason::Retries`].
     ///
-    /// A wait for a local resource or for the object store reports what was missing instead, as in
-    /// [`Error::BufferExhausted`] and [`TierProblem::Unavailable`]. [`Error::TransactionTimedOut`] does not count
-    /// either, because it reports that a transaction was aborted.
+    /// Two other errors count too, and both mean that the work was not done. As in Kafka, [`Error::BufferExhausted`] is
+    /// the timeout of a send that has found no room, even if it was not allowed to wait.
+    /// [`Error::TransactionTimedOut`] reports an aborted transaction. [`TierProblem::Unavailable`] does not count.
     ///
     /// ```
     /// use taffrail::Error;
@@ -1782,7 +1782,9 @@ impl Error {
     /// ```
     #[must_use]
     pub fn is_timeout(&self) -> bool {
-        self.with_causes().any(|error| matches!(error, Self::TimedOut { .. }))
+        self.with_causes().any(|error| {
+            matches!(error, Self::TimedOut { .. } | Self::BufferExhausted { .. } | Self::TransactionTimedOut { .. })
+        })
     }
 
     /// Returns this error, followed by the errors that made its delivery, flush or transaction fail.
@@ -1791,6 +1793,7 @@ impl Error {
             Self::TimedOut { reason: TimeoutReason::Delivery { cause, .. } | TimeoutReason::Retries { cause } }
             | Self::DeliveryUnknown { cause, .. }
             | Self::FlushIncomplete { cause }
+            | Self::Other(OtherError::FlushOfOtherHandle { cause })
             | Self::CommitOutcomeUnknown { cause }
             | Self::AppenderFailed { cause }
             | Self::TransactionAbortable { cause } => Some(cause.as_ref()),

@@ -30,8 +30,9 @@ pub enum OtherError {
     /// A producer was flushed on behalf of earlier records, whose failure another flush has already reported.
     #[error(
         "this handle of a producer has sent no records since a failure, so its flush cannot tell whether the caller's \
-         records are stored, and repeating it will fail again; send the records again; to share a producer, clone it \
-         first, send through the clone, and flush that same clone; the earlier failure: {cause}"
+         records are stored, and repeating it will fail again; send the records again, which may duplicate some; to \
+         share a producer, clone it first, send through the clone, and flush that same clone; the earlier failure: \
+         {cause}"
     )]
     FlushOfOtherHandle { cause: Arc<Error> },
 

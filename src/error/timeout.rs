@@ -67,7 +67,8 @@ pub enum TimeoutReason {
 
 impl TimeoutReason {
     /// Returns `false` if the call is known to have had no effect, which is the case only for a batch that was not
-    /// written. After any other timeout, a call that changes something may have done so, or may still do so.
+    /// written. After any other timeout, assume that a call that changes something may have done so, or may still
+    /// do so.
     ///
     /// [`Error::kind`] answers a different question: whether the call is safe to repeat. For example, an offset commit
     /// that has timed out may have taken effect, but is [retriable](ErrorKind::Retriable), because committing the same

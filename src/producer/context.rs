@@ -170,10 +170,9 @@ impl FailureCursor {
         })
     }
 
-    /// Must be called before the handle adds a record to a batch.
+    /// Notes that the handle has added a record to a batch. `position` is the failure count from before it did so.
     #[inline]
-    pub(super) fn before_send(&self, context: &ProducerContext, caller: Caller) {
-        let position = context.failure_count();
+    pub(super) fn record_send(&self, context: &ProducerContext, caller: Caller, position: u64) {
         self.first_send.get_or_init(|| position);
         // A transaction answers for all of its records, whoever has sent them.
         if context.txn_manager.is_none() {
@@ -323,7 +322,8 @@ impl ProducerContext {
         self.failures.lock().last.clone()
     }
 
-    fn failure_count(&self) -> u64 {
+    #[inline]
+    pub(super) fn failure_count(&self) -> u64 {
         self.failure_count.load(Ordering::Acquire)
     }
 

@@ -354,8 +354,9 @@ impl Producer {
     /// the error. Clones share their batches, so the flush also fails if a clone's record has failed in the meantime,
     /// or has failed earlier and no flush has reported it.
     ///
-    /// Flushing again does not store the failed records. Until the handle sends another record, its later flushes and
-    /// its [`close`](Self::close) therefore fail too.
+    /// Flushing again does not store the failed records. If they were sent through this handle, its later flushes
+    /// and its [`close`](Self::close) therefore fail too, until it has accepted another record. That error is
+    /// [not retriable](crate::ErrorKind::NonRetriable).
     ///
     /// If several batches failed, returns the latest error. See [`Delivery::wait`] for the possible errors. The other
     /// batches are still flushed. With [`Acks::None`](crate::Acks::None), no failures are reported.
@@ -509,7 +510,7 @@ impl Producer {
         mut reservation: Option<buffer_pool::Reservation>,
     ) -> Result<Delivery> {
         let Self { context, accumulator, .. } = self;
-        self.failure_cursor.before_send(context, caller);
+        let failure_count = context.failure_count();
         let route = &destination.route;
         let timestamp = record.timestamp.unwrap_or_else(|| context.node.clock().wall());
         let mut buffer = None;
@@ -518,7 +519,10 @@ impl Producer {
             let queue = route.queue(choice.partition)?;
             queue.validate_record(record, route.compression)?;
             let reason = match queue.push(record, timestamp, route.compression, &mut buffer)? {
-                PushResult::Accepted(accepted) => return self.finish_send(route, choice, timestamp, accepted),
+                PushResult::Accepted(accepted) => {
+                    self.failure_cursor.record_send(context, caller, failure_count);
+                    return self.finish_send(route, choice, timestamp, accepted);
+                }
                 PushResult::NoRoom(reason) => reason,
             };
 

@@ -176,7 +176,9 @@ fn flush_from_another_thread_fails_until_the_handle_sends_again(mode: Mode) {
         flush_on_another_thread(&mut locked).unwrap_err();
     });
     for _ in 0..2 {
+        locked.send("orders", Record::new(&vec![0; 2 << 20])).expect_err("the record is too large");
         let error = flush_on_another_thread(&mut locked).unwrap_err();
+        assert!(error.is_disk_full(), "{error}");
         assert_eq!(error.kind(), ErrorKind::NonRetriable, "{error}");
         assert!(error.to_string().contains("send the records again"), "{error}");
     }
