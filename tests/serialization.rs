@@ -74,6 +74,19 @@ fn value_types_round_trip() {
 }
 
 #[test]
+fn round_trip_names_the_same_settings() {
+    let configs = [
+        TopicConfig::new(),
+        TopicConfig::new().partitions(1),
+        TopicConfig::new().unclean_leader_election(false),
+        TopicConfig::new().retention(Retention::forever().without_hold()),
+    ];
+    for config in configs {
+        assert_eq!(from_value::<TopicConfig>(to_value(&config).unwrap()).unwrap(), config);
+    }
+}
+
+#[test]
 fn every_pair_of_settings_round_trips() {
     for pair in pairs_of_changes() {
         let config = TopicConfig::new().set_all(pair).unwrap();

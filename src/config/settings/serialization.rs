@@ -6,8 +6,10 @@ use std::fmt;
 use serde::de::{self, DeserializeSeed, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, ser};
 
+use super::table::SETTINGS;
 use crate::config::TopicConfig;
 use crate::config::retention::format_group_list;
+use crate::config::topic::{Change, PARTITIONS, REPLICATION_FACTOR};
 
 /// Keys and values from a configuration file, for the `set_all` method of a producer, consumer or reader builder.
 /// Requires the `serde` feature.
@@ -100,15 +102,22 @@ impl<'de> Deserialize<'de> for TopicConfig {
     }
 }
 
-/// Serializes the partition count, the replication factor if it is set, and [`TopicConfig::settings`] as a map of
-/// strings. Fails if the configuration is invalid.
+/// Serializes a map of strings, with every setting that was set or differs from its default. A setting that was
+/// [reset](TopicConfig::reset) is left out. Fails if the configuration is invalid.
 impl Serialize for TopicConfig {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         // Validate first, because an invalid value may have no exact representation as text.
         self.validate().map_err(ser::Error::custom)?;
-        let mut settings = vec![("num.partitions", self.partitions.to_string())];
+        let is_set = |key| self.named.get(key) == Some(&Change::Set);
+        let mut settings = BTreeMap::new();
+        if is_set(PARTITIONS) || self.partitions != Self::new().partitions {
+            settings.insert(PARTITIONS, self.partitions.to_string());
+        }
         if let Some(replicas) = self.replication_factor {
-            settings.push(("replication.factor", replicas.to_string()));
+            settings.insert(REPLICATION_FACTOR, replicas.to_string());
+        }
+        for setting in SETTINGS.iter().filter(|setting| is_set(setting.key)) {
+            settings.insert(setting.key, setting.value_in(self));
         }
         settings.extend(self.settings());
         serializer.collect_map(settings)
