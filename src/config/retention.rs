@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use super::invalid_setting;
+use crate::error::Error;
 use crate::util::collections::SortedSet;
 
 /// The maximum size of the encoded list of held groups, which is stored as one string.
@@ -11,6 +13,9 @@ const MAX_BYTES: u64 = i64::MAX.cast_unsigned();
 
 /// Age and size limits for a partition. Segments are deleted when either limit is exceeded. Without limits, all records
 /// are kept.
+///
+/// A limit of zero would delete every record, although other systems take it to mean no limit. It is therefore rejected
+/// with [`Error::InvalidConfig`] when the configuration is used.
 ///
 /// ```
 /// use std::time::Duration;
@@ -78,7 +83,7 @@ impl Retention {
     /// Compaction and `Log::delete_records` ignore the hold. A partition that is opened on its own, outside a log, has
     /// no groups and rejects this setting.
     ///
-    /// Creating or reconfiguring the topic fails with [`Error::InvalidConfig`](crate::Error::InvalidConfig) if `groups`
+    /// Creating or reconfiguring the topic fails with [`Error::InvalidConfig`] if `groups`
     /// is empty, a name is empty, the names exceed 32 KiB in total, or `max_bytes` is 0 or above 2<sup>63</sup> - 1.
     /// The exception is no groups together with a `max_bytes` of 0, which is the default and leaves a topic's hold as
     /// it is. To remove a hold, use [`Self::without_hold`].
@@ -91,8 +96,9 @@ impl Retention {
         self
     }
 
-    /// Removes the hold that [`Self::hold_for_groups`] has set on a topic. The age and size limits then also apply to
-    /// the records that the groups have not consumed.
+    /// Removes the hold that [`Self::hold_for_groups`] has set on a topic. The age and size limits of this value then
+    /// replace the topic's, and also apply to the records that the groups have not consumed. To keep the topic's
+    /// limits, start from the retention that describing the topic returns.
     #[must_use]
     pub fn without_hold(self) -> Self {
         Self { held_groups: Vec::new(), max_held_bytes: 0, removes_hold: true, ..self }
@@ -120,6 +126,24 @@ impl Retention {
     #[must_use]
     pub const fn get_max_held_bytes(&self) -> u64 {
         self.max_held_bytes
+    }
+
+    /// Returns the Kafka keys of the limits that are zero.
+    pub(crate) fn zero_limits(&self) -> Vec<&'static str> {
+        let mut keys = Vec::new();
+        if self.age == Some(Duration::ZERO) {
+            keys.push("retention.ms");
+        }
+        if self.bytes == Some(0) {
+            keys.push("retention.bytes");
+        }
+        keys
+    }
+
+    pub(crate) fn zero_limit_error() -> Error {
+        let reason = "a limit of zero would delete every record; leave the limit out to have none, or call \
+                      `delete_records` to empty a partition";
+        invalid_setting("retention", reason)
     }
 
     /// Validates the hold settings. The error is a human-readable reason.

@@ -198,7 +198,11 @@ impl TopicConfig {
             self.partition.retention.max_held_bytes = max_held_bytes;
             self = self.changed_by("hold_for_groups");
         }
-        self.changed_by("retention")
+        self = self.changed_by("retention");
+        for key in self.partition.retention.zero_limits() {
+            self.named.insert(key, Change::ZeroLimit);
+        }
+        self
     }
 
     /// Returns the number of partitions.
@@ -297,6 +301,7 @@ impl TopicConfig {
     /// Returns [`Error::InvalidConfig`] if settings are out of range or conflict with each other. Durations must be
     /// whole milliseconds, so that they can be persisted exactly.
     pub fn validate(&self) -> Result<()> {
+        self.check_no_zero_limit()?;
         self.validate_counts().map_err(|(setting, reason)| Error::InvalidConfig { setting, reason })?;
         self.validate_tiering()?;
         // A limit takes precedence over a durability that is only the server's default.
@@ -312,6 +317,12 @@ impl TopicConfig {
         self.partition.retention.validate().map_err(|reason| Error::InvalidConfig { setting: "retention", reason })?;
         self.partition_config().validate()?;
         self.validate_representable()
+    }
+
+    /// Rejects a [`Retention`] with a limit of zero. Kafka's keys accept zero, as they do in Kafka.
+    pub(crate) fn check_no_zero_limit(&self) -> Result<()> {
+        let has_zero_limit = self.named.values().any(|&change| change == Change::ZeroLimit);
+        if has_zero_limit { Err(Retention::zero_limit_error()) } else { Ok(()) }
     }
 
     /// Validates the partition and replica counts. An error holds the setting's name and the reason.
@@ -526,6 +537,8 @@ pub(super) enum Change {
     Set,
     /// The default of the topic to which the configuration is applied.
     Reset,
+    /// A [`Retention`] limit of zero, which is rejected.
+    ZeroLimit,
 }
 
 /// The settings that the application has named, by key.

@@ -334,8 +334,8 @@ impl ConsumerBuilder {
     ///   `max_pending_bytes` is 0.
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a manually assigned partition does not exist.
     /// - [`Error::InvalidConfig`] if a new group would start beyond the end of a partition.
-    /// - With [`StartOffset::Latest`] or [`StartOffset::Offset`], a storage error if the group cannot be read or
-    ///   created.
+    /// - With [`StartOffset::Latest`] or [`StartOffset::Offset`], [`Error::Io`] or [`Error::CorruptCoordinatorState`]
+    ///   if the group cannot be read or created.
     /// - In a cluster, [`Error::TimedOut`] if such a start or a manual assignment needs a node that stays unavailable
     ///   for [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     /// - [`Error::Closed`] if the log is closed.

@@ -534,8 +534,9 @@ impl Consumer {
     /// # Errors
     ///
     /// Returns a [retriable](crate::ErrorKind::Retriable) error if the coordinator is not ready, [`Error::Closed`] if
-    /// the log is closed, or a storage error if the offsets cannot be loaded. In a cluster, returns [`Error::TimedOut`]
-    /// if the coordinator stays unavailable for [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
+    /// the log is closed, or [`Error::Io`] or [`Error::CorruptCoordinatorState`] if the offsets cannot be loaded. In a
+    /// cluster, returns [`Error::TimedOut`] if the coordinator stays unavailable for
+    /// [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     pub fn committed(
         &self,
         partitions: impl IntoIterator<Item = impl Into<TopicPartition>>,

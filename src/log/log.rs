@@ -442,10 +442,10 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::UnknownGroup`] if the group does not exist, [`Error::Closed`] if the log is closed, or a
-    /// storage error if the committed offsets cannot be loaded.
-    /// In a cluster, returns a [retriable](crate::ErrorKind::Retriable) error if the group's coordinator or a
-    /// partition's leader stays unavailable for [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
+    /// Returns [`Error::UnknownGroup`] if the group does not exist, [`Error::Closed`] if the log is closed, or
+    /// [`Error::Io`] or [`Error::CorruptCoordinatorState`] if the committed offsets cannot be loaded. In a cluster,
+    /// returns a [retriable](crate::ErrorKind::Retriable) error if the group's coordinator or a partition's leader
+    /// stays unavailable for [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     pub fn lag(&self, group: &str) -> Result<GroupLag> {
         group_lag(self.node(), &self.inner.monitors, group)
     }
@@ -486,6 +486,7 @@ impl Log {
     /// - [`Error::Poisoned`] if writing the metadata log fails. The next topic change reopens the metadata log.
     /// - [`Error::TimedOut`] if the controller of a cluster does not respond within [`ClusterConfig::api_timeout()`].
     pub fn create_topic(&self, name: &str, config: TopicConfig) -> Result<TopicId> {
+        config.check_no_zero_limit()?;
         let id = self.node().env().new_topic_id();
         let command = Command::CreateTopic { name: name.to_owned(), id, config, assignments: Vec::new() };
         self.node().admin().execute(name, command)?;
@@ -514,6 +515,7 @@ impl Log {
     ///   [`Log::set_topic_config`], or accept it by passing its value.
     /// - The other errors of [`Log::create_topic`].
     pub fn ensure_topic(&self, name: &str, config: TopicConfig) -> Result<EnsureTopicResult> {
+        config.check_no_zero_limit()?;
         let id = self.node().env().new_topic_id();
         let command = Command::EnsureTopic { name: name.to_owned(), id, config };
         match self.node().admin().execute(name, command)? {
@@ -815,6 +817,7 @@ impl Log {
     ///   deleted. A pin on a follower makes the call time out instead.
     /// - [`Error::ManagedPartition`] if the topic is internal, such as `__consumer_offsets`.
     /// - [`Error::CleanupPolicyMismatch`] if the topic's cleanup policy does not include deletion.
+    /// - [`Error::NotEnoughReplicas`] if too few replicas are in sync.
     /// - [`Error::Io`] if a file operation fails, or [`Error::Poisoned`] if the partition is poisoned.
     /// - The errors of [`Self::high_watermark`]. After a timeout, the records may still be deleted.
     #[doc(alias = "deleteRecords", alias = "trim")]
@@ -842,7 +845,7 @@ impl Log {
     ///
     /// Returns [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist, or
     /// [`Error::Closed`] if the log is closed. In a cluster, returns [`Error::NotLeader`] if this node has no
-    /// open replica of the partition.
+    /// open replica of the partition, or [`Error::TimedOut`] if it needs the controller and cannot reach it.
     pub fn partition(&self, partition: impl Into<TopicPartition>) -> Result<PartitionHandle> {
         let TopicPartition { topic, partition } = partition.into();
         self.raw_partition(&topic, partition).map(Partition::into_handle)
@@ -883,12 +886,13 @@ impl Log {
 
     /// Returns all groups, including those without members, sorted by name.
     ///
-    /// In a cluster, this asks every coordinator. Like the other calls for groups, it returns a retriable error if one
-    /// stays unavailable for [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
+    /// In a cluster, this asks every coordinator.
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Closed`] if the log is closed, or a storage error if `__consumer_offsets` cannot be loaded.
+    /// Returns [`Error::Closed`] if the log is closed, or [`Error::Io`] or [`Error::CorruptCoordinatorState`] if
+    /// `__consumer_offsets` cannot be loaded. In a cluster, returns [`Error::TimedOut`] if a coordinator stays
+    /// unavailable for [`ClusterConfig::api_timeout()`].
     #[doc(alias = "listGroups")]
     pub fn list_groups(&self) -> Result<Vec<GroupListing>> {
         let mut listings = Vec::new();
@@ -921,9 +925,9 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::UnknownGroup`] if the group does not exist, [`Error::Closed`] if the log is closed, or a
-    /// storage error if `__consumer_offsets` cannot be loaded. In a cluster, returns [`Error::TimedOut`] if the group's
-    /// coordinator stays unavailable for [`ClusterConfig::api_timeout()`].
+    /// Returns [`Error::UnknownGroup`] if the group does not exist, [`Error::Closed`] if the log is closed, or
+    /// [`Error::Io`] or [`Error::CorruptCoordinatorState`] if `__consumer_offsets` cannot be loaded. In a cluster,
+    /// returns [`Error::TimedOut`] if the group's coordinator stays unavailable for [`ClusterConfig::api_timeout()`].
     #[doc(alias = "describeConsumerGroups")]
     pub fn describe_group(&self, name: &str) -> Result<GroupDescription> {
         groups::describe(self.node(), name)
@@ -1016,9 +1020,9 @@ impl Log {
     /// # Errors
     ///
     /// Returns [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist,
-    /// [`Error::Closed`] if the log is closed, or a storage error if `__consumer_offsets` cannot be loaded. In a
-    /// cluster, returns [`Error::TimedOut`] if the group's coordinator stays unavailable for
-    /// [`ClusterConfig::api_timeout()`].
+    /// [`Error::Closed`] if the log is closed, or [`Error::Io`] or [`Error::CorruptCoordinatorState`] if
+    /// `__consumer_offsets` cannot be loaded. In a cluster, returns [`Error::TimedOut`] if the group's coordinator
+    /// stays unavailable for [`ClusterConfig::api_timeout()`].
     #[doc(alias = "listConsumerGroupOffsets", alias = "OffsetFetch")]
     pub fn committed_offset(
         &self,

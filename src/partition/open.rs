@@ -8,7 +8,7 @@ use super::kind::PartitionKind;
 use super::metadata::offset_checkpoints::OffsetCheckpoints;
 use super::metadata::partition_dir::PartitionDir;
 use super::published::PublishedState;
-use super::reconfigure::check_no_group_hold;
+use super::reconfigure::check_unmanaged_retention;
 use super::recovery::loader::LogLoader;
 use super::settings::AtomicSettings;
 use super::write::flush_scheduler::FlushListener;
@@ -171,7 +171,7 @@ impl PartitionBuilder {
     fn load(mut self) -> Result<Partition> {
         self.config.validate()?;
         if self.log.is_none() {
-            check_no_group_hold(&self.config)?;
+            check_unmanaged_retention(&self.config)?;
         }
         self.cleaner.validate()?;
         let replicated = self.log.as_ref().is_some_and(|log| log.kind == PartitionKind::Replica);

@@ -4,7 +4,7 @@ use super::write::writer::ConfigOutcome;
 use super::{Partition, PartitionHandle};
 #[cfg(doc)]
 use crate::config::Durability;
-use crate::config::{PartitionConfig, invalid_setting};
+use crate::config::{PartitionConfig, Retention, invalid_setting};
 use crate::error::Result;
 
 impl PartitionHandle {
@@ -32,7 +32,7 @@ impl Partition {
         self.inner
             .dir
             .check_unmanaged("cannot configure a partition that belongs to a log; use `Log::set_topic_config`")?;
-        check_no_group_hold(&config)?;
+        check_unmanaged_retention(&config)?;
         self.apply_config(config)
     }
 
@@ -67,8 +67,11 @@ impl Partition {
     }
 }
 
-/// Rejects `hold_for_groups`, because an unmanaged partition has no consumer groups.
-pub(super) fn check_no_group_hold(config: &PartitionConfig) -> Result<()> {
+/// Rejects limits of zero, and `hold_for_groups`, because an unmanaged partition has no consumer groups.
+pub(super) fn check_unmanaged_retention(config: &PartitionConfig) -> Result<()> {
+    if !config.retention.zero_limits().is_empty() {
+        return Err(Retention::zero_limit_error());
+    }
     if config.retention.held_groups.is_empty() {
         return Ok(());
     }

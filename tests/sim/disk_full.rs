@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use taffrail::config::Retention;
 use taffrail::testkit::LogTestExt as _;
 use taffrail::{BatchBuilder, Record, Result, TopicConfig};
 
@@ -35,7 +34,7 @@ impl World {
         self.limit_free_space(0);
         let result = match self.rng.below(3) {
             0 => self.log().delete_records((TOPIC, 0), self.log().high_watermark((TOPIC, 0)).unwrap()).map(drop),
-            1 => self.log().set_topic_config(TOPIC, config.retention(Retention::forever().bytes(0))),
+            1 => self.log().set_topic_config(TOPIC, config.set("retention.bytes", "0").unwrap()),
             _ => self.log().delete_topic(TOPIC).and_then(|()| self.log().create_topic(TOPIC, config)).map(drop),
         };
         result.expect("failed to free space");

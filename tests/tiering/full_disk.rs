@@ -7,7 +7,7 @@ use taffrail::admin::OffsetResetTarget;
 use taffrail::config::{DiskQuota, QuotaPolicy, TieringConfig};
 use taffrail::storage::{Fault, OperationKind};
 use taffrail::testkit::LogTestExt as _;
-use taffrail::{CleanupPolicy, Log, Offset, Record, Result, Retention, TopicConfig};
+use taffrail::{CleanupPolicy, Log, Offset, Record, Result, TopicConfig};
 
 use crate::fixture::{Fixture, TOPIC, append};
 use crate::support::cluster::TestCluster;
@@ -86,7 +86,7 @@ fn transaction_ends_on_a_full_disk_without_tiering() {
     assert_writes_resume(&TopicConfig::new(), delete_records);
     assert_writes_resume(&TopicConfig::new().cleanup_policy(CleanupPolicy::CompactAndDelete), delete_records);
     assert_writes_resume(&TopicConfig::new(), |log| {
-        log.set_topic_config(TOPIC, TopicConfig::new().retention(Retention::forever().bytes(0))).unwrap();
+        log.set_topic_config(TOPIC, TopicConfig::new().set("retention.bytes", "0").unwrap()).unwrap();
     });
 }
 

@@ -251,6 +251,7 @@ impl Cluster {
     /// - [`Error::InvalidReassignment`] if cancelling would put committed records at risk: a new replica has all of
     ///   them, and fewer than `min_insync_replicas` of the original replicas are in sync.
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a partition does not exist.
+    /// - [`Error::TimedOut`] if the controller does not respond in time.
     pub fn cancel_reassignments(&self, partitions: impl IntoIterator<Item = impl Into<TopicPartition>>) -> Result<()> {
         let targets = partitions.into_iter().map(|partition| (partition.into(), None)).collect();
         self.execute(Command::AlterReassignments { targets, throttle: None })
@@ -290,6 +291,7 @@ impl Cluster {
     ///
     /// - [`Error::InvalidReplicationFactor`] if too few nodes can receive replicas.
     /// - [`Error::UnknownTopic`] if the topic does not exist.
+    /// - [`Error::TimedOut`] if the controller does not respond in time.
     pub fn plan_replication_factor(&self, topic: &str, replicas: u32) -> Result<ReassignmentPlan> {
         self.block_on(self.operations().plan_replication_factor(topic, replicas))
     }
@@ -317,6 +319,7 @@ impl Cluster {
     ///
     /// Returns [`Error::InvalidReassignment`] if the node is not registered, or if too few nodes would be left for the
     /// replication factor of a topic.
+    /// Returns [`Error::TimedOut`] if the controller does not respond in time.
     pub fn plan_drain(&self, node: NodeId) -> Result<ReassignmentPlan> {
         self.block_on(self.operations().plan_drain(node))
     }
@@ -340,6 +343,7 @@ impl Cluster {
     /// # Errors
     ///
     /// Returns [`Error::InvalidReassignment`] if the node is not registered.
+    /// Returns [`Error::TimedOut`] if the controller does not respond in time.
     pub fn cordon_node(&self, node: NodeId) -> Result<()> {
         self.execute(Command::CordonNode { node, is_cordoned: true })
     }
@@ -349,6 +353,7 @@ impl Cluster {
     /// # Errors
     ///
     /// Returns [`Error::InvalidReassignment`] if the node is not registered.
+    /// Returns [`Error::TimedOut`] if the controller does not respond in time.
     pub fn uncordon_node(&self, node: NodeId) -> Result<()> {
         self.execute(Command::CordonNode { node, is_cordoned: false })
     }
@@ -360,6 +365,7 @@ impl Cluster {
     /// # Errors
     ///
     /// Returns [`Error::InvalidReassignment`] if the node is active, holds replicas, is a voter, or is unknown.
+    /// Returns [`Error::TimedOut`] if the controller does not respond in time.
     #[doc(alias = "unregisterBroker")]
     pub fn unregister_node(&self, node: NodeId) -> Result<()> {
         self.execute(Command::UnregisterNode { node })

@@ -2,7 +2,7 @@
 
 use super::table::{self, MIN_INSYNC_REPLICAS};
 use crate::config::topic::{Change, NamedSettings, PARTITIONS, REPLICATION_FACTOR};
-use crate::config::{TopicConfig, default_min_isr, invalid_setting};
+use crate::config::{Retention, TopicConfig, default_min_isr, invalid_setting};
 use crate::error::Result;
 
 impl TopicConfig {
@@ -64,6 +64,7 @@ impl TopicConfig {
                 (REPLICATION_FACTOR, _) => config.replication_factor(changes.replication_factor.unwrap_or(1)),
                 (_, Change::Set) => config.set(key, &table::get(key)?.value_in(changes))?,
                 (_, Change::Reset) => config.reset(key)?,
+                (_, Change::ZeroLimit) => return Err(Retention::zero_limit_error()),
             };
         }
         let has_reset_min_isr = self.min_insync_replicas.is_some() && config.min_insync_replicas.is_none();

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use taffrail::config::{Durability, Retention};
+use taffrail::config::Durability;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::testkit::LogTestExt as _;
 use taffrail::{Log, PartitionConfig, Record, TopicConfig};
@@ -120,7 +120,7 @@ fn writes_resume_when_another_program_frees_space() {
 #[test]
 #[ignore = "needs the mounts of `.ci/run disk_full`"]
 fn crashed_log_frees_space_with_each_kind_of_deletion() {
-    let keeps_nothing = || TopicConfig::new().retention(Retention::forever().bytes(0));
+    let keeps_nothing = || TopicConfig::new().set("retention.bytes", "0").unwrap();
     let deletions: [&dyn Fn(&Log); 3] = [
         &|log| log.set_topic_config("os", keeps_nothing()).unwrap(),
         &|log| _ = log.delete_records(("os", 0), log.high_watermark(("os", 0)).unwrap()).unwrap(),

@@ -95,7 +95,7 @@ fn one_run_of_retention_deletes_every_segment(disk: &Disk) {
     log.close().unwrap();
     disk.fill(0);
     let log = disk.open();
-    log.set_topic_config("t", topic().retention(Retention::forever().bytes(0))).unwrap();
+    log.set_topic_config("t", topic().set("retention.bytes", "0").unwrap()).unwrap();
     let partition = log.partition(("t", 0)).unwrap();
     partition.maintain().unwrap();
     assert_eq!(partition.log_start_offset(), partition.log_end_offset());
@@ -143,7 +143,7 @@ fn assert_usable(disk: &Disk, free_bytes: u64) {
     disk.fill(0);
     assert_eq!(log.delete_records(("t", 0), Offset(3)).unwrap(), Offset(3));
     disk.fill(0);
-    log.set_topic_config("t", TopicConfig::new().retention(Retention::forever().bytes(0))).unwrap();
+    log.set_topic_config("t", TopicConfig::new().set("retention.bytes", "0").unwrap()).unwrap();
     disk.maintain(&log);
     assert_eq!(partition.log_start_offset(), Offset(10));
     disk.fill(0);

@@ -251,7 +251,7 @@ fn custom_predicate_deletes_segments() {
 /// and the expected log start offset.
 #[test]
 fn retention_deletes_segments_above_the_size_limit() {
-    for (half_segments, expected_start) in [(5, 2), (0, 5), (10, 0)] {
+    for (half_segments, expected_start) in [(5, 2), (1, 4), (10, 0)] {
         let storage = MemoryStorage::new(1);
         let segment_bytes = 300;
         let config = PartitionConfig::new().segment_bytes(segment_bytes).durability(Durability::Os);
@@ -450,7 +450,7 @@ fn retention_skips_pinned_segments() {
     let config = PartitionConfig::new()
         .segment_bytes(300)
         .durability(Durability::Os)
-        .retention(Retention::forever().bytes(0).age(Duration::from_millis(1)));
+        .retention(Retention::forever().bytes(1).age(Duration::from_millis(1)));
     let partition = open_on(&MemoryStorage::new(1), config);
     for _ in 0..5 {
         append(&partition, 1, 150);

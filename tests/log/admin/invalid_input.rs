@@ -155,6 +155,8 @@ fn rejects_invalid_topic_config(mode: Mode) {
     let base = TopicConfig::new().partitions(3);
     let invalid_configs = [
         ("retention", base.clone().retention(Retention::forever().hold_for_groups(["g"], 0))),
+        ("retention", base.clone().retention(Retention::forever().bytes(0))),
+        ("retention", base.clone().retention(Retention::forever().age(Duration::ZERO))),
         ("segment_bytes", base.clone().segment_bytes(1)),
         ("min_insync_replicas", base.clone().replication_factor(2).min_insync_replicas(3)),
         ("replication_factor", base.clone().replication_factor(0)),
