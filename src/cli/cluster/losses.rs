@@ -100,6 +100,6 @@ pub(super) fn acknowledge(mut connection: Connection<'_>, arguments: &Arguments,
 pub(super) fn loss_row(loss: &DataLoss) -> Row {
     let mut row = topology::partition_cells(&loss.partition);
     row.push(("first_lost_offset", loss.first_offset.into()));
-    row.push(("high_watermark", loss.end_offset.into()));
+    row.push(("end_offset", loss.end_offset.into()));
     row
 }
