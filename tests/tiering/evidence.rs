@@ -8,7 +8,7 @@ use bytes::Bytes;
 use taffrail::clock::Clock;
 use taffrail::cluster::ReassignmentPlan;
 use taffrail::config::TieringConfig;
-use taffrail::error::TierProblem;
+use taffrail::error::{TierProblem, TimeoutReason};
 use taffrail::testkit::LogTestExt as _;
 use taffrail::tiering::{MemoryObjectStore, ObjectStore, PutCondition, RestoreMode, StoreFault};
 use taffrail::{Error, Log, NodeId, Offset, ReadOptions, Record, Retention, Timestamp, TopicConfig};
@@ -479,8 +479,9 @@ fn prefix_that_fails_from_the_start_only_delays_other_uploads() {
 fn old_cluster_deletes_no_tier_before_its_leaders_have_seen_the_bucket() {
     let (store, cluster) = old_cluster(|cluster| append(&cluster.log(0), 60..70));
     let before = contents(&store, "");
-    let result = cluster.log(0).delete_topic(TOPIC);
-    assert!(matches!(result, Err(Error::Tier { problem: TierProblem::Unavailable, .. })), "{result:?}");
+    let error = cluster.log(0).delete_topic(TOPIC).unwrap_err();
+    let Error::TimedOut { reason: TimeoutReason::Retries { cause, .. }, .. } = error else { panic!("{error}") };
+    assert!(matches!(*cause, Error::Tier { problem: TierProblem::Unavailable, .. }), "{cause}");
     store.intercept(|_| None);
     cluster.log(0).delete_topic(TOPIC).unwrap();
     cluster.run_for(SETTLE);
