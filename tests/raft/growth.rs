@@ -77,6 +77,25 @@ fn first_node_that_lost_its_disk_waits_for_its_peers_and_rejoins() {
 }
 
 #[test]
+fn first_node_rejoins_although_the_node_that_it_heard_first_is_gone() {
+    let cluster = three_nodes(&[2, 3]);
+    cluster.restart(4);
+    cluster.log(1).cluster().unwrap().wait_for_nodes(4, MINUTE).unwrap();
+    cluster.wipe(1);
+    // Node 1 hears only from node 4, and cannot ask it for the voters.
+    for (from, to) in [(2, 1), (3, 1), (2, 4), (3, 4), (1, 4)] {
+        cluster.block(from, to);
+    }
+    cluster.run_for(SECOND);
+    cluster.restart(1);
+    cluster.run_for(10 * SECOND);
+
+    cluster.kill(4);
+    cluster.heal();
+    assert_eq!(write(&cluster, 1, "second").unwrap(), 1);
+}
+
+#[test]
 fn second_cluster_stops_for_good_and_keeps_its_files_whatever_its_clock_says() {
     for skew_ms in [0, -1_000_000_000, 1_000_000_000] {
         let cluster = three_nodes(&[2, 3]);

@@ -92,7 +92,7 @@ pub(crate) struct Router {
     /// The identity in this node's frames until `joined_cluster` is set.
     initial_cluster: ClusterIdentity,
     joined_cluster: OnceLock<ClusterIdentity>,
-    joined_peer: OnceLock<NodeId>,
+    joined_peer: Mutex<Option<NodeId>>,
     /// A random id for this run of the node. It distinguishes its calls from those made before a restart.
     incarnation: u64,
     /// The handlers by API key and version.
@@ -146,7 +146,7 @@ impl Router {
             transport,
             initial_cluster: ClusterIdentity { cluster_id, log_id: None },
             joined_cluster: OnceLock::new(),
-            joined_peer: OnceLock::new(),
+            joined_peer: Mutex::default(),
             incarnation,
             handlers: Mutex::default(),
             control_apis: Mutex::default(),
@@ -265,9 +265,10 @@ impl Router {
         *self.registered_nodes.lock() = Some(nodes);
     }
 
-    /// Returns the first node whose frames have shown that it has joined the cluster.
+    /// Returns the latest node whose frame has shown that it has joined the cluster. An earlier one may have lost its
+    /// disk since. The result no longer changes once this node has joined too.
     pub(crate) fn joined_peer(&self) -> Option<NodeId> {
-        self.joined_peer.get().copied()
+        *self.joined_peer.lock()
     }
 
     /// Fails if the latest answer from `node` has shown that it belongs to another cluster.
@@ -442,8 +443,8 @@ impl Router {
         };
         match decoded {
             Some(Decoded::Envelope(Envelope { call, body }, log_id)) => {
-                if log_id.is_some() {
-                    self.joined_peer.get_or_init(|| from);
+                if log_id.is_some() && self.joined_cluster.get().is_none() {
+                    *self.joined_peer.lock() = Some(from);
                 }
                 match body {
                     Body::Query(query) => {
