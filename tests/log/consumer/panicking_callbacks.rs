@@ -2,11 +2,13 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Arc, Mutex, mpsc};
+use std::time::Duration;
 
 use taffrail::consumer::{ListenerResult, RebalanceContext, RebalanceListener};
-use taffrail::{Consumer, Offset, TopicPartition};
+use taffrail::{Consumer, Offset, Record, TopicConfig, TopicPartition};
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote, run_remote};
+use crate::support::cluster::TestCluster;
 
 // Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
@@ -111,6 +113,27 @@ fn partition_that_is_assigned_with_a_loss_is_read(mode: Mode) {
     assert_panics(|| fixture.try_poll(&mut consumer));
     assert_eq!(fixture.poll_for(&mut [&mut consumer], 10), [[("t-0".to_owned(), STORED_OFFSET.0)]]);
     assert_eq!(listener.calls(), ["assigned", "lost", "assigned"]);
+}
+
+/// Only a close gives up on an outage after the `shutdown_timeout`.
+#[test]
+fn commit_outlasts_an_outage_after_a_panic_in_unsubscribe() {
+    let cluster = TestCluster::builder(3).config(|config| config.shutdown_timeout(Duration::from_secs(1))).start();
+    cluster.create_topic("t", TopicConfig::new());
+    let log = cluster.log(0);
+    let producer = log.producer().open().unwrap();
+    for _ in 0..3 {
+        producer.send("t", Record::new("a")).unwrap().wait().unwrap();
+    }
+    let listener = Listener::panicking_in("revoked");
+    let mut consumer = log.consumer("g").subscribe(["t"]).rebalance_listener(listener).open().unwrap();
+    assert_eq!(consumer.poll(Duration::from_secs(30)).unwrap().len(), 1);
+    assert_panics(|| consumer.unsubscribe());
+
+    for node in 1..=3 {
+        cluster.clog(0, node, Duration::from_secs(7));
+    }
+    consumer.commit().unwrap();
 }
 
 #[test]
