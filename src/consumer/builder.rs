@@ -116,11 +116,16 @@ impl ConsumerBuilder {
     /// If a consumer joins while another with the same id is still in the group, the older one is replaced and fails
     /// with [`Error::FencedInstanceId`]. The new consumer receives the partitions once the older one has noticed that,
     /// or its session has timed out. It does not wait for a consumer whose
-    /// [process is known to have ended](crate::guide::concepts#consumer-groups).
+    /// [process is known to have ended][crate::guide::concepts#consumer-groups].
     ///
     /// [`Log::remove_static_member`](crate::Log::remove_static_member) ends a reservation or that wait early.
     ///
     /// Default: none. Kafka: `group.instance.id`.
+    #[cfg_attr(
+        not(feature = "cluster"),
+        doc = "",
+        doc = "[crate::guide::concepts#consumer-groups]: crate#cargo-features"
+    )]
     #[doc(alias = "group.instance.id")]
     pub fn instance_id(mut self, id: impl Into<String>) -> Self {
         self.details.instance_id = Some(id.into());
@@ -164,9 +169,14 @@ impl ConsumerBuilder {
     /// get the consumer removed.
     ///
     /// Default: 10 seconds in a cluster, or three times the
-    /// [cluster's session timeout](crate::ClusterConfig::session_timeout()) if that is longer. In a standalone log, the
+    /// [cluster's session timeout][crate::ClusterConfig::session_timeout()] if that is longer. In a standalone log, the
     /// default is the maximum, which is
     /// [`GroupConfig::session_timeout`](crate::config::GroupConfig::session_timeout()). Kafka: `session.timeout.ms`.
+    #[cfg_attr(
+        not(feature = "cluster"),
+        doc = "",
+        doc = "[crate::ClusterConfig::session_timeout()]: crate#cargo-features"
+    )]
     #[doc(alias = "session.timeout.ms")]
     #[doc(alias = "group.consumer.session.timeout.ms")]
     pub fn session_timeout(mut self, timeout: Duration) -> Self {
