@@ -8,9 +8,9 @@ use taffrail::storage::{MemoryStorage, Storage as _};
 use taffrail::tiering::{RestoreReport, StoreMethod};
 
 use super::census::Census;
-use super::formats::Record;
+use super::formats::{Record, records_in};
 use super::oracle::Oracle;
-use crate::damage::{base_offset, is_segment};
+use crate::damage::{base_offset, batch_ranges, is_segment};
 use crate::exemptions::FIRST_FRAME_BYTES;
 
 /// The bucket has nothing to do with a record that damage has destroyed before its upload.
@@ -47,6 +47,19 @@ pub(super) fn forgotten_everywhere(oracle: &Oracle, record: &Record) -> bool {
 /// at once, the log has made its last check before the damage.
 pub(super) fn deletion_was_under_way(first_request: Option<StoreMethod>) -> bool {
     first_request == Some(StoreMethod::Delete)
+}
+
+/// A data object is as good as intact once a user has deleted all of its damaged batches. A replica may then evict the
+/// object's other records.
+pub(super) fn damage_has_expired(written: &[u8], current: &[u8], log_start: u64) -> bool {
+    let mut repaired = current.to_vec();
+    for batch in batch_ranges(written) {
+        let is_expired = records_in(&written[batch.clone()]).iter().all(|record| record.offset < log_start);
+        if is_expired && let Some(bytes) = repaired.get_mut(batch.clone()) {
+            bytes.copy_from_slice(&written[batch]);
+        }
+    }
+    current != written && repaired == written
 }
 
 /// Only the manifest shows that a tier which a user deletes has records that an old copy of the log has never had.

@@ -180,7 +180,7 @@ impl Store {
         state.sightings.clear();
     }
 
-    fn object(&self, key: &str) -> Option<Bytes> {
+    pub(super) fn object(&self, key: &str) -> Option<Bytes> {
         self.inner.get(key, None).unwrap().map(|object| object.bytes)
     }
 

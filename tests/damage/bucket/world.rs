@@ -17,7 +17,7 @@ use super::formats::{Record, Records};
 use super::nodes::{Nodes, SECOND};
 use super::oracle::Oracle;
 use super::plan::{DiskFault, Fault, Layout, Objects, Plan, Step, Topic, Who};
-use super::store::{Connection, Contents, Store};
+use super::store::{Connection, Contents, Sighting, Store, kind_of};
 use crate::damage::{batch_ranges, is_segment};
 use crate::plan::Stop;
 use crate::trace;
@@ -170,13 +170,26 @@ impl<'a> World<'a> {
             let damaged = self.store.damaged_keys();
             self.oracle.announced.retain(|seen| damaged.contains(&seen.key));
         }
-        self.oracle.check(&self.census(), &self.store.sightings());
+        let census = self.census();
+        let mut sightings = self.store.sightings();
+        sightings.retain(|seen| !self.has_expired(seen, &census));
+        self.oracle.check(&census, &sightings);
+        announced.retain(|seen| !self.has_expired(seen, &census));
         self.oracle.announced = announced;
         if let Some(Ok(leader)) = self.nodes.leader_log().map(|log| log.partition(self.name()))
             && self.leader_has_latest_tier()
         {
             self.oracle.adopt_below(leader.tiered_offset().unwrap_or_default().0);
         }
+    }
+
+    /// Returns whether the damage that a node has seen affects only records below the start of the log.
+    fn has_expired(&self, seen: &Sighting, census: &Census) -> bool {
+        let (Some(written), Some(current)) = (self.store.written(&seen.key), self.store.object(&seen.key)) else {
+            return false;
+        };
+        let log_start = census.offsets.as_ref().map_or(0, |offsets| offsets.start);
+        kind_of(&seen.key) == "data" && exemptions::damage_has_expired(&written, &current, log_start)
     }
 
     /// An old copy of the log can have an earlier topic of the same name.
