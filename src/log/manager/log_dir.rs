@@ -30,6 +30,7 @@ use crate::config::MAX_PARTITIONS;
 use crate::error::{Error, LogDirProblem, Result};
 use crate::ids::{DirectoryId, NodeEpoch};
 use crate::log::manager::backup_dir;
+use crate::partition::journal::JournalStamp;
 use crate::partition::{CheckpointKind, FLAGS_FILE, is_own_file, is_tier_file};
 use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::properties::{self, MetaProperties};
@@ -246,7 +247,19 @@ impl LogDir {
         Ok(names)
     }
 
-    /// Returns `true` if no partition of `topic` has ever held a record.
+    /// Returns `true` if the journal may have records of `topic` that have not been replayed.
+    pub(crate) fn needs_journal(&self, topic: &str) -> Result<bool> {
+        for name in self.list_partitions()?.iter().filter(|name| name.topic == topic) {
+            let directory = self.path(&name.to_string());
+            let entries = list(&*self.storage, &directory)?;
+            if !JournalStamp::find(&directory, &entries).is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns `true` if no segment of `topic` has ever held a record. The journal may still have some.
     pub(crate) fn is_unwritten(&self, topic: &str) -> Result<bool> {
         let first_segment = SegmentFileName::log(Offset::ZERO).to_string();
         let is_written =

@@ -152,8 +152,7 @@ impl StandaloneController {
             if self.log_manager.topics().check_available(&topic).is_err() {
                 continue;
             }
-            let can_create_later = error.is_disk_full() && self.log_manager.log_dir().is_unwritten(&topic)?;
-            if !can_create_later {
+            if !(error.is_disk_full() && self.can_open_later(&topic)?) {
                 return Err(error);
             }
             trace::warn!(self.env, topic = &topic, error = &error, "failed to create topic {topic}, will retry");
@@ -163,6 +162,16 @@ impl StandaloneController {
             self.log_manager.set_needs_recovery(true);
         }
         Ok(())
+    }
+
+    /// Returns whether the log can start without a topic that a full disk has kept from opening.
+    fn can_open_later(&self, topic: &str) -> Result<bool> {
+        let log_dir = self.log_manager.log_dir();
+        // Without its topic, a coordinator would appear to have no state.
+        if is_internal(topic) && log_dir.needs_journal(topic)? {
+            return Ok(false);
+        }
+        log_dir.is_unwritten(topic)
     }
 
     /// Writes the cluster id to the metadata log and creates `meta.properties`, if either is missing. An id is

@@ -206,7 +206,7 @@ fn start(builder: LogBuilder, rounds: usize) -> (Log, Model) {
 
 /// Simulates a power loss in which the segments keep none of their unsynced bytes.
 fn lose_unsynced_records(storage: &MemoryStorage) -> MemoryStorage {
-    let segments = files_in(storage, "data").into_iter().filter(|path| is_segment(path));
+    let segments = files_in(storage, "data").into_iter().filter(|path| path.extension() == Some("log".as_ref()));
     let durable: Vec<_> = segments.map(|path| (storage.durable_contents(&path).unwrap(), path)).collect();
     let manifests = files_in(storage, "data").into_iter().filter(|path| path.ends_with("inventory.taffrail"));
     let manifests: Vec<_> = manifests.map(|path| (storage.contents(&path).unwrap(), path)).collect();
@@ -668,6 +668,52 @@ fn replay_on_a_full_disk_uses_the_reserve_or_waits_for_space() {
             log.tick();
         }
         (0..PARTITIONS).for_each(|index| model.check_partition(&log.raw_partition("t", index).unwrap(), "full disk"));
+    }
+}
+
+/// Returns a storage on which an offset commit, and a transaction in the topics `a` and `b`, are only in the journal.
+fn commits_only_in_journal() -> MemoryStorage {
+    let storage = MemoryStorage::new(1);
+    let log = builder(&storage).journal(JournalConfig::new().min_partitions(1)).open().unwrap();
+    log.create_topic("a", TopicConfig::new()).unwrap();
+    log.create_topic("b", TopicConfig::new()).unwrap();
+    log.commit_offset("billing", ("a", 0), Offset(1)).unwrap();
+    let mut producer = log.transactional_producer("billing-1").open().unwrap();
+    let transaction = producer.begin().unwrap();
+    drop(transaction.send("a", Record::new("placed")).unwrap());
+    drop(transaction.send("b", Record::new("placed")).unwrap());
+    transaction.commit().unwrap();
+    lose_unsynced_records(&storage)
+}
+
+#[test]
+fn commits_are_not_denied_while_their_replay_waits_for_space() {
+    for topic in ["a", "b", "__transaction_state", "__consumer_offsets"] {
+        let storage = commits_only_in_journal();
+        let directory = Path::new("data").join(format!("{topic}-0"));
+        storage.fail_when(move |operation| {
+            let needs_space = matches!(operation.kind, OperationKind::Write | OperationKind::Extend);
+            (needs_space && operation.path.starts_with(&directory)).then_some(Fault::NoSpace)
+        });
+        match builder(&storage).open() {
+            Ok(log) => {
+                log.tick();
+                if let Ok(committed) = log.committed_offset("billing", ("a", 0)) {
+                    assert_eq!(committed.map(|committed| committed.offset), Some(Offset(1)), "{topic}");
+                }
+            }
+            Err(error) => assert!(error.is_disk_full(), "{topic}: {error}"),
+        }
+
+        storage.clear_faults();
+        let log = builder(&storage).open().unwrap();
+        log.tick();
+        assert_eq!(log.committed_offset("billing", ("a", 0)).unwrap().unwrap().offset, Offset(1), "{topic}");
+        for output in ["a", "b"] {
+            let options = ReadOptions::new().max_wait(std::time::Duration::from_secs(1));
+            let (fetched, _) = log.fetch((output, 0), Offset(0), options).unwrap();
+            assert_eq!(fetched.records().count(), 1, "{output}, after {topic} had no space");
+        }
     }
 }
 
