@@ -29,8 +29,8 @@ fn backup_from_the_files_of_a_running_node_has_the_output_of_a_commit() {
         let hooked = HookedStorage::new(cluster.storage(1).shared());
         let running = Arc::clone(&cluster);
         let mut consecutive_reads = 0;
-        // Virtual time passes while the backup polls the checkpoint.
-        hooked.set_non_reentrant_hook(HookPoint::BeforeRead, move |path| {
+        // Virtual time passes while the backup polls the checkpoint. Windows could not replace it during a read.
+        hooked.set_non_reentrant_hook(HookPoint::BeforeDescriptorUse, move |path| {
             consecutive_reads = if path.ends_with("replication-offset-checkpoint") { consecutive_reads + 1 } else { 0 };
             if consecutive_reads > 5 {
                 running.run_for(Duration::from_millis(500));
