@@ -108,8 +108,8 @@ impl Log {
     /// To restore a backup, use [`ReadOnlyLog::restore_backup`](super::ReadOnlyLog::restore_backup).
     ///
     /// In a cluster, the backup has only this node's replicas, each up to its high watermark. The call waits for those
-    /// high watermarks, so the guarantees above hold if the node has an in-sync replica of every partition. The
-    /// [`BackupReport`] says what was left out. See the
+    /// high watermarks, so the guarantees above hold if the node has an in-sync replica of every partition, and that
+    /// wait does not time out. The [`BackupReport`] says what was left out. See the
     /// [runbook](crate::guide::runbook#backup-and-restore).
     ///
     /// # Errors
