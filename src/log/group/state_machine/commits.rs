@@ -3,7 +3,7 @@
 //! Each handler validates its command, and returns the events to write to `__consumer_offsets` and the reply.
 
 use super::heartbeat::{fenced_epoch_error, unfenced_member, unknown_member_error};
-use super::offsets::{OffsetAndMetadata, OffsetCommit};
+use super::offsets::{OffsetAndMetadata, OffsetCommit, OffsetUsage};
 use super::protocol::{Epoch, MemberIdentity};
 use super::state::{GroupCoordinatorShard, GroupEntry, TopicIds};
 use super::validation::check_group_id;
@@ -192,13 +192,17 @@ fn commit_events(
     group: &str,
     offsets: Vec<(TopicPartition, OffsetAndMetadata)>,
 ) -> Vec<Event> {
+    let usage = match state.transient.config.offsets_retention {
+        Some(_) => OffsetUsage::renewed_at(now.wall),
+        None => OffsetUsage::default(),
+    };
     let mut events = Vec::with_capacity(offsets.len());
     for (partition, offset) in offsets {
         // A negative leader epoch decodes as `None`. Store `None` now, so that the state is the same after a replay.
         let leader_epoch = offset.leader_epoch.filter(|epoch| epoch.0 >= 0);
         let offset = OffsetAndMetadata { leader_epoch, ..offset };
         let topic_id = state.stored_topic_id(&partition.topic);
-        let committed = OffsetCommit::new(offset, now.wall, topic_id);
+        let committed = OffsetCommit { usage, ..OffsetCommit::new(offset, now.wall, topic_id) };
         events.push(Event::OffsetCommit { group: group.to_owned(), partition, committed: Some(committed) });
     }
     events

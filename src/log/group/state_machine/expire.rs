@@ -14,6 +14,10 @@
 //! - The group is empty, but has an open consumer, which sends keep-alives. Such a consumer assigns its partitions
 //!   manually, or has stopped polling.
 //!
+//! Uses are stored only while a retention period is configured, and a commit then counts as the first renewal. An offset
+//! without any renewal may have been in use until a moment ago: it was committed without a retention period, by Kafka,
+//! or by an earlier release. The first check renews such an offset, so it gets a whole period.
+//!
 //! An explicit expire timestamp, set by an old client, overrides the period until the offset is written again.
 //!
 //! # The grace period
@@ -74,6 +78,10 @@ impl ExpiryCheck {
 
     /// `empty_since` is the time at which the group became empty, if it is empty and has had members.
     fn judge_unsubscribed(&self, committed: &OffsetCommit, empty_since: Option<Timestamp>) -> Verdict {
+        let is_last_use_unknown = committed.usage.renewed_at.is_none() && committed.expire_timestamp.is_none();
+        if is_last_use_unknown {
+            return Verdict::Rewrite(OffsetUsage::renewed_at(self.now));
+        }
         let last_use = committed.last_use().max(empty_since.unwrap_or(committed.commit_timestamp));
         let due_at = committed.expire_timestamp.unwrap_or(last_use + self.retention);
         if self.now < due_at {

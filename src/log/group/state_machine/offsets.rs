@@ -75,6 +75,7 @@ impl OffsetCommit {
 /// What expiry has stored about an offset since its commit. See [`expire`](super::expire).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct OffsetUsage {
+    /// `None` if the offset's uses have not been tracked.
     pub(super) renewed_at: Option<Timestamp>,
     pub(super) grace: Option<Grace>,
 }
