@@ -143,6 +143,12 @@ impl<'a> Decoder<'a> {
         self.input.remaining
     }
 
+    /// Returns the next byte without consuming it.
+    pub(crate) fn peek(&self) -> Option<u8> {
+        let mut input = self.input;
+        input.take(1).ok()?.first().copied()
+    }
+
     /// Reads the next `N` bytes.
     #[inline]
     pub(super) fn fixed<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {

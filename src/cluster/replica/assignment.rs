@@ -47,7 +47,7 @@ impl Assignment {
     }
 
     pub(super) fn reassignment_id(&self) -> Option<u64> {
-        self.reassignment.as_ref().map(|reassignment| reassignment.id)
+        self.reassignment.as_ref().map(|reassignment| reassignment.id.0)
     }
 
     /// Returns `true` if a reassignment is ready to delete other replicas, and keeps this one.

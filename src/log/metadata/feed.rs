@@ -126,7 +126,7 @@ impl MetadataFeed {
             if image.version() >= position.version || replay_entry(&mut image, entry).is_err() {
                 break;
             }
-            if image.position() == position {
+            if image.version() == position.version && image.includes(position) {
                 return &entries[..=index];
             }
         }

@@ -32,7 +32,7 @@ pub(super) enum Comparison {
 impl KnownHistory {
     /// Returns the latest position that this node has ever seen.
     pub(crate) fn position(&self) -> MetadataPosition {
-        std::cmp::max_by_key(self.feed.image().position(), self.applied, |position| position.version)
+        std::cmp::max_by_key(self.feed.image().portable_position(), self.applied, |position| position.version)
     }
 
     /// Compares this history with that of a node that is at `other`, and has found no conflict with `checked`.

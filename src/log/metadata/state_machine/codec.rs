@@ -3,8 +3,9 @@
 use bytes::Bytes;
 
 use super::image::capacity;
+use super::partition::ReassignmentId;
 use super::validation::{validate_event, validate_image};
-use super::{Event, MetadataImage};
+use super::{Event, MetadataImage, format_1};
 use crate::config::{StoredTopicConfig, TopicConfig};
 use crate::error::Error;
 use crate::protocol::schema::layout;
@@ -35,6 +36,24 @@ impl Field for TopicConfig {
             require_tiering().map_err(|reason| decoder.reject(reason))?;
         }
         Ok(())
+    }
+}
+
+impl Initial for ReassignmentId {
+    const INITIAL: Self = Self(0);
+}
+
+impl Field for ReassignmentId {
+    fn write(&self, encoder: &mut Encoder) {
+        self.0.write(encoder);
+    }
+
+    fn read(&mut self, decoder: &mut Decoder<'_>) -> Result<(), DecodeError> {
+        if format_1::lacks_reassignment_id(decoder) {
+            *self = format_1::REASSIGNMENT_ID;
+            return Ok(());
+        }
+        self.0.read(decoder)
     }
 }
 

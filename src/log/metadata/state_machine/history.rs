@@ -48,25 +48,44 @@ stored_struct! {
 }
 
 stored_struct! {
-    /// The positions of the most recent elections, oldest first.
+    /// The positions of the most recent elections, oldest first. A version can have two entries, which
+    /// [`format_1`](super::format_1) explains.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub(super) struct History {
-        elections: VecDeque<MetadataPosition>,
+        entries: VecDeque<MetadataPosition>,
     }
 }
 
 impl History {
-    pub(super) fn push(&mut self, election: MetadataPosition) {
-        if self.elections.len() >= MAX_ELECTIONS {
-            self.elections.pop_front();
+    pub(super) fn push(&mut self, entry: MetadataPosition) {
+        if self.entries.len() >= MAX_ELECTIONS
+            && let Some(oldest) = self.entries.pop_front()
+        {
+            self.entries.retain(|other| other.version != oldest.version);
         }
-        self.elections.push_back(election);
+        self.entries.push_back(entry);
     }
 
-    /// Returns the incarnation id of the latest election up to `version`, if it is remembered.
-    pub(super) fn incarnation_at(&self, version: u64) -> Option<IncarnationId> {
-        let latest = self.elections.iter().rfind(|position| position.version <= version)?;
-        Some(latest.incarnation_id)
+    /// Returns the position of the image that had `version`. Its id is zeros if no election is remembered up to then.
+    pub(super) fn position_at(&self, version: u64) -> MetadataPosition {
+        let incarnation_id = self.latest_entry(version).map(|entry| entry.incarnation_id).unwrap_or_default();
+        MetadataPosition { version, incarnation_id }
+    }
+
+    /// Returns `false` if the image that had the version of `position` is known to have had another id.
+    pub(super) fn agrees_with(&self, position: MetadataPosition) -> bool {
+        // Without an election to compare, a rollback cannot be detected.
+        let Some(latest) = self.latest_entry(position.version) else { return true };
+        self.entries.contains(&MetadataPosition { version: latest.version, ..position })
+    }
+
+    /// Returns each entry together with the next one.
+    pub(super) fn neighbours(&self) -> impl Iterator<Item = (&MetadataPosition, &MetadataPosition)> {
+        self.entries.iter().zip(self.entries.iter().skip(1))
+    }
+
+    fn latest_entry(&self, version: u64) -> Option<&MetadataPosition> {
+        self.entries.iter().rfind(|entry| entry.version <= version)
     }
 }
 

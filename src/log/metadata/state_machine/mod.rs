@@ -31,6 +31,7 @@ mod command;
 mod decide;
 mod election;
 mod entry_size;
+mod format_1;
 mod history;
 mod image;
 mod leadership;

@@ -56,8 +56,7 @@ stored_struct! {
     /// A running reassignment. The partition's replicas are the original ones, followed by those in `added`.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub(crate) struct Reassignment {
-        /// The version of the first metadata image that lists this reassignment with its current target.
-        pub(crate) id: u64,
+        pub(crate) id: ReassignmentId,
         pub(crate) target: Vec<NodeId>,
         /// The new replicas, each with the version of the first metadata image that lists it.
         pub(crate) added: SortedMap<NodeId, u64>,
@@ -65,6 +64,10 @@ stored_struct! {
         pub(crate) throttle: Option<NonZeroU64>,
     }
 }
+
+/// The version of the first metadata image that lists a reassignment with its current target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ReassignmentId(pub(crate) u64);
 
 /// A removal that waits for the confirmation of the partition's leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -306,7 +309,7 @@ impl<'a> PartitionChange<'a> {
         self.set_replicas(replicas);
         let id = match &self.next.reassignment {
             Some(running) if running.target == target => running.id,
-            _ => version,
+            _ => ReassignmentId(version),
         };
         self.next.reassignment = Some(Arc::new(Reassignment { id, target: target.to_vec(), added, throttle }));
     }

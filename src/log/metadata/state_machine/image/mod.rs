@@ -13,7 +13,7 @@ use std::time::Duration;
 use self::settings::Settings;
 use super::history::{BackupPoint, History, MetadataPosition};
 use super::node::Sessions;
-use super::{Event, LossReport, NodeImage, NodeStatus, PartitionImage, Registration};
+use super::{Event, LossReport, NodeImage, NodeStatus, PartitionImage, Registration, format_1};
 use crate::clock::MonotonicTime;
 use crate::config::{Durability, TopicConfig};
 use crate::error::{Error, OtherError};
@@ -214,21 +214,20 @@ impl MetadataImage {
 
     /// Returns this image's version and latest election, which `includes` can later check for a rollback.
     pub(crate) fn position(&self) -> MetadataPosition {
-        let incarnation_id = self.history.incarnation_at(self.version).unwrap_or_default();
-        MetadataPosition { version: self.version, incarnation_id }
+        self.history.position_at(self.version)
+    }
+
+    /// Returns the latest position that every other node with the same events accepts. This is [`Self::position`],
+    /// except between an upgrade and the next election.
+    pub(crate) fn portable_position(&self) -> MetadataPosition {
+        let version = format_1::last_unambiguous_version(&self.history).unwrap_or(self.version);
+        self.history.position_at(version)
     }
 
     /// Returns `false` if this image lacks events that led to `position`, because the image is older or the metadata
     /// log was rolled back.
     pub(crate) fn includes(&self, position: MetadataPosition) -> bool {
-        if position.version > self.version {
-            return false;
-        }
-        match self.history.incarnation_at(position.version) {
-            Some(incarnation_id) => incarnation_id == position.incarnation_id,
-            // Without an election to compare, a rollback cannot be detected.
-            None => true,
-        }
+        position.version <= self.version && self.history.agrees_with(position)
     }
 
     /// Returns `true` if this image has reached the version of `position` through other events.
@@ -516,7 +515,8 @@ impl MetadataImage {
                 self.backed_up_epoch = None;
             }
             Event::ControllerElected { incarnation_id } => {
-                self.history.push(MetadataPosition { version: self.version, incarnation_id: *incarnation_id });
+                let election = MetadataPosition { version: self.version, incarnation_id: *incarnation_id };
+                format_1::add_election(&mut self.history, election);
             }
         }
         self.update_tiers_after(event);
@@ -535,6 +535,9 @@ impl MetadataImage {
     }
 
     fn register(&mut self, registration: &Registration, epoch: NodeEpoch) {
+        let position = MetadataPosition { version: self.version, incarnation_id: registration.incarnation_id };
+        let is_registered = |id| self.nodes.values().any(|node| node.registration.incarnation_id == id);
+        format_1::add_registration(&mut self.history, position, &is_registered);
         let stored_epoch = self.node(registration.id).map_or(NodeEpoch(0), |previous| previous.stored_epoch);
         let node = NodeImage { registration: registration.clone(), epoch, stored_epoch, status: NodeStatus::Fenced };
         self.nodes.insert(registration.id, node);
