@@ -11,8 +11,11 @@
 //! whose format does not depend on the implementation.
 //!
 //! [`SingleNodeQuorum`] is the implementation for one voter, and `RaftQuorum` (feature `raft`) for any number. The suites in
-//! `tests/conformance/quorum` test both.
+//! `tests/conformance/quorum` test both. [`InProcessVoters`] lets a test run several voters without that feature.
 
+mod in_process;
+
+pub use self::in_process::InProcessVoters;
 #[cfg(feature = "raft")]
 pub use crate::cluster::quorum::RaftQuorum;
 pub use crate::ids::{DirectoryId, QuorumId};
