@@ -7,7 +7,7 @@
 //! With the feature `raft`, the cluster has several voters. Without it, node 0 is the only one.
 //!
 //! - `TEST_SEED=17 TEST_SEED_COUNT=2000` runs that many seeds, starting at 17. A count of 1 repeats one seed.
-//! - `SIM_TIERED=1` makes every seed use tiered storage, instead of a third. Both need the feature `tiering`.
+//! - `SIM_TIERED=1` makes every seed use tiered storage, instead of a third.
 //! - `TAFFRAIL_WINDOWS_RULES=1` gives the disks of every seed the rules of Windows, instead of a fifth.
 //! - `SIM_TRACE=1` prints the trace during the run. With the feature `tracing`, that includes the nodes' events.
 //! - `SIM_KEEP_GOING=1` continues after a failure, and lists all failures at the end.

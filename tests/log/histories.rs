@@ -331,7 +331,7 @@ fn position_after_the_backup_is_rejected_by_the_restored_log() {
     }
 }
 
-#[cfg(feature = "tiering")]
+#[cfg(feature = "slow-tests")]
 #[test]
 fn position_from_a_rehearsal_is_rejected_after_the_takeover() {
     use taffrail::tiering::{MemoryObjectStore, RestoreMode};

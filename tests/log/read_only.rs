@@ -235,21 +235,3 @@ fn cluster_node_shows_only_committed_records() {
     assert_eq!(open(0).topic("t").unwrap().config.get_replication_factor(), Some(3));
     assert!(matches!(open(0).partition(("t", 0)), Err(Error::InvalidLogDir { reason: LogDirProblem::NoReplica, .. })));
 }
-
-#[test]
-#[cfg(not(feature = "tiering"))]
-fn tools_reject_a_tiered_partition_without_the_feature() {
-    let storage = MemoryStorage::new(1);
-    let builder = || Log::builder("/log").storage(storage.shared()).background_threads(false).disk_reserve_bytes(0);
-    builder().open().unwrap().create_topic("t", TopicConfig::new()).unwrap();
-    storage.set_contents("/log/t-0/tier-1-0-0.taffrail", &[]).unwrap();
-    let log = builder().open_read_only().unwrap();
-    let errors = [
-        log.partition(("t", 0)).unwrap().status().unwrap_err(),
-        log.backup("/backup").unwrap_err(),
-        taffrail::tools::verify::Verifier::new("/log").storage(storage.shared()).verify().unwrap_err(),
-    ];
-    for error in errors {
-        assert!(error.to_string().ends_with("enable the Cargo feature `tiering`"), "{error}");
-    }
-}

@@ -277,12 +277,6 @@ fn unknown_key_names_the_closest_valid_key() {
 #[test]
 fn unsupported_value_is_explained() {
     let log = memory_log();
-    #[cfg(not(feature = "tiering"))]
-    assert_eq!(
-        message(TopicConfig::new().set("remote.storage.enable", "true")),
-        "invalid setting remote.storage.enable: only \"false\" is supported: this build has no tiered storage; enable \
-         the Cargo feature `tiering`"
-    );
     assert!(message(TopicConfig::new().set("remote.copy.lag.ms", "1")).contains("remote.upload.interval.ms"));
     assert!(message(log.producer().set("transactional.id", "a")).contains("use Log::transactional_producer"));
     assert!(message(log.reader().set("group.id", "a")).contains("use Log::consumer"));

@@ -128,8 +128,7 @@ fn tiered_log_names_what_it_needs_and_stays_unchanged() {
     let before = snapshot_directory(directory.path());
 
     let error = Log::builder(directory.path()).open().unwrap_err();
-    let remedy = if cfg!(feature = "tiering") { "with an object store" } else { "the Cargo feature `tiering`" };
-    assert!(matches!(error, Error::Tier { .. }) && error.to_string().ends_with(remedy), "{error}");
+    assert!(matches!(error, Error::Tier { .. }) && error.to_string().ends_with("with an object store"), "{error}");
     let after = snapshot_directory(directory.path());
     assert!(before.keys().eq(after.keys()));
     for (path, content) in &before {

@@ -74,7 +74,7 @@ fn copy_inherits_the_failed_writeback_of_its_original() {
 
 /// A file system that has become read-only because of an error fails its syncs with `EROFS`.
 #[test]
-#[cfg(feature = "tiering")]
+#[cfg(feature = "slow-tests")]
 fn directory_store_does_not_confirm_an_object_that_it_cannot_sync() {
     use taffrail::tiering::{DirectoryStore, ObjectStore as _, PutCondition};
 

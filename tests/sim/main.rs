@@ -8,7 +8,7 @@
 //! - `TAFFRAIL_WINDOWS_RULES=1` gives the disks of every seed the rules of Windows, instead of a fifth.
 //! - `SIM_TRACE=1` prints the trace during the run.
 //! - `SIM_KEEP_GOING=1` continues after a failure, and lists all failures at the end.
-//! - With the feature `tiering`, every third seed uses tiered topics. `SIM_TIERED=1` makes that all seeds, and 0 none.
+//! - With the feature `slow-tests`, every third seed uses tiered topics. `SIM_TIERED=1` makes that all, and 0 none.
 //! - With `RUSTFLAGS="--cfg mutants"`, `MUTANT` enables one of the bugs in `src/util/mutants.rs`, which the simulator must
 //!   detect.
 //!
@@ -62,7 +62,7 @@ mod restart;
 mod retention;
 mod rng;
 mod scan;
-#[cfg_attr(not(feature = "tiering"), path = "no_tiering.rs")]
+#[cfg_attr(not(feature = "slow-tests"), path = "no_tiering.rs")]
 mod tiering;
 mod topic_model;
 mod trace;
@@ -128,7 +128,7 @@ fn invariants_hold_under_faults() {
     println!("{count} seeds in {seconds:.1} s\n{counters}");
     assert!(failures.is_empty(), "{} seeds failed:\n{}", failures.len(), failures.join("\n"));
     counters.assert_coverage(count, REQUIRED_EVENTS);
-    if cfg!(feature = "tiering") && counts::env_number("SIM_TIERED") != Some(0) {
+    if cfg!(feature = "slow-tests") && counts::env_number("SIM_TIERED") != Some(0) {
         counters.assert_coverage(count, REQUIRED_TIER_EVENTS);
     }
 }

@@ -1,4 +1,4 @@
-//! Replaces the module `tiering` in a build without that feature. No seed is tiered, so the hooks do nothing.
+//! Replaces the module `tiering` without the feature `slow-tests`. No seed is tiered, so the hooks do nothing.
 #![expect(clippy::unused_self, reason = "the signatures match those in `tiering`")]
 
 use taffrail::partition::FetchData;

@@ -183,7 +183,7 @@ impl World {
         let Some(partition) = self.partition(&topic_partition.topic, partition_id.0, partition_id.1) else { return };
         let from = self.rng.between(partition.log_start_offset().0, partition.high_watermark().0);
         // A wait for a download would let time pass, in which the log could change.
-        #[cfg(feature = "tiering")]
+        #[cfg(feature = "slow-tests")]
         if from < partition.local_log_start_offset().0 {
             return;
         }

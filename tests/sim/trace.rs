@@ -52,7 +52,7 @@ impl Trace {
             self.step,
             env!("CARGO_CRATE_NAME"),
             if cfg!(feature = "raft") { " --features raft" } else { "" },
-            if cfg!(feature = "tiering") { " --features tiering" } else { "" }
+            if cfg!(feature = "slow-tests") { " --features slow-tests" } else { "" }
         )
     }
 }

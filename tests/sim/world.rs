@@ -62,7 +62,7 @@ pub(super) struct World {
     /// Whether a partition has been reopened since the log was opened.
     pub(super) partition_reopened: bool,
     /// `None` unless the seed uses tiered storage.
-    #[cfg(feature = "tiering")]
+    #[cfg(feature = "slow-tests")]
     pub(super) tier: Option<super::tiering::Tier>,
 }
 
@@ -122,7 +122,7 @@ impl World {
             errors_allowed: false,
             faults_active: false,
             partition_reopened: false,
-            #[cfg(feature = "tiering")]
+            #[cfg(feature = "slow-tests")]
             tier: super::tiering::Tier::for_seed(seed),
         }
     }

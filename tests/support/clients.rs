@@ -5,7 +5,7 @@
 //! a [`ClientFixture`]. On a standalone log, the fixture expects results at once. In a cluster, it gives them time to
 //! arrive.
 //!
-//! With the feature `tiering`, each test runs a third time, on a standalone log whose records leave the disk before
+//! With the feature `slow-tests`, each test runs a third time, on a standalone log whose records leave the disk before
 //! they are read.
 //!
 //! `TEST_SEED_COUNT=20` runs each remote test with that many seeds.
@@ -43,7 +43,7 @@ macro_rules! local_and_remote {
                 $crate::support::clients::run_remote(super::$name);
             }
 
-            #[cfg(feature = "tiering")]
+            #[cfg(feature = "slow-tests")]
             #[test]
             fn tiered() {
                 super::$name($crate::support::clients::Mode::Tiered);

@@ -183,7 +183,7 @@ fn read_committed_stops_at_open_transaction(mode: Mode) {
 }
 
 /// Checks the fixture itself, because the tiered tests would also pass if their records stayed on the disk.
-#[cfg(feature = "tiering")]
+#[cfg(feature = "slow-tests")]
 #[test]
 fn tiered_mode_downloads_every_record() {
     let fixture = ClientFixture::new(Mode::Tiered);

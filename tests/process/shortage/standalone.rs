@@ -24,7 +24,7 @@ pub(super) struct Standalone {
     memory: Option<MemoryStorage>,
     clock: Arc<ManualClock>,
     root: PathBuf,
-    #[cfg(feature = "tiering")]
+    #[cfg(feature = "slow-tests")]
     store: Option<Arc<taffrail::tiering::MemoryObjectStore>>,
 }
 
@@ -55,7 +55,7 @@ impl Standalone {
             memory: None,
             clock,
             root,
-            #[cfg(feature = "tiering")]
+            #[cfg(feature = "slow-tests")]
             store: None,
         }
     }
@@ -77,7 +77,7 @@ impl Standalone {
 
     fn builder(&self, storage: &Arc<dyn Storage>) -> LogBuilder {
         let builder = builder(&self.root, storage, &self.clock);
-        #[cfg(feature = "tiering")]
+        #[cfg(feature = "slow-tests")]
         if let Some(store) = &self.store {
             return builder.object_store(Arc::clone(store) as _);
         }
@@ -146,7 +146,7 @@ impl Subject for Standalone {
 
     fn check_durability(&self, seed: u64) {
         let Some(memory) = &self.memory else { return };
-        #[cfg(feature = "tiering")]
+        #[cfg(feature = "slow-tests")]
         if self.store.is_some() {
             // A copy of the log would take over the bucket.
             return;
@@ -180,7 +180,7 @@ fn recovery_and_backups_outlast_any_shortage_of_descriptors() {
     try_shortages(&calls, /* stride */ 11, Standalone::in_memory);
 }
 
-#[cfg(feature = "tiering")]
+#[cfg(feature = "slow-tests")]
 #[test]
 fn tiered_log_outlasts_any_shortage_of_descriptors() {
     let upload: Call<Standalone> = ("upload and evict", |this| {
