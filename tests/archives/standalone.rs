@@ -71,7 +71,7 @@ impl Standalone {
         }
     }
 
-    /// Creates `/log` from the source. After a power loss, this repeats the restore, as its documentation says.
+    /// Creates `/log` from the source. Returns the log if that has also opened it.
     fn restore(&self) -> Result<Option<Log>> {
         let result = match self.source {
             Source::Log => return Ok(None),
@@ -81,9 +81,17 @@ impl Standalone {
             Source::Bucket => self.builder("/log").restore_from_store(RestoreMode::TakeOver).map(|(log, _)| Some(log)),
         };
         match result {
-            // The restore was complete when the power was lost.
-            Err(Error::InvalidLogDir { reason: LogDirProblem::InvalidRestoreTarget, .. }) => Ok(None),
+            Err(Error::InvalidLogDir { reason: LogDirProblem::InvalidRestoreTarget, .. }) => self.finish_restore(),
             result => result,
+        }
+    }
+
+    /// Continues after a power loss that came too late for the restore to be repeated. `/log` is then either a log, or
+    /// a complete copy of the backup.
+    fn finish_restore(&self) -> Result<Option<Log>> {
+        match self.builder("/log").restore_backup_in_place() {
+            Err(Error::InvalidLogDir { reason: LogDirProblem::NothingToRestore, .. }) => Ok(None),
+            result => result.map(Some),
         }
     }
 

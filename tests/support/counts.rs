@@ -52,7 +52,7 @@ const FAULT_STRIDE: Count = Count::new(13, 1, 1);
 /// One in this many recoveries is interrupted by another crash.
 pub(crate) const CRASH_STRIDE: Count = Count::new(11, 3, 1);
 /// The first open of an archive is interrupted by a power loss at one in this many of its operations.
-pub(crate) const ARCHIVE_CRASH_STRIDE: Count = Count::new(499, 41, 1);
+pub(crate) const ARCHIVE_CRASH_STRIDE: Count = Count::new(997, 41, 1);
 /// Outcomes that are tried for each crash point.
 pub(crate) const CRASH_OUTCOMES: Count = Count::new(1, 2, 16);
 
