@@ -33,7 +33,7 @@ pub struct Retention {
     pub(crate) held_groups: Vec<String>,
     /// The maximum number of bytes per partition to retain for those groups.
     pub(crate) max_held_bytes: u64,
-    /// Whether the caller has asked to remove the hold, as opposed to saying nothing about it.
+    /// Whether the caller has asked for an empty hold, as opposed to saying nothing about it.
     pub(super) removes_hold: bool,
 }
 
@@ -83,16 +83,17 @@ impl Retention {
     /// Compaction and `Log::delete_records` ignore the hold. A partition that is opened on its own, outside a log, has
     /// no groups and rejects this setting.
     ///
-    /// Creating or reconfiguring the topic fails with [`Error::InvalidConfig`] if `groups`
-    /// is empty, a name is empty, the names exceed 32 KiB in total, or `max_bytes` is 0 or above 2<sup>63</sup> - 1.
-    /// The exception is no groups together with a `max_bytes` of 0, which is the default and leaves a topic's hold as
-    /// it is. To remove a hold, use [`Self::without_hold`].
+    /// This call always replaces the topic's hold. No groups together with a `max_bytes` of 0 therefore remove it, like
+    /// [`Self::without_hold`]. To leave a topic's hold as it is, call neither method.
+    ///
+    /// With any other arguments, creating or reconfiguring the topic fails with [`Error::InvalidConfig`] if `groups` is
+    /// empty, a name is empty, the names exceed 32 KiB in total, or `max_bytes` is 0 or above 2<sup>63</sup> - 1.
     #[must_use]
     pub fn hold_for_groups<G: Into<String>>(mut self, groups: impl IntoIterator<Item = G>, max_bytes: u64) -> Self {
         let groups: SortedSet<String> = groups.into_iter().map(Into::into).collect();
         self.held_groups = groups.into_iter().collect();
         self.max_held_bytes = max_bytes;
-        self.removes_hold = false;
+        self.removes_hold = self.is_hold_empty();
         self
     }
 
@@ -101,7 +102,7 @@ impl Retention {
     /// limits, start from the retention that describing the topic returns.
     #[must_use]
     pub fn without_hold(self) -> Self {
-        Self { held_groups: Vec::new(), max_held_bytes: 0, removes_hold: true, ..self }
+        self.hold_for_groups(Vec::<String>::new(), 0)
     }
 
     /// Returns the age limit, if there is one.
@@ -126,6 +127,15 @@ impl Retention {
     #[must_use]
     pub const fn get_max_held_bytes(&self) -> u64 {
         self.max_held_bytes
+    }
+
+    /// Returns whether this value replaces a topic's hold, even if only with an empty or invalid one.
+    pub(super) const fn names_hold(&self) -> bool {
+        self.removes_hold || !self.is_hold_empty()
+    }
+
+    const fn is_hold_empty(&self) -> bool {
+        self.held_groups.is_empty() && self.max_held_bytes == 0
     }
 
     /// Returns the Kafka keys of the limits that are zero.

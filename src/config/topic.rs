@@ -189,13 +189,11 @@ impl TopicConfig {
     #[doc(alias = "retention.ms")]
     #[doc(alias = "retention.bytes")]
     pub fn retention(mut self, retention: Retention) -> Self {
-        let Retention { age, bytes, held_groups, max_held_bytes, removes_hold } = retention;
-        self.partition.retention.age = age;
-        self.partition.retention.bytes = bytes;
-        let sets_hold = !held_groups.is_empty() || max_held_bytes > 0;
-        if sets_hold || removes_hold {
-            self.partition.retention.held_groups = held_groups;
-            self.partition.retention.max_held_bytes = max_held_bytes;
+        self.partition.retention.age = retention.age;
+        self.partition.retention.bytes = retention.bytes;
+        if retention.names_hold() {
+            self.partition.retention.held_groups = retention.held_groups;
+            self.partition.retention.max_held_bytes = retention.max_held_bytes;
             self = self.changed_by("hold_for_groups");
         }
         self = self.changed_by("retention");

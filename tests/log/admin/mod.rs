@@ -9,6 +9,7 @@ mod stats;
 mod topic_deletion;
 mod topic_names;
 mod topic_settings;
+mod topic_updates;
 mod topics;
 
 #[cfg(feature = "slow-tests")]

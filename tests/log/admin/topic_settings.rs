@@ -54,10 +54,11 @@ fn hold_stays_until_it_is_named(mode: Mode) {
         log.set_topic_config("t", start.retention(keep(2))).unwrap();
         assert_eq!(config_of(log).get_retention(), &keep(2).hold_for_groups(["billing"], 1000));
     }
-    log.set_topic_config("t", TopicConfig::new().retention(keep(2).hold_for_groups([""; 0], 0))).unwrap();
-    assert_eq!(config_of(log).get_retention().get_held_groups(), ["billing"]);
-    log.set_topic_config("t", TopicConfig::new().retention(keep(2).without_hold())).unwrap();
-    assert_eq!(config_of(log).get_retention(), &keep(2));
+    for removal in [keep(2).without_hold(), keep(2).hold_for_groups([""; 0], 0)] {
+        log.set_topic_config("t", TopicConfig::new().retention(keep(1).hold_for_groups(["billing"], 1000))).unwrap();
+        log.set_topic_config("t", TopicConfig::new().retention(removal)).unwrap();
+        assert_eq!(config_of(log).get_retention(), &keep(2));
+    }
 }
 
 fn change_that_names_nothing_is_rejected(mode: Mode) {
