@@ -45,7 +45,7 @@ impl Cluster {
         let config =
             ClusterConfig::new(cluster_id, voters.clone()).offsets_topic_partitions(2).transaction_topic_partitions(2);
 
-        let contents = Contents::new(archive, "node-");
+        let contents = Contents::new(archive);
         let bucket = Bucket::load(archive);
         let configure = contents.configure();
         let store = bucket.as_ref().map(|bucket| Arc::clone(&bucket.store));

@@ -46,9 +46,6 @@ pub(crate) struct Contents {
     /// The committed offsets, by group and partition.
     groups: Map<String, Value>,
     open_transactions: Vec<String>,
-    /// Whether a node was closed. The entry can then describe the time just before its producers were dropped, which
-    /// aborted `open_transactions`.
-    was_closed: bool,
     /// Whether the archive tests that offsets do not expire too early.
     tests_offset_expiry: bool,
 }
@@ -104,9 +101,7 @@ impl Topic {
 }
 
 impl Contents {
-    /// Returns the contents of the archive's directories whose names start with `prefix`.
-    pub(crate) fn new(archive: &Archive, prefix: &str) -> Self {
-        let is_marker = |path: &str| path.starts_with(prefix) && path.ends_with("/.kafka_cleanshutdown");
+    pub(crate) fn new(archive: &Archive) -> Self {
         let entry = &archive.expected;
         let mut topics = Vec::new();
         for (name, topic) in object(&entry["topics"]) {
@@ -122,7 +117,6 @@ impl Contents {
             has_all_topics: !entry["topics"].is_null(),
             groups: entry["groups"].as_object().cloned().unwrap_or_default(),
             open_transactions,
-            was_closed: archive.files.iter().any(|(path, _)| is_marker(path)),
             tests_offset_expiry: !entry["open_at"].is_null(),
         }
     }
@@ -163,19 +157,14 @@ impl Contents {
             unexpected.retain(|name| self.topics.iter().all(|topic| topic.name != *name));
             assert!(unexpected.is_empty(), "unexpected topics: {unexpected:?}");
         }
-        if !self.open_transactions.is_empty() && !self.has_open_transaction(nodes) {
-            assert!(self.was_closed, "no partition has an open transaction");
-            self.wait_for_markers(nodes);
-        }
+        self.abort_open_transactions(nodes);
         for topic in &self.topics {
             topic.check_description(log);
             for (name, expected) in &topic.partitions {
-                expected.check_uncommitted(&|offset, options| Ok(log.fetch(name, offset, options)?.0));
+                let fetch = |offset, options| Ok(log.fetch(name, offset, options)?.0);
+                expected.check_uncommitted(&fetch);
+                expected.check_committed(&fetch);
             }
-        }
-        self.abort_open_transactions(nodes);
-        for (name, expected) in self.topics.iter().flat_map(|topic| &topic.partitions) {
-            expected.check_committed(&|offset, options| Ok(log.fetch(name, offset, options)?.0));
         }
         let (actual, expected) = (Value::Object(committed_offsets(log)), Value::Object(self.groups.clone()));
         assert!(actual == expected, "the committed offsets are {actual}, not {expected}");
@@ -196,6 +185,8 @@ impl Contents {
         }
     }
 
+    /// The log may have aborted them already: when it was closed, when it was opened, or when their leases expired. If
+    /// it has committed or forgotten one instead, `ReadCommitted` will return too many records or stop early.
     fn abort_open_transactions(&mut self, nodes: &dyn Nodes) {
         if self.open_transactions.is_empty() {
             return;
@@ -227,9 +218,11 @@ impl Contents {
         nodes.run_until("the transactions have ended", &|| !self.has_open_transaction(nodes));
         let log = &nodes.logs()[0];
         for (name, expected) in self.topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
-            let high_watermark = log.high_watermark(&*name).expect(&expected.name);
-            assert!(high_watermark >= expected.high_watermark, "the high watermark of {name} has decreased");
-            expected.high_watermark = high_watermark;
+            if expected.has_transactions {
+                let high_watermark = log.high_watermark(&*name).expect(&expected.name);
+                assert!(high_watermark >= expected.high_watermark, "the high watermark of {name} has decreased");
+                expected.high_watermark = high_watermark;
+            }
         }
     }
 
@@ -266,6 +259,7 @@ impl Contents {
         for ((_, expected), delivery) in self.writable_partitions().into_iter().zip(deliveries) {
             let metadata = delivery.wait().expect(&expected.name);
             expected.push(metadata.offset, metadata.timestamp.0, "new", "transactional");
+            expected.has_transactions = true;
         }
         self.wait_for_markers(nodes);
 

@@ -13,6 +13,8 @@ pub(crate) struct ExpectedPartition {
     /// The name in messages.
     pub(crate) name: String,
     is_compacted: bool,
+    /// Whether markers can raise the high watermark.
+    pub(crate) has_transactions: bool,
     pub(crate) log_start: Offset,
     pub(crate) high_watermark: Offset,
     records: Vec<Value>,
@@ -28,6 +30,7 @@ impl ExpectedPartition {
         Self {
             name,
             is_compacted,
+            has_transactions: array(&entry["batches"]).iter().any(|batch| batch[6] == "transactional"),
             log_start: Offset(number(&entry["log_start"])),
             high_watermark,
             records: array(&entry["records"]).to_vec(),
@@ -65,12 +68,15 @@ impl ExpectedPartition {
             self.assert_common_rows_equal("batches", &batches, &self.batches);
             return;
         }
-        // The list can lack the markers that are alone in the last segment.
-        while batches.len() > self.batches.len() && batches.last().is_some_and(is_marker) {
-            batches.pop();
+        // A read skips the markers that are alone in the last segment, so either list can lack markers at its end.
+        let common = batches.len().min(self.batches.len());
+        for list in [&batches, &self.batches] {
+            if let Some(batch) = list[common..].iter().find(|batch| !is_marker(batch)) {
+                panic!("the batch {batch} of {} is missing or unexpected", self.name);
+            }
         }
         self.assert_equal("records", &records, &self.records);
-        self.assert_equal("batches", &batches, &self.batches);
+        self.assert_equal("batches", &batches[..common], &self.batches[..common]);
     }
 
     /// Checks the offsets that `ReadCommitted` returns. No transaction may be open.

@@ -40,7 +40,7 @@ struct Process {
 
 impl Standalone {
     pub(crate) fn load(archive: &Archive, source: Source) -> Self {
-        let mut contents = Contents::new(archive, if source == Source::Backup { "backup" } else { "log" });
+        let mut contents = Contents::new(archive);
         let disk = match source {
             Source::Log => archive.disk(&[("log", "/log")]),
             Source::Backup => archive.disk(&[("backup", "/backup")]),
