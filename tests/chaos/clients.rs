@@ -3,6 +3,8 @@
 //! The producers write record ids to the input topic. The workers copy them to the output topic in transactions. The
 //! consumer group reads both topics. A record's value consists of two numbers: the id of the record, and the id of the
 //! transaction that wrote it. The latter is 0 in the input topic.
+//!
+//! `upgrade_node` includes this file, so it must also compile with the latest release of the library.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -17,8 +19,6 @@ use taffrail::types::IsolationLevel::ReadCommitted;
 use taffrail::{Acks, Consumer, Error, Log, Record, Result, TopicPartition};
 
 use crate::history::{Event, Recorder};
-use crate::node::MEMBER_SESSION_TIMEOUT;
-use crate::support::WATCHDOG;
 
 pub(crate) const INPUT: &str = "input";
 pub(crate) const OUTPUT: &str = "output";
@@ -39,6 +39,8 @@ pub(crate) struct Options {
     pub(crate) send_interval: Duration,
     /// The size of a header that the producer adds to each record.
     pub(crate) padding_bytes: usize,
+    /// The session timeout of the group members, or `None` for the default.
+    pub(crate) session_timeout: Option<Duration>,
 }
 
 /// The threads of one node's clients.
@@ -108,13 +110,13 @@ impl Clients {
         producer.close().unwrap();
     }
 
-    /// Reads both topics up to [`END_RECORD_ID`].
-    pub(crate) fn read_everything(&self) {
+    /// Reads both topics up to [`END_RECORD_ID`]. Panics if no record arrives for `timeout`.
+    pub(crate) fn read_everything(&self, timeout: Duration) {
         let mut reader =
             self.context.log.reader().topics([INPUT, OUTPUT]).isolation_level(ReadCommitted).open().unwrap();
         let mut ended = 0;
         while ended < 2 * PARTITIONS {
-            let records = reader.poll(WATCHDOG).unwrap();
+            let records = reader.poll(timeout).unwrap();
             assert!(!records.is_empty(), "the final read reached the end of only {ended} partitions");
             for record in &records {
                 let Decoded { partition, offset, id, transaction } = decode(record);
@@ -175,7 +177,11 @@ impl Context {
     }
 
     fn consumer(&self, group: &str) -> ConsumerBuilder {
-        self.log.consumer(group).isolation_level(ReadCommitted).session_timeout(MEMBER_SESSION_TIMEOUT)
+        let builder = self.log.consumer(group).isolation_level(ReadCommitted);
+        match self.options.session_timeout {
+            Some(timeout) => builder.session_timeout(timeout),
+            None => builder,
+        }
     }
 
     fn consume(&self) -> Result<()> {

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{fs, thread};
 
 use rustix::process::Signal;
 use taffrail::config::Durability;
@@ -14,8 +14,8 @@ use tempfile::TempDir;
 
 use crate::checker::{self, Report};
 use crate::clients::{Clients, END_RECORD_ID, INPUT, OUTPUT, Options, PARTITIONS};
-use crate::history::{Event, History};
-use crate::node::{self, CHECK_INTERVAL, CLIENT, NODES, NodeProcess, SERVERS};
+use crate::history::{self, Event, History};
+use crate::node::{self, CHECK_INTERVAL, CLIENT, MEMBER_SESSION_TIMEOUT, NODES, NodeProcess, SERVERS};
 use crate::proxy::{Link, Proxy};
 use crate::registers;
 use crate::support::WATCHDOG;
@@ -74,8 +74,14 @@ impl Cluster {
         let config = TopicConfig::new().partitions(PARTITIONS).replication_factor(3).segment_bytes(32 << 10);
         cluster.log.create_topic(INPUT, config.clone()).unwrap();
         cluster.log.create_topic(OUTPUT, config.durability(Durability::Sync)).unwrap();
-        let options =
-            Options { node: CLIENT, process: 0, acks, send_interval: Duration::from_millis(50), padding_bytes };
+        let options = Options {
+            node: CLIENT,
+            process: 0,
+            acks,
+            send_interval: Duration::from_millis(50),
+            padding_bytes,
+            session_timeout: Some(MEMBER_SESSION_TIMEOUT),
+        };
         cluster.clients = Some(Clients::start(&cluster.log, cluster.history.recorder(), options));
         cluster.wait_for_clients();
         cluster.wait_for_recovery();
@@ -100,7 +106,7 @@ impl Cluster {
         for node in SERVERS {
             self.command(node, "stop-clients");
         }
-        clients.read_everything();
+        clients.read_everything(WATCHDOG);
         self.history.recorder().record(Event::CommandFinished);
         let is_last = |node, event| (node, event) == (CLIENT, Event::CommandFinished);
         self.wait_for_event("the history is complete", started, is_last);
@@ -311,10 +317,7 @@ impl Cluster {
     }
 
     fn print_diagnostics(&self) {
-        let history = fs::read_to_string(self.root.path().join(HISTORY_FILE)).unwrap_or_default();
-        let notes: Vec<_> =
-            history.lines().filter(|line| line.contains(" # ") && !line.contains("# opened partition")).collect();
-        println!("{}", notes[notes.len().saturating_sub(40)..].join("\n"));
+        history::print_last_notes(&self.root.path().join(HISTORY_FILE));
         println!("{:?}", self.log.cluster().unwrap().describe());
         for topic in TOPICS {
             println!("{topic}: {:?}", self.log.partition_states(topic));

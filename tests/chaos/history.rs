@@ -5,7 +5,7 @@
 //! events are kept for the checker.
 
 use std::fmt::Display;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader, PipeWriter, Write as _};
 use std::os::fd::AsFd as _;
 use std::path::Path;
@@ -40,6 +40,12 @@ macro_rules! events {
 events! {
     /// A node's process has started.
     Listening { port: u16 },
+    /// The process was built with the library of the latest release.
+    RunsRelease,
+    /// The process was built with the library of the working tree.
+    RunsWorkingTree,
+    /// The node was asked for the active controller.
+    Controller { node: u32 },
     /// The node has become ready for the first time since its process started.
     Ready,
     /// The producer is about to send a record.
@@ -154,4 +160,12 @@ impl History {
     pub(crate) fn events(&self) -> Vec<(u32, Event)> {
         self.entries.lock().unwrap().iter().map(|entry| (entry.node, entry.event)).collect()
     }
+}
+
+/// Prints the last comments of a history file, which usually tell why a test has failed.
+pub(crate) fn print_last_notes(path: &Path) {
+    let history = fs::read_to_string(path).unwrap_or_default();
+    let notes: Vec<_> =
+        history.lines().filter(|line| line.contains(" # ") && !line.contains("# opened partition")).collect();
+    println!("{}", notes[notes.len().saturating_sub(40)..].join("\n"));
 }

@@ -125,7 +125,14 @@ pub(crate) fn run_if_child_with(acks: Acks, start_clients: fn(&Log, &Recorder, O
     while log.partition_states(OUTPUT).is_err() {
         thread::sleep(CHECK_INTERVAL);
     }
-    let options = Options { node, process, acks, send_interval: Duration::from_millis(150), padding_bytes: 0 };
+    let options = Options {
+        node,
+        process,
+        acks,
+        send_interval: Duration::from_millis(150),
+        padding_bytes: 0,
+        session_timeout: Some(MEMBER_SESSION_TIMEOUT),
+    };
     let mut clients = Clients::start(&log, &recorder, options);
     start_clients(&log, &recorder, options);
     loop {
