@@ -15,12 +15,15 @@
 //!
 //! `deploys` has a cluster of its own, which runs the README's program with the default settings.
 //!
+//! `upgrade` has one too, whose nodes change between the latest release and the working tree. It needs a build of each,
+//! so run it with `.ci/run mixed_versions`.
+//!
 //! The test in `disk_faults` puts each node on a loop-mounted ext4 volume, and breaks those. It needs Linux and root,
 //! so it runs only with `--ignored`. So do the tests of `registers`, which need Go, and run half as many rounds.
 //!
 //! A failed test keeps the nodes' directories and the history, which includes the `tracing` events of nodes 1 to 3.
 #![cfg(unix)]
-#![cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "the disk faults need Linux"))]
+#![cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "the disk faults and the upgrade need Linux"))]
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 #[path = "../support/mod.rs"]
@@ -40,6 +43,8 @@ mod proxy;
 mod registers;
 #[cfg(feature = "tracing")]
 mod subscriber;
+#[cfg(target_os = "linux")]
+mod upgrade;
 #[cfg(target_os = "linux")]
 mod volume;
 
