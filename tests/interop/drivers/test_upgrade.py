@@ -2,7 +2,7 @@
 
 `.ci/run upgrade` makes the builds, unless `UPGRADE_BUILDS` names a directory that has them:
 
-    baseline     an earlier commit
+    baseline     the latest release
     overlapping  this commit, with the next protocol version added
     newer        this commit, with only the next protocol version
 """
