@@ -18,7 +18,7 @@ use crate::rows::{array, number, object};
 use crate::subject::Subject;
 use crate::tools::{self, Bucket};
 
-pub(crate) struct Cluster {
+pub(crate) struct ArchivedCluster {
     cluster: TestCluster,
     ids: Vec<NodeId>,
     voters: Vec<NodeId>,
@@ -33,7 +33,7 @@ pub(crate) struct Cluster {
     contents: Contents,
 }
 
-impl Cluster {
+impl ArchivedCluster {
     pub(crate) fn load(archive: &Archive, boot: Boot) -> Self {
         let mut ids = Vec::new();
         for directory in archive.directories() {
@@ -174,7 +174,7 @@ impl Cluster {
     }
 }
 
-impl Subject for Cluster {
+impl Subject for ArchivedCluster {
     fn disks(&self) -> Vec<MemoryStorage> {
         self.ids.iter().map(|&id| self.cluster.storage(id)).collect()
     }

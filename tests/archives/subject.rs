@@ -4,7 +4,7 @@ use taffrail::storage::MemoryStorage;
 
 use crate::archive::Archive;
 use crate::boot::Boot;
-use crate::cluster::Cluster;
+use crate::cluster::ArchivedCluster;
 use crate::partition::LonePartition;
 use crate::standalone::{Source, Standalone};
 
@@ -52,14 +52,13 @@ impl Kind {
     /// Returns the ways to open an archive, which together use all its directories.
     pub(crate) fn all_in(archive: &Archive) -> Vec<Self> {
         let directories = archive.directories();
-        let is_node = |name: &&str| name.starts_with("node-");
         match directories[..] {
             ["wal"] => vec![Self::Partition],
             ["log"] | ["bucket", "log"] => vec![Self::Standalone(Source::Log)],
             ["bucket"] => vec![Self::Standalone(Source::Bucket)],
             ["backup"] => vec![Self::Standalone(Source::Backup)],
             ["backup", "log"] => [Source::Log, Source::Backup, Source::UpdatedBackup].map(Self::Standalone).to_vec(),
-            ["bucket", ref nodes @ ..] | [ref nodes @ ..] if !nodes.is_empty() && nodes.iter().all(is_node) => {
+            [_, ..] if directories.iter().all(|name| name.starts_with("node-") || *name == "bucket") => {
                 vec![Self::Cluster]
             }
             _ => panic!("unknown directories: {directories:?}"),
@@ -71,7 +70,7 @@ impl Kind {
         match self {
             Self::Partition => Box::new(LonePartition::load(archive)),
             Self::Standalone(source) => Box::new(Standalone::load(archive, source)),
-            Self::Cluster => Box::new(Cluster::load(archive, boot)),
+            Self::Cluster => Box::new(ArchivedCluster::load(archive, boot)),
         }
     }
 }
