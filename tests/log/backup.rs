@@ -172,7 +172,8 @@ impl TopicChurn {
 
 #[test]
 fn backup_is_consistent_while_topics_and_partitions_are_created_and_deleted() {
-    for reads_per_step in [3, 7, 11, 16, 29] {
+    let paces = if cfg!(feature = "slow-tests") { (3..64).collect() } else { vec![3, 7, 11, 16, 29] };
+    for reads_per_step in paces {
         let storage = MemoryStorage::new(1);
         let log = builder(&storage, "data").open().unwrap();
         let churn = Arc::new(Mutex::new(TopicChurn::new(&log)));

@@ -212,9 +212,9 @@ pub(super) type Cut = SortedMap<TopicPartition, Boundary>;
 
 /// Returns the latest cut that includes the first pass and every dependency of its batches, or `None` if there is no
 /// such cut.
-pub(super) fn find_cut(mut windows: SortedMap<TopicPartition, Window>, clocks: Clocks) -> Option<Cut> {
-    forget_commits_of_replaced_topics(&mut windows);
-    let cut = search_strictest(&windows);
+pub(super) fn find_cut(windows: &mut SortedMap<TopicPartition, Window>, clocks: Clocks) -> Option<Cut> {
+    forget_commits_of_replaced_topics(windows);
+    let cut = search_strictest(windows);
     if cut.is_some() || clocks == Clocks::One {
         return cut;
     }
@@ -222,7 +222,17 @@ pub(super) fn find_cut(mut windows: SortedMap<TopicPartition, Window>, clocks: C
     for (_, batch) in windows.values_mut().flat_map(|window| &mut window.batches) {
         batch.written_at = None;
     }
-    search_strictest(&windows)
+    search_strictest(windows)
+}
+
+/// Returns the new partitions to which `cut` would give the committed offsets of a deleted topic with the same name,
+/// because it ends before the deletion of those offsets.
+pub(super) fn partitions_with_stale_commits(
+    windows: &SortedMap<TopicPartition, Window>,
+    cut: &Cut,
+) -> Vec<TopicPartition> {
+    let deleted = excluded_batches(windows, cut).flat_map(|batch| &batch.deleted_commits);
+    deleted.filter(|partition| windows.get(*partition).is_some_and(|window| window.is_new)).cloned().collect()
 }
 
 /// Searches for a cut under ever weaker assumptions about what the batches depend on.

@@ -23,9 +23,10 @@
 //! contain neither. A partition whose batches have no dependencies is instead synchronized alone, and ends there.
 //!
 //! A pass reads the metadata before each kind of topic, and treats a new partition as having been empty until then. The
-//! backup has the topics that exist when pass 2 has read the commits, except those that are deleted before it ends.
+//! backup has the topics that exist when pass 2 has read the commits, except those that are deleted before it ends. If
+//! one of them has replaced a topic whose committed offsets are deleted only after the cut, the backup tries again.
 //!
-//! Such a late deletion could lose *old* records, those from before the backup. The application may have moved them to
+//! A late deletion could lose *old* records, those from before the backup. The application may have moved them to
 //! another topic after the cut. If a partition loses all its old records after pass 2 has started, the backup therefore
 //! tries again. That happens at most once for each partition.
 //!
@@ -67,7 +68,7 @@ use crate::types::{NodeId, Offset, Timestamp, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::Signal;
 use crate::util::{sync, trace};
-use cut::{Clocks, Cut, SECOND_PASS, Window, find_cut};
+use cut::{Clocks, Cut, SECOND_PASS, Window, find_cut, partitions_with_stale_commits};
 use history_check::{PreviousBackup, backup_point};
 use partition_copy::PartitionCopy;
 use staging::Staging;
@@ -262,6 +263,8 @@ struct Snapshot {
     cut: Cut,
     image: sync::Arc<MetadataImage>,
     copies_with_old_records: usize,
+    /// The cut is consistent only if the backup ends up without these partitions.
+    partitions_with_stale_commits: Vec<TopicPartition>,
 }
 
 /// A backup in progress.
@@ -339,7 +342,9 @@ impl Backup<'_> {
         let image = self.select_partitions(|_, _| {})?;
         self.synchronize()?;
         let snapshot = self.run_passes(image)?;
-        let Some(Snapshot { mut cut, image, copies_with_old_records }) = snapshot else { return Ok(Attempt::NoCut) };
+        let Some(Snapshot { mut cut, image, copies_with_old_records, partitions_with_stale_commits }) = snapshot else {
+            return Ok(Attempt::NoCut);
+        };
         #[cfg(feature = "tiering")]
         self.update_copies(PartitionCopy::download)?;
 
@@ -349,6 +354,9 @@ impl Backup<'_> {
         self.discard_obsolete_copies(&image)?;
         if self.count_copies_with_old_records() < copies_with_old_records {
             return Ok(Attempt::OldRecordsDeleted);
+        }
+        if partitions_with_stale_commits.iter().any(|name| self.copies.contains_key(name)) {
+            return Ok(Attempt::NoCut);
         }
         cut.retain(|name, _| self.copies.contains_key(name));
         Ok(Attempt::Consistent(Box::new(image), cut))
@@ -480,7 +488,9 @@ impl Backup<'_> {
                 }
             }
         }
-        Ok(find_cut(windows, clocks).map(|cut| Snapshot { cut, image, copies_with_old_records }))
+        let Some(cut) = find_cut(&mut windows, clocks) else { return Ok(None) };
+        let partitions_with_stale_commits = partitions_with_stale_commits(&windows, &cut);
+        Ok(Some(Snapshot { cut, image, copies_with_old_records, partitions_with_stale_commits }))
     }
 
     fn count_copies_with_old_records(&self) -> usize {
