@@ -100,11 +100,18 @@ struct Source {
     has_module_docs: bool,
     /// The text without comments and `#[cfg(test)]` items.
     code: String,
+    test_names: Vec<String>,
 }
 
 impl Source {
     fn new(path: &str, text: &str) -> Self {
-        Self { path: path.to_owned(), has_module_docs: text.starts_with("//!"), code: strip_comments_and_tests(text) }
+        let test_name = |rest: &str| Some(rest.split_once("fn ")?.1.split_once('(')?.0.to_owned());
+        Self {
+            path: path.to_owned(),
+            has_module_docs: text.starts_with("//!"),
+            code: strip_comments_and_tests(text),
+            test_names: text.split("#[test]").skip(1).filter_map(test_name).collect(),
+        }
     }
 
     /// Returns the module's path from the crate root.
@@ -426,6 +433,89 @@ fn folders_have_few_entries() {
         // The index of the guide groups its pages.
         if count > MAX_FOLDER_ENTRIES && folder != Path::new("guide") {
             violations.push(format!("src/{} has {count} entries; group them by subject", folder.display()));
+        }
+    }
+    assert_no_violations(violations);
+}
+
+/// Each name of a `*.taffrail` file in the library, with the test that pins its bytes or the fields of its name. A file
+/// whose content has no meaning needs no test. `src/protocol/pins.txt` pins the types that these files contain.
+const STORED_FILES: &[(&str, Option<&str>)] = &[
+    (".removed", None),
+    ("aborted", Some("transaction_index_checksums_are_pinned")),
+    ("append-times", Some("append_times_are_pinned")),
+    ("backup", Some("file_list_is_pinned")),
+    ("backup-pending", Some("file_list_is_pinned")),
+    ("backup-unfinished", None),
+    ("findings", Some("findings_are_pinned")),
+    ("flags", Some("flags_file_is_pinned")),
+    ("import", None),
+    ("indexed-{end}-{sizes}-{checksum}", Some("index_checkpoint_is_pinned")),
+    ("inventory", Some("inventory_is_pinned")),
+    ("journal-0", Some("entry_has_documented_layout")),
+    ("journal-1", Some("entry_has_documented_layout")),
+    ("meta.properties", None),
+    ("node", Some("names_and_versions_are_pinned")),
+    ("received-snapshot", Some("snapshot_file_and_entry_are_pinned")),
+    ("repair", Some("repair_marker_is_pinned")),
+    ("reserve", None),
+    ("restore", None),
+    ("scrub", Some("progress_of_scrubbing_is_pinned")),
+    ("snapshot", Some("snapshot_file_and_entry_are_pinned")),
+    ("superseded", None),
+    ("sync-failed", None),
+    ("synced-{offset}", Some("synced_marker_is_pinned")),
+    ("timestamps", Some("cached_timestamp_is_pinned")),
+    ("upload-{}-{}-{sequence}", Some("sequence_file_is_pinned")),
+    ("user-metadata", Some("user_metadata_is_pinned")),
+    ("verification", Some("progress_of_verification_is_pinned")),
+    ("voter", Some("names_and_versions_are_pinned")),
+    ("{STAMP_PREFIX}{:016x}", Some("header_and_stamp_are_pinned")),
+    ("{stem}-c{:08x}", Some("tier_file_is_pinned")),
+];
+/// The names that only builds from before the first release have written.
+const RETIRED_FILES: &[&str] = &["catalogue", "corruption", "history", "segments"];
+
+#[test]
+fn every_stored_file_is_pinned() {
+    let mut names = BTreeSet::new();
+    let mut tests = BTreeSet::new();
+    for source in library_and_cli().0 {
+        tests.extend(source.test_names.iter().cloned());
+        if source.module().contains(&"tests") {
+            continue;
+        }
+        for (end, _) in source.code.match_indices(".taffrail\"") {
+            let (_, name) = source.code[..end].rsplit_once('"').unwrap();
+            if !name.is_empty() && !name.contains(' ') && !RETIRED_FILES.contains(&name) {
+                names.insert(name.to_owned());
+            }
+        }
+    }
+    let mut violations = Vec::new();
+    for (name, test) in STORED_FILES {
+        let is_used = names.remove(*name);
+        if !is_used {
+            violations.push(format!("{name}.taffrail is no longer read, but releases have written it"));
+        }
+        if let Some(test) = test.filter(|test| !tests.contains(*test)) {
+            violations.push(format!("the test `{test}`, which pins {name}.taffrail, is missing"));
+        }
+    }
+    violations.extend(names.iter().map(|name| format!("pin {name}.taffrail in a test, and add it to STORED_FILES")));
+    assert_no_violations(violations);
+}
+
+#[test]
+fn every_object_of_a_bucket_is_pinned() {
+    let pins = include_str!("../src/tiering/format/tests.rs");
+    let mut violations = Vec::new();
+    for source in sources() {
+        for rest in source.code.split("\nimpl Encoded for ").skip(1) {
+            let (name, _) = rest.split_once(' ').unwrap();
+            if !contains_word(pins, name) {
+                violations.push(format!("pin {name} in src/tiering/format/tests.rs"));
+            }
         }
     }
     assert_no_violations(violations);

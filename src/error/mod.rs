@@ -7,6 +7,9 @@ mod membership;
 pub(crate) mod other;
 mod tier;
 mod timeout;
+#[cfg(feature = "log")]
+mod unreadable;
+mod unsupported;
 
 use std::fmt;
 use std::io;
@@ -23,6 +26,8 @@ pub use membership::MembershipProblem;
 pub(crate) use other::OtherError;
 pub use tier::TierProblem;
 pub use timeout::TimeoutReason;
+#[cfg(feature = "log")]
+pub(crate) use unreadable::Unreadable;
 
 /// A result whose error type is [`Error`].
 ///
@@ -963,16 +968,19 @@ pub enum Error {
         /// A description of the problem.
         reason: String,
     },
-    /// A file has a format version that this release does not support.
-    #[error("{} has format version {found}, but this release supports version {supported}", path.display())]
+    /// A newer release has written a file, or a build from before the first release. The file is not corrupt, and was
+    /// not changed.
+    #[error("{} {reason}", path.display())]
     #[non_exhaustive]
     UnsupportedVersion {
         /// The path of the file.
         path: PathBuf,
-        /// The version of the file.
+        /// The version of the file, or 0 if its name or its content is what this release does not know.
         found: i64,
-        /// The version that this release supports.
+        /// The version that this release supports, or 0 in the same case.
         supported: i64,
+        /// What this release does not know, and what to do.
+        reason: String,
     },
     /// A message has a valid checksum but uses Kafka's legacy format (magic 0 or 1), which is not supported.
     #[error(
@@ -1510,9 +1518,12 @@ impl Clone for Error {
             Self::CorruptCoordinatorState { path, offset, reason } => {
                 Self::CorruptCoordinatorState { path: path.clone(), offset: *offset, reason: reason.clone() }
             }
-            Self::UnsupportedVersion { path, found, supported } => {
-                Self::UnsupportedVersion { path: path.clone(), found: *found, supported: *supported }
-            }
+            Self::UnsupportedVersion { path, found, supported, reason } => Self::UnsupportedVersion {
+                path: path.clone(),
+                found: *found,
+                supported: *supported,
+                reason: reason.clone(),
+            },
             Self::LegacyFormat { path, position, magic } => {
                 Self::LegacyFormat { path: path.clone(), position: *position, magic: *magic }
             }

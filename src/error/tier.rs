@@ -54,7 +54,10 @@ impl TierProblem {
             Self::Corrupt => {
                 "recover the object from an earlier version or a copy, or attach the store if its log still exists"
             }
-            Self::OtherFormat => "use the version of taffrail that wrote it",
+            Self::OtherFormat => {
+                "use the version of taffrail that wrote it; to leave an older one, restore the log with it, and write \
+                 its records to a new log"
+            }
             Self::Unsupported => "use a strongly consistent store that supports conditional writes",
             Self::OtherLog => "give each log its own prefix, or restore the other log into a new directory",
             Self::Fenced => "unless the partition has a new leader, stop this log and use the one that took over",

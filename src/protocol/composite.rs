@@ -7,15 +7,14 @@ use std::sync::Arc;
 
 use super::encoder::LengthType;
 use super::field::Null;
-use super::schema::layout;
-use super::{DecodeError, Decoder, Encoder, Field, Initial, Nullable, structs};
+use super::{DecodeError, Decoder, Encoder, Field, Initial, Nullable, record_structs, stored_layout, structs};
 use crate::ids::{NodeEpoch, PartitionId};
 use crate::types::{NodeId, PartitionState, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 
 const OUT_OF_ORDER: DecodeError = DecodeError::new("keys out of order");
 
-structs! {
+record_structs! {
     /// Part of an assignment, both in requests and in the records of a group.
     struct TopicPartitions {
         topic_id: TopicId,
@@ -30,8 +29,8 @@ structs! {
     }
 }
 
-layout!(TopicPartition: topic, partition);
-layout!(PartitionState: replicas, isr, eligible_leaders, leader, leader_epoch, partition_epoch);
+stored_layout!(TopicPartition: topic, partition);
+stored_layout!(PartitionState: replicas, isr, eligible_leaders, leader, leader_epoch, partition_epoch);
 
 /// A field that can be read without a value to overwrite. An `Arc` has no constant default.
 trait Element: Field + Sized {

@@ -9,6 +9,7 @@ use bytes::Bytes;
 
 use super::encoder::LengthType;
 use super::error_details::DetailReader;
+use crate::error::Unreadable;
 use crate::record::varint;
 
 /// The bytes that decoding may allocate per byte of input. This suffices for the valid input that expands the most:
@@ -47,29 +48,6 @@ impl fmt::Display for DecodeError {
             write!(f, " in field {field}")?;
         }
         Ok(())
-    }
-}
-
-/// The reason why this build cannot read a stored value.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Unreadable {
-    /// The value is corrupt, or comes from a newer release.
-    #[error("{0}")]
-    Invalid(String),
-    /// The value may be valid, but only a build with the feature `tiering` can use it.
-    #[error("the log uses tiered storage, but this build lacks the feature `tiering`")]
-    NeedsTiering,
-}
-
-impl From<String> for Unreadable {
-    fn from(reason: String) -> Self {
-        Self::Invalid(reason)
-    }
-}
-
-impl From<&str> for Unreadable {
-    fn from(reason: &str) -> Self {
-        Self::Invalid(reason.to_owned())
     }
 }
 

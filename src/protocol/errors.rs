@@ -301,7 +301,7 @@ error_codes! {
         Tier { location, problem, detail } = 207,
         PartitionOffline { partition, cause } = 175,
         UnacknowledgedLoss { partition, reason } = 176,
-        UnsupportedVersion { path, found, supported } = 177,
+        UnsupportedVersion { path, found, supported, reason } = 215,
         InvalidLogDir { path, reason } = 178,
         CorruptMetadataLog { path, offset, reason } = 179,
         Poisoned { path, cause } = 180;

@@ -9,6 +9,7 @@ use super::decoder::{DecodeError, Decoder};
 use super::encoder::{Encoded, Encoder};
 use super::error_details::DetailReader;
 use super::field::Field;
+use crate::error::Unreadable;
 use crate::types::NodeId;
 
 /// A request or a response.
@@ -127,16 +128,20 @@ impl Format {
     }
 
     /// Decodes the output of [`Self::encode_record`].
-    pub(crate) fn decode_record<M: Field + Default>(&self, bytes: &[u8]) -> Result<M, String> {
+    pub(crate) fn decode_record<M: Field + Default>(&self, bytes: &[u8]) -> Result<M, Unreadable> {
         let (version, body) = split_version(bytes)?;
+        let latest = *self.versions.end();
+        if version > latest {
+            return Err(Unreadable::Version { found: version.into(), supported: latest.into() });
+        }
         if !self.versions.contains(&version) {
-            return Err(format!("unsupported record version {version}: the latest is {}", self.versions.end()));
+            return Err(format!("invalid record version {version}").into());
         }
         let mut body = Bytes::copy_from_slice(body);
         let mut message = M::default();
         decode_prefix(&mut message, version, self.is_flexible(version), &mut body)?;
         if !body.is_empty() {
-            return Err(format!("unexpected trailing bytes: {}", body.len()));
+            return Err(format!("unexpected trailing bytes: {}", body.len()).into());
         }
         Ok(message)
     }

@@ -35,6 +35,8 @@ mod field;
 mod message;
 #[cfg(feature = "cluster")]
 mod messages;
+#[cfg(test)]
+pub(crate) mod pins;
 #[cfg(feature = "internals")]
 pub(crate) mod sampler;
 pub(crate) mod schema;
@@ -45,7 +47,7 @@ mod tests;
 #[cfg(feature = "cluster")]
 pub(crate) use apis::{is_bulk, is_long_poll, request_name};
 pub(crate) use composite::{ProcessDescription, TopicPartitions};
-pub(crate) use decoder::{DecodeError, Decoder, Unreadable};
+pub(crate) use decoder::{DecodeError, Decoder};
 pub(crate) use encoder::{Encoded, Encoder};
 pub(crate) use errors::{check_error_field, decode_error, encode_error, error_code};
 pub(crate) use field::{Field, Initial, Nullable, non_negative, round_down_to_millis};
@@ -55,7 +57,7 @@ pub(crate) use message::{Format, Message, Request, decode_prefix, request, split
 #[cfg(feature = "cluster")]
 pub(crate) use messages::*;
 pub(crate) use schema::structs;
-pub(crate) use stored::{enum_layout, stored_enum, stored_struct};
+pub(crate) use stored::{enum_layout, record_structs, stored_enum, stored_layout, stored_struct};
 
 /// Returns every request of this build, followed by its response.
 #[cfg(feature = "internals")]

@@ -8,6 +8,7 @@ use super::encoder::Encoder;
 use super::field::Field;
 #[cfg(feature = "internals")]
 use super::sampler::Sampler;
+use crate::error::Unreadable;
 
 /// The number at which this crate's own tags and API keys start. They extend Kafka's protocol.
 pub(crate) const FIRST_EXTENSION: u16 = 10_000;
@@ -200,7 +201,9 @@ impl Schema {
                     let value = &mut *values[index];
                     decoder.sized(|decoder| value.read_tagged(decoder)).map_err(|error| error.in_field(field.name))?;
                 }
-                _ if decoder.rejects_unknown_tags => return Err(decoder.reject(format!("unknown tag {tag}"))),
+                _ if decoder.rejects_unknown_tags => {
+                    return Err(decoder.reject(Unreadable::Unknown(format!("unknown tag {tag}"))));
+                }
                 _ => decoder.sized(Decoder::skip_to_end)?,
             }
         }

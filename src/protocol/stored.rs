@@ -4,8 +4,11 @@
 //! enum is an `int8` kind, followed by the variant's fields as a struct.
 //!
 //! Released data must stay readable, so a new field needs a `[tag n]`, and a new variant needs an unused kind. A tagged
-//! field is omitted while it is zero, empty or `None`, and until then the previous release can still read the data.
-//! Unlike in a request, an unknown tag is an error, because skipping it would silently drop state.
+//! field is omitted while it is zero, empty or `None`, and until then the previous release can still read the data. A
+//! tagged struct is omitted only if it is an `Option`. Unlike in a request, an unknown tag is an error, because skipping
+//! it would silently drop state.
+//!
+//! `pins.txt` spells out the bytes of every such type. A test fails if a type differs from its pins, or has none.
 //!
 //! | Value | Encoding |
 //! |---|---|
@@ -19,7 +22,9 @@
 use bytes::Bytes;
 
 use super::error_details::DetailReader;
-use super::{Decoder, Encoder, Field, Initial, Unreadable};
+use super::{DecodeError, Decoder, Encoder, Field, Initial};
+use crate::config::{StoredTopicConfig, TopicConfig};
+use crate::error::Unreadable;
 use crate::types::NodeId;
 
 pub(crate) fn encode(value: &dyn Field) -> Vec<u8> {
@@ -43,9 +48,9 @@ fn write(value: &dyn Field) -> Encoder {
 }
 
 /// Decodes all of `bytes`, or describes why they are invalid.
-pub(crate) fn decode<T: Field + Initial>(bytes: &[u8]) -> Result<T, String> {
+pub(crate) fn decode<T: Field + Initial>(bytes: &[u8]) -> Result<T, Unreadable> {
     let mut value = T::INITIAL;
-    decode_into(&mut value, Bytes::copy_from_slice(bytes)).map_err(|reason| reason.to_string())?;
+    decode_into(&mut value, Bytes::copy_from_slice(bytes))?;
     Ok(value)
 }
 
@@ -64,6 +69,20 @@ pub(crate) fn decode_into(value: &mut dyn Field, bytes: Bytes) -> Result<(), Unr
     }
 }
 
+/// Parses the settings of a topic. An unknown key or value is taken to come from a newer release.
+pub(crate) fn topic_config(stored: StoredTopicConfig) -> Result<TopicConfig, Unreadable> {
+    let only_counts = StoredTopicConfig { defaults: Vec::new(), overrides: Vec::new(), ..stored };
+    if let Err(error) = TopicConfig::from_stored(only_counts) {
+        return Err(Unreadable::Invalid(error.to_string()));
+    }
+    TopicConfig::from_stored(stored).map_err(|error| Unreadable::Unknown(error.to_string()))
+}
+
+/// Returns the error for a variant of the enum `name` that this release does not have.
+pub(crate) fn reject_kind(decoder: &mut Decoder<'_>, kind: i8, name: &str) -> DecodeError {
+    decoder.reject(Unreadable::Unknown(format!("unknown kind {kind} of {name}")))
+}
+
 /// Declares a struct and its encoding. Unlike `structs!`, this keeps the given visibility and attributes.
 ///
 /// ```text
@@ -77,10 +96,11 @@ pub(crate) fn decode_into(value: &mut dyn Field, bytes: Bytes) -> Result<(), Unr
 /// }
 /// ```
 ///
-/// After `@root`, the fields need no [`Initial`] value. Such a struct can be read only with [`decode_into`].
+/// After `@root`, the fields need no [`Initial`] value. Such a struct implements `Default`, and can be read only with
+/// [`decode_into`].
 macro_rules! stored_struct {
     (
-        @root $(#[$attribute:meta])*
+        @declare $initial:expr; $(#[$attribute:meta])*
         $vis:vis struct $name:ident {
             $($(#[$doc:meta])* $field_vis:vis $field:ident: $type:ty $([tag $tag:literal])?,)*
         } $(not stored {
@@ -106,6 +126,8 @@ macro_rules! stored_struct {
                 }
             }
         };
+
+        $crate::protocol::stored::pin!($name = $initial; stringify!($name) => [$($field $($tag)?),*]);
     };
     // Implements the traits that let the struct be a field of another one.
     (
@@ -120,8 +142,11 @@ macro_rules! stored_struct {
 
         impl $crate::protocol::Nullable for $name {}
     };
+    (@root $($declaration:tt)*) => {
+        $crate::protocol::stored_struct!(@declare Default::default(); $($declaration)*);
+    };
     ($($declaration:tt)*) => {
-        $crate::protocol::stored_struct!(@root $($declaration)*);
+        $crate::protocol::stored_struct!(@declare $crate::protocol::Initial::INITIAL; $($declaration)*);
         $crate::protocol::stored_struct!(@nested $($declaration)*);
     };
 }
@@ -203,15 +228,67 @@ macro_rules! enum_layout {
                             schema.read(&mut [$($(&mut $item),*)? $($(&mut $field),*)?], decoder)?;
                             Self::$variant $(($($item),*))? $({ $($field),* })?
                         })*
-                        _ => return Err(decoder.reject(format!("unknown kind {kind} of {}", stringify!($name)))),
+                        _ => return Err($crate::protocol::stored::reject_kind(decoder, kind, stringify!($name))),
                     };
                     Ok(())
                 }
             }
         };
+
+        $crate::protocol::stored::pin!($name = $crate::protocol::Initial::INITIAL; $(
+            concat!(stringify!($name), "::", stringify!($variant), "=", $kind)
+                => [$($($item),*)? $($($field $($tag)?),*)?]
+        ),*);
     };
 }
 pub(crate) use enum_layout;
+
+/// Gives an existing struct an encoding, like `layout!`, and pins it.
+macro_rules! stored_layout {
+    ($name:ident: $($field:ident $([tag $tag:literal])?),*) => {
+        $crate::protocol::schema::layout!($name: $($field $([tag $tag])?),*);
+        $crate::protocol::stored::pin!(
+            $name = $crate::protocol::Initial::INITIAL; stringify!($name) => [$($field $($tag)?),*]
+        );
+    };
+}
+pub(crate) use stored_layout;
+
+/// Declares the structs of a coordinator's records, like `structs!`, and pins them.
+macro_rules! record_structs {
+    ($(
+        $(#[$attribute:meta])*
+        struct $name:ident {$(
+            $(#[$field_attribute:meta])*
+            $field:ident: $type:ty $([versions $versions:expr])? $([tag $tag:literal])? $(= $default:expr)?,
+        )*}
+    )*) => {$(
+        $crate::protocol::structs! {
+            $(#[$attribute])*
+            struct $name {
+                $($(#[$field_attribute])* $field: $type $([versions $versions])? $([tag $tag])? $(= $default)?,)*
+            }
+        }
+        $crate::protocol::stored::pin!(
+            $name = $crate::protocol::Initial::INITIAL; stringify!($name) => [$($field $($tag)?),*]
+        );
+    )*};
+}
+pub(crate) use record_structs;
+
+/// Declares the test that checks a type against `pins.txt`. A function can have the same name as a type.
+macro_rules! pin {
+    ($name:ident = $initial:expr; $($label:expr => [$($field:ident $($tag:literal)?),*]),*) => {
+        #[cfg(test)]
+        #[test]
+        #[allow(non_snake_case, reason = "the test has the name of its type")]
+        fn $name() {
+            let layouts: &[(&str, &[&str])] = &[$(($label, &[$(concat!(stringify!($field) $(, "@", $tag)?)),*])),*];
+            $crate::protocol::pins::check(stringify!($name), layouts, &|| Box::<$name>::new($initial));
+        }
+    };
+}
+pub(crate) use pin;
 
 /// Returns the `Schema` for a list of field names, each with an optional tag.
 macro_rules! schema {
@@ -229,19 +306,18 @@ pub(crate) use schema;
 
 #[cfg(test)]
 mod tests {
-    use super::{decode, encode, fits};
+    use super::{Unreadable, decode, encode, fits};
+    use crate::protocol::structs;
     use crate::types::NodeId;
     use crate::util::collections::SortedSet;
 
-    stored_struct! {
-        #[derive(Debug, PartialEq)]
+    structs! {
+        #[derive(PartialEq)]
         struct Before {
             count: u32,
         }
-    }
 
-    stored_struct! {
-        #[derive(Debug, PartialEq)]
+        #[derive(PartialEq)]
         struct After {
             count: u32,
             owner: Option<NodeId> [tag 0],
@@ -256,7 +332,7 @@ mod tests {
         assert_eq!(decode(&bytes), Ok(unused));
 
         let used = After { count: 7, owner: Some(NodeId(1)) };
-        assert_eq!(decode::<Before>(&encode(&used)), Err("unknown tag 0".to_owned()));
+        assert_eq!(decode::<Before>(&encode(&used)), Err(Unreadable::Unknown("unknown tag 0".to_owned())));
         assert_eq!(decode(&encode(&used)), Ok(used));
     }
 
@@ -269,6 +345,6 @@ mod tests {
 
     #[test]
     fn duplicate_keys_are_rejected() {
-        assert_eq!(decode::<SortedSet<u32>>(&encode(&vec![1_u32, 1])), Err("keys out of order".to_owned()));
+        assert_eq!(decode::<SortedSet<u32>>(&encode(&vec![1_u32, 1])), Err("keys out of order".into()));
     }
 }

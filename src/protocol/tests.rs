@@ -98,7 +98,7 @@ fn malformed_messages_are_rejected() {
 const RECORD_FORMAT: Format = Format { versions: 0..=1, flexible_since: Some(1) };
 
 fn decode_record(bytes: &[u8]) -> Result<TestRecord, String> {
-    RECORD_FORMAT.decode_record(bytes)
+    Ok(RECORD_FORMAT.decode_record(bytes)?)
 }
 
 #[test]
@@ -326,13 +326,13 @@ fn variant_codes_are_stable() {
          CleanupPolicyMismatch ManagedPartition InvalidLeaderEpoch ReplicationViolation OutOfOrderSequence
          TransactionTimedOut TransactionAborted InvalidTransactionState InvalidProducerIdMapping
          ConcurrentTransactions CoordinatorFenced Io CorruptFile PartitionOffline UnacknowledgedLoss
-         UnsupportedVersion InvalidLogDir CorruptMetadataLog Poisoned GroupNotEmpty UnknownGroup InvalidFetchSession
+         - InvalidLogDir CorruptMetadataLog Poisoned GroupNotEmpty UnknownGroup InvalidFetchSession
          FencedLeaderEpoch UnknownLeaderEpoch CodecDisabled StaleNodeEpoch OffsetNotAvailable GroupMaxSizeReached
          FencedInstanceId GroupSubscribedToTopic NullKey InvalidRecord UnstableOffsetCommit ProducerFenced
          StalePartitionEpoch UnknownTopicId DuplicateNodeId InconsistentTopicId InconsistentClusterId
          IneligibleReplica FencedMemberEpoch StaleMemberEpoch TransactionAbortable InvalidPattern FlushIncomplete Tier
          AppendConflict AppenderFailed NothingAssigned InputNotCommitted TopicIdMismatch UnknownProducerId
-         FlushOfOtherHandle",
+         FlushOfOtherHandle UnsupportedVersion",
     );
     assert_variant_codes(
         crate::error::TierProblem::VARIANT_CODES,

@@ -30,6 +30,8 @@ pub(crate) mod directory;
 #[cfg(feature = "log")]
 pub(crate) mod directory_names;
 mod file;
+#[cfg_attr(not(feature = "log"), allow(dead_code, reason = "only a log has partitions to check"))]
+pub(crate) mod formats;
 mod loan;
 #[cfg(any(test, feature = "testkit"))]
 mod memory;

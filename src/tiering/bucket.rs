@@ -13,9 +13,8 @@ use super::format::{
 use super::retries::{Failures, Retries, RetryMode, Sleep};
 use super::store::{Object, ObjectStore, ObjectVersion, PutCondition, PutOutcome};
 use crate::clock::{Clock as _, SystemClock};
-use crate::error::{Error, Result, TierProblem};
+use crate::error::{Error, Result, TierProblem, Unreadable};
 use crate::segment::AbortedRange;
-use crate::storage::checkpoint::ParseError;
 use crate::types::Timestamp;
 use crate::util::metrics;
 
@@ -369,12 +368,22 @@ impl Bucket {
 
     fn decode<T: Encoded>(&self, key: &str, bytes: &Bytes) -> Result<T> {
         T::decode(key, bytes).map_err(|error| match error {
-            ParseError::Malformed(reason) => {
+            Unreadable::Invalid(reason) => {
                 self.raise(key, TierProblem::Corrupt, format!("the object is corrupt: {reason}"))
             }
-            ParseError::UnsupportedVersion { found, known } => {
-                self.raise(key, TierProblem::OtherFormat, format!("the object has version {found}, not {known}"))
+            Unreadable::Version { found, supported } if found < supported => {
+                let origin = "was written by a build from before the first release";
+                self.raise(
+                    key,
+                    TierProblem::OtherFormat,
+                    format!("the object has version {found}, not {supported}, and {origin}"),
+                )
             }
+            reason => self.raise(
+                key,
+                TierProblem::OtherFormat,
+                format!("the object was written by a newer release: {reason}"),
+            ),
         })
     }
 

@@ -10,10 +10,10 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use crate::error::{Error, Result};
-use crate::log::metadata::feed::MetadataFeed;
+use crate::log::metadata::feed::{MetadataFeed, encode_snapshot, parse_snapshot};
 use crate::log::metadata::metadata_log::{
     MAX_SNAPSHOT_BYTES, METADATA_TOPIC_ID, RECEIVED_SNAPSHOT_FILE, SEGMENT_BYTES, SNAPSHOT_FILE, SNAPSHOT_VERSION,
-    encode_snapshot, parse_snapshot, unreadable_log_error,
+    unreadable_log_error,
 };
 use crate::log::metadata::quorum::record::RaftRecord;
 use crate::log::metadata::quorum::{EntryId, HardState, RaftLog, RaftLogLoader};
@@ -57,8 +57,8 @@ fn read_raft_log(source: &PartitionSource) -> Result<RaftLog> {
         let end = files.scan(files.local_log_start, &mut None, &mut |_, bytes| {
             let batches = Batches::parse(Bytes::copy_from_slice(bytes), SEGMENT_BYTES as usize)?;
             for record in batches.iter().flat_map(|batch| batch.records()) {
-                let result = replay.replay_record(record.value().unwrap_or_default());
-                result.map_err(|reason| corrupt(record.offset(), reason))?;
+                let result = replay.replay(record.value().unwrap_or_default());
+                result.map_err(|reason| unreadable_log_error(&source.directory(), record.offset(), reason))?;
             }
             Ok(ControlFlow::Continue(()))
         })?;

@@ -6,6 +6,8 @@ pub(crate) mod field_reader;
 pub(crate) mod invariant;
 pub(crate) mod metrics;
 pub(crate) mod mutants;
+#[cfg(test)]
+pub(crate) mod pinned_bytes;
 pub(crate) mod random;
 pub(crate) mod sync;
 pub(crate) mod trace;

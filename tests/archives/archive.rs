@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use flate2::read::GzDecoder;
 use serde_json::Value;
@@ -17,7 +18,12 @@ const EXPECTED_FILE: &str = "expected.json.gz";
 const TAR_BLOCK_BYTES: usize = 512;
 
 /// Returns the archives of all releases, and a message for each file or expected entry that lacks its counterpart.
-pub(crate) fn list() -> (Vec<PackedArchive>, Vec<String>) {
+pub(crate) fn list() -> &'static (Vec<PackedArchive>, Vec<String>) {
+    static LISTING: LazyLock<(Vec<PackedArchive>, Vec<String>)> = LazyLock::new(read_listing);
+    &LISTING
+}
+
+fn read_listing() -> (Vec<PackedArchive>, Vec<String>) {
     let mut archives = Vec::new();
     let mut problems = Vec::new();
     for release in file_names(Path::new(RELEASES)) {
@@ -55,11 +61,7 @@ pub(crate) struct PackedArchive {
 
 impl PackedArchive {
     pub(crate) fn unpack(&self) -> Archive {
-        Archive {
-            name: self.name.clone(),
-            files: read_tar(&decompress(&self.path).into()),
-            expected: self.expected.clone(),
-        }
+        Archive { name: self.name.clone(), files: read_files(&self.path), expected: self.expected.clone() }
     }
 }
 
@@ -121,6 +123,11 @@ impl Archive {
         }
         Timestamp(latest.expect("the archive should have a record or a commit") + 1000)
     }
+}
+
+/// Returns the path and the content of each file in a `.tar.gz`.
+pub(crate) fn read_files(path: &Path) -> Vec<(String, Bytes)> {
+    read_tar(&decompress(path).into())
 }
 
 fn file_names(folder: &Path) -> Vec<String> {

@@ -16,6 +16,7 @@ mod archive;
 mod boot;
 mod cluster;
 mod contents;
+mod other_formats;
 mod partition;
 mod rows;
 mod standalone;
@@ -116,13 +117,13 @@ fn upgrade(subject: &mut dyn Subject) {
 
 /// Runs `test` on each subject of each archive, and then reports all that have failed.
 fn for_each_subject(test: &(dyn Fn(&Archive, Kind) + Sync)) {
-    let (mut archives, failures) = archive::list();
+    let (archives, failures) = archive::list();
     let selection = env::var("ARCHIVE").unwrap_or_default();
-    archives.retain(|archive| archive.name.contains(&selection));
+    let archives: Vec<_> = archives.iter().filter(|archive| archive.name.contains(&selection)).collect();
     assert!(!archives.is_empty(), "the name of no archive contains {selection:?}");
 
     let pending = Mutex::new(archives);
-    let failures = Mutex::new(failures);
+    let failures = Mutex::new(failures.clone());
     let run = |name: &str, step: &mut dyn FnMut()| {
         let failure = catch_failure(step);
         failures.lock().unwrap().extend(failure.map(|message| format!("{name}: {message}")));

@@ -25,6 +25,7 @@ use crate::log::metadata::quorum_controller::QuorumController;
 use crate::log::metadata::state_machine::{MetadataImage, PreviousRun};
 use crate::log::runtime::environment::mix_seed;
 use crate::partition::OffsetCheckpoints;
+use crate::storage::formats::only_unsupported;
 use crate::types::NodeId;
 use crate::util::random::Random;
 use crate::util::trace;
@@ -188,6 +189,7 @@ impl ClusterDirectory {
 
     /// Checks that the directory belongs to `node_id`, or assigns it to that node if it is unused.
     fn assign(log_dir: &LogDir, node_id: NodeId, config: &ClusterConfig, clock: &dyn Clock, seed: u64) -> Result<Self> {
+        only_unsupported(VoterIdentity::read(log_dir))?;
         let mut random = Self::id_generator(node_id, clock, seed);
         let state = NodeState::read_or_create(log_dir, DirectoryId(random.uuid()))?;
         if state.recovery.as_ref().is_some_and(|recovery| recovery.is_unfinished) {

@@ -15,15 +15,16 @@ use bytes::Bytes;
 use super::connection::{ControllerConnection, invalid_response, is_unavailable, single_result};
 use super::directory::check_log_id;
 use super::quorum_host::KnownHistory;
-use crate::error::{Error, LogDirProblem, OtherError, Result};
+use crate::error::{Error, LogDirProblem, OtherError, Result, Unreadable};
 use crate::log::metadata::feed::{MetadataFeed, Snapshot};
-use crate::log::metadata::metadata_log::{MAX_SNAPSHOT_BYTES, tiering_disabled_error};
+use crate::log::metadata::metadata_log::MAX_SNAPSHOT_BYTES;
 use crate::log::metadata::quorum::{Entry, EntryId};
 use crate::log::metadata::state_machine::MetadataImage;
 use crate::protocol::{
     FetchMetadataRequest, FetchSnapshotPartition, FetchSnapshotRequest, FetchSnapshotTopic, QuorumState, SnapshotId,
-    Unreadable, check_error_field,
+    check_error_field,
 };
+use crate::storage::directory::METADATA_DIR;
 use crate::types::{NodeId, Offset};
 use crate::util::trace;
 
@@ -37,7 +38,7 @@ pub(super) struct MetadataFetcher {
 
 impl MetadataFetcher {
     /// Fetches metadata continuously. Returns only if the controller's metadata log was replaced or rolled back, or
-    /// needs a feature that this build lacks.
+    /// needs a newer release or a feature that this build lacks.
     pub(super) async fn run(self) -> Error {
         let executor = self.connection.executor();
         let locator = self.connection.locator();
@@ -46,7 +47,7 @@ impl MetadataFetcher {
             locator.until(&|quorum| !quorum.is_active || quorum.controller != self.connection.env().node_id()).await;
             let controller = locator.controller();
             let Err(error) = self.fetch(controller).await else { continue };
-            if matches!(error, Error::InvalidLogDir { .. } | Error::Tier { .. }) {
+            if matches!(error, Error::InvalidLogDir { .. } | Error::Tier { .. } | Error::UnsupportedVersion { .. }) {
                 return error;
             }
             if !is_unavailable(&error) {
@@ -101,10 +102,7 @@ impl MetadataFetcher {
     }
 
     fn decoding_error(&self, reason: Unreadable) -> Error {
-        match reason {
-            Unreadable::Invalid(reason) => invalid_response(reason),
-            Unreadable::NeedsTiering => tiering_disabled_error(self.connection.env().directory()),
-        }
+        reason.into_error(&self.connection.env().directory().join(METADATA_DIR), invalid_response)
     }
 
     /// Passes the quorum state from a response to the locator, which tracks the active controller. Fails if the

@@ -6,16 +6,17 @@
 
 use super::address_book::Addresses;
 use crate::config::ClusterConfig;
-use crate::error::{Error, LogDirProblem, Result};
+use crate::error::{LogDirProblem, Result};
 use crate::ids::{DirectoryId, MetadataLogId, PartitionId};
 use crate::log::manager::log_dir::{LogDir, NODE_STATE_FILE};
 use crate::log::metadata::state_machine::{MetadataImage, MetadataPosition};
 use crate::protocol::{stored, stored_struct};
 use crate::storage::checkpoint::framed::{read_correcting, write_framed};
+use crate::storage::formats;
 use crate::types::NodeId;
 use crate::util::collections::SortedSet;
 
-const VERSION: u16 = 1;
+const VERSION: u16 = formats::NODE.version;
 const MAX_FILE_BYTES: u64 = 64 << 20;
 const MAX_BOOT_ID_BYTES: usize = 1024;
 
@@ -77,7 +78,7 @@ impl NodeState {
     pub(super) fn read(log_dir: &LogDir) -> Result<Option<Self>> {
         let path = log_dir.path(NODE_STATE_FILE);
         let Some(bytes) = read_correcting(&*log_dir.storage, &path, VERSION, MAX_FILE_BYTES)? else { return Ok(None) };
-        let state = stored::decode(&bytes).map_err(|reason| Error::malformed_file(path, reason))?;
+        let state = stored::decode(&bytes).map_err(|reason| reason.in_file(&path))?;
         Ok(Some(state))
     }
 

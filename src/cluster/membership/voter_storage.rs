@@ -26,11 +26,12 @@ use crate::partition::{OffsetCheckpoints, is_own_file};
 use crate::protocol::{stored, stored_struct};
 use crate::storage::checkpoint::{read_framed, write_framed};
 use crate::storage::directory::{list, list_or_create, restrict_access, sync_directory};
+use crate::storage::formats;
 use crate::types::{LeaderEpoch, NodeId, TopicId, TopicPartition};
 use crate::util::random::Random;
 use crate::util::trace;
 
-const VERSION: u16 = 1;
+const VERSION: u16 = formats::VOTER.version;
 const MAX_FILE_BYTES: u64 = 4096;
 /// The maximum size of a message between the members of a quorum.
 pub(super) const MAX_QUORUM_MESSAGE_BYTES: usize = 256 << 10;
@@ -98,7 +99,7 @@ impl VoterIdentity {
     pub(super) fn read(log_dir: &LogDir) -> Result<Option<Self>> {
         let path = log_dir.path(METADATA_DIR).join(VOTER_FILE);
         let Some(bytes) = read_framed(&*log_dir.storage, &path, VERSION, MAX_FILE_BYTES)? else { return Ok(None) };
-        let identity = stored::decode(&bytes).map_err(|reason| Error::malformed_file(path, reason))?;
+        let identity = stored::decode(&bytes).map_err(|reason| reason.in_file(&path))?;
         Ok(Some(identity))
     }
 

@@ -21,11 +21,12 @@ use crate::error::Result;
 use crate::partition::{Partition, ScrubCursor, ScrubStep};
 use crate::segment::IndexEntry;
 use crate::storage::checkpoint::{framed, skip_if_disk_full};
+use crate::storage::formats;
 use crate::types::Offset;
 use crate::util::trace;
 
-const FILE_NAME: &str = "verification.taffrail";
-const VERSION: u16 = 1;
+const FILE_NAME: &str = formats::VERIFICATION.name;
+const VERSION: u16 = formats::VERIFICATION.version;
 const CONTENT_BYTES: usize = 24;
 const STEP_BYTES: u64 = 16 << 20;
 /// A shorter scrub stores nothing, and is repeated after a restart.
@@ -108,14 +109,17 @@ impl Progress {
     /// Returns the cursor that an earlier process has stored for this reassignment. A failure is only logged.
     fn load(self, partition: &Partition) -> Option<ScrubCursor> {
         let dir = partition.dir();
-        let mut content = match framed::read_framed(&*dir.storage, &dir.join(FILE_NAME), VERSION, CONTENT_BYTES as u64)
-        {
+        let content = match framed::read_framed(&*dir.storage, &dir.join(FILE_NAME), VERSION, CONTENT_BYTES as u64) {
             Ok(content) => content?,
             Err(error) => {
                 trace::warn!(partition, error = &error, "ignoring {FILE_NAME}");
                 return None;
             }
         };
+        self.decode(&content)
+    }
+
+    fn decode(self, mut content: &[u8]) -> Option<ScrubCursor> {
         if content.len() != CONTENT_BYTES {
             return None;
         }
@@ -127,13 +131,32 @@ impl Progress {
 
     /// Stores `cursor`, which is at the start of a segment. A failure is only logged.
     fn save(self, partition: &Partition, cursor: ScrubCursor) {
+        let result = partition.replication().write_hint_file(FILE_NAME, &self.encode(cursor));
+        if let Err(error) = skip_if_disk_full(result) {
+            trace::warn!(partition, error = &error, "failed to write {FILE_NAME}");
+        }
+    }
+
+    fn encode(self, cursor: ScrubCursor) -> Vec<u8> {
         let mut content = Vec::new();
         content.put_u64(self.reassignment_id);
         content.put_u64(cursor.next.offset.0);
         content.put_u64(cursor.end.0);
-        let result = partition.replication().write_hint_file(FILE_NAME, &framed::frame(VERSION, &content));
-        if let Err(error) = skip_if_disk_full(result) {
-            trace::warn!(partition, error = &error, "failed to write {FILE_NAME}");
-        }
+        framed::frame(VERSION, &content)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::util::pinned_bytes::{frame, hex};
+
+    #[test]
+    fn progress_of_verification_is_pinned() {
+        let content = "0000000000000001 0000000000000002 0000000000000003";
+        let progress = Progress { reassignment_id: 1, cursor: None, started_at: None };
+        let cursor = progress.decode(&hex(content)).unwrap();
+        assert_eq!((cursor.next.offset, cursor.end), (Offset(2), Offset(3)));
+        assert_eq!(progress.encode(cursor), frame(1, content));
     }
 }

@@ -164,9 +164,12 @@ impl<M: CoordinatorShard + Default> LoadedShard<M> {
                 Ok(Some(event)) => self.shard.apply(context, &event),
                 Ok(None) => {}
                 Err(reason) => {
-                    let error =
-                        Error::CorruptCoordinatorState { path: directory.to_owned(), offset: record.offset(), reason };
-                    if !M::SKIPS_CORRUPT_RECORDS {
+                    let offset = record.offset();
+                    let corrupt =
+                        |reason| Error::CorruptCoordinatorState { path: directory.to_owned(), offset, reason };
+                    let error = reason.into_error(directory, corrupt);
+                    // A record of a newer release may replace an earlier one, so the state without it would be wrong.
+                    if !M::SKIPS_CORRUPT_RECORDS || matches!(error, Error::UnsupportedVersion { .. }) {
                         return Err(error);
                     }
                     self.load_errors.push(error);

@@ -41,6 +41,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::error::{Error, LogDirProblem, Result};
+use crate::log::metadata::format_check::check_formats;
 use crate::partition::is_own_file;
 use crate::storage::checkpoint::{check_readable_size, read_framed, write_framed};
 use crate::storage::directory::{
@@ -48,17 +49,18 @@ use crate::storage::directory::{
     remove_if_unused, restrict_access, sync_ancestors, sync_directory,
 };
 use crate::storage::directory_names::DirectoryNames;
+use crate::storage::formats;
 use crate::storage::untrusted::{check_no_links, is_plain_name};
 use crate::storage::{DirEntry, LockMode, Storage, StorageFile, StorageLock};
 use crate::types::{LeaderEpoch, Offset, Timestamp, TopicId, TopicPartition};
 use crate::util::collections::SortedSet;
 use crate::util::field_reader::{FieldReader, put_string};
 
-const COMPLETE_FILE: &str = "backup.taffrail";
-const PENDING_FILE: &str = "backup-pending.taffrail";
+const COMPLETE_FILE: &str = formats::BACKUP.name;
+const PENDING_FILE: &str = formats::PENDING_BACKUP.name;
 pub(crate) const UNFINISHED_FILE: &str = "backup-unfinished.taffrail";
 /// The format version of a file that holds a `FileList`.
-const VERSION: u16 = 1;
+const VERSION: u16 = formats::BACKUP.version;
 /// The size limit for a file that holds a `FileList`.
 const MAX_LIST_BYTES: u64 = 1 << 30;
 /// The size of the chunks in which files are copied and compared.
@@ -353,6 +355,7 @@ impl BackupDir {
 
     fn lock(storage: &Arc<dyn Storage>, root: &Path) -> Result<Self> {
         check_no_links(&**storage, root)?;
+        check_formats(&**storage, root, &list(&**storage, root)?)?;
         let lock = acquire_lock(&**storage, &root.join(LOCK_FILE_NAME), LockMode::Exclusive)?;
         Ok(Self { storage: Arc::clone(storage), root: root.to_owned(), _lock: lock })
     }
@@ -557,4 +560,32 @@ fn contains(entries: &[DirEntry], name: &str) -> bool {
 
 fn invalid(root: &Path, reason: LogDirProblem) -> Error {
     Error::InvalidLogDir { path: root.to_owned(), reason }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::util::pinned_bytes::hex;
+
+    #[test]
+    fn file_list_is_pinned() {
+        let content =
+            hex("000163 0000000000000001 0000000000000001 0003742d30 000166 0000000000000002 0000000000000003 \
+             0000000000000004 0000000000000005 0000000000000006 0000000000000007 00000008 0000000000000001 \
+             0003742d30 09090909090909090909090909090909 000000000000000a 0000000b");
+        let copy = FileCopy { reused: 2, staged: 3, len: 4, last_batch_position: 5, end_offset: Offset(6) };
+        let name = TopicPartition::from_directory_name("t-0").unwrap();
+        let end =
+            PartitionEnd { name, topic_id: TopicId([9; 16]), offset: Offset(10), last_epoch: Some(LeaderEpoch(11)) };
+        let list = FileList {
+            cluster_id: "c".to_owned(),
+            created: Timestamp(1),
+            files: vec![BackupFile { directory: "t-0".to_owned(), name: "f".to_owned(), copy }],
+            metadata_version: 7,
+            restore_epoch: Some(LeaderEpoch(8)),
+            partitions: vec![end],
+        };
+        assert_eq!(list.encode(), content);
+        assert_eq!(FileList::decode(&content).unwrap().encode(), content);
+    }
 }

@@ -30,6 +30,7 @@ use crate::config::MAX_PARTITIONS;
 use crate::error::{Error, LogDirProblem, Result};
 use crate::ids::{DirectoryId, NodeEpoch};
 use crate::log::manager::backup_dir;
+use crate::log::metadata::format_check::check_formats;
 use crate::partition::journal::JournalStamp;
 use crate::partition::{CheckpointKind, FLAGS_FILE, is_own_file, is_tier_file};
 use crate::segment::SegmentFileName;
@@ -41,6 +42,7 @@ use crate::storage::directory::{
 };
 pub(crate) use crate::storage::directory::{METADATA_DIR, NODE_STATE_FILE};
 use crate::storage::directory_names::DirectoryNames;
+use crate::storage::formats;
 use crate::storage::{DirEntry, LockMode, Storage, StorageLock};
 use crate::types::{NodeId, Offset, TopicId, TopicPartition};
 use crate::util::sync::Mutex;
@@ -63,9 +65,9 @@ pub(crate) const RESTORE_MARKER_FILE: &str = "restore.taffrail";
 /// The prefix of taffrail's own directories.
 const RESERVED_PREFIX: &str = "__taffrail_";
 /// The identity of a voter in the metadata quorum. The file is in the directory of the metadata log.
-pub(crate) const VOTER_FILE: &str = "voter.taffrail";
+pub(crate) const VOTER_FILE: &str = formats::VOTER.name;
 /// Exists while a repair replaces the metadata log.
-pub(crate) const REPAIR_MARKER_FILE: &str = "repair.taffrail";
+pub(crate) const REPAIR_MARKER_FILE: &str = formats::REPAIR.name;
 
 /// A locked log directory.
 #[derive(Debug)]
@@ -96,6 +98,7 @@ impl LogDir {
     pub(crate) fn open(storage: Arc<dyn Storage>, directory: &Path, cluster_id: Option<&str>) -> Result<Self> {
         let parent_lock = lock_parent_log(&*storage, directory)?;
         let entries = list_or_create(&*storage, directory)?;
+        check_formats(&*storage, directory, &entries)?;
         check_no_import_needed(directory, &entries)?;
         if backup_dir::is_backup(&entries) {
             backup_dir::check_readable(&*storage, directory, &entries)?;

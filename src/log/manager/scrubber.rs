@@ -22,13 +22,14 @@ use crate::log::runtime::environment::Environment;
 use crate::partition::{Partition, ScrubCursor, ScrubStep};
 use crate::segment::{IndexEntry, SegmentReader};
 use crate::storage::checkpoint::{framed, skip_if_disk_full, write_and_rename};
+use crate::storage::formats;
 use crate::types::{Offset, Timestamp, TopicPartition};
 use crate::util::field_reader::{FieldReader, put_string};
 use crate::util::sync::Mutex;
 use crate::util::{metrics, trace};
 
-const FILE_NAME: &str = "scrub.taffrail";
-const VERSION: u16 = 1;
+const FILE_NAME: &str = formats::SCRUB.name;
+const VERSION: u16 = formats::SCRUB.version;
 const MAX_FILE_BYTES: u64 = 1 << 10;
 /// The number of runs that are skipped after the log opens, while the disk is busy with catching up.
 const STARTUP_RUNS: u64 = 60;
@@ -261,5 +262,27 @@ impl State {
             self.progress = Progress::FinishedAt(Timestamp(reader.i64("the time")?));
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::util::pinned_bytes::{frame, hex};
+
+    #[test]
+    fn progress_of_scrubbing_is_pinned() {
+        let running = "01 01 000174 00000001 0000000000000002 0000000000000003 0000000000000004";
+        let finished = "00 00 0000000000000005";
+        let cursor = ScrubCursor { next: IndexEntry::new(Offset(2), 3), end: Offset(4) };
+        let pass = Progress::Running(Pass { topic: "t".to_owned(), partition: 1, cursor });
+        for (content, progress, must_repeat) in
+            [(running, pass, true), (finished, Progress::FinishedAt(Timestamp(5)), false)]
+        {
+            assert_eq!(State { progress, must_repeat, ..State::default() }.encode(), frame(1, content));
+            let mut decoded = State::default();
+            decoded.decode(&hex(content)).unwrap();
+            assert_eq!(decoded.encode(), frame(1, content));
+        }
     }
 }

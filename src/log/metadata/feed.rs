@@ -8,11 +8,12 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use crate::config::ClusterConfig;
+use crate::error::Unreadable;
 use crate::log::metadata::quorum::{Entry, EntryId};
 use crate::log::metadata::state_machine::{Event, MetadataImage, MetadataPosition};
 use crate::log::state_machine::{EventContext, StateMachine};
-use crate::protocol::Unreadable;
-use crate::types::Offset;
+use crate::types::{LeaderEpoch, Offset};
+use crate::util::field_reader::FieldReader;
 use crate::util::sync::{Arc, Mutex, Notify};
 
 /// Limits the entries kept for observers, the non-voting nodes that fetch the metadata log. An observer that needs
@@ -204,4 +205,41 @@ pub(crate) fn decode_entry(entry: &Entry) -> Result<Vec<Event>, Unreadable> {
         rest = tail;
     }
     Ok(events)
+}
+
+/// Returns the content of a snapshot file.
+pub(crate) fn encode_snapshot(last_included: EntryId, snapshot: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    bytes.extend_from_slice(&last_included.index.to_i64().to_be_bytes());
+    bytes.extend_from_slice(&last_included.epoch.0.to_be_bytes());
+    bytes.extend_from_slice(snapshot);
+    bytes
+}
+
+/// Reverses [`encode_snapshot`].
+pub(crate) fn parse_snapshot(bytes: &Bytes) -> Result<Snapshot, String> {
+    let mut reader = FieldReader::new(bytes);
+    let index = Offset::from_i64(reader.i64("the snapshot index")?).ok_or("the snapshot index is negative")?;
+    let epoch = LeaderEpoch::from_i32(reader.i32("the snapshot epoch")?).ok_or("the snapshot epoch is negative")?;
+    let header_len = bytes.len() - reader.remaining().len();
+    let content = bytes.slice(header_len..);
+    Ok((EntryId { index, epoch }, content))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::util::pinned_bytes::hex;
+
+    #[test]
+    fn snapshot_file_and_entry_are_pinned() {
+        let content = Bytes::from(hex("0000000000000001 00000002 6162"));
+        let id = EntryId { index: Offset(1), epoch: LeaderEpoch(2) };
+        assert_eq!(encode_snapshot(id, b"ab"), content);
+        assert_eq!(parse_snapshot(&content), Ok((id, Bytes::from_static(b"ab"))));
+        assert_eq!(MetadataImage::default().snapshot()[8..10], [0, 4], "the version of the image");
+
+        let event = Event::Formatted { cluster_id: "c".to_owned() };
+        assert_eq!(encode_entry(&[event]), hex("00000004 00 0263 00"));
+    }
 }

@@ -22,28 +22,25 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use bytes::Bytes;
-
-use super::feed::Snapshot;
+use super::feed::{Snapshot, encode_snapshot, parse_snapshot};
 use crate::clock::Clock;
 use crate::config::{Durability, PartitionConfig};
-use crate::error::{Error, Result, TierProblem};
+use crate::error::{Error, Result, Unreadable};
 use crate::log::manager::log_dir::{LogDir, METADATA_DIR};
 use crate::log::metadata::quorum::record::RaftRecord;
 use crate::log::metadata::quorum::{EntryId, Persist, RaftLog, RaftLogLoader};
 pub(crate) use crate::log::metadata::state_machine::MAX_SNAPSHOT_BYTES;
 use crate::partition::{AppendTicket, LogContext, OffsetCheckpoints, Partition, PartitionKind, ReadLimit, ReadOptions};
-use crate::protocol::Unreadable;
 use crate::record::builder::{BatchBuilder, Record};
 use crate::storage::checkpoint::{check_readable_size, read_framed, write_framed};
 use crate::storage::directory::make_private;
-use crate::types::{LeaderEpoch, Offset, TopicId};
-use crate::util::field_reader::FieldReader;
+use crate::storage::formats;
+use crate::types::{Offset, TopicId};
 use crate::util::trace;
 
-pub(crate) const SNAPSHOT_FILE: &str = "snapshot.taffrail";
-pub(crate) const RECEIVED_SNAPSHOT_FILE: &str = "received-snapshot.taffrail";
-pub(crate) const SNAPSHOT_VERSION: u16 = 0;
+pub(crate) const SNAPSHOT_FILE: &str = formats::SNAPSHOT.name;
+pub(crate) const RECEIVED_SNAPSHOT_FILE: &str = formats::RECEIVED_SNAPSHOT.name;
+pub(crate) const SNAPSHOT_VERSION: u16 = formats::SNAPSHOT.version;
 /// The topic id of the metadata log. It ends in 1, like the id of Kafka's metadata topic.
 pub(crate) const METADATA_TOPIC_ID: TopicId = TopicId(*b"taffrail\0\0\0\0\0\0\0\x01");
 /// Also limits a batch. One entry can change every topic and partition, so it can be almost as large as a snapshot.
@@ -114,7 +111,7 @@ impl MetadataLog {
             for record in &fetched {
                 let bytes = record.value().unwrap_or_default();
                 self.protect_credentials(bytes);
-                let result = replay.replay_record(bytes);
+                let result = replay.replay(bytes);
                 result.map_err(|reason| self.corruption_error(record.offset(), reason))?;
             }
             offset = fetched.next_offset();
@@ -301,32 +298,7 @@ pub(crate) fn has_credentials(bytes: &[u8]) -> bool {
     bytes.array_windows().any(|text| matches!(text, b"SCRAM-SHA-256$" | b"SCRAM-SHA-512$"))
 }
 
-/// Returns the error for a metadata log that is corrupt, or that needs a feature which this build lacks.
+/// Returns the error for a metadata log that is corrupt, or that only another release or build can read.
 pub(crate) fn unreadable_log_error(path: &Path, offset: Offset, reason: Unreadable) -> Error {
-    match reason {
-        Unreadable::Invalid(reason) => Error::CorruptMetadataLog { path: path.to_owned(), offset, reason },
-        Unreadable::NeedsTiering => tiering_disabled_error(path),
-    }
-}
-
-pub(crate) fn tiering_disabled_error(directory: &Path) -> Error {
-    let detail = "the log uses tiered storage".to_owned();
-    Error::Tier { location: directory.display().to_string(), problem: TierProblem::FeatureDisabled, detail }
-}
-
-pub(crate) fn encode_snapshot(last_included: EntryId, snapshot: &[u8]) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    bytes.extend_from_slice(&last_included.index.to_i64().to_be_bytes());
-    bytes.extend_from_slice(&last_included.epoch.0.to_be_bytes());
-    bytes.extend_from_slice(snapshot);
-    bytes
-}
-
-pub(crate) fn parse_snapshot(bytes: &Bytes) -> std::result::Result<Snapshot, String> {
-    let mut reader = FieldReader::new(bytes);
-    let index = Offset::from_i64(reader.i64("the snapshot index")?).ok_or("the snapshot index is negative")?;
-    let epoch = LeaderEpoch::from_i32(reader.i32("the snapshot epoch")?).ok_or("the snapshot epoch is negative")?;
-    let header_len = bytes.len() - reader.remaining().len();
-    let content = bytes.slice(header_len..);
-    Ok((EntryId { index, epoch }, content))
+    reason.into_error(path, |reason| Error::CorruptMetadataLog { path: path.to_owned(), offset, reason })
 }

@@ -3,6 +3,7 @@
 pub(crate) mod cache;
 pub(crate) mod controller_client;
 pub(crate) mod feed;
+pub(crate) mod format_check;
 pub(crate) mod internal_topics;
 pub(crate) mod metadata_log;
 pub(crate) mod producer_ids;

@@ -21,6 +21,7 @@ pub(crate) mod partition_for;
 use std::fmt;
 
 use crate::clock::{ClockReading, MonotonicTime};
+use crate::error::Unreadable;
 use crate::record::control::TransactionResult;
 use crate::types::{Offset, ProducerEpoch, ProducerId, Timestamp};
 
@@ -89,7 +90,7 @@ pub(crate) trait CoordinatorShard: StateMachine {
 
     /// Decodes a record, or describes why it is invalid. Returns `None` for an unknown record type, which is skipped
     /// but stays in the log.
-    fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Option<Self::Event>, String>;
+    fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Option<Self::Event>, Unreadable>;
 }
 
 /// An encoded coordinator event. A record without a value is a tombstone.

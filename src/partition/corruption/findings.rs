@@ -22,11 +22,12 @@ use crate::error::{Corruption, Error, Result};
 use crate::partition::recovery::report::{CorruptRange, RecoveryReport, TruncatedTail};
 use crate::storage::Storage;
 use crate::storage::checkpoint::framed;
+use crate::storage::formats;
 use crate::types::Offset;
 use crate::util::field_reader::{FieldReader, put_string};
 
-pub(crate) const FINDINGS_FILE: &str = "findings.taffrail";
-const VERSION: u16 = 1;
+pub(crate) const FINDINGS_FILE: &str = formats::FINDINGS.name;
+const VERSION: u16 = formats::FINDINGS.version;
 const MAX_FILE_BYTES: u64 = 64 << 20;
 /// Beyond this many ranges in one segment, a new range is merged into an existing range.
 const MAX_RANGES_PER_SEGMENT: usize = 64;
@@ -278,4 +279,29 @@ fn decode_location(
 
 pub(crate) fn read_offset(reader: &mut FieldReader<'_>) -> std::result::Result<Offset, String> {
     Offset::from_i64(reader.i64("an offset")?).ok_or_else(|| "negative offset".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::util::pinned_bytes::{frame, hex};
+
+    #[test]
+    fn findings_are_pinned() {
+        let content = "00000006 00 000161 0000000000000001 0000 0000000000000002 0000000000000003 01 01 000162 \
+             0000000000000004 000172 0000000000000005 000163 02 0000000000000006 0000000000000007 03 \
+             0000000000000008 04 0000000000000009 05";
+        let path = |name| Path::new("p").join(name);
+        let findings = Findings::decode(&hex(content), Path::new("p")).unwrap();
+        let reason = Corruption::Missing;
+        let range =
+            CorruptRange { path: path("a"), position: 1, offsets: Offset(2)..Offset(3), reason, was_durable: true };
+        assert_eq!(findings.ranges, [range]);
+        let tail = findings.truncated_tail.clone().unwrap();
+        assert_eq!((tail.path, tail.position, tail.bytes, tail.saved_to), (path("b"), 4, 5, Some(path("c"))));
+        assert_eq!(findings.lost_offsets, Some(Offset(6)..Offset(7)));
+        assert_eq!((findings.restarted_at, findings.replay_from), (Some(Offset(8)), Some(Offset(9))));
+        assert!(findings.is_discarding);
+        assert_eq!(findings.encode(), Some(frame(1, content)));
+    }
 }

@@ -26,11 +26,12 @@ use bytes::{Buf, BufMut, Bytes};
 use crate::error::Result;
 use crate::storage::checkpoint::framed;
 use crate::storage::directory::{remove_if_exists, sync_directory};
+use crate::storage::formats;
 use crate::storage::{DirEntry, Storage};
 use crate::types::Offset;
 
-pub(crate) const FILE_NAMES: [&str; 2] = ["journal-0.taffrail", "journal-1.taffrail"];
-pub(crate) const VERSION: u16 = 1;
+pub(crate) const FILE_NAMES: [&str; 2] = [formats::JOURNAL_0.name, formats::JOURNAL_1.name];
+pub(crate) const VERSION: u16 = formats::JOURNAL_0.version;
 pub(super) const ENTRY_HEADER_BYTES: usize = 32;
 const STAMP_PREFIX: &str = "journaled-";
 const MAGIC: [u8; 4] = *b"TAFJ";
@@ -195,6 +196,13 @@ mod tests {
         entry(0x0102, b"abc").encode(&mut bytes);
         let fields = b"\0\0\0\0\0\0\x01\x02\0\0\0\0\0\0\0\x07\0\0\x01\x2c\0\0\0\x03abc";
         assert_eq!(bytes, [&b"TAFJ"[..], &crc32fast::hash(fields).to_be_bytes(), fields].concat());
+    }
+
+    #[test]
+    fn header_and_stamp_are_pinned() {
+        assert_eq!(file_header(), crate::util::pinned_bytes::frame(1, ""));
+        let stamp = JournalStamp::parse(Path::new("p"), "journaled-00000000000001ab.taffrail");
+        assert_eq!(stamp, Some(JournalStamp::new(Path::new("p"), 0x1ab)));
     }
 
     #[test]

@@ -41,17 +41,18 @@ use crate::partition::corruption::findings::{Findings, read_offset};
 use crate::segment::SegmentReader;
 use crate::storage::checkpoint::{framed, read_all, write_and_rename};
 use crate::storage::directory::{remove_if_exists, sync_directory};
+use crate::storage::formats;
 use crate::storage::{Storage, StorageFile};
 use crate::types::Offset;
 use crate::util::field_reader::{FieldReader, put_string};
 use crate::util::sync::Mutex;
 use crate::util::trace;
 
-pub(super) const FILE_NAME: &str = "inventory.taffrail";
+pub(super) const FILE_NAME: &str = formats::INVENTORY.name;
 /// The file of `timestamp_cache`, which is valid only until the next retraction.
-pub(super) const TIMESTAMPS_FILE: &str = "timestamps.taffrail";
-const VERSION: u16 = 1;
-const FIRST_FRAME_BYTES: usize = framed::HEADER_BYTES + 8;
+pub(super) const TIMESTAMPS_FILE: &str = formats::TIMESTAMPS.name;
+const VERSION: u16 = formats::INVENTORY.version;
+const FIRST_FRAME_BYTES: usize = formats::INVENTORY.first_frame_bytes.expect("the inventory has two frames");
 /// Enough for four million segments.
 const MAX_FILE_BYTES: u64 = 64 << 20;
 const PAGE_BYTES: usize = 4096;
@@ -568,5 +569,27 @@ fn boot_id(storage: &dyn Storage) -> String {
     match storage.boot_id() {
         Some(id) if id.0.len() <= MAX_BOOT_ID_BYTES => id.0,
         _ => String::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::util::pinned_bytes::{frame, hex};
+
+    #[test]
+    fn inventory_is_pinned() {
+        let second = "000162 00000001 0000000000000002 0000000000000003 0000000000000004 0000000000000005 01";
+        let listed = Inventory {
+            synced_offset: None,
+            boot_id: "b".to_owned(),
+            segments: vec![ListedSegment { base: Offset(2), size: 3 }],
+            log_start: Offset(4),
+            boot_start: Offset(5),
+            newer_segments: NewerSegments::Contiguous,
+        };
+        assert_eq!(Inventory::decode_segments(&hex(second)).as_ref(), Ok(&listed));
+        let synced = Inventory { synced_offset: Some(Offset(6)), ..listed };
+        assert_eq!(synced.encode(|size| size), [frame(1, "0000000000000006"), frame(1, second)]);
     }
 }

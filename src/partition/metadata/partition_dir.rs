@@ -93,6 +93,7 @@ use crate::storage::directory::{
     list_or_create_unsynced, lock_if_log, lock_partition_in_log, lock_unmanaged_partition, parent_of, remove_if_exists,
     sync_ancestors, sync_directory,
 };
+use crate::storage::formats;
 use crate::storage::{DirEntry, LockMode, Storage, StorageLock};
 use crate::types::{LeaderEpoch, NodeId, Offset, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
@@ -102,10 +103,10 @@ use crate::util::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use crate::util::trace;
 
 pub(crate) const EPOCH_CHECKPOINT_FILE: &str = "leader-epoch-checkpoint";
-pub(crate) const FLAGS_FILE: &str = "flags.taffrail";
-pub(crate) const USER_METADATA_FILE: &str = "user-metadata.taffrail";
-pub(crate) const TXN_CHECKSUMS_FILE: &str = "aborted.taffrail";
-pub(crate) const FLAGS_VERSION: u16 = 1;
+pub(crate) const FLAGS_FILE: &str = formats::FLAGS.name;
+pub(crate) const USER_METADATA_FILE: &str = formats::USER_METADATA.name;
+pub(crate) const TXN_CHECKSUMS_FILE: &str = formats::ABORTED.name;
+pub(crate) const FLAGS_VERSION: u16 = formats::FLAGS.version;
 /// Larger than the current format needs, so that a newer file is reported as unsupported rather than corrupt.
 pub(crate) const MAX_FLAGS_BYTES: u64 = 4096;
 const HAS_GAPS_BIT: u8 = 1 << 0;
@@ -335,6 +336,7 @@ impl PartitionDir {
         if entries.iter().any(|entry| entry.name == META_PROPERTIES_FILE || entry.name.starts_with("__taffrail_")) {
             return Err(Error::InvalidLogDir { path: directory.to_owned(), reason: LogDirProblem::IsLog });
         }
+        formats::check_files(&*storage, directory, &entries)?;
         check_not_tiered(directory, &entries)?;
         let had_lock_file = entries.iter().any(|entry| entry.name == LOCK_FILE_NAME);
         if !had_lock_file {
@@ -1097,4 +1099,35 @@ fn is_written_atomically(name: &str) -> bool {
     NAMES.contains(&name)
         || CheckpointKind::ALL.iter().any(|kind| kind.file_name() == name)
         || SegmentFileName::parse_offset(name, ".snapshot").is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::util::pinned_bytes::{frame, hex};
+
+    #[test]
+    fn flags_file_is_pinned() {
+        let none = PartitionFlags::NONE;
+        let each_bit = [
+            ("01", PartitionFlags { has_gaps: true, ..none }),
+            ("06", PartitionFlags { has_transactions: true, has_producers: true, ..none }),
+            ("04", PartitionFlags { has_producers: true, ..none }),
+            ("08", PartitionFlags { has_user_metadata: true, ..none }),
+            ("40", PartitionFlags { has_unsynced_rolls: true, ..none }),
+        ];
+        for (bits, flags) in each_bit {
+            let content = format!("{bits} ffffffff ffffffff 0000000000000000 0000000000000000");
+            assert_eq!(flags.to_file(), frame(1, &content));
+            assert_eq!(PartitionFlags::parse(&hex(&content)), flags);
+        }
+        assert_eq!([REQUIRES_FINDINGS_BIT, REQUIRES_TIER_FILE_BIT], [0x10, 0x20]);
+
+        let content = "00 00000001 00000002 0000000000000003 0000000000000004";
+        let flags = PartitionFlags::parse(&hex(content));
+        assert_eq!(flags.highest_epoch, Some(LeaderEpoch(1)));
+        assert_eq!(flags.replica.caught_up.map(|point| (point.epoch, point.offset)), Some((LeaderEpoch(2), Offset(3))));
+        assert_eq!(flags.replica.tombstone_horizon, Offset(4));
+        assert_eq!(flags.to_file(), frame(1, content));
+    }
 }

@@ -37,3 +37,13 @@ fn parse(name: &str) -> Option<Offset> {
     let digits = name.strip_prefix("synced-")?.strip_suffix(".taffrail")?;
     Offset::from_i64(digits.parse().ok()?)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn synced_marker_is_pinned() {
+        assert_eq!(parse("synced-12.taffrail"), Some(Offset(12)));
+    }
+}

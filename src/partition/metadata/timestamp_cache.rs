@@ -22,15 +22,42 @@ use super::partition_dir::PartitionDir;
 use crate::error::{Error, Result};
 use crate::partition::segment_list::SegmentList;
 use crate::storage::checkpoint::framed;
+use crate::storage::formats;
 use crate::types::{Offset, Timestamp};
 use crate::util::trace;
 
-const VERSION: u16 = 1;
+const VERSION: u16 = formats::TIMESTAMPS.version;
 const ENTRY_BYTES: usize = 32;
 /// Enough for two million segments.
 const MAX_FILE_BYTES: u64 = 64 << 20;
 /// With fewer segments, the file would save too little to be worth reading and writing.
 const MIN_SEGMENTS: usize = 32;
+
+#[derive(Debug, PartialEq, Eq)]
+struct Entry {
+    base_offset: Offset,
+    size: u64,
+    modified: Timestamp,
+    largest: Option<Timestamp>,
+}
+
+impl Entry {
+    fn decode(bytes: &[u8; ENTRY_BYTES]) -> Self {
+        let mut fields = bytes.as_slice();
+        let base_offset = Offset(fields.get_u64());
+        let size = fields.get_u64();
+        let modified = Timestamp(fields.get_i64());
+        let largest = Timestamp::from_i64(fields.get_i64());
+        Self { base_offset, size, modified, largest }
+    }
+
+    fn encode(&self, content: &mut Vec<u8>) {
+        content.put_u64(self.base_offset.0);
+        content.put_u64(self.size);
+        content.put_i64(self.modified.0);
+        content.put_i64(Timestamp::to_i64(self.largest));
+    }
+}
 
 /// Passes the stored timestamps to the recovered `segments`. A failure is only logged.
 pub(in crate::partition) fn load(dir: &PartitionDir, segments: &SegmentList) {
@@ -60,11 +87,8 @@ fn is_enabled(dir: &PartitionDir, segments: &SegmentList) -> bool {
 
 fn read(dir: &PartitionDir, segments: &SegmentList) -> Result<()> {
     let content = framed::read_framed(&*dir.storage, &dir.join(TIMESTAMPS_FILE), VERSION, MAX_FILE_BYTES)?;
-    for mut entry in content.unwrap_or_default().chunks_exact(ENTRY_BYTES) {
-        let base_offset = Offset(entry.get_u64());
-        let size = entry.get_u64();
-        let modified = Timestamp(entry.get_i64());
-        let largest = Timestamp::from_i64(entry.get_i64());
+    for bytes in content.unwrap_or_default().as_chunks().0 {
+        let Entry { base_offset, size, modified, largest } = Entry::decode(bytes);
         if let Some(index) = segments.find(base_offset)
             && let Some(segment) = segments.get(index)
             && let Some(cell) = segments.timestamp_cell(index)
@@ -85,10 +109,9 @@ fn write(dir: &PartitionDir, segments: &SegmentList) -> Result<()> {
             && let Some(largest) = cell.get()
             && !segment.is_corrupt()
         {
-            content.put_u64(segment.base_offset().0);
-            content.put_u64(segment.size());
-            content.put_i64(segment.modified()?.0);
-            content.put_i64(Timestamp::to_i64(*largest));
+            let modified = segment.modified()?;
+            let entry = Entry { base_offset: segment.base_offset(), size: segment.size(), modified, largest: *largest };
+            entry.encode(&mut content);
         }
     }
     // The checksum detects a torn write, so the file needs no sync.
@@ -96,4 +119,20 @@ fn write(dir: &PartitionDir, segments: &SegmentList) -> Result<()> {
     let path = dir.join(TIMESTAMPS_FILE);
     let file = dir.storage.create(&path, 0).map_err(|error| Error::io("create", &path, error))?;
     file.write(0, &[IoSlice::new(&framed::frame(VERSION, &content))]).map_err(|error| Error::io("write", &path, error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::util::pinned_bytes::hex;
+
+    #[test]
+    fn cached_timestamp_is_pinned() {
+        let pinned = hex("0000000000000001 0000000000000002 0000000000000003 0000000000000004");
+        let entry = Entry { base_offset: Offset(1), size: 2, modified: Timestamp(3), largest: Some(Timestamp(4)) };
+        let mut content = Vec::new();
+        entry.encode(&mut content);
+        assert_eq!(content, pinned);
+        assert_eq!(Entry::decode(&pinned.try_into().unwrap()), entry);
+    }
 }

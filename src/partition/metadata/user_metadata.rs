@@ -13,8 +13,9 @@ use crate::error::{Error, Result};
 use crate::partition::Partition;
 use crate::storage::Storage;
 use crate::storage::checkpoint::{framed, skip_if_disk_full};
+use crate::storage::formats;
 
-const VERSION: u16 = 1;
+const VERSION: u16 = formats::USER_METADATA.version;
 const MAX_BYTES: usize = 64 << 10;
 
 /// A cache of the value on disk. Calls that use it also hold the writer lock, so that the partition cannot be closed
@@ -125,5 +126,22 @@ impl Partition {
         writer.record_user_metadata()?;
         *state = UserMetadata::Durable(Some(Bytes::copy_from_slice(value)));
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::MemoryStorage;
+    use crate::storage::checkpoint::read_all;
+    use crate::util::pinned_bytes::frame;
+
+    #[test]
+    fn user_metadata_is_pinned() {
+        let storage = MemoryStorage::new(0);
+        let partition = Partition::builder("/p").storage(storage.shared()).open().unwrap();
+        partition.set_user_metadata(b"ab").unwrap();
+        let file = read_all(&storage, Path::new("/p/user-metadata.taffrail"), 100).unwrap().unwrap();
+        assert_eq!(file, frame(1, "6162"));
     }
 }

@@ -22,11 +22,12 @@ use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::partition::published::PublishedState;
 use crate::partition::retention::rules::age_cutoff;
 use crate::storage::checkpoint::{framed, skip_if_disk_full};
+use crate::storage::formats;
 use crate::types::{LeaderEpoch, Offset, Timestamp};
 use crate::util::trace;
 
-const FILE_NAME: &str = "append-times.taffrail";
-const VERSION: u16 = 1;
+const FILE_NAME: &str = formats::APPEND_TIMES.name;
+const VERSION: u16 = formats::APPEND_TIMES.version;
 const SAMPLE_BYTES: usize = 20;
 const MAX_FILE_BYTES: u64 = 64 << 10;
 /// With an expiration of 24 hours, restarts thus delay a producer's expiry by up to 3 hours.
@@ -56,6 +57,10 @@ impl AppendTimes {
                 return Self { samples: Vec::new() };
             }
         };
+        Self::decode(&content)
+    }
+
+    fn decode(content: &[u8]) -> Self {
         let mut samples = Vec::new();
         for mut bytes in content.chunks_exact(SAMPLE_BYTES) {
             let time = Timestamp(bytes.get_i64());
@@ -108,5 +113,19 @@ impl AppendTimes {
             content.put_u64(sample.end.0);
         }
         framed::frame(VERSION, &content)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::util::pinned_bytes::{frame, hex};
+
+    #[test]
+    fn append_times_are_pinned() {
+        let content = "0000000000000001 00000002 0000000000000003";
+        let times = AppendTimes { samples: vec![Sample { time: Timestamp(1), epoch: LeaderEpoch(2), end: Offset(3) }] };
+        assert_eq!(times.encode(), frame(1, content));
+        assert_eq!(AppendTimes::decode(&hex(content)).encode(), frame(1, content));
     }
 }

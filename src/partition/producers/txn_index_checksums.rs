@@ -28,12 +28,13 @@ use crate::partition::metadata::partition_dir::{PartitionDir, TXN_CHECKSUMS_FILE
 use crate::partition::segment_list::SegmentList;
 use crate::segment::{AbortedTransaction, SegmentReader};
 use crate::storage::checkpoint::framed;
+use crate::storage::formats;
 use crate::storage::{Storage, checkpoint};
 use crate::types::Offset;
 use crate::util::collections::SortedMap;
 use crate::util::trace;
 
-const VERSION: u16 = 2;
+const VERSION: u16 = formats::ABORTED.version;
 const ENTRY_BYTES: usize = 16;
 /// Enough for a million segments.
 const MAX_FILE_BYTES: u64 = ENTRY_BYTES as u64 * 1_000_000;
@@ -259,5 +260,19 @@ impl TxnIndexChecksums {
             self.is_dirty = false;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::util::pinned_bytes::hex;
+
+    #[test]
+    fn transaction_index_checksums_are_pinned() {
+        let content = hex("0000000000000001 00000002 00000003");
+        let checksums = TxnIndexChecksums::parse(&content);
+        assert_eq!(checksums.by_segment.get(&Offset(1)), Some(&IndexChecksum { count: 2, checksum: 3 }));
+        assert_eq!(checksums.encode(), content);
     }
 }

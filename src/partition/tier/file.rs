@@ -174,3 +174,24 @@ impl TierFiles {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tier_file_is_pinned() {
+        let name = "former-tier-01010101010101010101010101010101-00000000000000000002-00000000000000000003\
+                    -t4-d5-s6-c2c03e92e.taffrail";
+        let file = TierFile {
+            id: TierId([1; 16]),
+            log_start: Offset(2),
+            tiered_offset: Offset(3),
+            max_evicted_timestamp: Some(Timestamp(4)),
+            damaged_offset: Some(Offset(5)),
+            synced_offset: Offset(6),
+            is_former: true,
+        };
+        assert_eq!(TierFile::parse(name), Some(file));
+    }
+}

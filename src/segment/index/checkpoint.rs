@@ -325,3 +325,21 @@ pub(in crate::segment) fn sync_sparse_indexes(log: &LogFile) -> Result<()> {
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn index_checkpoint_is_pinned() {
+        let checkpoint = IndexCheckpoint {
+            end: Offset(1),
+            log_bytes: 2,
+            offset_index_bytes: 3,
+            time_index_bytes: 4,
+            txn_index_bytes: 5,
+            checksum: 6,
+        };
+        assert_eq!(IndexCheckpoint::parse("indexed-1-2-3-4-5-6.taffrail"), Some(checkpoint));
+    }
+}

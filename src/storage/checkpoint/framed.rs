@@ -93,6 +93,12 @@ pub(crate) fn frame(version: u16, content: &[u8]) -> Vec<u8> {
     bytes
 }
 
+/// Returns the version in the header at the start of `bytes`, without verifying the checksum.
+pub(crate) fn unchecked_version(bytes: &[u8]) -> Option<u16> {
+    let version = bytes.get(CHECKSUMMED_START..)?.first_chunk()?;
+    Some(u16::from_be_bytes(*version))
+}
+
 /// Validates the frame and its version, and returns the content.
 pub(crate) fn unframe(bytes: &Bytes, supported_version: u16) -> ParseResult<Bytes> {
     let Some(mut header) = bytes.get(..HEADER_BYTES) else {

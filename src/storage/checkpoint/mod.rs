@@ -169,10 +169,18 @@ impl ParseError {
     pub(crate) fn with_path(self, path: &Path) -> Error {
         let path = path.to_path_buf();
         match self {
-            Self::UnsupportedVersion { found, known: supported } => {
-                Error::UnsupportedVersion { path, found, supported }
-            }
+            Self::UnsupportedVersion { found, known } => Error::unsupported_version(path, found, known),
             Self::Malformed(message) => Error::malformed_file(path, message),
+        }
+    }
+}
+
+#[cfg(feature = "log")]
+impl From<ParseError> for crate::error::Unreadable {
+    fn from(error: ParseError) -> Self {
+        match error {
+            ParseError::UnsupportedVersion { found, known } => Self::Version { found, supported: known },
+            ParseError::Malformed(reason) => Self::Invalid(reason),
         }
     }
 }

@@ -20,7 +20,9 @@ use bytes::BufMut;
 
 use super::codec::{Encoded, check_bounded, put_count};
 use crate::config::{StoredTopicConfig, TopicConfig};
+use crate::error::Unreadable;
 use crate::ids::TieredLogId;
+use crate::protocol::stored;
 use crate::types::{LeaderEpoch, ProducerId, TierId, Timestamp, TopicId};
 use crate::util::field_reader::{FieldReader, put_string};
 
@@ -82,7 +84,7 @@ impl Encoded for Catalog {
         }
     }
 
-    fn read(reader: &mut FieldReader<'_>) -> Result<Self, String> {
+    fn read(reader: &mut FieldReader<'_>) -> Result<Self, Unreadable> {
         let mut catalog = Self {
             log_id: TieredLogId(reader.array("the log id")?),
             owner_epoch: reader.u64("the owner epoch")?,
@@ -132,7 +134,7 @@ fn put_settings(settings: &[(String, String)], out: &mut Vec<u8>) {
     }
 }
 
-fn read_topic(reader: &mut FieldReader<'_>) -> Result<CatalogTopic, String> {
+fn read_topic(reader: &mut FieldReader<'_>) -> Result<CatalogTopic, Unreadable> {
     let name = reader.string("a topic name")?.to_owned();
     let id = TopicId(reader.array("a topic id")?);
     let mut tier = None;
@@ -147,9 +149,8 @@ fn read_topic(reader: &mut FieldReader<'_>) -> Result<CatalogTopic, String> {
         overrides: read_settings(reader)?,
         has_reduced_default_factor: false,
     };
-    let describe = |error| format!("topic {name:?} is invalid: {error}");
-    let config = TopicConfig::from_stored(stored).map_err(describe)?;
-    config.validate().map_err(describe)?;
+    let config = stored::topic_config(stored)?;
+    config.validate().map_err(|error| format!("topic {name:?} is invalid: {error}"))?;
     Ok(CatalogTopic { name, id, tier, config })
 }
 

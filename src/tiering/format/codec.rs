@@ -5,8 +5,9 @@
 
 use bytes::{BufMut, Bytes};
 
+use crate::error::Unreadable;
 use crate::protocol::{Encoder, Field, decode_prefix};
-use crate::storage::checkpoint::{ParseError, framed};
+use crate::storage::checkpoint::framed;
 use crate::types::Offset;
 use crate::util::field_reader::{FieldReader, put_string};
 
@@ -18,7 +19,7 @@ pub(crate) trait Encoded: Sized {
     fn write(&self, out: &mut Vec<u8>);
 
     /// Reads and validates the fields. An error describes what is wrong.
-    fn read(reader: &mut FieldReader<'_>) -> Result<Self, String>;
+    fn read(reader: &mut FieldReader<'_>) -> Result<Self, Unreadable>;
 
     fn encode(&self, key: &str) -> Bytes {
         let mut content = Vec::new();
@@ -27,15 +28,15 @@ pub(crate) trait Encoded: Sized {
         framed::frame(VERSION, &content).into()
     }
 
-    fn decode(key: &str, bytes: &Bytes) -> Result<Self, ParseError> {
+    fn decode(key: &str, bytes: &Bytes) -> Result<Self, Unreadable> {
         let content = framed::unframe(bytes, VERSION)?;
         let mut reader = FieldReader::new(&content);
-        let stored_key = reader.string("the key").map_err(ParseError::Malformed)?;
+        let stored_key = reader.string("the key")?;
         if stored_key != key {
-            return Err(ParseError::Malformed(format!("it was written as {stored_key:?}")));
+            return Err(Unreadable::Invalid(format!("it was written as {stored_key:?}")));
         }
-        let value = Self::read(&mut reader).map_err(ParseError::Malformed)?;
-        reader.finish().map_err(ParseError::Malformed)?;
+        let value = Self::read(&mut reader)?;
+        reader.finish()?;
         Ok(value)
     }
 }

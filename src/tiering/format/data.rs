@@ -20,7 +20,7 @@ use bytes::{BufMut, Bytes};
 use super::codec::{Encoded, check_bounded, put_count, read_offset};
 use super::keys::{ObjectId, PartitionPrefix};
 use super::manifest::ObjectEntry;
-use crate::error::Corruption;
+use crate::error::{Corruption, Unreadable};
 use crate::record::header::BatchHeader;
 use crate::segment::AbortedRange;
 use crate::types::{Offset, ProducerId, Timestamp};
@@ -184,7 +184,7 @@ impl Encoded for ObjectIndex {
         }
     }
 
-    fn read(reader: &mut FieldReader<'_>) -> Result<Self, String> {
+    fn read(reader: &mut FieldReader<'_>) -> Result<Self, Unreadable> {
         let mut index = Self::default();
         let mut start = read_offset(reader, "the first offset")?;
         for _ in 0..reader.u32("the chunk count")? {
@@ -196,13 +196,13 @@ impl Encoded for ObjectIndex {
             };
             check_bounded(chunk.bytes.end, "the end position of a chunk")?;
             if chunk.offsets.is_empty() || chunk.bytes.end < chunk.bytes.start {
-                return Err("its chunks are out of order".to_owned());
+                return Err("its chunks are out of order".into());
             }
             start = chunk.offsets.end;
             index.chunks.push(chunk);
         }
         if index.chunks.is_empty() {
-            return Err("it has no chunks".to_owned());
+            return Err("it has no chunks".into());
         }
         for _ in 0..reader.u32("the transaction count")? {
             index.aborted.push(AbortedRange {
@@ -224,7 +224,7 @@ impl Encoded for ProducerSnapshot {
         out.put_slice(&self.0);
     }
 
-    fn read(reader: &mut FieldReader<'_>) -> Result<Self, String> {
+    fn read(reader: &mut FieldReader<'_>) -> Result<Self, Unreadable> {
         let rest = std::mem::replace(reader, FieldReader::new(&[]));
         Ok(Self(rest.remaining().to_vec()))
     }

@@ -26,6 +26,7 @@ use bytes::BufMut;
 
 use super::codec::{Encoded, check_bounded, put_fields, read_fields};
 use super::keys::ObjectId;
+use crate::error::Unreadable;
 use crate::protocol::stored_struct;
 use crate::types::{LeaderEpoch, Offset, Timestamp};
 use crate::util::field_reader::FieldReader;
@@ -190,13 +191,13 @@ impl Encoded for Manifest {
         put_fields(&[&self.epochs, &self.pages, &self.objects], out);
     }
 
-    fn read(reader: &mut FieldReader<'_>) -> Result<Self, String> {
+    fn read(reader: &mut FieldReader<'_>) -> Result<Self, Unreadable> {
         let mut manifest = Self::default();
         let Self { writer, claim, sequence, log_start, end, .. } = &mut manifest;
         read_fields(&mut [writer, claim, sequence, log_start, end], reader)?;
         let flags = reader.u8("the flags")?;
         if flags & !(HAS_CHECKSUM | MAY_BE_AHEAD_OF_OUTPUT) != 0 {
-            return Err("it has unknown flags".to_owned());
+            return Err(Unreadable::Unknown("it has unknown flags".to_owned()));
         }
         manifest.may_be_ahead_of_output = flags & MAY_BE_AHEAD_OF_OUTPUT != 0;
         if flags & HAS_CHECKSUM != 0 {
@@ -234,14 +235,14 @@ impl Encoded for Page {
         put_fields(&[&self.objects], out);
     }
 
-    fn read(reader: &mut FieldReader<'_>) -> Result<Self, String> {
+    fn read(reader: &mut FieldReader<'_>) -> Result<Self, Unreadable> {
         let mut objects = Vec::<ObjectEntry>::new();
         read_fields(&mut [&mut objects], reader)?;
         for object in &objects {
             check_entry(object.id, object.end, object.bytes)?;
         }
         if !objects.is_sorted_by(|previous, next| previous.end == next.id.start) {
-            return Err("its entries are not consecutive".to_owned());
+            return Err("its entries are not consecutive".into());
         }
         Ok(Self { objects })
     }

@@ -19,6 +19,8 @@ mod codec;
 mod data;
 mod keys;
 mod manifest;
+#[cfg(test)]
+mod tests;
 
 pub(crate) use catalog::{Catalog, CatalogTopic, DeletedTier};
 pub(crate) use codec::Encoded;

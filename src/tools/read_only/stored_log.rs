@@ -16,6 +16,7 @@ use crate::log::manager::log_dir::{
     METADATA_DIR, NODE_STATE_FILE, check_no_import_needed, is_partition_listing, parse_partition_dir,
     reject_partition_dir,
 };
+use crate::log::metadata::format_check::check_formats;
 use crate::log::metadata::state_machine::{MetadataImage, TopicImage, check_allowed_topic_name, is_internal};
 use crate::log::state_machine::StateMachine;
 use crate::partition::{LogSource, PartitionSource, ReadOnlyPartition, ReadOptions, Visibility};
@@ -85,6 +86,7 @@ impl StoredLog {
     pub(crate) fn open(source: LogSource) -> Result<Self> {
         let directory = &source.directory;
         let entries = list(&*source.storage, directory)?;
+        check_formats(&*source.storage, directory, &entries)?;
         check_no_import_needed(directory, &entries)?;
         reject_partition_dir(directory, &entries)?;
         backup_dir::check_readable(&*source.storage, directory, &entries)?;

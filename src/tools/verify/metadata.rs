@@ -22,10 +22,8 @@ use bytes::Bytes;
 use super::report::LostSettings;
 use crate::config::TopicConfig;
 use crate::error::{Error, Result};
-use crate::log::metadata::feed::{Snapshot, decode_entry, encode_entry};
-use crate::log::metadata::metadata_log::{
-    MAX_SNAPSHOT_BYTES, RECEIVED_SNAPSHOT_FILE, SNAPSHOT_FILE, SNAPSHOT_VERSION, parse_snapshot,
-};
+use crate::log::metadata::feed::{Snapshot, decode_entry, encode_entry, parse_snapshot};
+use crate::log::metadata::metadata_log::{MAX_SNAPSHOT_BYTES, RECEIVED_SNAPSHOT_FILE, SNAPSHOT_FILE, SNAPSHOT_VERSION};
 use crate::log::metadata::quorum::record::RaftRecord;
 use crate::log::metadata::quorum::{Entry, EntryId, HardState, RaftLog, RaftLogLoader};
 use crate::log::metadata::state_machine::{

@@ -12,10 +12,11 @@ use crate::log::manager::log_dir::REPAIR_MARKER_FILE;
 use crate::storage::Storage;
 use crate::storage::checkpoint::{read_framed, write_framed};
 use crate::storage::directory::{LOCK_FILE_NAME, list, list_or_create, restrict_access, sync_directory};
+use crate::storage::formats;
 use crate::storage::unreadable::read_or_zeros;
 use crate::storage::untrusted::is_plain_name;
 
-const REPAIR_MARKER_VERSION: u16 = 0;
+const REPAIR_MARKER_VERSION: u16 = formats::REPAIR.version;
 const MAX_REPAIR_MARKER_BYTES: u64 = 255;
 const COPY_BYTES: u64 = 1 << 20;
 
@@ -114,5 +115,24 @@ impl<'a> Originals<'a> {
             copy.write(position, &[IoSlice::new(&bytes)])?;
         }
         copy.sync()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::MemoryStorage;
+    use crate::storage::checkpoint::read_all;
+    use crate::util::pinned_bytes::frame;
+
+    #[test]
+    fn repair_marker_is_pinned() {
+        let storage = MemoryStorage::new(0);
+        let root = Path::new("/log");
+        list_or_create(&storage, root).unwrap();
+        Originals::create(&storage, root).unwrap().mark_unfinished().unwrap();
+        let file = read_all(&storage, &root.join("repair.taffrail"), 100).unwrap().unwrap();
+        assert_eq!(file, frame(0, "2e7265706169722e31"));
+        assert_eq!(Originals::find_unfinished(&storage, root).unwrap(), Some(root.join(".repair.1")));
     }
 }

@@ -18,6 +18,7 @@ use crate::log::manager::log_dir::{
     IMPORT_MARKER_FILE, META_PROPERTIES_FILE, METADATA_DIR, NODE_STATE_FILE, REPAIR_MARKER_FILE, RESTORE_MARKER_FILE,
     is_partition_listing, parse_partition_dir,
 };
+use crate::log::metadata::format_check::check_formats;
 use crate::log::metadata::metadata_log::METADATA_TOPIC_ID;
 use crate::log::metadata::state_machine::MetadataImage;
 use crate::partition::{
@@ -112,6 +113,7 @@ pub(crate) struct Scanner<'a> {
 impl<'a> Scanner<'a> {
     pub(crate) fn new(storage: &'a dyn Storage, path: &Path, decode_records: bool) -> Result<Self> {
         let entries = list(storage, path)?;
+        check_formats(storage, path, &entries)?;
         backup_dir::check_readable(storage, path, &entries)?;
         let checkpoints = StoredCheckpoints::read(storage, path)?;
         let exists = |name: &str| entries.iter().any(|entry| entry.name == name);

@@ -484,7 +484,7 @@ fn load_skips_and_reports_corrupt_records() {
     let partition = fixture.offsets_partition("g");
     // Append a record with a valid offset commit key and a malformed value.
     let mut batch = BatchBuilder::new();
-    batch.push(&Record::new(b"no position").key(b"\0\x01\0\x01g\0\x06orders\0\0\0\x09")).unwrap();
+    batch.push(&Record::new(b"\0\x03no position").key(b"\0\x01\0\x01g\0\x06orders\0\0\0\x09")).unwrap();
     let corrupt_offset = partition
         .seal_and_append(&mut batch, AppendOrigin::Coordinator, AppendPreconditions::default())
         .unwrap()

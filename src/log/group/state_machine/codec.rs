@@ -29,11 +29,14 @@ use super::partition_set::PartitionSet;
 use super::protocol::{Assignor, Epoch, MemberDetails, PatternScope, ReconciliationPhase, Subscription};
 use super::reconcile::{CurrentAssignment, Presence};
 use super::{ClassicGroupRecord, Event};
+use crate::error::Unreadable;
 use crate::log::state_machine::CoordinatorRecord;
-use crate::protocol::{Format, ProcessDescription, TopicPartitions, round_down_to_millis, split_version, structs};
+use crate::protocol::{
+    Format, ProcessDescription, TopicPartitions, record_structs, round_down_to_millis, split_version, structs,
+};
 use crate::types::{LeaderEpoch, Timestamp, TopicId, TopicPartition};
 
-type DecodeResult<T> = Result<T, String>;
+type DecodeResult<T> = Result<T, Unreadable>;
 
 const LEGACY_OFFSET_COMMIT_KEY: i16 = 0;
 const OFFSET_COMMIT_KEY: i16 = 1;
@@ -57,7 +60,7 @@ const OFFSET_FORMAT: Format =
     Format { versions: 0..=FLEXIBLE_OFFSET_VERSION, flexible_since: Some(FLEXIBLE_OFFSET_VERSION) };
 const GROUP_FORMAT: Format = Format { versions: 0..=GROUP_RECORD_VERSION, flexible_since: Some(0) };
 
-structs! {
+record_structs! {
     struct OffsetCommitKey {
         group: String,
         topic: String,
@@ -348,7 +351,7 @@ fn decode_current_assignment(value: &[u8]) -> DecodeResult<CurrentAssignment> {
     let stored: CurrentAssignmentValue = GROUP_FORMAT.decode_record(value)?;
     let presence = match stored.member_epoch {
         STATIC_LEAVE_EPOCH => Presence::TemporarilyLeft,
-        epoch if epoch < 0 => return Err(format!("the epoch is negative: {epoch}")),
+        epoch if epoch < 0 => return Err(format!("the epoch is negative: {epoch}").into()),
         epoch => Presence::Active(Epoch(epoch.cast_unsigned())),
     };
     // Kafka writes -1 if the member has no previous epoch.

@@ -109,7 +109,7 @@ use std::time::Duration;
 
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::GroupConfig;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, Unreadable};
 use crate::log::state_machine::{
     CoordinatorRecord, CoordinatorShard, Decision, EventContext, ProducerIdentity, StateMachine,
 };
@@ -363,7 +363,7 @@ impl CoordinatorShard for GroupCoordinatorShard {
         codec::encode(event)
     }
 
-    fn decode(key: &[u8], value: Option<&[u8]>) -> std::result::Result<Option<Event>, String> {
+    fn decode(key: &[u8], value: Option<&[u8]>) -> std::result::Result<Option<Event>, Unreadable> {
         codec::decode(key, value)
     }
 }

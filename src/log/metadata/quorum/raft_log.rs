@@ -29,6 +29,7 @@ use std::fmt;
 
 use super::record::RaftRecord;
 use super::{Entry, EntryId, HardState, Persist, VoterSet};
+use crate::error::Unreadable;
 use crate::types::Offset;
 use crate::util::invariant::debug_invariant;
 
@@ -312,8 +313,13 @@ impl RaftLogLoader {
     ///
     /// Returns the reason if the record is invalid, or cannot follow the earlier ones.
     pub fn replay_record(&mut self, value: &[u8]) -> Result<(), String> {
+        Ok(self.replay(value)?)
+    }
+
+    /// Like [`Self::replay_record`], but tells a record of another release from a corrupt one.
+    pub(crate) fn replay(&mut self, value: &[u8]) -> Result<(), Unreadable> {
         let record = RaftRecord::decode(value)?;
-        self.raft_log.apply(record)
+        Ok(self.raft_log.apply(record)?)
     }
 
     /// Returns the log.

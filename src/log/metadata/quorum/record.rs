@@ -14,6 +14,7 @@
 //! have their own CRC because the batch CRC is recomputed when records are rewritten.
 
 use super::{Entry, EntryId, HardState, Persist, VoterSet};
+use crate::error::Unreadable;
 use crate::protocol::{stored, stored_enum};
 use crate::util::field_reader::FieldReader;
 
@@ -58,16 +59,16 @@ impl RaftRecord {
     }
 
     /// Decodes a record, or describes why it is invalid.
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Unreadable> {
         let mut reader = FieldReader::new(bytes);
         let stored = reader.u32("the checksum")?;
         let computed = crc32fast::hash(reader.remaining());
         if stored != computed {
-            return Err(format!("CRC-32 mismatch: computed {computed:08x}, stored {stored:08x}"));
+            return Err(format!("CRC-32 mismatch: computed {computed:08x}, stored {stored:08x}").into());
         }
         let version = reader.u8("the version")?;
         if version != VERSION {
-            return Err(format!("unsupported record version {version}: expected {VERSION}"));
+            return Err(Unreadable::Version { found: version.into(), supported: VERSION.into() });
         }
         let record: Self = stored::decode(reader.remaining())?;
         record.validate()?;
@@ -166,7 +167,7 @@ mod tests {
     fn validates_content_despite_valid_checksum() {
         let with_id = |kind: u8, rest: &[u8]| [&[1, kind][..], &[0; 12], rest].concat();
         let cases: [(&[u8], &str); 10] = [
-            (&[0, 0], "unsupported record version 0: expected 1"),
+            (&[0, 0], "unsupported version 0: this release supports version 1"),
             (&[1, 9], "unknown kind 9 of RaftRecord"),
             (&[1, 0, 0x80, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0], "value out of range in field index"),
             (&[1, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff], "value out of range in field epoch"),
@@ -181,7 +182,7 @@ mod tests {
             let mut bytes = vec![0; CHECKSUM_BYTES];
             bytes.extend_from_slice(body);
             write_checksum(&mut bytes);
-            assert_eq!(RaftRecord::decode(&bytes), Err(reason.to_owned()));
+            assert_eq!(RaftRecord::decode(&bytes).unwrap_err().to_string(), reason);
         }
     }
 }

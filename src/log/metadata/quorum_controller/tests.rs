@@ -9,6 +9,7 @@ use crate::error::OtherError;
 use crate::log::manager::log_dir::LogDir;
 use crate::log::metadata::feed::Snapshot;
 use crate::log::metadata::quorum::{HardState, InvalidMessage, NotLeader};
+use crate::log::metadata::state_machine::{Event, SettingChange};
 use crate::partition::OffsetCheckpoints;
 use crate::storage::MemoryStorage;
 use crate::types::TopicId;
@@ -277,7 +278,8 @@ fn invalid_snapshot_is_not_installed() {
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn entry_with_many_large_configurations_is_stored() {
     let mut fixture = Fixture::new();
-    let payload = Bytes::from(vec![1; 20 << 20]);
+    let change = SettingChange { key: "large".to_owned(), value: Some("x".repeat(20 << 20)) };
+    let payload = encode_entry(&[Event::SettingChanged(change)]);
     fixture.emit([persist(1, vec![Entry { index: Offset::ZERO, epoch: LeaderEpoch(1), payload, voter_set: None }])]);
     assert!(!fixture.controller.has_failed(), "{:?}", fixture.controller.failure);
     assert_eq!(Fixture::open(fixture.storage.crash(1)).controller.raft_log().end_index(), Offset(1));

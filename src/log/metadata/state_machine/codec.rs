@@ -2,19 +2,18 @@
 
 use bytes::Bytes;
 
-use super::image::capacity;
+use super::image::{capacity, format_1};
 use super::partition::ReassignmentId;
 use super::validation::{validate_event, validate_image};
-use super::{Event, MetadataImage, format_1};
+use super::{Event, MetadataImage};
 use crate::config::{StoredTopicConfig, TopicConfig};
-use crate::error::Error;
-use crate::protocol::schema::layout;
-use crate::protocol::{DecodeError, Decoder, Encoder, Field, Initial, Unreadable, stored, structs};
-use crate::storage::checkpoint::{ParseError, framed};
+use crate::error::{Error, Unreadable};
+use crate::protocol::{DecodeError, Decoder, Encoder, Field, Initial, stored, stored_layout, structs};
+use crate::storage::checkpoint::framed;
 
 const SNAPSHOT_VERSION: u16 = 4;
 
-layout!(StoredTopicConfig:
+stored_layout!(StoredTopicConfig:
     partitions, replication_factor, min_insync_replicas, defaults, overrides, has_reduced_default_factor [tag 0]);
 
 impl Initial for TopicConfig {
@@ -31,7 +30,7 @@ impl Field for TopicConfig {
     fn read(&mut self, decoder: &mut Decoder<'_>) -> Result<(), DecodeError> {
         let mut stored = StoredTopicConfig::INITIAL;
         stored.read(decoder)?;
-        *self = Self::from_stored(stored).map_err(|error| decoder.reject(error.to_string()))?;
+        *self = stored::topic_config(stored).map_err(|reason| decoder.reject(reason))?;
         if self.tiering.is_enabled {
             require_tiering().map_err(|reason| decoder.reject(reason))?;
         }
@@ -89,13 +88,7 @@ impl MetadataImage {
 
     /// Rebuilds the image from a snapshot, or describes why the snapshot is invalid.
     pub(crate) fn restore(bytes: &[u8]) -> Result<Self, Unreadable> {
-        let content =
-            framed::unframe(&Bytes::copy_from_slice(bytes), SNAPSHOT_VERSION).map_err(|error| match error {
-                ParseError::UnsupportedVersion { found, known } => {
-                    format!("unsupported snapshot version {found}: expected {known}")
-                }
-                ParseError::Malformed(reason) => reason,
-            })?;
+        let content = framed::unframe(&Bytes::copy_from_slice(bytes), SNAPSHOT_VERSION)?;
         let mut image = Self::default();
         stored::decode_into(&mut image, content)?;
         image.finish_restore()?;

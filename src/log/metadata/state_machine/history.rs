@@ -49,7 +49,7 @@ stored_struct! {
 
 stored_struct! {
     /// The positions of the most recent elections, oldest first. A version can have two entries, which
-    /// [`format_1`](super::format_1) explains.
+    /// [`format_1`](super::image::format_1) explains.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub(super) struct History {
         entries: VecDeque<MetadataPosition>,

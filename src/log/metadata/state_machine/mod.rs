@@ -31,7 +31,6 @@ mod command;
 mod decide;
 mod election;
 mod entry_size;
-mod format_1;
 mod history;
 mod image;
 mod leadership;

@@ -131,3 +131,14 @@ fn parse_name(name: &str) -> Option<(PartitionPrefix, u64)> {
     let sequence = fields.next()?.parse().ok()?;
     if file_name(prefix, sequence) == name { Some((prefix, sequence)) } else { None }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sequence_file_is_pinned() {
+        let prefix = PartitionPrefix { tier: TierId([1; 16]), partition: 2 };
+        assert_eq!(parse_name("upload-01010101010101010101010101010101-2-3.taffrail"), Some((prefix, 3)));
+    }
+}

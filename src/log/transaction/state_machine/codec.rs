@@ -12,19 +12,20 @@ use std::time::Duration;
 use super::lease::Lease;
 use super::state::{PartitionsByTopic, TransactionMetadata, TransactionState};
 use super::{BumpReason, Event};
+use crate::error::Unreadable;
 use crate::log::state_machine::CoordinatorRecord;
-use crate::protocol::{Format, split_version, structs};
+use crate::protocol::{Format, record_structs, split_version, structs};
 use crate::record::control::TransactionResult;
 use crate::types::{ProducerEpoch, ProducerId, Timestamp};
 
-type DecodeResult<T> = Result<T, String>;
+type DecodeResult<T> = Result<T, Unreadable>;
 
 const KEY_VERSION: i16 = 0;
 const VALUE_VERSION: i16 = 1;
 const KEY_FORMAT: Format = Format { versions: 0..=KEY_VERSION, flexible_since: None };
 const VALUE_FORMAT: Format = Format { versions: 0..=VALUE_VERSION, flexible_since: Some(1) };
 
-structs! {
+record_structs! {
     struct TransactionLogKey {
         transactional_id: String,
     }
@@ -137,6 +138,6 @@ fn decode_state(code: i8) -> DecodeResult<TransactionState> {
         3 => Ok(TransactionState::Prepared(TransactionResult::Aborted)),
         4 => Ok(TransactionState::Complete(TransactionResult::Committed)),
         5 => Ok(TransactionState::Complete(TransactionResult::Aborted)),
-        other => Err(format!("invalid transaction state {other}")),
+        other => Err(format!("invalid transaction state {other}").into()),
     }
 }

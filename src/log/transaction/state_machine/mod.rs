@@ -45,7 +45,7 @@ mod state;
 use std::time::Duration;
 
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::error::Result;
+use crate::error::{Result, Unreadable};
 use crate::log::state_machine::{
     CoordinatorRecord, CoordinatorShard, Decision, EventContext, ProducerIdentity, StateMachine,
 };
@@ -230,7 +230,7 @@ impl CoordinatorShard for TransactionCoordinatorShard {
         codec::encode(event)
     }
 
-    fn decode(key: &[u8], value: Option<&[u8]>) -> std::result::Result<Option<Event>, String> {
+    fn decode(key: &[u8], value: Option<&[u8]>) -> std::result::Result<Option<Event>, Unreadable> {
         codec::decode(key, value)
     }
 }

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::error::Unreadable;
 use crate::log::group::state_machine::{Epoch, PartitionSet, TopicsSnapshot};
-use crate::protocol::{Format, decode_prefix, round_down_to_millis, split_version, structs};
+use crate::protocol::{Format, decode_prefix, record_structs, round_down_to_millis, split_version, structs};
 use crate::types::Timestamp;
 use crate::util::collections::SortedSet;
 
@@ -30,7 +31,7 @@ pub(crate) struct ClassicGroupRecord {
     pub(crate) members: Vec<ClassicMemberRecord>,
 }
 
-structs! {
+record_structs! {
     struct GroupMetadataValue {
         protocol_type: String,
         generation: u32,
@@ -86,7 +87,7 @@ impl ClassicGroupRecord {
         FORMAT.encode_record(&stored, WRITTEN_VERSION)
     }
 
-    pub(crate) fn decode(value: &[u8]) -> Result<Self, String> {
+    pub(crate) fn decode(value: &[u8]) -> Result<Self, Unreadable> {
         let mut stored: GroupMetadataValue = FORMAT.decode_record(value)?;
         let (version, _) = split_version(value)?;
         if version == 0 {

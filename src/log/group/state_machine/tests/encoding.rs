@@ -1,5 +1,6 @@
 //! Tests the record codec against Kafka's bytes and malformed input.
 
+use crate::util::pinned_bytes::hex;
 use proptest::collection::{btree_set, vec};
 use proptest::option;
 use proptest::prelude::*;
@@ -7,13 +8,8 @@ use proptest::prelude::*;
 use super::*;
 use crate::ids::PartitionId;
 
-pub(super) fn hex(text: &str) -> Vec<u8> {
-    let digits: Vec<u8> = text.bytes().filter(|byte| !byte.is_ascii_whitespace()).collect();
-    digits.chunks(2).map(|pair| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap()).collect()
-}
-
 fn decode_hex(key: &str, value: Option<&str>) -> std::result::Result<Option<Event>, String> {
-    GroupCoordinatorShard::decode(&hex(key), value.map(hex).as_deref())
+    Ok(GroupCoordinatorShard::decode(&hex(key), value.map(hex).as_deref())?)
 }
 
 /// Decodes a record and asserts that it encodes back to the same bytes.
@@ -182,9 +178,9 @@ fn skips_unused_record_types() {
 #[test]
 fn malformed_records_report_reason() {
     let reason = |key: &str, value: &str| decode_hex(key, Some(value)).unwrap_err();
-    assert_eq!(reason(OFFSET_KEY, "0009"), "unsupported record version 9: the latest is 4");
+    assert_eq!(reason(OFFSET_KEY, "0009"), "unsupported version 9: this release supports version 4");
     assert_eq!(reason("0003 0003677270", "0000 ffffffff 00"), "value out of range in field epoch");
-    assert_eq!(reason("0003 0003677270", "0001 00000005 00"), "unsupported record version 1: the latest is 0");
+    assert_eq!(reason("0003 0003677270", "0001 00000005 00"), "unsupported version 1: this release supports version 0");
     assert_eq!(reason("0008 0003677270 00026d31", "0000 00000001 00000000 03 01 01 00"), "unknown member state 3");
     assert_eq!(reason("0001 0003677270 00066f7264657273 ffffffff", "0000"), "value out of range in field partition");
     assert_eq!(reason("0003 0003677270 00", "0000 00000005 00"), "unexpected trailing bytes: 1");

@@ -3,8 +3,9 @@
 use ::bytes::{Buf, BufMut, Bytes};
 use proptest::prelude::*;
 
-use super::encoding::{any_details, any_event, hex};
+use super::encoding::{any_details, any_event};
 use super::*;
+use crate::util::pinned_bytes::hex;
 
 fn read_uvarint(input: &mut Bytes) -> usize {
     let mut value = 0;

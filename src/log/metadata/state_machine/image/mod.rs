@@ -4,6 +4,7 @@
 //! `pending_deletions`.
 
 pub(super) mod capacity;
+pub(super) mod format_1;
 pub(super) mod settings;
 
 use std::collections::VecDeque;
@@ -13,7 +14,7 @@ use std::time::Duration;
 use self::settings::Settings;
 use super::history::{BackupPoint, History, MetadataPosition};
 use super::node::Sessions;
-use super::{Event, LossReport, NodeImage, NodeStatus, PartitionImage, Registration, format_1};
+use super::{Event, LossReport, NodeImage, NodeStatus, PartitionImage, Registration};
 use crate::clock::MonotonicTime;
 use crate::config::{Durability, TopicConfig};
 use crate::error::{Error, OtherError};

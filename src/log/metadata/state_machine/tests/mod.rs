@@ -403,7 +403,7 @@ fn restore_validates_content_despite_valid_checksum() {
     }
     assert_eq!(
         MetadataImage::restore(&framed::frame(3, &content)),
-        Err("unsupported snapshot version 3: expected 4".into())
+        Err(crate::error::Unreadable::Version { found: 3, supported: 4 })
     );
     let longer = framed::frame(4, &[&content[..], &[0]].concat());
     assert_eq!(MetadataImage::restore(&longer), Err("unexpected trailing bytes: 1".into()));

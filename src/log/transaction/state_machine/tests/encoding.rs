@@ -1,16 +1,12 @@
 //! Tests of the record encoding: compatibility with Kafka, and malformed input.
 
+use crate::util::pinned_bytes::hex;
 use proptest::collection::{btree_map, btree_set, vec};
 use proptest::option;
 use proptest::prelude::*;
 
 use super::*;
 use crate::util::collections::{SortedMap, SortedSet};
-
-fn hex(text: &str) -> Vec<u8> {
-    let digits: Vec<u8> = text.bytes().filter(|byte| !byte.is_ascii_whitespace()).collect();
-    digits.chunks(2).map(|pair| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap()).collect()
-}
 
 /// The record key of the transactional id `tx-1`.
 const KEY: &str = "0000 000474782d31";
@@ -121,8 +117,9 @@ fn previous_and_next_producer_ids_are_tagged_fields() {
 
 #[test]
 fn decode_error_names_invalid_field() {
-    let decode_error = |value: &str| TransactionCoordinatorShard::decode(&hex(KEY), Some(&hex(value))).unwrap_err();
-    assert_eq!(decode_error("0002"), "unsupported record version 2: the latest is 1");
+    let decode_error =
+        |value: &str| TransactionCoordinatorShard::decode(&hex(KEY), Some(&hex(value))).unwrap_err().to_string();
+    assert_eq!(decode_error("0002"), "unsupported version 2: this release supports version 1");
     assert_eq!(decode_error("0000 ffffffffffffffff"), "value out of range in field producer_id");
     assert_eq!(decode_error("0000 0000000000000001 ffff"), "value out of range in field producer_epoch");
     assert_eq!(decode_error("0000 0000000000000001 0000 ffffffff"), "value out of range in field timeout_ms");
@@ -144,11 +141,11 @@ fn decode_error_names_invalid_field() {
     assert!(TransactionCoordinatorShard::decode(&hex(KEY), Some(&hex(&valid))).is_ok());
     assert_eq!(decode_error(&format!("{valid} 00")), "unexpected trailing bytes: 1");
     assert_eq!(
-        TransactionCoordinatorShard::decode(&[0], None).unwrap_err(),
+        TransactionCoordinatorShard::decode(&[0], None).unwrap_err().to_string(),
         "unexpected end of input in field version"
     );
     assert_eq!(
-        TransactionCoordinatorShard::decode(&hex("0000 0000 00"), None).unwrap_err(),
+        TransactionCoordinatorShard::decode(&hex("0000 0000 00"), None).unwrap_err().to_string(),
         "unexpected trailing bytes: 1"
     );
 }

@@ -26,16 +26,16 @@
 //! | A registration, and then the id of the entry before it | Either id is valid from this version on |
 //! | An election, twice | Format 2 has begun, so later registrations are not listed |
 
-use super::history::{History, MetadataPosition};
-use super::partition::ReassignmentId;
 use crate::ids::IncarnationId;
+use crate::log::metadata::state_machine::history::{History, MetadataPosition};
+use crate::log::metadata::state_machine::partition::ReassignmentId;
 use crate::protocol::Decoder;
 
 /// The id of every reassignment of format 1. A later reassignment of the same partition has a higher one.
-pub(super) const REASSIGNMENT_ID: ReassignmentId = ReassignmentId(0);
+pub(crate) const REASSIGNMENT_ID: ReassignmentId = ReassignmentId(0);
 
 /// Returns `true` if `decoder`, which is at the start of a reassignment, holds one without an id.
-pub(super) fn lacks_reassignment_id(decoder: &Decoder<'_>) -> bool {
+pub(crate) fn lacks_reassignment_id(decoder: &Decoder<'_>) -> bool {
     decoder.peek().is_some_and(|first_byte| first_byte != 0)
 }
 
@@ -49,11 +49,11 @@ pub(super) fn add_registration(
     if has_seen_election(history) {
         return;
     }
-    let in_format_2 = history.position_at(registration.version);
+    let unchanged = history.position_at(registration.version);
     history.push(registration);
-    let is_format_1 = is_registered(in_format_2.incarnation_id);
-    if !is_format_1 {
-        history.push(in_format_2);
+    let may_follow_election = !is_registered(unchanged.incarnation_id);
+    if may_follow_election {
+        history.push(unchanged);
     }
 }
 
