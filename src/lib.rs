@@ -64,7 +64,7 @@
 //! - `gzip`, `snappy`, `lz4`, `zstd` (default): compression codecs.
 //! - `tools`: read-only logs, backups, verification and repair, and moving to or from Kafka.
 //! - `tiering`: keeps old records in an object store, and restores a log from it. `cloud` adds S3, GCS and Azure.
-//!   Tiered storage is a **preview** until it has run on a real cloud, and its bucket format can still change.
+//!   Tiered storage is a **preview** until it has run on a real cloud.
 //! - `async`: [futures and streams][guide::async_services] for producers and consumers, which work on any executor.
 //! - `raft`: several voters, so that a cluster survives the loss of its controller.
 //! - `tcp`: `TcpTransport`, which connects nodes in different processes. `tls` adds mutual TLS to it.

@@ -1,7 +1,6 @@
 //! Tiered storage: keeps old records in an object store, and restores a log from it (KIP-405).
 //!
-//! Tiered storage is a **preview** until it has run on a real cloud. Its bucket format can still change, so a later
-//! release may be unable to read the buckets that this release writes.
+//! Tiered storage is a **preview** until it has run on a real cloud. Later releases will read its buckets.
 //!
 //! Pass an [`ObjectStore`] to [`LogBuilder::object_store`](crate::LogBuilder::object_store), and enable
 //! [`TopicConfig::remote_storage`](crate::TopicConfig::remote_storage) for each topic that should use it. The guide's
