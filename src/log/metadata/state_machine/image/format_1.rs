@@ -52,7 +52,8 @@ pub(super) fn add_registration(
     let unchanged = history.position_at(registration.version);
     history.push(registration);
     let may_follow_election = !is_registered(unchanged.incarnation_id);
-    if may_follow_election {
+    // A process that was forgotten registers again with the same id. Two equal entries would pass for an election.
+    if may_follow_election && unchanged != registration {
         history.push(unchanged);
     }
 }
@@ -122,10 +123,16 @@ mod tests {
                 let step = match random.below(4) {
                     choice if is_format_2 && (is_start || choice == 0) => Step::Election(id),
                     choice if is_start || choice == 1 => Step::Registration(id),
+                    2 if self.forgets_nodes => self.repeat_registration(),
                     _ => Step::Other,
                 };
                 self.steps.push(step);
             }
+        }
+
+        /// A forgotten node that is still running registers again with the same id.
+        fn repeat_registration(&self) -> Step {
+            self.steps.iter().copied().rfind(|step| matches!(step, Step::Registration(_))).unwrap_or(Step::Other)
         }
 
         /// Returns the position at which the release that wrote the event `index` lists it, if it does.
