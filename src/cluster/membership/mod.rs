@@ -175,7 +175,7 @@ impl ClusterMember {
         let connection = Arc::new(ControllerConnection::new(context, config, locator));
         executor.spawn(isolation::watch(Arc::clone(&connection), Arc::clone(replicas))).detach();
         let is_empty = state.log_id.is_none() && voter.is_none();
-        let history = KnownHistory { feed: Arc::clone(&feed), applied: state.applied };
+        let history = KnownHistory { feed: Arc::clone(&feed), applied: state.applied, incarnation_id };
         let host = QuorumHost::start(context, Arc::clone(&connection), history.clone(), voter_storage, voter);
         if format_if_empty && is_empty && connection.config().voters.contains(&id) {
             executor.spawn(Arc::clone(&host).format_unless_cluster_exists(state.directory_id)).detach();

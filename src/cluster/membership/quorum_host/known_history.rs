@@ -10,6 +10,7 @@
 
 use std::sync::Arc;
 
+use crate::ids::IncarnationId;
 use crate::log::metadata::feed::MetadataFeed;
 use crate::log::metadata::state_machine::MetadataPosition;
 
@@ -19,6 +20,8 @@ pub(crate) struct KnownHistory {
     pub(crate) feed: Arc<MetadataFeed>,
     /// The position of the last image that the node applied before it restarted.
     pub(crate) applied: MetadataPosition,
+    /// The id with which this process registers.
+    pub(crate) incarnation_id: IncarnationId,
 }
 
 /// How the history of another node relates to that of this node.
@@ -32,7 +35,11 @@ pub(super) enum Comparison {
 impl KnownHistory {
     /// Returns the latest position that this node has ever seen.
     pub(crate) fn position(&self) -> MetadataPosition {
-        std::cmp::max_by_key(self.feed.image().portable_position(), self.applied, |position| position.version)
+        let image = self.feed.image();
+        // A controller records its election before it accepts a registration, so format 1 has ended by then.
+        let is_registered = image.nodes().any(|node| node.registration.incarnation_id == self.incarnation_id);
+        let latest = if is_registered { image.position() } else { image.portable_position() };
+        std::cmp::max_by_key(latest, self.applied, |position| position.version)
     }
 
     /// Compares this history with that of a node that is at `other`, and has found no conflict with `checked`.
@@ -53,5 +60,34 @@ impl KnownHistory {
     /// Returns `true` if `other` is known to belong to another history.
     pub(super) fn contradicts(&self, other: MetadataPosition) -> bool {
         self.feed.image().contradicts(other)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::NodeEpoch;
+    use crate::log::metadata::feed::encode_entry;
+    use crate::log::metadata::quorum::Entry;
+    use crate::log::metadata::state_machine::{Event, Registration};
+    use crate::protocol::Initial;
+    use crate::types::{LeaderEpoch, NodeId, Offset};
+
+    /// After a snapshot of commit c2674e2a, a node replays no election either.
+    #[test]
+    fn position_advances_without_an_election_once_this_process_has_registered() {
+        let own_id = IncarnationId([2; 16]);
+        let history =
+            KnownHistory { feed: Arc::default(), applied: MetadataPosition::default(), incarnation_id: own_id };
+        let register = |index, incarnation_id| {
+            let registration = Registration { id: NodeId(1), incarnation_id, ..Initial::INITIAL };
+            let payload = encode_entry(&[Event::NodeRegistered { registration, epoch: NodeEpoch(index + 1) }]);
+            let entry = Entry { index: Offset(index), epoch: LeaderEpoch(1), payload, voter_set: None };
+            history.feed.append(&[entry]).unwrap();
+        };
+        register(0, IncarnationId([1; 16]));
+        assert_eq!(history.position().version, 0);
+        register(1, own_id);
+        assert_eq!(history.position().version, 2);
     }
 }

@@ -219,7 +219,7 @@ impl MetadataImage {
     }
 
     /// Returns the latest position that every other node with the same events accepts. This is [`Self::position`],
-    /// except between an upgrade and the next election.
+    /// unless the image may have [format 1](format_1).
     pub(crate) fn portable_position(&self) -> MetadataPosition {
         let version = format_1::last_unambiguous_version(&self.history).unwrap_or(self.version);
         self.history.position_at(version)
