@@ -191,6 +191,17 @@ impl FileList {
         for _ in 0..file_count {
             files.push(BackupFile::decode(&mut reader)?);
         }
+        // Up to commit dd756976, the list ended here. An update has no history to compare such a backup with.
+        if reader.remaining().is_empty() {
+            return Ok(Self {
+                cluster_id,
+                created,
+                files,
+                metadata_version: 0,
+                restore_epoch: None,
+                partitions: Vec::new(),
+            });
+        }
         let metadata_version = reader.u64("the metadata version")?;
         let restore_epoch = LeaderEpoch::from_i32(reader.i32("a leader epoch")?);
         let partition_count = reader.u64("the partition count")?;
@@ -587,5 +598,11 @@ mod tests {
         };
         assert_eq!(list.encode(), content);
         assert_eq!(FileList::decode(&content).unwrap().encode(), content);
+    }
+
+    #[test]
+    fn file_list_may_end_after_its_files() {
+        let list = FileList::decode(&hex("000163 0000000000000001 0000000000000000")).unwrap();
+        assert_eq!((list.cluster_id.as_str(), list.created, list.metadata_version), ("c", Timestamp(1), 0));
     }
 }
