@@ -8,13 +8,16 @@ use std::path::{Path, PathBuf};
 
 use taffrail::bytes::Bytes;
 use taffrail::cluster::transport::InProcessNetwork;
+use taffrail::error::TierProblem;
 use taffrail::record::Batches;
 use taffrail::storage::MemoryStorage;
+use taffrail::tiering::RestoreMode;
 use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::{ClusterConfig, Error, ErrorKind, Log, LogBuilder, NodeId, Partition, Result};
 
 use crate::archive::{self, Archive, PackedArchive};
 use crate::catch_failure;
+use crate::tools::Bucket;
 
 const ROOT: &str = "/data";
 const METADATA_DIR: &str = "__taffrail_metadata-0";
@@ -72,8 +75,7 @@ fn files_of_a_newer_release_are_refused_unchanged() {
 
 #[test]
 fn committed_offset_of_a_newer_release_is_not_skipped() {
-    let (archives, _) = archive::list();
-    let archive = archives.iter().find(|archive| archive.name == "c2674e2a/log-closed").unwrap().unpack();
+    let archive = unpack("c2674e2a/log-closed");
     let is_offsets_segment = |path: &str| path.starts_with("log/__consumer_offsets-") && path.ends_with(".log");
     let mut segments = archive.files.iter().filter(|(path, _)| is_offsets_segment(path));
     let raise_version = |value: &mut [u8]| {
@@ -88,6 +90,28 @@ fn committed_offset_of_a_newer_release_is_not_skipped() {
     let error = builder.open().and_then(|log| log.describe_group("billing")).unwrap_err();
     assert!(error.to_string().contains("was written by a newer release"), "{error}");
     assert_eq!(disk.contents(format!("/{path}")).unwrap(), newer);
+}
+
+#[test]
+fn bucket_of_a_newer_release_is_refused() {
+    let rename = |object: &[u8]| {
+        let mut object = object.to_vec();
+        rename_setting(&mut object);
+        Some(with_checksum(object))
+    };
+    let changes = [("/metadata", raise_version as fn(&[u8]) -> _), ("/manifest", raise_version), ("/metadata", rename)];
+    for (key, change) in changes {
+        let mut archive = unpack("c2674e2a/tiered-restore");
+        let (_, object) = archive.files.iter_mut().find(|(path, _)| path.ends_with(key)).unwrap();
+        *object = change(object).unwrap().into();
+        let bucket = Bucket::load(&archive).unwrap();
+
+        let builder = Log::builder(ROOT).storage(MemoryStorage::new(0).shared()).background_threads(false);
+        let error = builder.object_store(bucket.store.clone()).restore_from_store(RestoreMode::TakeOver).unwrap_err();
+        assert!(matches!(error, Error::Tier { problem: TierProblem::OtherFormat, .. }), "{key}: {error}");
+        assert!(error.to_string().contains("was written by a newer release"), "{key}: {error}");
+        assert!(bucket.is_unchanged(&archive), "{key}: the bucket has changed");
+    }
 }
 
 #[test]
@@ -107,6 +131,11 @@ fn directories_from_before_the_first_release_are_refused_unchanged() {
         }
         assert_refused(&disk, role, "read the records with that build");
     }
+}
+
+fn unpack(name: &str) -> Archive {
+    let (archives, _) = archive::list();
+    archives.iter().find(|archive| archive.name == name).unwrap().unpack()
 }
 
 fn latest_archives() -> impl Iterator<Item = Archive> {

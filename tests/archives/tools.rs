@@ -14,7 +14,7 @@ use crate::archive::Archive;
 /// A copy of an archive's bucket.
 pub(crate) struct Bucket {
     pub(crate) store: Arc<dyn ObjectStore>,
-    _directory: TempDir,
+    directory: TempDir,
 }
 
 impl Bucket {
@@ -30,7 +30,13 @@ impl Bucket {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, content).unwrap();
         }
-        Some(Self { store: Arc::new(DirectoryStore::open(directory.path()).unwrap()), _directory: directory })
+        Some(Self { store: Arc::new(DirectoryStore::open(directory.path()).unwrap()), directory })
+    }
+
+    /// Returns whether every object of `archive` still has its content.
+    pub(crate) fn is_unchanged(&self, archive: &Archive) -> bool {
+        let mut objects = archive.files.iter().filter_map(|(path, bytes)| Some((path.strip_prefix("bucket/")?, bytes)));
+        objects.all(|(key, bytes)| fs::read(self.directory.path().join(key)).is_ok_and(|stored| stored == *bytes))
     }
 }
 

@@ -51,6 +51,7 @@ mod links;
 mod liveness;
 #[cfg(feature = "slow-tests")]
 mod network;
+mod newer_metadata;
 #[cfg(feature = "slow-tests")]
 mod pauses;
 #[cfg(feature = "slow-tests")]

@@ -34,7 +34,8 @@ pub struct TieringReport {
 ///
 /// # Panics
 ///
-/// Panics if an accepted object does not round-trip, a reader skips offsets, or an error does not report corruption.
+/// Panics if an accepted object does not round-trip, a reader skips offsets, or an error reports neither corruption nor
+/// another format.
 #[must_use]
 pub fn tiered_objects(bytes: &[u8]) -> TieringReport {
     let bucket = Bucket::new(Arc::new(MemoryObjectStore::new()));
@@ -44,7 +45,10 @@ pub fn tiered_objects(bytes: &[u8]) -> TieringReport {
     let _ = PREFIX.parse_key(&format!("{PREFIX}{}", String::from_utf8_lossy(&bytes[..bytes.len().min(80)])));
 
     for result in [run.read_catalog(), run.read_partition()] {
-        assert!(matches!(result, Ok(()) | Err(Error::Tier { problem: TierProblem::Corrupt, .. })), "{result:?}");
+        // Under a valid checksum, an unknown setting or flag passes for that of a newer release.
+        let is_rejected =
+            matches!(result, Err(Error::Tier { problem: TierProblem::Corrupt | TierProblem::OtherFormat, .. }));
+        assert!(result.is_ok() || is_rejected, "{result:?}");
     }
     run.report
 }
