@@ -82,8 +82,8 @@ impl GroupConfig {
     /// consumers have ten minutes after the start to return. Shorter runs add up: if a run lasts for at least 30
     /// seconds, half of it or more counts towards those ten minutes.
     ///
-    /// An offset whose last use is unknown gets a whole period from the next start. That is the case if it was committed
-    /// without this setting, by Kafka, or by an earlier release.
+    /// An offset whose last use is unknown gets a whole period from the next start. That is the case if it was
+    /// committed without this setting, by Kafka, or by an earlier release.
     #[doc(alias = "offsets.retention.minutes")]
     pub const fn offsets_retention(mut self, retention: Duration) -> Self {
         self.offsets_retention = Some(retention);

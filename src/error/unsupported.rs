@@ -6,7 +6,8 @@ use super::Error;
 
 const NEWER_REMEDY: &str = "use that release or a later one";
 const OLDER_REMEDY: &str = "read the records with that build, for example with its `taffrail consume`, and write them \
-                            to a new log; without that build, `taffrail dump` prints the records of each `.log` file";
+                            to a new log; without that build, `taffrail dump --json` prints the contents of each \
+                            `.log` file";
 
 impl Error {
     pub(crate) fn unsupported_version(path: impl Into<PathBuf>, found: i64, supported: i64) -> Self {

@@ -2,6 +2,9 @@
 //!
 //! The check runs before anything in a directory changes. Without it, recovery would take a file that it does not
 //! understand for a lost one, and replace it.
+//!
+//! Only the types in `protocol::stored` have tags. Any other change to a file, even a new flag, needs a higher version.
+//! An empty file has no version, so a new field in its name needs a higher version of [`FLAGS`] or [`NODE`].
 
 use std::path::Path;
 

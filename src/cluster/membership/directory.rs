@@ -189,6 +189,7 @@ impl ClusterDirectory {
 
     /// Checks that the directory belongs to `node_id`, or assigns it to that node if it is unused.
     fn assign(log_dir: &LogDir, node_id: NodeId, config: &ClusterConfig, clock: &dyn Clock, seed: u64) -> Result<Self> {
+        // The metadata log is opened only after the start has been recorded, which would be too late to refuse it.
         only_unsupported(VoterIdentity::read(log_dir))?;
         let mut random = Self::id_generator(node_id, clock, seed);
         let state = NodeState::read_or_create(log_dir, DirectoryId(random.uuid()))?;
