@@ -25,6 +25,8 @@ impl Transport for RenamingTransport {
         let mut bytes = frame.to_bytes().to_vec();
         if let Some(start) = bytes.windows(KEY.len()).position(|window| window == KEY) {
             bytes[start] = b'x';
+            let checksum = crc_fast::crc32_iscsi(&bytes[4..]);
+            bytes[..4].copy_from_slice(&checksum.to_be_bytes());
         }
         Some((from, bytes.into()))
     }
@@ -48,8 +50,8 @@ fn running_node_stops_at_metadata_of_a_newer_release() {
     let transport = RenamingTransport(network.join(NodeId(2)));
     let older = builder().cluster(NodeId(2), config, transport).client_only(true).open().unwrap();
     let run = || {
-        for _ in 0..100 {
-            clock.advance(Duration::from_millis(20));
+        for _ in 0..200 {
+            clock.advance(Duration::from_millis(50));
             controller.tick();
             older.tick();
         }
