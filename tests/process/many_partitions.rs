@@ -166,7 +166,8 @@ fn idle_partition_needs_few_storage_operations() {
 }
 
 /// The limit on storage operations per partition for an open after a clean shutdown, including the checks for missing
-/// segments and for corruption that an earlier run recorded.
-const MAX_OPERATIONS_TO_OPEN: u64 = 20;
+/// segments and for corruption that an earlier run recorded. Five of them check the versions of the partition's files
+/// before anything in the log changes.
+const MAX_OPERATIONS_TO_OPEN: u64 = 23;
 /// The limit on file and directory syncs for creating one partition.
 const MAX_CREATE_SYNCS: u64 = 4;
