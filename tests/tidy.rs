@@ -447,6 +447,7 @@ const STORED_FILES: &[(&str, Option<&str>)] = &[
     ("backup", Some("file_list_is_pinned")),
     ("backup-pending", Some("file_list_is_pinned")),
     ("backup-unfinished", None),
+    ("clock", Some("clock_checkpoint_is_pinned")),
     ("findings", Some("findings_are_pinned")),
     ("flags", Some("flags_file_is_pinned")),
     ("import", None),

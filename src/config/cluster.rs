@@ -31,7 +31,7 @@ pub struct ClusterConfig {
     pub(crate) shutdown_timeout: Duration,
     pub(crate) offsets_topic_partitions: u32,
     pub(crate) transaction_topic_partitions: u32,
-    pub(crate) internal_topic_durability: Durability,
+    pub(crate) internal_topic_durability: Option<Durability>,
     pub(crate) fetch_from_followers: bool,
     pub(crate) io_threads: Option<usize>,
     pub(crate) leader_balance_interval: Option<Duration>,
@@ -73,7 +73,7 @@ impl ClusterConfig {
             shutdown_timeout: Duration::from_secs(5),
             offsets_topic_partitions: 50,
             transaction_topic_partitions: 50,
-            internal_topic_durability: Durability::Auto,
+            internal_topic_durability: None,
             fetch_from_followers: false,
             io_threads: None,
             leader_balance_interval: Some(Duration::from_secs(300)),
@@ -195,13 +195,13 @@ impl ClusterConfig {
     }
 
     /// Sets the durability of `__consumer_offsets` and `__transaction_state` when they are created.
-    /// Default: [`Durability::Auto`].
+    /// Default: [`Durability::Sync`].
     ///
-    /// Use [`Durability::Sync`] if committed offsets and transactions must survive a power loss on all nodes at once.
-    /// If the topics already exist without it, the node reports a background error until you change them with
-    /// `Log::set_topic_config`.
+    /// With a weaker one, a power loss on several nodes at once can undo committed offsets and tear transactions. If
+    /// you set `Sync`, but the topics already exist with another durability, the node reports a background error until
+    /// you change them with `Log::set_topic_config`.
     pub const fn internal_topic_durability(mut self, durability: Durability) -> Self {
-        self.internal_topic_durability = durability;
+        self.internal_topic_durability = Some(durability);
         self
     }
 

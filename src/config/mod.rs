@@ -2,8 +2,8 @@
 //!
 //! | Type | Configures |
 //! |---|---|
-//! | [`TopicConfig`] | a topic in a [`Log`][crate::Log]; keeps records for 7 days by default, like Kafka |
-//! | [`PartitionConfig`] | an unmanaged [`Partition`](crate::Partition); keeps all records by default |
+//! | [`TopicConfig`] | a topic in a [`Log`][crate::Log] |
+//! | [`PartitionConfig`] | an unmanaged [`Partition`](crate::Partition) |
 //! | [`Retention`] | the age and size limits of either |
 //! | [`DiskQuota`] | the total size of a log |
 //! | [`JournalConfig`] | the journal that lets many partitions share one fsync |
@@ -81,9 +81,11 @@ pub enum Durability {
     /// Behaves as [`Durability::Os`] while the ISR has two or more replicas, and as [`Durability::Sync`] otherwise. The
     /// ISR size is checked for each acknowledgement. A partition that is opened on its own, outside a `Log`, always
     /// syncs.
-    #[default]
+    ///
+    /// A power loss on several nodes at once can then lose acknowledged records, and tear transactions.
     Auto,
-    /// Records are synced to disk before they are acknowledged, so they survive power loss.
+    /// Records are synced to disk before they are acknowledged, so they survive power loss. This is the default.
+    #[default]
     Sync,
     /// Records are written to the operating system before they are acknowledged, so they survive a process crash.
     Os,
@@ -101,8 +103,8 @@ pub enum CleanupPolicy {
     Delete,
     /// Keeps the latest record for each key. Every record must have a key, and offsets never change.
     ///
-    /// A tombstone (a record without a value) is kept for [`PartitionConfig::delete_retention`], so that consumers can
-    /// observe the deletion.
+    /// A tombstone (a record without a value) stays, so that consumers observe the deletion, unless
+    /// [`PartitionConfig::delete_retention`] limits its life.
     Compact,
     /// Applies both compaction and retention.
     CompactAndDelete,
@@ -226,7 +228,7 @@ impl PartitionConfig {
     /// Creates the default configuration.
     pub const fn new() -> Self {
         Self {
-            durability: Durability::Auto,
+            durability: Durability::Sync,
             high_watermark_mode: HighWatermarkMode::Automatic,
             cleanup_policy: CleanupPolicy::Delete,
             retention: Retention::forever(),
@@ -247,12 +249,12 @@ impl PartitionConfig {
             min_cleanable_dirty_ratio: Ratio::new(0.5),
             min_compaction_lag: Duration::ZERO,
             max_compaction_lag: None,
-            delete_retention: Duration::from_secs(24 * 60 * 60),
+            delete_retention: UNLIMITED_DELETE_RETENTION,
             tier: None,
         }
     }
 
-    /// Sets the durability guarantee for acknowledged records. Default: [`Durability::Auto`].
+    /// Sets the durability guarantee for acknowledged records. Default: [`Durability::Sync`].
     pub const fn durability(mut self, durability: Durability) -> Self {
         self.durability = durability;
         self
@@ -295,7 +297,8 @@ impl PartitionConfig {
     /// Sets the age at which the active segment is rolled (Kafka: `segment.ms`). Default: `None` (never), whereas
     /// Kafka's is 7 days.
     ///
-    /// Age is the difference between the timestamps of an incoming record and the segment's first record.
+    /// An append rolls the segment if its timestamp is this much later than that of the segment's first record. Where
+    /// retention by age or compaction waits for a roll, it also happens without an append, and can happen sooner.
     #[doc(alias = "segment.ms")]
     pub const fn max_segment_age(mut self, age: Option<Duration>) -> Self {
         self.max_segment_age = age;
@@ -414,7 +417,7 @@ impl PartitionConfig {
         self
     }
 
-    /// Sets how old a segment's newest record must be, by timestamp, before the segment can be compacted (Kafka:
+    /// Sets how long ago a segment's last record must have been appended before the segment can be compacted (Kafka:
     /// `min.compaction.lag.ms`). Default: 0.
     #[doc(alias = "min.compaction.lag.ms")]
     pub const fn min_compaction_lag(mut self, lag: Duration) -> Self {
@@ -422,11 +425,10 @@ impl PartitionConfig {
         self
     }
 
-    /// Sets the age at which a dirty segment triggers compaction regardless of the dirty ratio (Kafka:
-    /// `max.compaction.lag.ms`). Default: `None` (unlimited).
+    /// Sets how long after its append a record triggers compaction regardless of the dirty ratio (Kafka:
+    /// `max.compaction.lag.ms`). Default: `None`, which stands for 7 days, or `min_compaction_lag` if that is longer.
     ///
-    /// Age is measured from the timestamp of the segment's first batch. In a compacted partition, this also caps the
-    /// maximum segment age.
+    /// The active segment is rolled for this if necessary, however quiet the partition is.
     #[doc(alias = "max.compaction.lag.ms")]
     pub const fn max_compaction_lag(mut self, lag: Option<Duration>) -> Self {
         self.max_compaction_lag = lag;
@@ -434,9 +436,11 @@ impl PartitionConfig {
     }
 
     /// Sets how long tombstones and transaction markers are kept after compaction has removed the records they apply to
-    /// (Kafka: `delete.retention.ms`). Default: 24 hours.
+    /// (Kafka: `delete.retention.ms`). Default: 2<sup>63</sup> - 1 ms, which keeps tombstones forever, and markers for
+    /// 24 hours.
     ///
-    /// A consumer that reads the whole log within this time observes every deletion.
+    /// With a limit, a consumer that falls further behind misses deletions, unless it has a
+    /// [hold](Retention::hold_for_groups).
     #[doc(alias = "delete.retention.ms")]
     pub const fn delete_retention(mut self, retention: Duration) -> Self {
         self.delete_retention = retention;
@@ -582,6 +586,32 @@ impl PartitionConfig {
         }
     }
 
+    /// Returns how long after its first append the active segment is rolled for the sake of retention or compaction.
+    pub(crate) fn quiet_roll_age(&self) -> Option<Duration> {
+        const MIN_RETENTION_ROLL_AGE: Duration = Duration::from_secs(60);
+        // A record can wait for the rest of its segment twice: on the leader, and again on a follower.
+        let for_retention = self.retention.age.map(|age| (age / 4).max(MIN_RETENTION_ROLL_AGE));
+        let max_lag = self.effective_max_compaction_lag();
+        let for_compaction =
+            self.cleanup_policy.compacts().then(|| max_lag.min(self.max_segment_age.unwrap_or(max_lag)));
+        for_retention.into_iter().chain(for_compaction).min()
+    }
+
+    pub(crate) fn effective_max_compaction_lag(&self) -> Duration {
+        const DEFAULT: Duration = Duration::from_hours(7 * 24);
+        self.max_compaction_lag.unwrap_or(DEFAULT.max(self.min_compaction_lag))
+    }
+
+    /// Returns how long compaction keeps a tombstone, or `None` if it keeps it forever.
+    pub(crate) fn tombstone_retention(&self) -> Option<Duration> {
+        (self.delete_retention < UNLIMITED_DELETE_RETENTION).then_some(self.delete_retention)
+    }
+
+    /// Returns how long compaction keeps a marker whose transaction has no records left.
+    pub(crate) fn marker_retention(&self) -> Duration {
+        self.tombstone_retention().unwrap_or(Duration::from_hours(24))
+    }
+
     /// Returns the size at which a segment is rolled.
     pub(crate) fn effective_segment_bytes(&self) -> u32 {
         match self.retention.bytes {
@@ -620,7 +650,7 @@ impl PartitionConfig {
             return Err(invalid_setting("max_compaction_lag", reason));
         }
         self.retention.validate().map_err(|reason| invalid_setting("retention", reason))?;
-        if !self.cleanup_policy.deletes() && self.retention != Retention::forever() {
+        if !self.cleanup_policy.deletes() && (self.retention.age.is_some() || self.retention.bytes.is_some()) {
             let reason = "has no effect with cleanup.policy=compact; use compact,delete or unlimited retention";
             return Err(invalid_setting("retention", reason));
         }
@@ -636,6 +666,8 @@ impl PartitionConfig {
     }
 }
 
+/// Kafka's value for an unlimited duration.
+const UNLIMITED_DELETE_RETENTION: Duration = Duration::from_millis(i64::MAX.cast_unsigned());
 const DEFAULT_SEGMENT_BYTES: u32 = 1 << 30;
 /// The lowest valid `segment_bytes` and `max_message_bytes`, which is enough for a batch with one small record.
 pub(crate) const MIN_SEGMENT_BYTES: u32 = 70;

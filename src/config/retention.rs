@@ -46,8 +46,10 @@ impl Retention {
 
     /// Sets the age limit (Kafka: `retention.ms`). Default: unlimited.
     ///
-    /// Segments whose newest record is older than this are deleted. Age is measured from record timestamps, so
-    /// backfilled old events may be deleted immediately.
+    /// A record's age counts from its append, whatever its timestamp is. The record stays for at least this long. It is
+    /// gone after twice this time plus an hour, unless a hold, a pin or an open transaction keeps it.
+    ///
+    /// The time in which the log was closed counts once the [clock](crate::clock) has confirmed it.
     #[doc(alias = "retention.ms")]
     #[must_use]
     pub const fn age(mut self, age: Duration) -> Self {
@@ -80,8 +82,9 @@ impl Retention {
     ///
     /// In a cluster, each partition's leader enforces the hold, using offsets that can be up to five seconds old.
     ///
-    /// Compaction and `Log::delete_records` ignore the hold. A partition that is opened on its own, outside a log, has
-    /// no groups and rejects this setting.
+    /// In a compacted topic, the hold keeps the tombstones that the groups have not consumed, but not the values that
+    /// newer ones replace. `Log::delete_records` ignores the hold. A partition that is opened on its own, outside a log,
+    /// has no groups and rejects this setting.
     ///
     /// This call always replaces the topic's hold. No groups together with a `max_bytes` of 0 therefore remove it, like
     /// [`Self::without_hold`]. To leave a topic's hold as it is, call neither method.

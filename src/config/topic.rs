@@ -16,8 +16,8 @@ const DEFAULT_MAX_TIMESTAMP_AFTER: Option<Duration> = Some(Duration::from_secs(3
 /// Values of settings as text, by key.
 pub(crate) type SettingValues = SortedMap<&'static str, String>;
 
-/// Configuration for a topic. The defaults match Kafka's: one partition, 7 days of retention, and a maximum segment age
-/// of 7 days.
+/// Configuration for a topic. By default, it has one partition, syncs every record before it acknowledges the record,
+/// and deletes nothing.
 ///
 /// Read values with the `get_` methods of this type and of its [`partition_config`](Self::partition_config),
 /// or as Kafka-style key-value pairs from [`settings`](Self::settings).
@@ -31,9 +31,9 @@ pub(crate) type SettingValues = SortedMap<&'static str, String>;
 ///
 /// ```
 /// use taffrail::{Compression, Retention, TopicConfig};
-/// let config = TopicConfig::new().partitions(4).retention(Retention::forever()).compression(Compression::Lz4);
+/// let config = TopicConfig::new().partitions(4).retention(Retention::forever().bytes(1 << 40)).compression(Compression::Lz4);
 /// assert_eq!((config.get_partitions(), config.partition_config().get_segment_bytes()), (4, 1 << 30));
-/// let text = [("retention.ms", "-1".to_owned()), ("compression.type", "lz4".to_owned())];
+/// let text = [("retention.bytes", "1099511627776".to_owned()), ("compression.type", "lz4".to_owned())];
 /// assert_eq!(config.settings(), text);
 /// ```
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -52,6 +52,8 @@ pub struct TopicConfig {
     /// The values that the application or a Kafka client has set.
     pub(super) overrides: SettingValues,
     pub(super) named: NamedSettings,
+    /// The keys whose defaults an earlier release has not stored. See `settings::former_defaults`.
+    pub(super) unstored_defaults: Vec<&'static str>,
 
     // The remaining fields are derived from `defaults` and `overrides`, and are not stored. Use a setter to change one.
     /// Whether an offline partition automatically elects a replica that may lack committed records.
@@ -88,10 +90,9 @@ impl Default for TopicConfig {
 }
 
 impl TopicConfig {
-    /// Creates a configuration with Kafka's defaults.
+    /// Creates the default configuration.
     pub const fn new() -> Self {
         let mut partition = PartitionConfig::new().max_segment_age(Some(WEEK));
-        partition.retention.age = Some(WEEK);
         partition.max_timestamp_after = DEFAULT_MAX_TIMESTAMP_AFTER;
         Self {
             partitions: 1,
@@ -101,6 +102,7 @@ impl TopicConfig {
             defaults: SettingValues::new(),
             overrides: SettingValues::new(),
             named: NamedSettings::new(),
+            unstored_defaults: Vec::new(),
             unclean_leader_election: false,
             compression: None,
             partition,
@@ -109,12 +111,6 @@ impl TopicConfig {
             file_delete_delay_ms: 60_000,
             tiering: super::TopicTiering::DEFAULT,
         }
-    }
-
-    /// Returns the configuration for a topic whose settings are unknown, such as one that was found on disk without
-    /// metadata. It has one partition, and nothing is ever deleted.
-    pub(crate) fn with_unlimited_retention() -> Self {
-        Self::new().retention(Retention::forever())
     }
 
     /// Sets the number of partitions, up to 100,000 (Kafka: `num.partitions`). Default: 1.
@@ -176,8 +172,8 @@ impl TopicConfig {
         self.changed_by("compression")
     }
 
-    /// Sets the age and size limits for each partition (Kafka: `retention.ms`, `retention.bytes`). Default: 7 days by
-    /// record timestamp, and no size limit.
+    /// Sets the age and size limits for each partition (Kafka: `retention.ms`, `retention.bytes`). Default: no
+    /// limits.
     ///
     /// This names both limits, so [`Retention::forever`] with only a size also removes an existing age limit.
     /// [`Self::set`] names a single one, as in `set("retention.bytes", "1000000")`.
@@ -251,7 +247,7 @@ impl TopicConfig {
         self.partition.durability
     }
 
-    /// Returns the effective configuration of each partition. As in Kafka, retention does not apply under
+    /// Returns the effective configuration of each partition. As in Kafka, the age and size limits do not apply under
     /// [`CleanupPolicy::Compact`], and the limits on timestamps do not apply under [`TimestampType::LogAppendTime`].
     /// The topic still stores those settings. The result also reflects `flush.ms` and `flush.messages`; see
     /// [`set`](Self::set).
@@ -261,7 +257,8 @@ impl TopicConfig {
             config.flush_interval = config.flush_interval.min(max_unsynced_age);
         }
         if !config.cleanup_policy.deletes() {
-            config.retention = Retention::forever();
+            config.retention.age = None;
+            config.retention.bytes = None;
         }
         if config.timestamp_type == TimestampType::LogAppendTime {
             config.max_timestamp_before = None;
@@ -282,7 +279,7 @@ impl TopicConfig {
     }
 
     /// Returns the key of a setting that limits the unsynced records, if there is one.
-    fn flush_limit_key(&self) -> Option<&'static str> {
+    pub(super) fn flush_limit_key(&self) -> Option<&'static str> {
         if self.max_unsynced_age.is_some() {
             Some("flush.ms")
         } else if self.max_unsynced_records.is_some() {
@@ -425,7 +422,7 @@ macro_rules! partition_setters {
 }
 
 partition_setters! {
-    /// Sets the durability guarantee for acknowledged records. Default: [`Durability::Auto`].
+    /// Sets the durability guarantee for acknowledged records. Default: [`Durability::Sync`].
     #[doc(alias = "flush.ms")]
     #[doc(alias = "flush.messages")]
     durability: Durability;
@@ -438,7 +435,8 @@ partition_setters! {
     /// Sets the age at which the active segment is rolled, or `None` to never roll by age (Kafka: `segment.ms`).
     /// Default: 7 days.
     ///
-    /// Age is the difference between the timestamps of an incoming record and the segment's first record.
+    /// An append rolls the segment if its timestamp is this much later than that of the segment's first record. Where
+    /// retention by age or compaction waits for a roll, it also happens without an append, and can happen sooner.
     #[doc(alias = "segment.ms")]
     max_segment_age: Option<Duration>;
     /// Sets the number of log bytes between index entries (Kafka: `index.interval.bytes`). Default: 4,096.
@@ -472,8 +470,6 @@ partition_setters! {
     max_timestamp_before: Option<Duration>;
     /// Sets how far in the future a record's timestamp may be (Kafka: `message.timestamp.after.max.ms`). Default:
     /// 1 hour (KIP-1030). `None` means unlimited.
-    ///
-    /// A future timestamp delays retention by age for its segment and all later ones.
     #[doc(alias = "message.timestamp.after.max.ms")]
     max_timestamp_after: Option<Duration>;
     /// Sets the delay before a batch is synced if no caller waits for it. If the durability setting requires a sync,
@@ -499,22 +495,23 @@ partition_setters! {
     /// `min.cleanable.dirty.ratio`). Default: 0.5.
     #[doc(alias = "min.cleanable.dirty.ratio")]
     min_cleanable_dirty_ratio: Ratio;
-    /// Sets how old a segment's newest record must be, by timestamp, before the segment can be compacted (Kafka:
+    /// Sets how long ago a segment's last record must have been appended before the segment can be compacted (Kafka:
     /// `min.compaction.lag.ms`). Default: 0.
     #[doc(alias = "min.compaction.lag.ms")]
     min_compaction_lag: Duration;
-    /// Sets the age at which a dirty segment triggers compaction regardless of the dirty ratio (Kafka:
-    /// `max.compaction.lag.ms`). Default: `None` (unlimited).
+    /// Sets how long after its append a record triggers compaction regardless of the dirty ratio (Kafka:
+    /// `max.compaction.lag.ms`). Default: `None`, which stands for 7 days, or `min_compaction_lag` if that is longer.
     ///
-    /// Age is measured from the timestamp of the segment's first batch. In a compacted partition, this also caps the
-    /// maximum segment age.
+    /// The active segment is rolled for this if necessary, however quiet the partition is.
     #[doc(alias = "max.compaction.lag.ms")]
     max_compaction_lag: Option<Duration>;
     /// Sets how long tombstones and transaction markers are kept after compaction has removed the records they apply to
-    /// (Kafka: `delete.retention.ms`). Default: 24 hours.
+    /// (Kafka: `delete.retention.ms`). Default: 2<sup>63</sup> - 1 ms, which keeps tombstones forever, and markers for
+    /// 24 hours.
     ///
-    /// A consumer that reads the whole log within this time observes every deletion. A log that is short of
-    /// space removes the markers earlier, but not the tombstones of the application's topics.
+    /// With a limit, a consumer that falls further behind misses deletions, unless it has a
+    /// [hold](Retention::hold_for_groups). A log that is short of space removes the markers earlier, but not the
+    /// tombstones of the application's topics.
     #[doc(alias = "delete.retention.ms")]
     delete_retention: Duration;
 }
@@ -548,31 +545,28 @@ pub(super) type NamedSettings = SortedMap<&'static str, Change>;
 mod tests {
     use super::*;
 
-    const DEFAULT_RETENTION: Retention = Retention::forever().age(WEEK);
+    const ONE_WEEK: Retention = Retention::forever().age(WEEK);
 
     #[test]
-    fn default_is_valid_and_matches_kafka() {
+    fn default_is_valid_and_deletes_nothing() {
         let config = TopicConfig::default();
         assert!(config.validate().is_ok() && config.settings().is_empty());
         assert_eq!(
             config.partition_config(),
-            PartitionConfig::new()
-                .retention(DEFAULT_RETENTION)
-                .max_segment_age(Some(WEEK))
-                .max_timestamp_after(Some(Duration::from_secs(3600)))
+            PartitionConfig::new().max_segment_age(Some(WEEK)).max_timestamp_after(Some(Duration::from_secs(3600)))
         );
     }
 
     #[test]
     fn compact_only_topic_ignores_retention() {
-        let compacted = TopicConfig::new().cleanup_policy(CleanupPolicy::Compact);
+        let compacted = TopicConfig::new().retention(ONE_WEEK).cleanup_policy(CleanupPolicy::Compact);
         assert!(compacted.validate().is_ok());
         assert_eq!(compacted.partition_config().retention, Retention::forever());
         assert_eq!(
             compacted.clone().cleanup_policy(CleanupPolicy::CompactAndDelete).partition_config().retention,
-            DEFAULT_RETENTION
+            ONE_WEEK
         );
-        let limited = compacted.retention(DEFAULT_RETENTION.bytes(5));
+        let limited = compacted.retention(ONE_WEEK.bytes(5));
         assert!(limited.validate().is_ok());
         assert_eq!(limited.partition_config().retention, Retention::forever());
     }

@@ -423,7 +423,7 @@ impl Consumer {
     /// If a partition has a [`PendingRecord`] that is not done, the commit stops before that record.
     ///
     /// Waits for earlier asynchronous commits, then blocks until the offsets are durable according to the durability
-    /// setting of `__consumer_offsets` ([`Durability::Auto`](crate::config::Durability::Auto) by default).
+    /// setting of `__consumer_offsets` ([`Durability::Sync`](crate::config::Durability::Sync) by default).
     /// In a cluster, it also waits for the in-sync replicas, and retries for up to
     /// [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     ///

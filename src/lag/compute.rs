@@ -58,9 +58,9 @@ struct Headroom {
 impl Headroom {
     /// Returns the distance to the age limit, or `None` if the segment has no timestamp.
     fn for_age_limit(location: &OffsetLocation, max_age: Duration, now: Timestamp) -> Option<Self> {
-        let max_timestamp = location.segment_max_timestamp?;
+        let appended_at = location.segment_append_time.or(location.segment_max_timestamp)?;
         let max_age_ms = i64::try_from(max_age.as_millis()).unwrap_or(i64::MAX);
-        let expires_at = Timestamp(max_timestamp.0.saturating_add(max_age_ms));
+        let expires_at = Timestamp(appended_at.0.saturating_add(max_age_ms));
         let remaining = millis_between(now, expires_at);
         Some(Self {
             remaining,

@@ -16,6 +16,7 @@ use crate::lag::{GroupLag, LagMonitorBuilder, MonitorRegistry, group_lag};
 use crate::log::manager::disk_reserve::DEFAULT_RESERVE_BYTES;
 use crate::log::manager::scrubber::ScrubOptions;
 use crate::log::metadata::state_machine::{Command, Reply, is_internal};
+use crate::log::metadata::stored_defaults;
 use crate::log::node::Node;
 use crate::log::startup::NodeOptions;
 use crate::panic_guard::PanicGuard;
@@ -264,7 +265,6 @@ impl LogBuilder {
     /// Sets how often records are deleted for their age (Kafka: `log.retention.check.interval.ms`). Default: every
     /// second, which is also the minimum.
     ///
-    /// With Kafka's five minutes, consumers usually get to read records that are already too old when they are written.
     /// The first check runs within 30 seconds. The interval does not apply to size limits, on a full disk, or with a
     /// disk quota.
     #[cfg(feature = "wire")]
@@ -517,8 +517,15 @@ impl Log {
     pub fn ensure_topic(&self, name: &str, config: TopicConfig) -> Result<EnsureTopicResult> {
         config.check_no_zero_limit()?;
         let id = self.node().env().new_topic_id();
-        let command = Command::EnsureTopic { name: name.to_owned(), id, config };
-        match self.node().admin().execute(name, command)? {
+        let admin = self.node().admin();
+        let ensure = || admin.execute(name, Command::EnsureTopic { name: name.to_owned(), id, config: config.clone() });
+        let mut reply = ensure()?;
+        let image = self.node().metadata().image();
+        if let Some(topic) = stored_defaults::outdated_topics(&image).find(|topic| topic.name == name) {
+            admin.execute(name, stored_defaults::update_command(topic, &config)?)?;
+            reply = ensure()?;
+        }
+        match reply {
             Reply::AlreadyExists { differences, .. } => Ok(EnsureTopicResult { created: false, differences }),
             Reply::Created { .. } => Ok(EnsureTopicResult { created: true, differences: Vec::new() }),
             _ => Err(Reply::UNEXPECTED),

@@ -320,6 +320,9 @@ impl Node {
         }
         // A background thread may be closing the log from within the work that retention would wait for.
         let group_offsets = if self.scheduler.is_background_thread() { None } else { self.maintenance.prepare_close() };
+        if !self.scheduler.is_background_thread() && self.env.check_open().is_ok() {
+            self.maintenance.store_before_close();
+        }
         let apply_retention = || {
             if let Some(offsets) = &group_offsets {
                 self.maintenance.finish_short_run(offsets);

@@ -130,6 +130,8 @@ impl<'a> Startup<'a> {
         reserve: Arc<DiskReserve>,
     ) -> BaseComponents {
         let Self { options, checkpoints, log_dir, meta, was_clean } = self;
+        let is_empty = || log_dir.list_partitions().is_ok_and(|partitions| partitions.is_empty());
+        env.clock_monitor().resume(env.storage(), env.now(), is_empty);
         let metadata = Arc::new(MetadataCache::new());
         let settings = LogManagerOptions {
             cleaner: options.cleaner,

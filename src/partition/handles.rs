@@ -9,6 +9,7 @@ use super::producers::state::ProducerState;
 use super::published::PublishedState;
 use super::replica::high_watermark::HighWatermark;
 use super::replica::role::Role;
+use super::retention::append_times::AppendTimes;
 use super::retention::clock_monitor::ClockMonitor;
 use super::retention::pending_deletes::PendingDeletes;
 use super::retention::pins::PinRegistry;
@@ -23,6 +24,7 @@ pub(super) struct Handles {
     pub(super) dir: Arc<PartitionDir>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) clock_monitor: Arc<ClockMonitor>,
+    pub(super) append_times: Arc<AppendTimes>,
     pub(super) settings: Arc<AtomicSettings>,
     pub(super) published: Arc<PublishedState>,
     pub(super) health: Arc<Health>,
@@ -41,6 +43,7 @@ impl Handles {
     pub(super) fn new(
         dir: PartitionDir,
         clock: Arc<dyn Clock>,
+        clock_monitor: Arc<ClockMonitor>,
         settings: AtomicSettings,
         published: PublishedState,
         producers: ProducerState,
@@ -56,11 +59,12 @@ impl Handles {
         let high_watermark =
             Arc::new(HighWatermark::new(settings.high_watermark_mode(), &published, &flush, &producers));
         let role = if settings.is_replicated() { Some(Arc::new(Role::new(&published))) } else { None };
-        let clock_monitor = Arc::new(ClockMonitor::new(&dir.path, clock.now()));
+        let append_times = Arc::new(AppendTimes::new(&dir, &published, &clock, &clock_monitor));
         Self {
             dir,
             clock,
             clock_monitor,
+            append_times,
             settings,
             published,
             health,

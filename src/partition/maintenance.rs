@@ -6,19 +6,18 @@
 use std::sync::Weak;
 use std::time::Duration;
 
-use super::compaction::{CompactionReport, CompactionStatus};
+use super::compaction::{CleanupStall, CompactionReport, CompactionStatus};
 use super::metadata::offset_checkpoints::CheckpointKind;
 use super::read::offset_location::AppendTotals;
-use super::retention::cleanup_stall::CleanupStall;
+use super::retention::append_times::RecordAges;
 use super::retention::pins::RetentionPin;
-use super::retention::rules::{AgeLimit, DeletedSegment, GroupProgress, RetentionPolicy, SegmentSummary};
-use super::tier::tiered_log::TieredLog;
+use super::retention::rules::{AgeLimit, DeletedSegment, GroupProgress, SegmentSummary};
 use super::write::quota::{DiskFullHandler, QuotaShare};
-use super::{Components, Partition, PartitionHandle};
-use crate::clock::{ClockReading, MonotonicTime};
+use super::{Components, Partition, PartitionHandle, PartitionKind};
+use crate::clock::{ClockReading, MonotonicTime, WallBounds};
 use crate::error::{Error, Result};
 use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};
-use crate::types::{Offset, Timestamp};
+use crate::types::Offset;
 use crate::util::trace;
 
 /// The work done by one call to [`PartitionHandle::maintain`].
@@ -77,7 +76,8 @@ impl PartitionHandle {
     /// 3. Expires producers that have been inactive for `producer_id_expiration`.
     /// 4. Unloads the active segment's indexes after `index_idle_timeout` without an append, and closes the sealed
     ///    segments that have not been read for that long. Rebuilds the active segment's indexes if they are damaged.
-    /// 5. Deletes segments according to the retention settings, unless the partition is a follower in a cluster.
+    /// 5. Deletes segments according to the retention settings, unless the partition is a follower in a cluster. Rolls
+    ///    the active segment if its oldest record would otherwise wait too long for retention or compaction.
     /// 6. Runs about 8 MiB of compaction I/O, if the partition needs it and is not part of a `Log`.
     ///
     /// The first two tasks are postponed if the disk is too full for them, so that retention still runs.
@@ -126,13 +126,13 @@ impl PartitionHandle {
         self.inner.retention.pin(offset)
     }
 
-    /// Returns the reason that retention or compaction could not make progress when it last ran, if any.
+    /// Returns the reason that compaction could not make progress when it last ran, if any.
     ///
     /// Waiting for a retention pin, a consumer group in `hold_for_groups` or an open transaction does not count as a
     /// stall.
     #[must_use]
     pub fn cleanup_stall(&self) -> Option<CleanupStall> {
-        self.inner.retention_stall.stall().or_else(|| self.inner.cleaner.stall())
+        self.inner.cleaner.stall()
     }
 
     /// Returns the partition's current statistics.
@@ -178,6 +178,11 @@ impl Partition {
         self.inner.ensure_writable()?;
         self.commit_up_to(before)?;
         self.inner.retention.delete_records(before)
+    }
+
+    /// Returns the range of the true time at `now`, which is a reading of the partition's clock.
+    pub(crate) fn wall_bounds(&self, now: ClockReading) -> WallBounds {
+        self.inner.clock_monitor.observe(now)
     }
 
     /// Like [`Self::delete_records`], but rejects a topic that is only compacted, as a Kafka broker does.
@@ -300,7 +305,8 @@ impl PartitionMaintenance<'_> {
     ) -> Result<MaintenanceReport> {
         let inner = self.inner;
         inner.ensure_writable()?;
-        let wall = inner.clock_monitor.observe(now);
+        let ages = self.update_ages(now)?;
+        inner.cleaner.hold_tombstones(progress)?;
         inner.settings.clear_cached_wall_time();
         let mut report = MaintenanceReport::default();
         if inner.flusher.deadline().is_some_and(|deadline| deadline <= now.monotonic) {
@@ -328,9 +334,8 @@ impl PartitionMaintenance<'_> {
                 writer.retry_failed_snapshot();
             }
         }
-        report.producers_expired = writer.expire_producers(now.monotonic, wall);
+        report.producers_expired = writer.expire_producers(now.monotonic, ages);
         report.index_unloaded = writer.unload_index_if_idle(now.monotonic);
-        let deletes_by_age = !writer.is_follower() && RetentionPolicy::from(writer.config()).max_age.is_some();
         let idle_timeout = writer.config().index_idle_timeout;
         let is_idle_check_due = writer.log.begin_idle_check(now.monotonic, idle_timeout);
         // A rebuild blocks appends, so a disk that keeps damaging the files must not cause one at every call.
@@ -346,15 +351,43 @@ impl PartitionMaintenance<'_> {
             return Ok(report);
         }
 
-        // After a jump of the wall clock, the time is uncertain. Use its lower bound, so that nothing expires early.
-        report.deleted_segments = inner.retention.apply_retention(wall.earliest, progress, age_limit)?;
-        if deletes_by_age {
-            self.update_retention_stall(wall.latest);
-        } else {
-            inner.retention_stall.clear();
+        report.deleted_segments = inner.retention.apply_retention(ages, progress, age_limit)?;
+        // Deletions must be reported, so the roll then waits for the next call.
+        if report.deleted_segments.is_empty() {
+            skip_if_disk_full(self.roll_if_old(ages))?;
         }
         report.compaction = inner.cleaner.compact_unmanaged(now);
         Ok(report)
+    }
+
+    /// Returns the ages of the records at `now`, and stores the times that the next run needs for them.
+    fn update_ages(&self, now: ClockReading) -> Result<RecordAges<'_>> {
+        let inner = self.inner;
+        inner.append_times.load(now);
+        let writer = inner.lock_writer()?;
+        let is_sampled = inner.append_times.sample_if_due(now);
+        let uses_ages = writer.uses_ages();
+        drop(writer);
+        if uses_ages && is_sampled {
+            let _removal = inner.lock_removals()?;
+            inner.health.check_writable()?;
+            inner.append_times.store(now);
+        }
+        if uses_ages && inner.dir.kind == PartitionKind::Unmanaged && inner.clock_monitor.is_store_due(now) {
+            let _removal = inner.lock_removals()?;
+            inner.health.check_writable()?;
+            inner.store_own_clock(now);
+        }
+        Ok(inner.append_times.ages(now))
+    }
+
+    /// Rolls the active segment if its first record has reached the age that the settings allow.
+    fn roll_if_old(&self, ages: RecordAges<'_>) -> Result<()> {
+        let writer = self.inner.lock_writer()?;
+        let first_age = ages.below(writer.log.active().base_offset().plus(1));
+        let is_old = writer.active_size() > 0 && writer.config().quiet_roll_age().is_some_and(|age| first_age >= age);
+        drop(writer);
+        if is_old { self.inner.roll() } else { Ok(()) }
     }
 
     /// Stores an index checkpoint if one is due, and syncs the active segment. Returns whether it did.
@@ -388,17 +421,6 @@ impl PartitionMaintenance<'_> {
             segment.release_if_idle();
         }
         Ok(())
-    }
-
-    /// Records whether retention by age is stalled, because the oldest records have a timestamp far in the future.
-    fn update_retention_stall(&self, now: Timestamp) {
-        let inner = self.inner;
-        if let Some((base_offset, timestamp)) = TieredLog::new(inner).oldest_remote_timestamp() {
-            inner.retention_stall.update_remote(&inner.dir, base_offset, timestamp, now);
-            return;
-        }
-        let oldest = inner.published.view().segments.first().cloned();
-        inner.retention_stall.update(&inner.dir, oldest.as_deref(), now);
     }
 
     /// Checkpoints the recovery point and the high watermark, without blocking appends. If that fails, the inventory
@@ -442,13 +464,6 @@ impl PartitionMaintenance<'_> {
     pub(crate) fn compact_all_at(&self, now: ClockReading) -> Result<CompactionReport> {
         self.inner.ensure_writable()?;
         self.inner.cleaner.compact_all(now)
-    }
-
-    /// Pins the records that were appended since the partition was opened.
-    pub(crate) fn pin_new_records(&self) -> RetentionPin {
-        let end = self.inner.published.log_end();
-        let first_new = Offset(end.0.saturating_sub(self.append_totals().records));
-        self.inner.retention.pins.add(first_new)
     }
 
     /// Takes a sample and returns the totals since the partition was opened. The log calls this once per second.

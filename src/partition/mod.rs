@@ -49,7 +49,7 @@ use std::ops::Deref;
 use std::path::Path;
 use std::sync::{Arc, OnceLock, Weak};
 
-use crate::clock::Clock;
+use crate::clock::{Clock, ClockReading};
 use crate::config::{CleanerConfig, PartitionConfig};
 use crate::error::{CloseReason, Error, Result};
 use crate::partition::metadata::leader_epochs::end_offset_for;
@@ -70,7 +70,7 @@ use read::offset_location::AppendCounter;
 use replica::api::PartitionReplication;
 use replica::high_watermark::HighWatermark;
 use replica::role::Role;
-use retention::cleanup_stall::StallTracker;
+use retention::append_times::AppendTimes;
 use retention::manager::PartitionRetention;
 use settings::AtomicSettings;
 use tier::{download::CopyDownloader, remote_read::RemoteReader, state::TierTracker, tiered_log::TieredLog};
@@ -79,6 +79,7 @@ use write::index_checkpointer::{Growth, IndexCheckpointState, IndexCheckpointer}
 use write::writer::Writer;
 
 pub use crate::segment::OffsetAndTimestamp;
+pub use compaction::CleanupStall;
 pub use compaction::{CompactionReport, CompactionStatus, CompactionStopReason};
 pub use maintenance::{MaintenanceReport, PartitionStats};
 pub use open::PartitionBuilder;
@@ -90,7 +91,6 @@ pub use read_only::TierStatus;
 #[cfg(feature = "tools")]
 pub use read_only::{PartitionStatus, ReadOnlyPartition};
 pub use recovery::report::{CorruptRange, RecoveryReport, TruncatedTail};
-pub use retention::cleanup_stall::CleanupStall;
 pub use retention::pins::RetentionPin;
 pub use retention::rules::{DeletedSegment, DeletionReason, SegmentSummary};
 #[cfg(feature = "tiering")]
@@ -103,7 +103,7 @@ pub(crate) use kind::PartitionKind;
 pub(crate) use producers::snapshot_codec::{fuzz as fuzz_snapshot, parse as parse_producer_snapshot};
 pub(crate) use producers::state::ProducerState;
 pub(crate) use recovery::journal_replay::{JournalContents, PendingReplays};
-pub(crate) use retention::clock_monitor::ClockMonitor;
+pub(crate) use retention::clock_monitor::{ClockMonitor, TimeSource};
 #[cfg(feature = "tiering")]
 pub(crate) use tier::{
     download::{CopySource, LastWrite},
@@ -502,6 +502,7 @@ struct Components {
     dir: Arc<PartitionDir>,
     clock: Arc<dyn Clock>,
     clock_monitor: Arc<ClockMonitor>,
+    append_times: Arc<AppendTimes>,
     settings: Arc<AtomicSettings>,
     published: Arc<PublishedState>,
     health: Arc<Health>,
@@ -512,7 +513,6 @@ struct Components {
     writer: Arc<Mutex<Writer>>,
     flusher: Arc<Flusher>,
     retention: PartitionRetention,
-    retention_stall: StallTracker,
     cleaner: Cleaner,
     recovery: Mutex<Arc<RecoveryReport>>,
     append_counter: Mutex<AppendCounter>,
@@ -531,6 +531,7 @@ impl Components {
         let retention = PartitionRetention::new(&handles, &writer, &flusher);
         let cleaner = Cleaner::new(&handles, &writer, &flusher, cleaner);
         let removal_lock = Arc::clone(&handles.removal_lock);
+        let append_times = Arc::clone(&handles.append_times);
         let Handles { dir, clock, clock_monitor, settings, published, health, high_watermark, role, producers, .. } =
             handles;
         let recovery = Mutex::new(Arc::new(report));
@@ -541,6 +542,7 @@ impl Components {
             dir,
             clock,
             clock_monitor,
+            append_times,
             settings,
             published,
             health,
@@ -551,7 +553,6 @@ impl Components {
             writer,
             flusher,
             retention,
-            retention_stall: StallTracker::new("retention"),
             cleaner,
             recovery,
             append_counter,
@@ -630,11 +631,24 @@ impl Components {
     /// Shuts down cleanly, and saves the hints that speed up the next open.
     fn shut_down(&self, writer: &mut Writer) -> Result<()> {
         writer.shut_down()?;
+        if writer.uses_ages() {
+            self.append_times.store_before_close();
+            self.store_own_clock(self.clock.now());
+        }
         timestamp_cache::save(&self.dir, &self.published.view().segments);
         if let Err(error) = self.dir.tier.save_tiered_offset() {
             trace::warn!(self.dir, error = &error, "failed to store the tiered offset");
         }
         Ok(())
+    }
+
+    /// Stores the time that an unmanaged partition trusts. A log stores it once for all of its partitions.
+    fn store_own_clock(&self, now: ClockReading) {
+        if self.dir.kind == PartitionKind::Unmanaged
+            && let Err(error) = self.clock_monitor.store(&*self.dir.storage, now)
+        {
+            trace::warn!(self.dir, error = &error, "failed to store the time");
+        }
     }
 
     /// Closes the partition. Later calls do nothing.

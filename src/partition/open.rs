@@ -14,7 +14,7 @@ use super::settings::AtomicSettings;
 use super::write::flush_scheduler::FlushListener;
 use super::write::index_checkpointer::Growth;
 use super::write::writer::Writer;
-use super::{ClockMonitor, Components, Partition, PartitionHandle};
+use super::{ClockMonitor, Components, Partition, PartitionHandle, TimeSource};
 use crate::clock::{Clock, SystemClock};
 use crate::config::{CleanerConfig, CorruptionPolicy, HighWatermarkMode, PartitionConfig};
 #[cfg(doc)]
@@ -23,7 +23,7 @@ use crate::error::Result;
 use crate::panic_guard::PanicGuard;
 use crate::segment::SegmentConfig;
 use crate::storage::{FileStorage, Storage};
-use crate::types::{NodeId, TopicId};
+use crate::types::{NodeId, Offset, TopicId};
 use crate::util::collections::SortedSet;
 use crate::util::sync::ProcessLocal;
 
@@ -215,10 +215,14 @@ impl PartitionBuilder {
         .load()?;
         let published = PublishedState::new(loaded.view, loaded.offsets);
         let settings = AtomicSettings::new(&self.config, replicated);
-        let mut handles = Handles::new(dir, clock, settings, published, loaded.producers, listener);
-        if let Some(monitor) = self.clock_monitor {
-            handles.clock_monitor = monitor;
-        }
+        let clock_monitor = self.clock_monitor.unwrap_or_else(|| {
+            let monitor = ClockMonitor::new(&dir.path, TimeSource::OwnClock, clock.now());
+            if dir.kind == PartitionKind::Unmanaged {
+                monitor.resume(&*dir.storage, clock.now(), || published.log_end() == Offset::ZERO);
+            }
+            Arc::new(monitor)
+        });
+        let handles = Handles::new(dir, clock, clock_monitor, settings, published, loaded.producers, listener);
         let writer = Writer::new(&handles, self.config, loaded.segment_files, loaded.metadata, loaded.producer_files);
         handles.high_watermark.refresh_last_stable();
         let inner = Components::new(handles, writer, self.cleaner, loaded.report);

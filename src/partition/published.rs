@@ -20,7 +20,7 @@ use super::replica::history::ReplicaHistory;
 use super::segment_list::SegmentList;
 use crate::error::{Error, Result};
 use crate::segment::ReadBounds;
-use crate::types::{LeaderEpoch, Offset, Timestamp, TopicPartition};
+use crate::types::{LeaderEpoch, Offset, TopicPartition};
 use crate::util::invariant::debug_invariant;
 use crate::util::sync::atomic::{AtomicU64, Ordering};
 use crate::util::sync::{self, ArcCell, Event, Mutex};
@@ -110,43 +110,6 @@ impl LogSegments {
     /// earlier batch with a corrupt base offset for the batch at `offset`.
     pub(super) fn truncation_bounds(&self, offset: Offset, log_end: Offset) -> ReadBounds<'_> {
         ReadBounds { log_end_offset: log_end, ..self.read_bounds(self.segment_index(offset), log_end) }
-    }
-
-    /// Returns the timestamp from which a segment's age counts. A value at or after `cutoff` can be an underestimate.
-    ///
-    /// The timestamps of missing records are unknown, but those records were appended before the next complete segment.
-    /// An incomplete segment therefore counts as old only once that one does, or retention would hide the loss.
-    pub(super) fn largest_timestamp(&self, index: usize, cutoff: Timestamp, now: Timestamp) -> Result<Timestamp> {
-        let largest = self.largest_stored_timestamp(index, cutoff, now)?;
-        let mut complete = index;
-        while let Some(segment) = self.segments.get(complete)
-            && segment.is_incomplete()
-        {
-            complete += 1;
-        }
-        if complete == index {
-            return Ok(largest);
-        }
-        let following = self.largest_stored_timestamp(complete, cutoff, now)?;
-        Ok(largest.max(following))
-    }
-
-    /// Returns a segment's largest timestamp, or its modification time if it has none. The time index can underestimate
-    /// the timestamp. If its value is before `cutoff`, which would make the segment count as old, the batch headers are
-    /// scanned for the exact value.
-    fn largest_stored_timestamp(&self, index: usize, cutoff: Timestamp, now: Timestamp) -> Result<Timestamp> {
-        let Some(segment) = self.segments.get(index) else { return Ok(now) };
-        if let Some(indexed) = segment.largest_timestamp()?
-            && indexed >= cutoff
-        {
-            return Ok(indexed);
-        }
-        match segment.scan_largest_timestamp()? {
-            // Only their own headers have the timestamps of the batches that the time index does not cover yet.
-            Some(largest) if segment.has_corrupt_unindexed_batch()? => Ok(largest.max(segment.modified()?)),
-            Some(largest) => Ok(largest),
-            None => segment.modified(),
-        }
     }
 
     /// Returns the total size of the segments, excluding indexes.

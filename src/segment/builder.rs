@@ -12,7 +12,7 @@ use crate::config::invalid_setting;
 use crate::error::{Error, Result};
 use crate::storage::checkpoint::parent_directory;
 use crate::storage::directory::{list_or_create, lock_out_partition, sync_ancestors, sync_directory};
-use crate::storage::{FileStorage, ReadMode, Storage};
+use crate::storage::{FileStorage, Storage};
 use crate::types::{Offset, Timestamp};
 
 /// Builder for a [`Segment`] with custom storage or settings, returned by [`Segment::builder`].
@@ -78,7 +78,7 @@ impl Segment {
 }
 
 impl SegmentBuilder {
-    /// Sets the storage backend. Defaults to a [`FileStorage`] with [`ReadMode::Buffered`].
+    /// Sets the storage backend. Defaults to a [`FileStorage`].
     pub fn storage(mut self, storage: Arc<dyn Storage>) -> Self {
         self.storage = Some(storage);
         self
@@ -137,7 +137,7 @@ impl SegmentBuilder {
 
 /// Returns a storage without memory maps, which a Kafka broker that writes the same file could invalidate.
 fn default_storage() -> Arc<dyn Storage> {
-    Arc::new(FileStorage::new().read_mode(ReadMode::Buffered))
+    Arc::new(FileStorage::new())
 }
 
 /// Creates `directory`, or checks that it has no file of the segment. Without this check, the new segment would mistake

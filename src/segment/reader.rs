@@ -234,19 +234,9 @@ impl SegmentReader {
     /// # Errors
     ///
     /// Returns [`Error::Io`] if the `.log` file cannot be read.
+    #[cfg(test)]
     pub(crate) fn scan_largest_timestamp(&self) -> Result<Option<Timestamp>> {
         self.log.largest_timestamp_from(0)
-    }
-
-    /// Verifies the batches from the last offset index entry onwards.
-    pub(crate) fn has_corrupt_unindexed_batch(&self) -> Result<bool> {
-        let validator = BatchValidator::new(self.log.base_offset);
-        let mut scan = self.log.scan(self.indexed_position(Offset::MAX)?..self.size(), &validator);
-        while !scan.is_at_end() {
-            let Ok(header) = scan.verify().map_err(|e| self.log.read_error(e))? else { return Ok(true) };
-            scan.advance(&header);
-        }
-        Ok(false)
     }
 
     /// Returns the transactions whose abort marker is in this segment, ordered by marker offset.

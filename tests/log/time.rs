@@ -7,7 +7,6 @@ use std::time::Duration;
 use taffrail::admin::OffsetResetTarget;
 use taffrail::clock::{Clock, ManualClock};
 use taffrail::config::{CleanupPolicy, GroupConfig, TimestampType};
-use taffrail::partition::CleanupStall;
 use taffrail::storage::MemoryStorage;
 use taffrail::testkit::LogTestExt as _;
 use taffrail::{BatchBuilder, Error, Log, Offset, Partition, ReadOptions, Record, Result, Timestamp, TopicConfig};
@@ -222,32 +221,6 @@ fn topics_reject_timestamps_more_than_an_hour_ahead() {
         assert!(matches!(sent, Err(Error::InvalidTimestamp { .. })));
     }
     Fixture::new(TopicConfig::new().timestamp_type(TimestampType::LogAppendTime)).append(START_IN_MICROS).unwrap();
-}
-
-#[test]
-fn future_timestamp_that_blocks_cleanup_is_reported() {
-    let delete_config = TopicConfig::new().max_timestamp_after(None);
-    let compact_config = delete_config.clone().cleanup_policy(CleanupPolicy::Compact).min_compaction_lag(HOUR);
-    for config in [delete_config, compact_config] {
-        let fixture = Fixture::new(config).reopen_after(SECOND);
-        let partition = fixture.partition();
-        let stall_after = |duration| {
-            fixture.advance(duration);
-            (partition.cleanup_stall(), fixture.log.stats().unwrap().stalled_partitions)
-        };
-        for timestamp in [START, START_IN_MICROS, START] {
-            fixture.append(timestamp).unwrap();
-            partition.roll().unwrap();
-        }
-        assert_eq!(stall_after(MINUTE), (None, 0));
-        let stall = stall_after(8 * DAY);
-        let (Some(CleanupStall::FutureTimestamp { base_offset, timestamp, .. }), 1) = stall else {
-            panic!("{stall:?}")
-        };
-        assert_eq!((base_offset, timestamp), (Offset(1), START_IN_MICROS));
-        partition.delete_records(Offset(2)).unwrap();
-        assert_eq!(stall_after(MINUTE), (None, 0));
-    }
 }
 
 #[test]

@@ -73,7 +73,7 @@ pub(crate) struct Arguments {
     #[arg(long, value_name = "TIME", default_value = "45s", value_parser = parse_timeout)]
     group_session_timeout: Duration,
     /// Delete the committed offsets of a group that is unused for this long, or never
-    #[arg(long, value_name = "TIME", default_value = "7d", value_parser = parse_interval)]
+    #[arg(long, value_name = "TIME", default_value = "never", value_parser = parse_interval)]
     offsets_retention: Interval,
     /// How often records are deleted for their age
     #[arg(long, value_name = "TIME", default_value = "5m", value_parser = parse_duration)]
@@ -97,7 +97,7 @@ pub(crate) struct Arguments {
     replication_factor: Option<u32>,
     /// When records are acknowledged: after an fsync (sync), without one (os), or after one unless they are replicated
     /// (auto)
-    #[arg(long, value_name = "MODE", default_value = "auto", help_heading = "New topics")]
+    #[arg(long, value_name = "MODE", default_value = "sync", help_heading = "New topics")]
     durability: Durability,
     #[command(flatten, next_help_heading = "New topics")]
     settings: Settings,

@@ -10,9 +10,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::MemberContext;
+use super::clocks::ClockCheck;
 use super::connection::{ControllerConnection, invalid_response, is_unavailable};
 use super::publisher::MetadataPublisher;
-use crate::clock::MonotonicTime;
+use crate::clock::{MonotonicTime, WallBounds};
 use crate::cluster::disk_monitor::DiskMonitor;
 use crate::cluster::process::LocalProcess;
 use crate::error::{Error, OtherError, Result};
@@ -42,6 +43,7 @@ pub(super) struct Lifecycle {
     /// The node whose disk was slow, according to the latest response to a heartbeat.
     slow_node: Mutex<Option<NodeId>>,
     is_shutting_down: AtomicBool,
+    clock_check: ClockCheck,
 }
 
 impl Lifecycle {
@@ -62,6 +64,7 @@ impl Lifecycle {
             node_epoch: Mutex::new(None),
             slow_node: Mutex::new(None),
             is_shutting_down: AtomicBool::new(false),
+            clock_check: ClockCheck::default(),
         }
     }
 
@@ -228,8 +231,9 @@ impl Lifecycle {
         let _ = self.connection.call(&request, MonotonicTime(u64::MAX)).await;
     }
 
-    /// Sends one heartbeat, and adopts the controller's verdict on the disk.
+    /// Sends one heartbeat, and adopts the controller's verdict on the disk and the cluster's time.
     async fn heartbeat(&self, node_epoch: NodeEpoch, deadline: MonotonicTime) -> Result<BrokerHeartbeatResponse> {
+        let sent_at = self.env.now();
         let request = BrokerHeartbeatRequest {
             broker_id: self.registration.id,
             broker_epoch: node_epoch,
@@ -239,11 +243,15 @@ impl Lifecycle {
             want_shut_down: self.is_shutting_down.load(Ordering::Acquire),
             refusing_nodes: self.connection.locator().refusing_nodes(),
             disk_speed: self.disk.speed() as i8,
+            time: Some(sent_at.wall),
         };
         let mut response = self.connection.call(&request, deadline).await?;
         check_error_field(response.error.take())?;
         self.disk.set_verdict(DiskVerdict::from_code(response.disk_verdict));
         *self.slow_node.lock() = response.slow_node;
+        if let (Some(earliest), Some(latest)) = (response.earliest_time, response.latest_time) {
+            self.clock_check.adopt(&self.env, WallBounds { earliest, latest }, sent_at.monotonic);
+        }
         Ok(response)
     }
 }

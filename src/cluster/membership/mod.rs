@@ -16,6 +16,7 @@
 mod address_book;
 #[cfg(feature = "tiering")]
 mod catalog_host;
+mod clocks;
 mod connection;
 mod directory;
 mod elections;

@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::clocks::NodeClocks;
 use super::connection::{ControllerConnection, is_unavailable};
 use super::quorum_host::QuorumHost;
 use super::voter_changes;
-use crate::clock::MonotonicTime;
+use crate::clock::{ClockReading, MonotonicTime, WallBounds};
 use crate::error::{Error, Result};
 use crate::log::metadata::feed::{MetadataFeed, Snapshot};
 use crate::log::metadata::state_machine::{Command, MetadataImage, MetadataPosition, Reply};
@@ -18,7 +19,7 @@ use crate::log::runtime::executor::race;
 use crate::protocol::{
     ChangeVotersRequest, ChangeVotersResponse, FetchMetadataRequest, FetchMetadataResponse, MetadataEntry, SnapshotId,
 };
-use crate::types::{NodeId, Offset};
+use crate::types::{NodeId, Offset, Timestamp};
 use crate::util::collections::SortedMap;
 use crate::util::sync::{self, Mutex, Notify};
 
@@ -36,6 +37,7 @@ pub(crate) struct ControllerService {
     /// The start offset of the latest fetch from each registered node.
     observers: Mutex<SortedMap<NodeId, Offset>>,
     observer_fetched: Notify,
+    clocks: NodeClocks,
 }
 
 impl ControllerService {
@@ -53,6 +55,7 @@ impl ControllerService {
             snapshot: Mutex::default(),
             observers: Mutex::default(),
             observer_fetched: Notify::default(),
+            clocks: NodeClocks::default(),
         }
     }
 
@@ -62,6 +65,12 @@ impl ControllerService {
 
     pub(crate) fn voters(&self) -> Vec<NodeId> {
         self.connection.locator().voters()
+    }
+
+    /// Records the time in a heartbeat of `node`, and returns the time on which the nodes agree, if that is known.
+    pub(crate) fn compare_clock(&self, node: NodeId, time: Timestamp) -> Option<WallBounds> {
+        let reading = ClockReading::new(time, self.connection.env().clock().monotonic());
+        self.clocks.compare(node, reading, &self.image(), self.voters().len())
     }
 
     /// Returns the voters and the learners, or `None` unless this node is the active controller.

@@ -5,6 +5,7 @@
 //! silently ignored: an unsupported property is accepted with at most one value, usually Kafka's default.
 
 mod changes;
+mod former_defaults;
 pub(crate) mod kafka_type;
 mod protection;
 #[cfg(feature = "serde")]

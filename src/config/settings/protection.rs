@@ -31,6 +31,7 @@ impl TopicConfig {
         let wanted = &requested.partition;
         let expires = actual.retention.age.is_some() || actual.retention.bytes.is_some();
         let compacts = actual.cleanup_policy.compacts();
+        let removes_unread = expires || (compacts && actual.tombstone_retention().is_some());
         let syncs_less = sync_rank(actual.durability) < sync_rank(requested.effective_durability());
         match key {
             "replication.factor" => self.replication_factor.or(Some(1)) < requested.replication_factor,
@@ -47,9 +48,11 @@ impl TopicConfig {
             }
             "taffrail.hold.groups" => {
                 let is_held = |group| actual.retention.held_groups.contains(group);
-                expires && !wanted.retention.held_groups.iter().all(is_held)
+                removes_unread && !wanted.retention.held_groups.iter().all(is_held)
             }
-            "taffrail.hold.bytes.max" => expires && actual.retention.max_held_bytes < wanted.retention.max_held_bytes,
+            "taffrail.hold.bytes.max" => {
+                removes_unread && actual.retention.max_held_bytes < wanted.retention.max_held_bytes
+            }
             "min.compaction.lag.ms" => compacts && actual.min_compaction_lag < wanted.min_compaction_lag,
             "delete.retention.ms" => compacts && actual.delete_retention < wanted.delete_retention,
             "taffrail.durability" => syncs_less,

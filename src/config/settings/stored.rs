@@ -5,6 +5,7 @@
 //! 1. Its override: the value that the application or a Kafka client has set on the topic.
 //! 2. The default of the server that created the topic, at that time.
 //! 3. The built-in default of [`TopicConfig::new`]. It is not stored, so changing it would change existing topics.
+//!    `former_defaults` handles the ones that have changed.
 
 use super::setting::Setting;
 use super::table::{self, INTERNAL_SEGMENT_BYTES, MIN_INSYNC_REPLICAS, SETTINGS};
@@ -34,7 +35,7 @@ impl TopicConfig {
             partitions: self.partitions,
             replication_factor: self.replication_factor,
             min_insync_replicas: self.min_insync_replicas,
-            defaults: to_pairs(&self.defaults),
+            defaults: to_pairs(&self.defaults_to_store()),
             overrides: to_pairs(&self.overrides),
             has_reduced_default_factor: self.has_reduced_default_factor,
         }
@@ -42,7 +43,8 @@ impl TopicConfig {
 
     /// Rejects unknown keys, malformed values and invalid counts, but not conflicts between settings.
     pub(crate) fn from_stored(stored: StoredTopicConfig) -> Result<Self> {
-        let mut config = Self::new().derive(from_pairs(stored.defaults)?, from_pairs(stored.overrides)?)?;
+        let (defaults, unstored_defaults) = Self::split_stored_defaults(from_pairs(stored.defaults)?);
+        let mut config = Self { unstored_defaults, ..Self::new() }.derive(defaults, from_pairs(stored.overrides)?)?;
         config.partitions = stored.partitions;
         config.replication_factor = stored.replication_factor;
         config.has_reduced_default_factor = stored.has_reduced_default_factor;
@@ -55,8 +57,9 @@ impl TopicConfig {
     pub(crate) fn fingerprint(&self) -> String {
         let replicas = self.replication_factor.unwrap_or(0);
         let min_isr = self.min_insync_replicas.unwrap_or(0);
-        let mut lines = vec![format!("{} {replicas} {min_isr} {}", self.partitions, self.defaults.len())];
-        for (key, value) in self.defaults.iter().chain(&self.overrides) {
+        let defaults = self.defaults_to_store();
+        let mut lines = vec![format!("{} {replicas} {min_isr} {}", self.partitions, defaults.len())];
+        for (key, value) in defaults.iter().chain(&self.overrides) {
             lines.push(format!("{key}={value}"));
         }
         if self.has_reduced_default_factor {
@@ -80,6 +83,7 @@ impl TopicConfig {
         let Self { partitions, replication_factor, has_reduced_default_factor, .. } = *self;
         let mut config =
             Self { partitions, replication_factor, has_reduced_default_factor, defaults, overrides, ..Self::new() };
+        config.unstored_defaults.clone_from(&self.unstored_defaults);
         for setting in SETTINGS {
             let Some(value) = config.stored_value(setting.key) else { continue };
             let value = (setting.closest)(value);
@@ -136,6 +140,7 @@ impl TopicConfig {
 
     /// Makes the override match the field. The application removes an override by setting the default.
     fn update_override(&mut self, setting: &Setting) {
+        self.unstored_defaults.retain(|key| *key != setting.key);
         let value = setting.value_in(self);
         if value == self.default_value(setting) {
             self.overrides.remove(setting.key);
@@ -146,6 +151,7 @@ impl TopicConfig {
 
     /// Returns `setting` to its default.
     pub(super) fn remove_override(&mut self, setting: &Setting) -> Result<()> {
+        self.unstored_defaults.retain(|key| *key != setting.key);
         let removed = self.overrides.remove(setting.key);
         if removed.is_some() {
             // Derive the fields again from the remaining values.

@@ -37,6 +37,7 @@ fn base_inputs() -> LagInputs {
         bytes_after_segment: 500_000,
         segment_bytes: 300_000,
         segment_max_timestamp: Some(Timestamp(NOW.0 - 3_600_000)),
+        segment_append_time: None,
         next_timestamp: Some(Timestamp(NOW.0 - 5_400_000)),
     };
     LagInputs { partition: partition(), committed: Some(Offset(4_000)), location, limits: RetentionLimits::default() }

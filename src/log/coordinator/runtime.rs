@@ -128,8 +128,7 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
             return Ok(topic);
         }
         let cluster = self.env.cluster();
-        let durability = cluster.map(|cluster| cluster.internal_topic_durability).unwrap_or_default();
-        let config = internal_topic_config(K::TOPIC).partitions(K::partition_count(cluster)).durability(durability);
+        let config = internal_topic_config(K::TOPIC, cluster).partitions(K::partition_count(cluster));
         Box::pin(self.controller.ensure_internal_topic(K::TOPIC, config, deadline)).await?;
         self.topics.get(K::TOPIC)
     }

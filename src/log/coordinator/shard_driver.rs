@@ -684,6 +684,7 @@ impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
             let error = partition.with_producers(|state| state.check_epoch(producer.id, producer.epoch)).err()?;
             Some(Err(error))
         };
+        self.runner.state_machine_mut().set_wall_bounds(partition.wall_bounds(now));
         self.runner.submit(now, command, responder, reject_fenced);
     }
 }

@@ -7,15 +7,17 @@
 //!
 //! `src/guide/design/tiering.md` explains what is verified before an eviction.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::local_topics::{LocalTopics, Topics};
+use crate::clock::ClockReading;
 use crate::error::Error;
 use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::environment::Environment;
 use crate::partition::{DiskFullHandler, Partition, QuotaUsage};
-use crate::types::{Offset, Timestamp, TopicPartition};
+use crate::types::{Offset, TopicPartition};
 use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 
@@ -85,7 +87,7 @@ impl Evictor {
     ///
     /// If the quota is already exceeded, this call evicts the segments itself. Otherwise there is no hurry, and it
     /// leaves them to a background task.
-    pub(super) fn maintain(&self, now: Timestamp) {
+    pub(super) fn maintain(&self, now: ClockReading) {
         self.run_pass(|| {
             let is_over_quota = self.quota.as_ref().is_some_and(|usage| usage.shortfall(0) > 0);
             match self.quota_shortfall(0) {
@@ -103,7 +105,7 @@ impl Evictor {
     }
 
     /// Evicts segments at once. The maintenance calls this instead of [`Self::maintain`] while the disk is full.
-    pub(super) fn maintain_full_disk(&self, now: Timestamp) {
+    pub(super) fn maintain_full_disk(&self, now: ClockReading) {
         self.run_pass(|| self.make_room(0, now));
     }
 
@@ -132,7 +134,7 @@ impl Evictor {
     }
 
     /// Evicts because the quota or the disk is full. Returns whether it has evicted a segment.
-    fn make_room(&self, write_bytes: u64, now: Timestamp) -> bool {
+    fn make_room(&self, write_bytes: u64, now: ClockReading) -> bool {
         let shortfall = self.quota_shortfall(write_bytes);
         if shortfall > 0 {
             return self.evict_now(shortfall, now);
@@ -150,7 +152,7 @@ impl Evictor {
     ///
     /// This downloads and verifies the uploaded records before it evicts their segments. While the store is
     /// unavailable, a segment may be the last copy of its records, so it stays, and the appends that do not fit fail.
-    fn evict_now(&self, bytes: u64, now: Timestamp) -> bool {
+    fn evict_now(&self, bytes: u64, now: ClockReading) -> bool {
         let topics = self.topics.snapshot();
         let plan = self.plan(&topics, bytes, now);
         let first_segment = plan.first_segment();
@@ -185,13 +187,13 @@ impl Evictor {
     }
 
     /// Asks a background task to free `bytes`, and does not wait for it.
-    fn evict_later(&self, bytes: u64, now: Timestamp) {
+    fn evict_later(&self, bytes: u64, now: ClockReading) {
         self.plan(&self.topics.snapshot(), bytes, now).request_all();
     }
 
     /// Repeats the request for an eviction that an outage has prevented. Otherwise, the first write after the outage
     /// would still find the disk full.
-    fn request_stalled_eviction(&self, now: Timestamp) {
+    fn request_stalled_eviction(&self, now: ClockReading) {
         let Some(stalled) = self.stalled_segment.lock().clone() else { return };
         let topics = self.topics.snapshot();
         let plan = self.plan(&topics, FULL_DISK_BYTES, now);
@@ -204,18 +206,18 @@ impl Evictor {
 
     /// Selects uploaded segments from all partitions, oldest first, until their sizes add up to at least `bytes`. If
     /// there are too few, the plan also asks every tiered partition to upload.
-    fn plan<'t>(&self, topics: &'t Topics, mut bytes: u64, now: Timestamp) -> Plan<'t> {
+    fn plan<'t>(&self, topics: &'t Topics, mut bytes: u64, now: ClockReading) -> Plan<'t> {
         let mut partitions: Vec<_> = topics.values().flat_map(|topic| topic.local_partitions()).collect();
         partitions.retain(|partition| partition.tier().config().is_some());
         let mut candidates = Vec::new();
         for (index, partition) in partitions.iter().enumerate() {
             match partition.retention().eviction_candidates(now) {
-                Ok(segments) => candidates.extend(segments.into_iter().map(|(time, segment)| (time, index, segment))),
+                Ok(segments) => candidates.extend(segments.into_iter().map(|(age, segment)| (age, index, segment))),
                 Err(error) => self.report(partition.name(), &error),
             }
         }
         // The sort is stable, so the segments of each partition stay in order.
-        candidates.sort_by_key(|(time, ..)| *time);
+        candidates.sort_by_key(|(age, ..)| Reverse(*age));
         let mut end_by_partition = SortedMap::new();
         for (_, index, segment) in candidates {
             if bytes == 0 {
@@ -262,7 +264,7 @@ impl DiskFullHandler for Evictor {
         if self.env.cluster().is_some() {
             return false;
         }
-        let now = self.env.now().wall;
+        let now = self.env.now();
         self.run_pass(|| self.make_room(bytes, now))
     }
 }

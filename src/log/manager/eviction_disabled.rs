@@ -4,10 +4,10 @@
 use std::sync::Arc;
 
 use super::local_topics::LocalTopics;
+use crate::clock::ClockReading;
 use crate::error::Error;
 use crate::log::runtime::environment::Environment;
 use crate::partition::{DiskFullHandler, QuotaUsage};
-use crate::types::Timestamp;
 
 pub(crate) struct Evictor;
 
@@ -16,9 +16,9 @@ impl Evictor {
         Self
     }
 
-    pub(super) fn maintain(&self, _: Timestamp) {}
+    pub(super) fn maintain(&self, _: ClockReading) {}
 
-    pub(super) fn maintain_full_disk(&self, _: Timestamp) {}
+    pub(super) fn maintain_full_disk(&self, _: ClockReading) {}
 }
 
 impl DiskFullHandler for Evictor {

@@ -143,8 +143,9 @@ impl LogCleaner {
             }
             // An application drops its pins when it exits, even if its next run needs the records.
             let _pin = partition.retention().pins.renew_released();
-            // On failure, the partition records the error itself.
-            let Ok(Some(_)) = partition.cleaner().dirty_ratio(now) else { continue };
+            if partition.cleaner().dirty_ratio(now).is_none() {
+                continue;
+            }
             let early_removal =
                 if is_internal(&partition.name().topic) { EarlyRemoval::Markers } else { EarlyRemoval::Nothing };
             partition.cleaner().compact_before_close(&budget, early_removal);
@@ -274,8 +275,7 @@ fn dirtiest_partition(topics: &Topics, now: ClockReading) -> Option<SelectedPart
     let mut highest_ratio: Option<DirtyRatio> = None;
     for topic in topics.values().filter(|topic| topic.config.partition.cleanup_policy.compacts()) {
         for partition in topic.local_partitions() {
-            // On failure, the partition records the error itself.
-            let Ok(Some(ratio)) = partition.cleaner().dirty_ratio(now) else { continue };
+            let Some(ratio) = partition.cleaner().dirty_ratio(now) else { continue };
             let is_dirtiest = highest_ratio.is_none_or(|highest| ratio.exceeds(highest));
             if is_dirtiest {
                 highest_ratio = Some(ratio);

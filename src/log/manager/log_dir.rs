@@ -6,6 +6,7 @@
 //!   <log>/meta.properties          cluster id and node id
 //!   <log>/node.taffrail            the state of a node in a cluster
 //!   <log>/reserve.taffrail         space for recovering from a full disk
+//!   <log>/clock.taffrail           the time that the log trusts
 //!   <log>/scrub.taffrail           the progress of scrubbing
 //!   <log>/journal-<n>.taffrail     the journal, removed on close
 //!   <log>/*-checkpoint             offset checkpoints for all partitions

@@ -16,16 +16,17 @@ use super::retention_holds::HeldGroupOffsets;
 use super::scrubber::{ScrubOptions, Scrubber};
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
+use crate::log::metadata::cache::MetadataCache;
 use crate::log::metadata::controller_client::ControllerClient;
-use crate::log::metadata::internal_topics;
 use crate::log::metadata::state_machine::{check_default_factor, is_internal};
+use crate::log::metadata::{internal_topics, stored_defaults};
 use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::environment::Environment;
-use crate::log::runtime::scheduler::Worker;
+use crate::log::runtime::scheduler::{Scheduler, Worker};
 use crate::log::runtime::thread_group::{DiskJob, ThreadGroup};
 use crate::log::startup::BaseComponents;
-use crate::util::metrics;
 use crate::util::sync::Mutex;
+use crate::util::{metrics, trace};
 
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
@@ -38,6 +39,8 @@ const SHORT_RUN: Duration = Duration::from_secs(60);
 /// Runs each periodic job at its own interval.
 pub(crate) struct Maintenance {
     env: Arc<Environment>,
+    scheduler: Arc<Scheduler>,
+    metadata: Arc<MetadataCache>,
     controller: Arc<ControllerClient>,
     log_manager: Arc<LogManager>,
     retention: RetentionManager,
@@ -45,6 +48,7 @@ pub(crate) struct Maintenance {
     timers: Mutex<Timers>,
     opened_at: MonotonicTime,
     catch_up_at: Mutex<Option<MonotonicTime>>,
+    next_defaults_attempt: Mutex<MonotonicTime>,
 }
 
 struct Timers {
@@ -88,6 +92,8 @@ impl Maintenance {
         let scrubber = Scrubber::new(Arc::clone(&base.env), Arc::clone(base.log_manager.topics()), scrub);
         Self {
             env: Arc::clone(&base.env),
+            scheduler: Arc::clone(&base.scheduler),
+            metadata: Arc::clone(&base.metadata),
             controller,
             log_manager: Arc::clone(&base.log_manager),
             retention,
@@ -95,6 +101,7 @@ impl Maintenance {
             timers,
             opened_at: now,
             catch_up_at: Mutex::new(None),
+            next_defaults_attempt: Mutex::new(now.after(SHORT_RUN)),
         }
     }
 
@@ -164,6 +171,8 @@ impl Maintenance {
         {
             report_error!(self.env, &error, "failed to maintain the metadata log");
         }
+        self.store_time_if_due(now);
+        self.start_storing_defaults();
         self.log_manager.report_journal_errors();
         for topic in self.log_manager.topics().snapshot().values() {
             if let Err(error) = check_default_factor(&topic.name, &topic.config) {
@@ -183,6 +192,58 @@ impl Maintenance {
             && let Err(error) = self.run_if_open(|| self.scrubber.save(&progress))
         {
             report_error!(self.env, &error, "failed to save the progress of scrubbing");
+        }
+    }
+
+    fn store_time_if_due(&self, now: ClockReading) {
+        let monitor = self.env.clock_monitor();
+        if monitor.is_store_due(now)
+            && let Err(error) = self.run_if_open(|| monitor.store(self.env.storage(), now))
+        {
+            report_error!(self.env, &error, "failed to store the time");
+        }
+    }
+
+    /// Makes the topics of an earlier release store their defaults, without waiting for the controller.
+    fn start_storing_defaults(&self) {
+        let image = self.metadata.image();
+        let mut next_attempt = self.next_defaults_attempt.lock();
+        let now = self.env.clock().monotonic();
+        if stored_defaults::outdated_topics(&image).next().is_none() || now < *next_attempt {
+            return;
+        }
+        let deadline = now.after(SHORT_RUN);
+        *next_attempt = deadline;
+        drop(next_attempt);
+        let controller = Arc::clone(&self.controller);
+        let store = async move {
+            if let Err(error) = stored_defaults::store_all(&controller, &image, deadline).await {
+                report_error!(controller.env(), &error, "failed to store the default settings of a topic");
+            }
+        };
+        if self.controller.cluster().is_some() {
+            self.scheduler.executor().spawn(store).detach();
+        } else {
+            // A standalone controller answers at once, and only a closed log fails here.
+            let _ = self.scheduler.block_on(store);
+        }
+    }
+
+    /// Stores what the next run needs. A failure is only logged, because nothing is lost by it.
+    pub(crate) fn store_before_close(&self) {
+        let image = self.metadata.image();
+        let deadline = self.env.request_deadline();
+        let stored = match stored_defaults::outdated_topics(&image).next() {
+            Some(_) => {
+                self.scheduler.block_on(stored_defaults::store_all(&self.controller, &image, deadline)).flatten()
+            }
+            None => Ok(()),
+        };
+        if let Err(error) = stored {
+            trace::warn!(self.env, error = &error, "failed to store the default settings of a topic");
+        }
+        if let Err(error) = self.run_if_open(|| self.env.clock_monitor().store(self.env.storage(), self.env.now())) {
+            trace::warn!(self.env, error = &error, "failed to store the time");
         }
     }
 
@@ -236,6 +297,7 @@ impl Worker for Maintenance {
         if catch_up.is_some() {
             let group_offsets = self.prepare_catch_up();
             self.retention.catch_up(&group_offsets, self.log_manager.reclaimer());
+            self.store_time_if_due(now);
         }
         let mut timers = self.timers.lock();
         let is_maintenance_due = timers.maintenance.restart_if_due(now.monotonic);

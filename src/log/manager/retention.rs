@@ -1,5 +1,6 @@
 //! Applies retention to the open partitions, and deletes the oldest records of a log that exceeds its disk quota.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +17,6 @@ use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::thread_group::{DiskJob, ThreadGroup};
 use crate::partition::{AgeLimit, DeletedSegment, Partition, SegmentSummary};
-use crate::types::Timestamp;
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::Mutex;
 use crate::util::trace;
@@ -96,13 +96,9 @@ impl RetentionManager {
         for topic in topics.values() {
             for partition in topic.local_partitions() {
                 renewed_pins.extend(partition.retention().pins.renew_released());
-                // Apply the age limit only to older records. New ones with old timestamps wait for a scheduled pass.
-                let _pin = partition.maintenance().pin_new_records();
-                pass.maintain_partition(topic, partition, AgeLimit::Apply);
             }
         }
-        // The size limits apply to the new records too.
-        pass.run(reclaimer, AgeLimit::Ignore);
+        pass.run(reclaimer, AgeLimit::Apply);
         drop(renewed_pins);
     }
 }
@@ -236,7 +232,7 @@ impl Pass<'_> {
                 continue;
             }
             for partition in topic.local_partitions() {
-                let segments = match partition.retention().quota_candidates(bytes, self.now.wall) {
+                let segments = match partition.retention().quota_candidates(bytes, self.now) {
                     Ok(segments) => segments,
                     Err(error) => {
                         report_error!(
@@ -248,13 +244,13 @@ impl Pass<'_> {
                         continue;
                     }
                 };
-                for (newest_timestamp, segment) in segments {
-                    candidates.push(QuotaCandidate { topic, partition, newest_timestamp, segment });
+                for (age, segment) in segments {
+                    candidates.push(QuotaCandidate { topic, partition, age, segment });
                 }
             }
         }
         // The sort is stable, so the segments of each partition stay in order.
-        candidates.sort_by_key(|candidate| candidate.newest_timestamp);
+        candidates.sort_by_key(|candidate| Reverse(candidate.age));
         candidates
     }
 
@@ -271,7 +267,7 @@ impl Pass<'_> {
 struct QuotaCandidate<'t> {
     topic: &'t Topic,
     partition: &'t Partition,
-    newest_timestamp: Timestamp,
+    age: Duration,
     segment: SegmentSummary,
 }
 
@@ -279,11 +275,12 @@ fn is_leader(route: &Route) -> bool {
     matches!(route.target(), Target::Local(_))
 }
 
-/// Returns the groups that have a hold on a partition that this node leads.
+/// Returns the groups that have a hold on a partition that this node leads or compacts.
 fn held_groups(topics: &Topics) -> SortedSet<&String> {
     let mut groups = SortedSet::new();
     for topic in topics.values() {
-        if topic.routes.iter().any(is_leader) {
+        let compacts = topic.config.partition.cleanup_policy.compacts() && topic.local_partitions().next().is_some();
+        if compacts || topic.routes.iter().any(is_leader) {
             groups.extend(&topic.config.partition.retention.held_groups);
         }
     }

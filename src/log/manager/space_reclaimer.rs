@@ -135,9 +135,9 @@ impl SpaceReclaimer {
     /// Removes uploaded segments from the disk if space is short.
     pub(crate) fn evict(&self, now: ClockReading) {
         if self.is_disk_full() {
-            self.evictor.maintain_full_disk(now.wall);
+            self.evictor.maintain_full_disk(now);
         } else {
-            self.evictor.maintain(now.wall);
+            self.evictor.maintain(now);
         }
     }
 

@@ -83,6 +83,11 @@ impl ControllerClient {
         deadline: MonotonicTime,
     ) -> Result<()> {
         let command = Command::EnsureInternalTopic { name: name.to_owned(), id: self.env.new_topic_id(), config };
+        self.execute_for_topic(name, command, deadline).await
+    }
+
+    /// Executes one of the log's own commands for the topic `name`, and waits until this node has applied it.
+    pub(crate) async fn execute_for_topic(&self, name: &str, command: Command, deadline: MonotonicTime) -> Result<()> {
         match &self.mode {
             ControllerMode::Standalone(controller) => controller.lock()?.execute_for_topic(name, command)?,
             ControllerMode::Cluster(member) => member.execute(command, deadline).await?,

@@ -1,6 +1,8 @@
 //! The configuration of the coordinators' state topics, whether this log creates them or imports them from a Kafka
 //! broker.
 
+use std::time::Duration;
+
 use crate::config::{CleanupPolicy, ClusterConfig, Durability, TopicConfig};
 use crate::error::{Error, Result};
 use crate::log::group::state_machine::OFFSETS_TOPIC;
@@ -15,10 +17,16 @@ const SEGMENT_BYTES: u32 = 100 << 20;
 /// The batch size limit of the offsets topic. It is large enough for the concurrent commits of many members to fit in
 /// one batch.
 const MAX_OFFSETS_BATCH_BYTES: u32 = 64 << 20;
+/// The coordinators read their partitions from the start, so they need no tombstone for long.
+const DELETE_RETENTION: Duration = Duration::from_hours(24);
 
 /// Returns the configuration of the internal topic `name`. The caller sets the partition count.
-pub(crate) fn internal_topic_config(name: &str) -> TopicConfig {
-    let config = TopicConfig::new().cleanup_policy(CleanupPolicy::Compact).segment_bytes(SEGMENT_BYTES);
+pub(crate) fn internal_topic_config(name: &str, cluster: Option<&ClusterConfig>) -> TopicConfig {
+    let config = TopicConfig::new()
+        .cleanup_policy(CleanupPolicy::Compact)
+        .segment_bytes(SEGMENT_BYTES)
+        .delete_retention(DELETE_RETENTION)
+        .durability(cluster.and_then(|cluster| cluster.internal_topic_durability).unwrap_or_default());
     if name == OFFSETS_TOPIC {
         config.max_message_bytes(MAX_OFFSETS_BATCH_BYTES)
     } else {
@@ -28,7 +36,7 @@ pub(crate) fn internal_topic_config(name: &str) -> TopicConfig {
 
 /// Fails if `cluster` asks for syncs, but the internal topic `name` was created without them.
 pub(crate) fn check_durability(name: &str, config: &TopicConfig, cluster: &ClusterConfig) -> Result<()> {
-    if cluster.internal_topic_durability != Durability::Sync || config.get_durability() == Durability::Sync {
+    if cluster.internal_topic_durability != Some(Durability::Sync) || config.get_durability() == Durability::Sync {
         return Ok(());
     }
     let reason = format!(

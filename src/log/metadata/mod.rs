@@ -11,3 +11,4 @@ pub(crate) mod quorum;
 pub(crate) mod quorum_controller;
 pub(crate) mod standalone_controller;
 pub(crate) mod state_machine;
+pub(crate) mod stored_defaults;

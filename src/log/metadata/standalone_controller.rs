@@ -239,7 +239,7 @@ impl StandaloneController {
     fn configure_internal_topics(&self) -> Result<()> {
         let image = self.metadata.image();
         for topic in image.topics().filter(|topic| topic.imported && is_internal(&topic.name)) {
-            let config = internal_topic_config(&topic.name).partitions(topic.config.partitions);
+            let config = internal_topic_config(&topic.name, None).partitions(topic.config.partitions);
             self.call(Command::SetTopicConfig { name: topic.name.clone(), config })?;
         }
         Ok(())

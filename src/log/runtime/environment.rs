@@ -8,7 +8,7 @@ use super::background_errors::BackgroundErrors;
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::config::ClusterConfig;
 use crate::error::{CloseReason, Error, Result};
-use crate::partition::ClockMonitor;
+use crate::partition::{ClockMonitor, TimeSource};
 use crate::storage::Storage;
 use crate::types::{NodeId, TopicId};
 use crate::util::backoff::Backoff;
@@ -42,7 +42,8 @@ impl Environment {
         clock: Arc<dyn Clock>,
         seed: u64,
     ) -> Self {
-        let clock_monitor = Arc::new(ClockMonitor::new(&directory, clock.now()));
+        let source = if cluster.is_some() { TimeSource::Cluster(None) } else { TimeSource::OwnClock };
+        let clock_monitor = Arc::new(ClockMonitor::new(&directory, source, clock.now()));
         let background_errors = BackgroundErrors::new(Arc::clone(&clock));
         Self {
             node_id,

@@ -20,7 +20,7 @@ pub(crate) mod partition_for;
 
 use std::fmt;
 
-use crate::clock::{ClockReading, MonotonicTime};
+use crate::clock::{ClockReading, MonotonicTime, WallBounds};
 use crate::error::Unreadable;
 use crate::record::control::TransactionResult;
 use crate::types::{Offset, ProducerEpoch, ProducerId, Timestamp};
@@ -84,6 +84,10 @@ pub(crate) trait CoordinatorShard: StateMachine {
     fn transactional_producer(_command: &Self::Command) -> Option<ProducerId> {
         None
     }
+
+    /// Sets the range of the true time for the next commands. The shard checks for expiry by the lower bound, and stores
+    /// the upper bound as the time of a use, so that nothing expires early.
+    fn set_wall_bounds(&mut self, _bounds: WallBounds) {}
 
     /// Encodes an event as a record.
     fn encode(event: &Self::Event) -> CoordinatorRecord;

@@ -20,6 +20,7 @@ use crate::log::metadata::producer_ids::ProducerIdManager;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{BoxFuture, Executor, Task};
 use crate::log::startup::BaseComponents;
+use crate::log::state_machine::CoordinatorShard as _;
 use crate::log::state_machine::ProducerIdentity;
 use crate::record::control::TransactionResult;
 use crate::types::{LeaderEpoch, TopicPartition};
@@ -251,6 +252,7 @@ impl TransactionCoordinator {
         let now = self.env.now();
         self.exclude_pauses(&mut context);
         if let Some(shard) = context.inner.driver.shard_mut() {
+            shard.set_wall_bounds(self.env.clock_monitor().observe(now));
             shard.renew_due_leases(now.monotonic, |producer| self.held_leases.is_held(producer));
         }
         context.advance(now, &send_markers);

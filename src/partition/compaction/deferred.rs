@@ -1,8 +1,8 @@
 //! Counts the *deferred* bytes: those that a round of compaction has to keep, but that a later round can remove. They
 //! are tombstones and transaction markers that have not expired yet, and batches that carry a producer's state.
 //!
-//! These bytes count as compacted, so they do not raise the dirty ratio, and never start a round by themselves. A log
-//! that is short of space uses the counts to decide whether forcing another round would free anything.
+//! These bytes count as compacted, so they do not raise the dirty ratio, and only expired tombstones start a round
+//! by themselves. A log that is short of space uses the counts to decide whether forcing another round would free anything.
 
 use std::time::Duration;
 
@@ -75,11 +75,23 @@ impl DeferredBytes {
         self.producer_state.add(bytes, Offset::ZERO, expires_at);
     }
 
+    /// Returns whether a round at `now` would remove all the tombstones, given that it may do so below `removable_end`.
+    pub(super) fn has_expired_tombstones(&self, now: Timestamp, removable_end: Offset) -> bool {
+        self.tombstones.expires_at.is_some_and(|time| time <= now) && self.tombstones.end_offset <= removable_end
+    }
+
     /// Returns the bytes that have expired for a round that starts at `now`.
-    pub(super) fn expired(&self, now: Timestamp, early: EarlyRemoval, fully_replicated_offset: Offset) -> ExpiredBytes {
+    pub(super) fn expired(
+        &self,
+        now: Timestamp,
+        early: EarlyRemoval,
+        fully_replicated_offset: Offset,
+        first_held: Offset,
+    ) -> ExpiredBytes {
+        let tombstones = if self.tombstones.end_offset <= first_held { self.tombstones } else { Total::default() };
         let totals = [
             (self.markers, early.includes_markers()),
-            (self.tombstones, early.includes_tombstones()),
+            (tombstones, early.includes_tombstones()),
             (self.producer_state, false),
         ];
         let mut expired = ExpiredBytes::default();

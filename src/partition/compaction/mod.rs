@@ -32,8 +32,8 @@ mod record_filter;
 mod report;
 mod segment_writer;
 mod select;
+mod stall;
 
-use std::cell::RefCell;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -44,13 +44,13 @@ use super::metadata::partition_dir::PartitionDir;
 use super::producers::state::ProducerState;
 use super::published::PublishedState;
 use super::replica::high_watermark::HighWatermark;
-use super::retention::cleanup_stall::{CleanupStall, StallTracker};
-use super::retention::clock_monitor::ClockMonitor;
+use super::retention::append_times::{AppendTimes, RecordAges};
 use super::retention::pins::PinRegistry;
+use super::retention::rules::{GroupHold, GroupProgress};
 use super::settings::AtomicSettings;
 use super::write::flusher::Flusher;
 use super::write::writer::Writer;
-use crate::clock::{ClockReading, MonotonicTime, WallBounds};
+use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::CleanerConfig;
 use crate::error::{Error, Result};
 use crate::partition::kind::PartitionKind;
@@ -64,13 +64,14 @@ use crate::util::trace;
 use copy_pass::{CleanedGroup, CopyPass, CopyStatus};
 use deferred::{DeferredBytes, ExpiredBytes};
 use map_pass::{MapPass, MapStatus};
-use plan::{CompactionPlan, Planner, TimestampCache};
+use plan::{CompactionPlan, Planner};
 use select::CleanableRange;
 
 pub(crate) use close_budget::CloseBudget;
 pub(crate) use deferred::EarlyRemoval;
 pub use report::{CompactionReport, CompactionStatus, CompactionStopReason};
 pub(super) use segment_writer::CleanedSegmentWriter;
+pub use stall::CleanupStall;
 
 /// `compact_all` gives up after this many interrupted rounds.
 const MAX_INTERRUPTIONS: usize = 16;
@@ -95,8 +96,7 @@ pub(crate) struct Cleaner {
     /// The number of segment swaps by rounds that may remove transaction markers or tombstones before
     /// `delete.retention.ms` has passed. Accessed under `removal_lock`.
     early_removal_count: AtomicU64,
-    stall_tracker: StallTracker,
-    clock_monitor: Arc<ClockMonitor>,
+    append_times: Arc<AppendTimes>,
     removal_lock: Arc<Mutex<()>>,
     writer: Arc<Mutex<Writer>>,
     flusher: Arc<Flusher>,
@@ -126,7 +126,6 @@ pub(super) struct CleanerState {
     /// The bytes in the clean segments that a later round can remove, as counted by the last finished round. `None`
     /// until a round has covered all clean segments.
     deferred: Option<DeferredBytes>,
-    timestamp_cache: RefCell<TimestampCache>,
 }
 
 /// The most recent compaction failure.
@@ -193,7 +192,6 @@ impl CleanerState {
             last_started_round: 0,
             last_completed_round: 0,
             deferred: None,
-            timestamp_cache: RefCell::default(),
         }
     }
 
@@ -260,8 +258,7 @@ impl Cleaner {
             failure: Mutex::new(None),
             is_disk_full: AtomicBool::new(false),
             early_removal_count: AtomicU64::new(0),
-            stall_tracker: StallTracker::new("compaction"),
-            clock_monitor: Arc::clone(&handles.clock_monitor),
+            append_times: Arc::clone(&handles.append_times),
             removal_lock: Arc::clone(&handles.removal_lock),
             writer: Arc::clone(writer),
             flusher: Arc::clone(flusher),
@@ -379,18 +376,18 @@ impl Cleaner {
     }
 
     /// Returns the dirty ratio, or `None` if the partition should not be compacted at `now`.
-    pub(crate) fn dirty_ratio(&self, now: ClockReading) -> Result<Option<DirtyRatio>> {
+    pub(crate) fn dirty_ratio(&self, now: ClockReading) -> Option<DirtyRatio> {
         if !self.can_compact() {
-            return Ok(None);
+            return None;
         }
-        let Some(mut state) = self.state.try_lock() else { return Ok(None) };
-        let Some(selection) = self.select_unless_backing_off(&mut state, now)? else { return Ok(None) };
+        let state = self.state.try_lock()?;
+        let selection = self.select_unless_backing_off(&state, now)?;
         // A round that was forced and left unfinished must continue, because it holds on to its files.
         if !selection.needs_compaction && state.round.is_none() {
-            return Ok(None);
+            return None;
         }
         let (dirty_bytes, total_bytes) = selection.dirty_ratio();
-        Ok(Some(DirtyRatio { dirty_bytes, total_bytes }))
+        Some(DirtyRatio { dirty_bytes, total_bytes })
     }
 
     /// Returns how much is left to compact, or `None` if the partition cannot be compacted at `now`. Waits for a
@@ -399,11 +396,10 @@ impl Cleaner {
         if !self.can_compact() {
             return None;
         }
-        let mut state = self.pause();
+        let state = self.pause();
         // Load the view first. If a segment rolls before the selection, the view's active segment counts as sealed.
         let view = self.published.view();
-        // An error is recorded as a compaction failure.
-        let Ok(Some(selection)) = self.select_unless_backing_off(&mut state, now) else { return None };
+        let selection = self.select_unless_backing_off(&state, now)?;
         let active = view.segments.last()?;
         let active_bytes = if selection.first_uncleanable == active.base_offset() { active.size() } else { 0 };
         let counted_bytes = selection.clean_bytes + selection.dirty_bytes + active_bytes;
@@ -436,8 +432,13 @@ impl Cleaner {
             // No round has examined all of these segments, so any of their bytes may have expired.
             return ExpiredBytes { removable: selection.clean_bytes, unreplicated: 0 };
         };
-        let wall = self.clock_monitor.observe(now);
-        deferred.expired(wall.earliest, early_removal, self.settings.fully_replicated_offset())
+        let first_held = self.writer.lock().first_held_offset();
+        deferred.expired(
+            self.ages(now).wall().earliest,
+            early_removal,
+            self.settings.fully_replicated_offset(),
+            first_held,
+        )
     }
 
     fn can_compact(&self) -> bool {
@@ -445,16 +446,29 @@ impl Cleaner {
     }
 
     /// Selects the cleanable range, or returns `None` during the backoff after a failure.
-    fn select_unless_backing_off(&self, state: &mut CleanerState, now: ClockReading) -> Result<Option<CleanableRange>> {
+    fn select_unless_backing_off(&self, state: &CleanerState, now: ClockReading) -> Option<CleanableRange> {
         if state.is_backing_off(now) {
-            return Ok(None);
+            return None;
         }
-        let selected = self.select(&self.planner(), state, self.clock_monitor.observe(now));
-        // If the selection fails, a compaction round would fail in the same way, so record the error as a failure.
-        if let Err(error) = &selected {
-            self.record_failure(state, now, error);
+        self.planner().select(self.ages(now), state.deferred.as_ref())
+    }
+
+    fn ages(&self, now: ClockReading) -> RecordAges<'_> {
+        self.append_times.load(now);
+        self.append_times.ages(now)
+    }
+
+    /// Keeps the tombstones that the groups of a hold have not read, as far as the hold's size limit allows.
+    pub(super) fn hold_tombstones(&self, progress: Option<GroupProgress<'_>>) -> Result<()> {
+        if !self.settings.is_compacted() {
+            return Ok(());
         }
-        selected
+        let mut writer = self.writer.lock();
+        self.health.check_writable()?;
+        let (view, offsets) = self.published.load();
+        let hold = GroupHold::from_config(writer.config(), progress, offsets.high_watermark);
+        writer.set_first_held_offset(hold.map_or(Offset::MAX, |hold| hold.first_held_offset(&view)));
+        Ok(())
     }
 
     /// Runs one compaction step for an unmanaged partition (one that is not part of a `Log`), and returns the report if
@@ -482,18 +496,7 @@ impl Cleaner {
         if self.failure.lock().is_some() {
             return Some(CleanupStall::CompactionFailed);
         }
-        if self.is_disk_full.load(Ordering::Relaxed) {
-            return Some(CleanupStall::DiskFull);
-        }
-        self.stall_tracker.stall()
-    }
-
-    /// Selects the cleanable range, and records whether a future timestamp limits it.
-    fn select(&self, planner: &Planner, state: &CleanerState, wall: WallBounds) -> Result<Option<CleanableRange>> {
-        let selected = planner.select(&state.timestamp_cache, wall.earliest)?;
-        let next = selected.and_then(|selection| planner.next_delayed_segment(selection));
-        self.stall_tracker.update(&self.dir, next, wall.latest);
-        Ok(selected)
+        self.is_disk_full.load(Ordering::Relaxed).then_some(CleanupStall::DiskFull)
     }
 
     /// Returns whether compaction is disabled, because of known corruption or a permanent failure.
@@ -591,8 +594,8 @@ impl Cleaner {
             RoundTrigger::IfNeeded => false,
         };
         let planner = self.planner();
-        let wall = self.clock_monitor.observe(now);
-        let Some(selection) = self.select(&planner, state, wall)? else { return Ok(None) };
+        let ages = self.ages(now);
+        let Some(selection) = planner.select(ages, state.deferred.as_ref()) else { return Ok(None) };
         if !selection.needs_compaction && !is_forced {
             return Ok(None);
         }
@@ -600,7 +603,7 @@ impl Cleaner {
             RoundTrigger::Force(early_removal) => early_removal,
             RoundTrigger::IfNeeded | RoundTrigger::ForceAfter(_) => EarlyRemoval::Nothing,
         };
-        let Some(plan) = planner.plan(&self.producers, selection, wall, early_removal)? else { return Ok(None) };
+        let Some(plan) = planner.plan(&self.producers, selection, ages.wall(), early_removal)? else { return Ok(None) };
         if plan.is_replicated {
             // Record the offset below which this round may remove tombstones. A replica that is later restored from an
             // old copy of its directory learns from that offset that it may have missed some.

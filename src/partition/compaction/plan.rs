@@ -4,17 +4,17 @@
 //! under the writer lock, uses it to select the cleanable range, and turns it into a [`CompactionPlan`]. Before each
 //! step, the cleaner checks [`CompactionPlan::is_valid`].
 
-use std::cell::RefCell;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::super::producers::state::{LastRecord, ProducerState};
 use super::super::published::{LogOffsets, LogSegments, PublishedState};
+use super::super::retention::append_times::RecordAges;
 use super::super::retention::pins::PinRegistry;
 use super::super::write::writer::Writer;
-use super::deferred::{EarlyRemoval, producer_expiry};
+use super::deferred::{DeferredBytes, EarlyRemoval, producer_expiry};
 use super::record_filter::AbortedTransactions;
-use super::select::{self, CleanableRange, CleanerOffsets, CompactionPolicy, SegmentSize, SegmentTimestamps};
+use super::select::{self, CleanableRange, CleanerOffsets, CompactionPolicy, SegmentSize};
 use crate::clock::WallBounds;
 use crate::config::PartitionConfig;
 use crate::error::Result;
@@ -40,8 +40,12 @@ pub(super) struct CompactionPlan {
     epochs: Vec<(LeaderEpoch, Offset)>,
     pub(super) segment_config: SegmentConfig,
     pub(super) now: Timestamp,
-    /// The delete horizon for batches that get one in this round: the time at which their tombstones or marker expire.
-    pub(super) delete_horizon: Timestamp,
+    /// The delete horizon for markers that get one in this round: the time at which they expire.
+    pub(super) marker_horizon: Timestamp,
+    /// The same for tombstones, or `None` if they do not expire.
+    pub(super) tombstone_horizon: Option<Timestamp>,
+    /// The offset below which tombstones may expire.
+    pub(super) removable_tombstones_end: Offset,
     /// Selects the records that this round removes without waiting for `delete.retention.ms`.
     pub(super) early_removal: EarlyRemoval,
     /// The time by which the active producers have expired, unless they write again.
@@ -60,82 +64,10 @@ pub(super) struct Planner {
     offsets: LogOffsets,
     state: CleanerOffsets,
     config: PartitionConfig,
+    first_held_offset: Offset,
     fully_replicated_offset: Offset,
     is_replicated: bool,
     rewind_count: u64,
-}
-
-/// Caches the timestamps of sealed segments, so that each is scanned only once.
-#[derive(Debug, Default)]
-pub(super) struct TimestampCache(SortedMap<Offset, CachedTimestamps>);
-
-#[derive(Debug)]
-struct CachedTimestamps {
-    /// The segment that was scanned. If its size no longer equals `size`, it has changed since the scan.
-    segment: Weak<SegmentReader>,
-    size: u64,
-    largest: Option<Timestamp>,
-    first: Option<Timestamp>,
-}
-
-impl TimestampCache {
-    /// Returns the entry for `segment`, resetting it if the segment has changed.
-    fn entry(&mut self, segment: &Arc<SegmentReader>) -> &mut CachedTimestamps {
-        let new_entry =
-            || CachedTimestamps { segment: Arc::downgrade(segment), size: segment.size(), largest: None, first: None };
-        let cached = self.0.entry(segment.base_offset()).or_insert_with(new_entry);
-        if cached.segment.as_ptr() != Arc::as_ptr(segment) || cached.size != segment.size() {
-            *cached = new_entry();
-        }
-        cached
-    }
-
-    /// Removes the entries of dropped segments.
-    fn prune(&mut self) {
-        self.0.retain(|_, cached| cached.segment.strong_count() > 0);
-    }
-}
-
-/// Looks up segment timestamps through a [`TimestampCache`].
-struct TimestampLookup<'a> {
-    view: &'a LogSegments,
-    cache: &'a RefCell<TimestampCache>,
-    now: Timestamp,
-    /// A segment with a timestamp at or after this time is too recent to compact, so its exact largest timestamp is not
-    /// needed.
-    cutoff: Timestamp,
-}
-
-impl SegmentTimestamps for TimestampLookup<'_> {
-    fn largest(&self, index: usize) -> Result<Timestamp> {
-        let Some(segment) = self.view.segments.get(index) else { return Ok(self.now) };
-        let mut cache = self.cache.borrow_mut();
-        let cached = cache.entry(segment);
-        if let Some(largest) = cached.largest {
-            return Ok(largest);
-        }
-        let largest = self.view.largest_timestamp(index, self.cutoff, self.now)?;
-        // A value at or after the cutoff may come from the time index alone and be inexact, so it is not cached.
-        if largest < self.cutoff {
-            cached.largest = Some(largest);
-        }
-        Ok(largest)
-    }
-
-    fn first(&self, index: usize) -> Result<Option<Timestamp>> {
-        let Some(segment) = self.view.segments.get(index) else { return Ok(None) };
-        let mut cache = self.cache.borrow_mut();
-        let cached = cache.entry(segment);
-        if cached.first.is_none() {
-            let header = segment.header_at(0)?;
-            if header.is_none() {
-                // If the segment is not empty, this read reports the corruption.
-                segment.read_batches_at(0, 1, segment.base_offset(), ReadBounds::default())?;
-            }
-            cached.first = header.and_then(|header| header.max_timestamp());
-        }
-        Ok(cached.first)
-    }
 }
 
 impl Planner {
@@ -156,42 +88,56 @@ impl Planner {
             offsets,
             state,
             config,
+            first_held_offset: writer.first_held_offset(),
             fully_replicated_offset: settings.fully_replicated_offset(),
             is_replicated: settings.is_replicated(),
             rewind_count: writer.rewind_count(),
         }
     }
 
-    /// Returns the segment that `min.compaction.lag.ms` may be holding back: the first one after `selection`. Returns
-    /// `None` if that segment is active or the lag is zero.
-    pub(super) fn next_delayed_segment(&self, selection: CleanableRange) -> Option<&SegmentReader> {
-        if self.config.min_compaction_lag.is_zero() {
-            return None;
-        }
-        let segments = &self.view.segments;
-        let index = segments.find(selection.first_uncleanable)?;
-        let is_active = index + 1 == segments.len();
-        if is_active {
-            return None;
-        }
-        segments.get(index).map(Arc::as_ref)
-    }
-
-    /// Returns the cleanable range at `now`, or `None` if the cleanup policy does not compact.
-    pub(super) fn select(&self, cache: &RefCell<TimestampCache>, now: Timestamp) -> Result<Option<CleanableRange>> {
+    /// Returns the cleanable range, or `None` if the cleanup policy does not compact. `deferred` is what the last round
+    /// has left, if there was one since the partition was opened.
+    pub(super) fn select(&self, ages: RecordAges<'_>, deferred: Option<&DeferredBytes>) -> Option<CleanableRange> {
         if !self.config.cleanup_policy.compacts() {
-            return Ok(None);
+            return None;
         }
         let mut segments = Vec::with_capacity(self.view.segments.len());
         for (base, bytes) in self.view.segments.sizes() {
             segments.push(SegmentSize { base, bytes });
         }
         let policy = CompactionPolicy::from(&self.config);
-        let min_lag_ms = i64::try_from(policy.min_lag.as_millis()).unwrap_or(i64::MAX);
-        let cutoff = Timestamp(now.0.saturating_sub(min_lag_ms).saturating_add(1));
-        cache.borrow_mut().prune();
-        let timestamps = TimestampLookup { view: &self.view, cache, now, cutoff };
-        select::select(&segments, self.state, policy, now, &timestamps).map(Some)
+        let mut selection = select::select(&segments, self.state, policy, &|end| ages.below(end));
+        selection.needs_compaction |= self.may_have_expired_tombstones(selection, ages, deferred);
+        Some(selection)
+    }
+
+    /// Returns whether a round is due for the tombstones among the compacted records, even if no record is dirty.
+    fn may_have_expired_tombstones(
+        &self,
+        selection: CleanableRange,
+        ages: RecordAges<'_>,
+        deferred: Option<&DeferredBytes>,
+    ) -> bool {
+        let Some(retention) = self.config.tombstone_retention() else { return false };
+        if selection.clean_bytes == 0 || !selection.includes_clean_segments() {
+            return false;
+        }
+        if let Some(deferred) = deferred {
+            return deferred.has_expired_tombstones(ages.wall().earliest, self.removable_tombstones_end());
+        }
+        // An earlier run has compacted these records, at the latest when they reached the maximum lag. Only if their
+        // tombstones have expired since, or are about to, is a round worth the cost.
+        let age = ages.below(selection.first_dirty);
+        let latest_expiry = retention.saturating_add(self.config.effective_max_compaction_lag());
+        age > retention && age < latest_expiry.saturating_mul(2)
+    }
+
+    /// Returns the offset below which tombstones may expire.
+    fn removable_tombstones_end(&self) -> Offset {
+        if self.config.tombstone_retention().is_none() {
+            return Offset::ZERO;
+        }
+        self.fully_replicated_offset.min(self.first_held_offset)
     }
 
     /// Returns the aborted transactions whose marker is below the high watermark.
@@ -222,7 +168,6 @@ impl Planner {
             return Ok(None);
         }
         let aborted = self.aborted_transactions()?;
-        let delete_retention_ms = i64::try_from(self.config.delete_retention.as_millis()).unwrap_or(i64::MAX);
         let mut end_offsets = Vec::with_capacity(count);
         for index in 0..count {
             end_offsets.push(self.view.next_base(index).unwrap_or(selection.first_uncleanable));
@@ -238,7 +183,9 @@ impl Planner {
             segment_config: SegmentConfig::from(&self.config),
             // After a jump of the clock, the time is uncertain. Use whichever bound keeps records longer.
             now: now.earliest,
-            delete_horizon: Timestamp(now.latest.0.saturating_add(delete_retention_ms)),
+            marker_horizon: now.latest + self.config.marker_retention(),
+            tombstone_horizon: self.config.tombstone_retention().map(|retention| now.latest + retention),
+            removable_tombstones_end: self.removable_tombstones_end(),
             early_removal,
             producer_expiry: producer_expiry(now.latest, self.config.producer_id_expiration),
             fully_replicated_offset: self.fully_replicated_offset,
@@ -269,6 +216,7 @@ impl CompactionPlan {
             && config.min_compaction_lag <= self.min_lag
             && config.delete_retention <= self.delete_retention
             && writer.settings().fully_replicated_offset() >= self.fully_replicated_offset.min(end)
+            && writer.first_held_offset() >= self.removable_tombstones_end.min(end)
             && !is_pinned_below(pins, end)
     }
 

@@ -9,6 +9,7 @@
 //! - Empty control batches are removed. Other control records are retained.
 //! - Aborted records, records without a key, and records whose key occurs again at a later offset are removed.
 //! - A tombstone is retained until its batch's delete horizon, which is set by the first pass that retains it.
+//!   It gets none if the topic keeps its tombstones, and stays for as long as a hold protects it.
 //! - A round with [`EarlyRemoval`] does not wait for the delete horizon. It still never removes a marker in the same
 //!   pass as its transaction's data, or a tombstone in the same pass as the records that it deletes.
 //! - In a cluster, markers and tombstones are also retained until every replica has synced them.
@@ -172,8 +173,12 @@ pub(super) struct RecordFilter<'a> {
     /// Exclusive end of the offsets that the map covers.
     pub(super) map_end: Offset,
     pub(super) now: Timestamp,
-    /// The delete horizon for batches that get one in this pass.
-    pub(super) delete_horizon: Timestamp,
+    /// The delete horizon for markers that get one in this pass.
+    pub(super) marker_horizon: Timestamp,
+    /// The same for tombstones, or `None` if they do not expire.
+    pub(super) tombstone_horizon: Option<Timestamp>,
+    /// The offset below which tombstones may expire.
+    pub(super) removable_tombstones_end: Offset,
     pub(super) early_removal: EarlyRemoval,
     /// The time by which `producers` have expired, unless they write again.
     pub(super) producer_expiry: Timestamp,
@@ -263,7 +268,7 @@ impl RecordFilter<'_> {
         if self.is_last_of_producer(header) {
             deferred.add_producer_state(header.size(), self.producer_expiry);
         } else {
-            deferred.add_marker(header, header.delete_horizon().unwrap_or(self.delete_horizon));
+            deferred.add_marker(header, header.delete_horizon().unwrap_or(self.marker_horizon));
         }
     }
 
@@ -274,7 +279,7 @@ impl RecordFilter<'_> {
         if header.delete_horizon().is_some() {
             return BatchRetention::Retain;
         }
-        BatchRetention::Rewrite { retained: retain_all(header), delete_horizon: Some(self.delete_horizon) }
+        BatchRetention::Rewrite { retained: retain_all(header), delete_horizon: Some(self.marker_horizon) }
     }
 
     /// Returns whether a batch can be deleted unread, because all its records are superseded and its header is not
@@ -312,17 +317,17 @@ impl RecordFilter<'_> {
         }
         // A batch that extends past `map_end` is still partly dirty, so its tombstones must not start to expire yet.
         let has_clean_tombstones = tombstone_count > 0 && header.last_offset() < self.map_end;
-        if has_clean_tombstones {
-            deferred.add_tombstones(header, tombstone_count, header.delete_horizon().unwrap_or(self.delete_horizon));
+        let horizon = self.tombstone_horizon.filter(|_| has_clean_tombstones);
+        if let Some(horizon) = horizon {
+            deferred.add_tombstones(header, tombstone_count, header.delete_horizon().unwrap_or(horizon));
         }
-        let needs_horizon = has_clean_tombstones && header.delete_horizon().is_none();
+        let delete_horizon = horizon.filter(|_| header.delete_horizon().is_none());
         if retained_count == 0 {
             return BatchRetention::Delete;
         }
-        if retained_count == header.record_count() && !needs_horizon {
+        if retained_count == header.record_count() && delete_horizon.is_none() {
             return BatchRetention::Retain;
         }
-        let delete_horizon = if needs_horizon { Some(self.delete_horizon) } else { None };
         BatchRetention::Rewrite { retained, delete_horizon }
     }
 
@@ -343,7 +348,7 @@ impl RecordFilter<'_> {
     fn can_remove_tombstones(&self, header: &BatchHeader) -> bool {
         // The delete horizon shows that an earlier pass has removed the records that the tombstones delete.
         let is_removed_early = self.early_removal.includes_tombstones() && header.delete_horizon().is_some();
-        (is_removed_early || self.has_expired(header)) && self.is_fully_replicated(header)
+        (is_removed_early || self.has_expired(header)) && header.next_offset() <= self.removable_tombstones_end
     }
 
     fn has_expired(&self, header: &BatchHeader) -> bool {

@@ -6,15 +6,13 @@
 //! ```
 //!
 //! The uncleanable range starts at the first segment that is active, extends past the last stable offset, or has a
-//! record newer than `min.compaction.lag.ms`. A *retention pin*, which Kafka does not have, protects the records from a
+//! record younger than `min.compaction.lag.ms`. A *retention pin*, which Kafka does not have, protects the records from a
 //! given offset onwards. That offset limits the range in the same way as the last stable offset.
 
 use std::time::Duration;
 
 use crate::config::{PartitionConfig, Ratio};
-use crate::error::Result;
-use crate::partition::retention::rules::age_cutoff;
-use crate::types::{Offset, Timestamp};
+use crate::types::Offset;
 
 /// Base offset and size of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,20 +21,12 @@ pub(super) struct SegmentSize {
     pub(super) bytes: u64,
 }
 
-/// Provides segment timestamps. Only consulted if a compaction lag is configured.
-pub(super) trait SegmentTimestamps {
-    /// Returns the largest timestamp in the segment at `index`.
-    fn largest(&self, index: usize) -> Result<Timestamp>;
-    /// Returns the largest timestamp in the first batch of the segment at `index`, if any.
-    fn first(&self, index: usize) -> Result<Option<Timestamp>>;
-}
-
 /// The settings that determine when to compact.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct CompactionPolicy {
     pub(super) min_dirty_ratio: Ratio,
     pub(super) min_lag: Duration,
-    pub(super) max_lag: Option<Duration>,
+    pub(super) max_lag: Duration,
 }
 
 impl From<&PartitionConfig> for CompactionPolicy {
@@ -44,7 +34,7 @@ impl From<&PartitionConfig> for CompactionPolicy {
         Self {
             min_dirty_ratio: config.min_cleanable_dirty_ratio,
             min_lag: config.min_compaction_lag,
-            max_lag: config.max_compaction_lag,
+            max_lag: config.effective_max_compaction_lag(),
         }
     }
 }
@@ -87,15 +77,15 @@ impl CleanableRange {
     }
 }
 
-/// Computes the cleanable range. `segments` lists all segments, ending with the active one.
+/// Computes the cleanable range. `segments` lists all segments, ending with the active one. `age_below` returns the age
+/// of the last record below an offset.
 pub(super) fn select(
     segments: &[SegmentSize],
     state: CleanerOffsets,
     policy: CompactionPolicy,
-    now: Timestamp,
-    timestamps: &dyn SegmentTimestamps,
-) -> Result<CleanableRange> {
-    let Some((active, sealed)) = segments.split_last() else { return Ok(CleanableRange::empty(state.log_start)) };
+    age_below: &dyn Fn(Offset) -> Duration,
+) -> CleanableRange {
+    let Some((active, sealed)) = segments.split_last() else { return CleanableRange::empty(state.log_start) };
     let first_dirty = match state.cleaned_offset {
         Some(cleaned) if (state.log_start..=active.base).contains(&cleaned) => cleaned,
         _ => state.log_start,
@@ -105,8 +95,7 @@ pub(super) fn select(
         Some(pinned) => pinned.min(state.last_stable),
         None => state.last_stable,
     };
-    let end_index =
-        first_uncleanable_index(sealed, active.base, start_index, first_protected, policy, now, timestamps)?;
+    let end_index = first_uncleanable_index(sealed, active.base, start_index, first_protected, policy, age_below);
     let first_uncleanable = sealed.get(end_index).map_or(active.base, |segment| segment.base);
     let mut clean_bytes = 0;
     for segment in sealed {
@@ -126,9 +115,9 @@ pub(super) fn select(
     if first_uncleanable > first_dirty {
         let (dirty_bytes, total_bytes) = selection.dirty_ratio();
         selection.needs_compaction = policy.min_dirty_ratio.is_exceeded_by(dirty_bytes, total_bytes)
-            || exceeds_max_lag(start_index..end_index, policy, now, timestamps)?;
+            || age_below(first_dirty.plus(1)) >= policy.max_lag;
     }
-    Ok(selection)
+    selection
 }
 
 impl CleanableRange {
@@ -144,58 +133,22 @@ fn first_uncleanable_index(
     start_index: usize,
     first_protected: Offset,
     policy: CompactionPolicy,
-    now: Timestamp,
-    timestamps: &dyn SegmentTimestamps,
-) -> Result<usize> {
+    age_below: &dyn Fn(Offset) -> Duration,
+) -> usize {
     let next_base = |index: usize| sealed.get(index + 1).map_or(active_base, |segment| segment.base);
-    let mut end_index = (0..sealed.len()).find(|index| next_base(*index) > first_protected).unwrap_or(sealed.len());
-    if !policy.min_lag.is_zero() {
-        let cutoff = age_cutoff(now, policy.min_lag);
-        for index in start_index..end_index {
-            if timestamps.largest(index)? > cutoff {
-                end_index = index;
-                break;
-            }
-        }
+    let end_index = (0..sealed.len()).find(|index| next_base(*index) > first_protected).unwrap_or(sealed.len());
+    if policy.min_lag.is_zero() {
+        return end_index;
     }
-    Ok(end_index)
-}
-
-/// Returns whether any dirty segment's first batch is older than `max.compaction.lag.ms`.
-fn exceeds_max_lag(
-    dirty: std::ops::Range<usize>,
-    policy: CompactionPolicy,
-    now: Timestamp,
-    timestamps: &dyn SegmentTimestamps,
-) -> Result<bool> {
-    let Some(lag) = policy.max_lag else { return Ok(false) };
-    for index in dirty {
-        if timestamps.first(index)?.is_some_and(|first| first < age_cutoff(now, lag)) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+    (start_index..end_index).find(|index| age_below(next_base(*index)) < policy.min_lag).unwrap_or(end_index)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Segment `n` has timestamps from `1000 * n` to `1000 * n + 999`.
-    struct AscendingTimestamps;
-
-    impl SegmentTimestamps for AscendingTimestamps {
-        fn largest(&self, index: usize) -> Result<Timestamp> {
-            Ok(Timestamp(1000 * i64::try_from(index).unwrap() + 999))
-        }
-
-        fn first(&self, index: usize) -> Result<Option<Timestamp>> {
-            Ok(Some(Timestamp(1000 * i64::try_from(index).unwrap())))
-        }
-    }
-
     const POLICY: CompactionPolicy =
-        CompactionPolicy { min_dirty_ratio: Ratio::new(0.5), min_lag: Duration::ZERO, max_lag: None };
+        CompactionPolicy { min_dirty_ratio: Ratio::new(0.5), min_lag: Duration::ZERO, max_lag: Duration::MAX };
 
     /// Returns five segments of 100 bytes and 10 offsets each. The last one is active.
     fn segments() -> Vec<SegmentSize> {
@@ -212,8 +165,10 @@ mod tests {
     }
 
     /// Returns `(first_dirty, first_uncleanable, clean_bytes, dirty_bytes, needs_compaction)` for the test segments.
-    fn select_at(state: CleanerOffsets, policy: CompactionPolicy, now: i64) -> (u64, u64, u64, u64, bool) {
-        let range = select(&segments(), state, policy, Timestamp(now), &AscendingTimestamps).unwrap();
+    fn select_at(state: CleanerOffsets, policy: CompactionPolicy, now: u64) -> (u64, u64, u64, u64, bool) {
+        // The record at offset `n` was appended at the time `100 * n`.
+        let age_below = |end: Offset| Duration::from_millis(now.saturating_sub(100 * (end.0 - 1)));
+        let range = select(&segments(), state, policy, &age_below);
         (range.first_dirty.0, range.first_uncleanable.0, range.clean_bytes, range.dirty_bytes, range.needs_compaction)
     }
 
@@ -249,20 +204,19 @@ mod tests {
     #[test]
     fn min_lag_limits_range() {
         let policy = CompactionPolicy { min_lag: Duration::from_millis(500), ..POLICY };
-        assert_eq!(select_at(state(None, 50), policy, 2499).1, 20, "segment 1 is just old enough, segment 2 is not");
-        assert_eq!(select_at(state(None, 50), policy, 2498).1, 10);
+        assert_eq!(select_at(state(None, 50), policy, 2400).1, 20, "segment 1 is just old enough, segment 2 is not");
+        assert_eq!(select_at(state(None, 50), policy, 2399).1, 10);
         assert_eq!(select_at(state(None, 50), policy, 0), (0, 0, 0, 0, false));
     }
 
     #[test]
     fn max_lag_overrides_dirty_ratio() {
-        let policy =
-            CompactionPolicy { min_dirty_ratio: Ratio::new(1.0), max_lag: Some(Duration::from_secs(10)), ..POLICY };
+        let policy = CompactionPolicy { min_dirty_ratio: Ratio::new(1.0), max_lag: Duration::from_secs(10), ..POLICY };
         assert!(
-            !select_at(state(Some(20), 50), policy, 12_000).4,
-            "the first batch of segment 2 is exactly as old as allowed"
+            !select_at(state(Some(20), 50), policy, 11_999).4,
+            "the first record of segment 2 is almost old enough"
         );
-        assert!(select_at(state(Some(20), 50), policy, 12_001).4);
+        assert!(select_at(state(Some(20), 50), policy, 12_000).4);
         assert!(!select_at(state(Some(40), 50), policy, 1_000_000).4, "an empty range never needs compaction");
     }
 

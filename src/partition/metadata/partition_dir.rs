@@ -19,7 +19,7 @@
 //!     inventory.taffrail          segment sizes and the synced offset
 //!     timestamps.taffrail         largest timestamp of each sealed segment
 //!     indexed-<offset>-*.taffrail   checksum of the indexes up to that offset
-//!     append-times.taffrail         the high watermark at a few recent times
+//!     append-times.taffrail         when the records were appended
 //!     verification.taffrail         how far a replica was verified for a reassignment
 //!     findings.taffrail           present until corruption is repaired or acknowledged
 //!     user-metadata.taffrail      the application's own value

@@ -1,6 +1,5 @@
 //! The state of a partition's idempotent and transactional producers (KIP-98).
 
-mod append_times;
 pub(super) mod snapshot_codec;
 pub(super) mod snapshot_files;
 pub(super) mod state;

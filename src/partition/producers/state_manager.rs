@@ -13,23 +13,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::append_times::AppendTimes;
 use super::snapshot_files::{self, RemovedMarker, SnapshotFiles, SnapshotSync};
 use super::state::{AppendOrigin, DuplicateBatch, MarkerStatus, ProducerState, parse_control_record};
 use super::txn_index_checksums::TxnIndexChecksums;
-use crate::clock::{Clock, MonotonicTime, WallBounds};
+use crate::clock::{Clock, MonotonicTime};
 use crate::error::{Error, Result};
 use crate::partition::handles::Handles;
 use crate::partition::health::Health;
 use crate::partition::metadata::partition_dir::{PartitionDir, PartitionFlags};
 use crate::partition::published::PublishedState;
 use crate::partition::recovery::producer_replay::ProducerReplay;
+use crate::partition::retention::append_times::RecordAges;
 use crate::partition::retention::clock_monitor::ClockMonitor;
-use crate::partition::retention::rules::age_cutoff;
 use crate::record::control::{EndTxnMarker, TransactionVersion};
 use crate::record::header::BatchHeader;
 use crate::segment::{AbortedTransaction, Segment, SegmentReader};
-use crate::types::{Offset, Timestamp};
+use crate::types::Offset;
 use crate::util::sync::Mutex;
 
 /// Kafka's `producer.id.expiration.check.interval.ms`.
@@ -49,8 +48,6 @@ enum ExpirationCheck {
 /// The in-memory [`ProducerState`] has its own lock, because syncs and queries use it without the writer lock.
 pub(crate) struct ProducerStateManager {
     files: ProducerFiles,
-    /// Loaded on first use.
-    append_times: Option<AppendTimes>,
     /// The log end offset at which the partition was opened, if it had producers. Cleared by the first check.
     inherited_end: Option<Offset>,
     last_expiration_check: MonotonicTime,
@@ -85,7 +82,6 @@ impl ProducerStateManager {
         let has_producers = !handles.producers.lock().is_empty();
         Self {
             files,
-            append_times: None,
             inherited_end: has_producers.then_some(handles.published.log_end()),
             last_expiration_check: now,
             last_expiry: None,
@@ -256,26 +252,15 @@ impl ProducerStateManager {
     ///
     /// The first regular check waits for a whole interval, so that producers can finish their retries after a start. A
     /// process may not live that long. As soon as it has appended something, it therefore makes up for the check of the
-    /// previous process, as of the last time that is stored.
-    pub(crate) fn expire(&mut self, now: MonotonicTime, wall: WallBounds, expiration: Duration) -> usize {
+    /// previous process. The time in between does not count yet, because the clock has not lasted.
+    pub(crate) fn expire(&mut self, now: MonotonicTime, ages: RecordAges<'_>, expiration: Duration) -> usize {
         let Some(check) = self.due_expiration_check(now, expiration) else { return 0 };
         self.inherited_end = None;
         if check == ExpirationCheck::Regular {
             self.last_expiration_check = now;
         }
-        if self.producers.lock().is_empty() {
-            return 0;
-        }
-        let append_times = self.append_times.get_or_insert_with(|| AppendTimes::load(&self.dir));
-        // After a jump of the wall clock, the time is uncertain. Use the bounds with which nothing expires early.
-        let time = match check {
-            ExpirationCheck::Regular => wall.earliest,
-            ExpirationCheck::CatchUp => wall.earliest.min(append_times.latest_time().unwrap_or(Timestamp(i64::MIN))),
-        };
-        let old_end = append_times.end_at(age_cutoff(time, expiration), &self.published);
-        append_times.sample(&self.dir, &self.published, wall.latest, expiration);
-
-        let expired = self.producers.lock().expire(time, expiration, old_end);
+        let old_end = ages.end_of_age(expiration);
+        let expired = self.producers.lock().expire(ages.wall().earliest, expiration, old_end);
         if expired > 0 {
             self.last_expiry = Some((now, self.remembered_time(expiration)));
         }

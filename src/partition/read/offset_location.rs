@@ -79,14 +79,18 @@ impl OffsetLocation {
                 Some(max_timestamp) => max_timestamp,
                 None => segment.modified()?,
             };
+            let is_remote = offset < view.local_log_start;
+            let end = if is_remote { offset.plus(1) } else { view.next_base(index).unwrap_or(offsets.log_end) };
+            let now = partition.inner.clock.now();
             let location = Self {
+                segment_append_time: Some(now.wall - partition.inner.append_times.ages(now).below(end)),
                 lag_bytes: last_stable_position.saturating_sub(position),
                 bytes_after_segment: view.size_bytes().saturating_sub(view.segments.bytes_before(index + 1)),
                 segment_bytes: segment.size(),
                 segment_max_timestamp: Some(max_timestamp),
                 ..location
             };
-            if offset < view.local_log_start {
+            if is_remote {
                 return partition.tiered_log().locate_remote(view, offset, location);
             }
             Ok(location)

@@ -321,6 +321,7 @@ impl ReadOnlyPartition {
                 bytes_after_segment: unread.bytes_after_segment,
                 segment_bytes: unread.segment_bytes,
                 segment_max_timestamp: unread.segment_max_timestamp,
+                segment_append_time: None,
                 next_timestamp: unread.first.timestamp,
             })
         })

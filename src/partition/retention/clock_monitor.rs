@@ -1,45 +1,126 @@
-//! Prevents a jump of the wall clock from expiring segments, tombstones and producer state too early.
+//! Decides how much time has passed, so that one reading of one clock expires nothing.
+//!
+//! - A jump of the wall clock counts only once it has lasted. See [`JumpDetector`].
+//! - The time between two runs is such a jump. It has lasted once this run has gone on for an hour, or once a run that
+//!   starts an hour later reads a time that is no earlier.
+//! - A node of a cluster does not read its own wall clock here, but the time on which most nodes agree.
+//!
+//! `clock.taffrail` carries this from one run to the next. It is one checksummed frame (see
+//! `storage::checkpoint::framed`):
+//!
+//! ```text
+//!  0              8                                 16                            24
+//!  | trusted time | unconfirmed jump in ms, or zero | time when that jump was seen |
+//! ```
+//!
+//! Without the file, nothing is known about the time that has passed before this run, until its own clock has lasted.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use crate::clock::{ClockReading, JumpDetector, WallBounds};
+use bytes::{Buf, BufMut};
+
+use crate::clock::{ClockCheckpoint, ClockReading, JumpDetector, MAX_DRIFT_MS, MonotonicTime, WallBounds};
+use crate::error::Result;
+use crate::storage::checkpoint::{framed, skip_if_disk_full, write_and_rename};
+use crate::storage::{Storage, formats};
 use crate::types::Timestamp;
 use crate::util::sync::Mutex;
 use crate::util::sync::atomic::{AtomicI64, Ordering};
 use crate::util::trace;
 
-/// A [`JumpDetector`] that the partitions of a log share. It logs each jump once.
+const FILE_NAME: &str = formats::CLOCK.name;
+const VERSION: u16 = formats::CLOCK.version;
+const MAX_FILE_BYTES: u64 = 1024;
+const STORE_INTERVAL: Duration = Duration::from_secs(600);
+
+/// The time of a log, which its partitions and coordinators share, or of a partition that is opened on its own.
 #[derive(Debug)]
 pub(crate) struct ClockMonitor {
     directory: PathBuf,
-    detector: Mutex<JumpDetector>,
+    state: Mutex<State>,
     /// [`WallBounds::latest`] of the last reading.
     latest: AtomicI64,
 }
 
+/// The wall clock that a [`ClockMonitor`] follows.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum TimeSource {
+    OwnClock,
+    /// The latest answer of the controller and the time of its arrival, once there is one.
+    Cluster(Option<(WallBounds, MonotonicTime)>),
+}
+
+#[derive(Debug)]
+struct State {
+    source: TimeSource,
+    opened_at: MonotonicTime,
+    previous_run: PreviousRun,
+    /// `None` before the first reading of the source.
+    detector: Option<JumpDetector>,
+    /// What this run has last written to the file, and when.
+    stored: Option<(ClockCheckpoint, MonotonicTime)>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PreviousRun {
+    /// There is nothing yet that could expire, so the first reading is trusted.
+    None,
+    Unknown,
+    Known(ClockCheckpoint),
+}
+
 impl ClockMonitor {
-    pub(crate) fn new(directory: &Path, now: ClockReading) -> Self {
-        let mut detector = JumpDetector::default();
-        let bounds = detector.observe(now);
-        let latest = AtomicI64::new(bounds.latest.0);
-        Self { directory: directory.to_path_buf(), detector: Mutex::new(detector), latest }
+    pub(crate) fn new(directory: &Path, source: TimeSource, now: ClockReading) -> Self {
+        let previous_run = PreviousRun::Unknown;
+        let state = State { source, opened_at: now.monotonic, previous_run, detector: None, stored: None };
+        Self { directory: directory.to_path_buf(), state: Mutex::new(state), latest: AtomicI64::new(now.wall.0) }
+    }
+
+    /// Continues from the time that the previous run has stored. `is_empty` tells whether the directory has no records.
+    pub(crate) fn resume(&self, storage: &dyn Storage, now: ClockReading, is_empty: impl FnOnce() -> bool) {
+        let content = framed::read_framed(storage, &self.directory.join(FILE_NAME), VERSION, MAX_FILE_BYTES);
+        if let Err(error) = &content {
+            trace::warn!(self.directory, error = error, "ignoring {FILE_NAME}");
+        }
+        let previous_run = match content.unwrap_or_default().as_deref().and_then(decode) {
+            Some(checkpoint) => PreviousRun::Known(checkpoint),
+            None if is_empty() => PreviousRun::None,
+            None => PreviousRun::Unknown,
+        };
+        let mut state = self.state.lock();
+        state.previous_run = previous_run;
+        state.detector = None;
+        drop(state);
+        self.observe(now);
+    }
+
+    /// Returns whether [`WallBounds::latest`] takes the time of the previous run into account.
+    pub(crate) fn knows_previous_run(&self) -> bool {
+        self.state.lock().previous_run != PreviousRun::Unknown
+    }
+
+    /// Sets the time on which the nodes of the cluster agree at `now`.
+    pub(crate) fn set_cluster_time(&self, time: WallBounds, now: ClockReading) {
+        self.state.lock().source = TimeSource::Cluster(Some((time, now.monotonic)));
+        self.observe(now);
     }
 
     /// Records a clock reading, and returns the earliest and the latest value that the correct time can have.
     pub(crate) fn observe(&self, now: ClockReading) -> WallBounds {
-        let mut detector = self.detector.lock();
-        let previous_jump = detector.unconfirmed_jump_ms();
-        let bounds = detector.observe(now);
-        let jump = detector.unconfirmed_jump_ms();
+        let mut state = self.state.lock();
+        let before = state.detector.as_ref().map(JumpDetector::unconfirmed_ms);
+        let bounds = state.observe(now);
+        let after = state.detector.as_ref().map_or(0, JumpDetector::unconfirmed_ms);
         self.latest.store(bounds.latest.0, Ordering::Relaxed);
-        drop(detector);
-        match (previous_jump, jump) {
-            (None, Some(millis)) => trace::warn!(
+        drop(state);
+        // The first reading is normally later than the previous run's last, and a confirmation moves towards zero.
+        let jump_ms = before.map_or(after.min(0), |before| after.saturating_sub(before));
+        if jump_ms.unsigned_abs() > MAX_DRIFT_MS && after.unsigned_abs() > before.unwrap_or(0).unsigned_abs() {
+            trace::warn!(
                 self.directory,
-                "the wall clock jumped by {millis} ms; retention will follow it if the jump lasts for an hour"
-            ),
-            (Some(_), None) => trace::info!(self.directory, "retention follows the wall clock again"),
-            _ => {}
+                "the wall clock jumped by {jump_ms} ms; retention follows it if the jump lasts"
+            );
         }
         bounds
     }
@@ -48,5 +129,87 @@ impl ClockMonitor {
     /// clock has no effect. Takes no lock.
     pub(crate) fn latest(&self, wall: Timestamp) -> Timestamp {
         wall.max(Timestamp(self.latest.load(Ordering::Relaxed)))
+    }
+
+    /// Returns whether the file should be written: once in each run, after a jump, and every ten minutes.
+    pub(crate) fn is_store_due(&self, now: ClockReading) -> bool {
+        self.observe(now);
+        let state = self.state.lock();
+        let Some(current) = state.checkpoint(now.monotonic) else { return false };
+        let Some((stored, stored_at)) = state.stored else { return true };
+        stored.jump_ms.abs_diff(current.jump_ms) > MAX_DRIFT_MS || now.monotonic.since(stored_at) >= STORE_INTERVAL
+    }
+
+    /// Writes the file, unless the disk is full. The caller must keep the directory locked.
+    pub(crate) fn store(&self, storage: &dyn Storage, now: ClockReading) -> Result<()> {
+        self.observe(now);
+        let mut state = self.state.lock();
+        let Some(checkpoint) = state.checkpoint(now.monotonic) else { return Ok(()) };
+        state.stored = Some((checkpoint, now.monotonic));
+        drop(state);
+        skip_if_disk_full(write_and_rename(storage, &self.directory.join(FILE_NAME), &encode(checkpoint)))?;
+        Ok(())
+    }
+}
+
+impl State {
+    fn observe(&mut self, now: ClockReading) -> WallBounds {
+        let reading = match self.source {
+            TimeSource::OwnClock => WallBounds::exactly(now.wall),
+            TimeSource::Cluster(Some((time, received_at))) => time.after(now.monotonic.since(received_at)),
+            TimeSource::Cluster(None) => {
+                let earliest = self.previous_checkpoint().trusted + now.monotonic.since(self.opened_at);
+                return WallBounds { earliest, latest: earliest.max(now.wall) };
+            }
+        };
+        let now = ClockReading { wall: reading.earliest, ..now };
+        let resumed = match self.previous_run {
+            PreviousRun::None => JumpDetector::trusting(now),
+            PreviousRun::Unknown | PreviousRun::Known(_) => {
+                JumpDetector::resume(self.previous_checkpoint(), self.opened_at, now)
+            }
+        };
+        let bounds = self.detector.get_or_insert(resumed).observe(now);
+        WallBounds { latest: bounds.latest.max(reading.latest), ..bounds }
+    }
+
+    fn previous_checkpoint(&self) -> ClockCheckpoint {
+        match self.previous_run {
+            PreviousRun::Known(checkpoint) => checkpoint,
+            PreviousRun::None | PreviousRun::Unknown => ClockCheckpoint::default(),
+        }
+    }
+
+    fn checkpoint(&self, now: MonotonicTime) -> Option<ClockCheckpoint> {
+        self.detector.as_ref().map(|detector| detector.checkpoint(now))
+    }
+}
+
+fn encode(checkpoint: ClockCheckpoint) -> Vec<u8> {
+    let mut content = Vec::new();
+    content.put_i64(checkpoint.trusted.0);
+    content.put_i64(checkpoint.jump_ms);
+    content.put_i64(checkpoint.jump_seen_at.0);
+    framed::frame(VERSION, &content)
+}
+
+fn decode(mut content: &[u8]) -> Option<ClockCheckpoint> {
+    let trusted = Timestamp(content.try_get_i64().ok()?);
+    let jump_ms = content.try_get_i64().ok()?;
+    let jump_seen_at = Timestamp(content.try_get_i64().ok()?);
+    Some(ClockCheckpoint { trusted, jump_ms, jump_seen_at })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::util::pinned_bytes::{frame, hex};
+
+    #[test]
+    fn clock_checkpoint_is_pinned() {
+        let content = "0000000000000001 0000000000000002 0000000000000003";
+        let checkpoint = ClockCheckpoint { trusted: Timestamp(1), jump_ms: 2, jump_seen_at: Timestamp(3) };
+        assert_eq!(encode(checkpoint), frame(1, content));
+        assert_eq!(decode(&hex(content)), Some(checkpoint));
     }
 }

@@ -7,13 +7,16 @@
 //! `src/guide/design/full_disk.md` explains the design of deletion on a full disk.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use super::append_times::{AppendTimes, RecordAges};
 use super::pending_deletes::PendingDeletes;
 use super::pins::{PinRegistry, RetentionPin};
 use super::rules::{
     self, AgeLimit, DeletedSegment, DeletionLimits, DeletionReason, GroupHold, GroupProgress, RetentionPolicy,
     SegmentSummary,
 };
+use crate::clock::ClockReading;
 use crate::error::{Error, Result};
 use crate::partition::handles::Handles;
 use crate::partition::health::Health;
@@ -25,7 +28,7 @@ use crate::partition::write::flusher::Flusher;
 use crate::partition::write::roll::{Roll, RollOutcome};
 use crate::partition::write::writer::{PendingDeletion, Writer};
 use crate::storage::checkpoint::{lacked_space, left_unchanged, skip_if_disk_full};
-use crate::types::{Offset, Timestamp};
+use crate::types::Offset;
 use crate::util::sync::{Mutex, MutexGuard};
 use crate::util::{mutants, trace};
 
@@ -33,6 +36,7 @@ use crate::util::{mutants, trace};
 pub(crate) struct PartitionRetention {
     pub(crate) pins: Arc<PinRegistry>,
     pending_deletes: Arc<PendingDeletes>,
+    pub(crate) append_times: Arc<AppendTimes>,
     pub(super) dir: Arc<PartitionDir>,
     pub(super) published: Arc<PublishedState>,
     pub(super) health: Arc<Health>,
@@ -46,6 +50,7 @@ impl PartitionRetention {
         Self {
             pins: Arc::clone(&handles.pins),
             pending_deletes: Arc::clone(&handles.pending_deletes),
+            append_times: Arc::clone(&handles.append_times),
             dir: Arc::clone(&handles.dir),
             published: Arc::clone(&handles.published),
             health: Arc::clone(&handles.health),
@@ -137,19 +142,19 @@ impl PartitionRetention {
     /// Deletes the segments that exceed the retention limits.
     pub(crate) fn apply_retention(
         &self,
-        now: Timestamp,
+        ages: RecordAges<'_>,
         progress: Option<GroupProgress<'_>>,
         age_limit: AgeLimit,
     ) -> Result<Vec<DeletedSegment>> {
         let _removal = self.removal_lock.lock();
         self.pins.forget_released();
         #[cfg(feature = "tiering")]
-        if let Some(deleted) = self.apply_tiered_retention(now, progress, age_limit)? {
+        if let Some(deleted) = self.apply_tiered_retention(ages, progress, age_limit)? {
             return Ok(deleted);
         }
         let mut writer = self.lock_writer()?;
         self.pending_deletes.prune();
-        let mut plan = self.deletion_plan(&writer, now, progress, age_limit)?;
+        let mut plan = self.deletion_plan(&writer, ages, progress, age_limit);
         // Sync the new records before deleting old ones, or a power loss could leave the log with neither.
         if !plan.is_empty() && self.flusher.needs_flush() {
             drop(writer);
@@ -157,7 +162,7 @@ impl PartitionRetention {
             writer = self.lock_writer()?;
             // Plan again, because the lock was released. Newer appends are unsynced, so they must not enlarge the plan.
             let count = plan.len();
-            plan = self.deletion_plan(&writer, now, progress, age_limit)?;
+            plan = self.deletion_plan(&writer, ages, progress, age_limit);
             plan.truncate(count);
         }
         let start = self.published.view().log_start();
@@ -177,23 +182,27 @@ impl PartitionRetention {
     }
 
     /// Returns the oldest segments that could be deleted to meet the log's disk quota (unpinned and entirely below the
-    /// high watermark), until their total size reaches `max_bytes`. Each is paired with the largest timestamp up to and
-    /// including that segment, capped at `now`, so the timestamps never decrease.
-    pub(crate) fn quota_candidates(&self, max_bytes: u64, now: Timestamp) -> Result<Vec<(Timestamp, SegmentSummary)>> {
+    /// high watermark), until their total size reaches `max_bytes`. Each is paired with its age.
+    pub(crate) fn quota_candidates(
+        &self,
+        max_bytes: u64,
+        now: ClockReading,
+    ) -> Result<Vec<(Duration, SegmentSummary)>> {
         self.health.check_writable()?;
         self.dir.check_online()?;
         let (view, offsets) = self.published.load();
         let mut candidates = Vec::new();
         let mut bytes = 0;
-        let mut newest = Timestamp(i64::MIN);
-        for (index, summary) in self.deletable_segments(&view, offsets.log_end).enumerate() {
+        let ages = self.append_times.ages(now);
+        let mut age = Duration::MAX;
+        for summary in self.deletable_segments(&view, offsets.log_end) {
             if bytes >= max_bytes {
                 break;
             }
             bytes += summary.bytes;
-            let largest = view.largest_timestamp(index, Timestamp(i64::MIN), now)?;
-            newest = newest.max(largest.min(now));
-            candidates.push((newest, summary));
+            // A later segment is never deleted first.
+            age = age.min(ages.below(summary.end_offset));
+            candidates.push((age, summary));
         }
         Ok(candidates)
     }
@@ -238,10 +247,10 @@ impl PartitionRetention {
     fn deletion_plan(
         &self,
         writer: &Writer,
-        now: Timestamp,
+        ages: RecordAges<'_>,
         progress: Option<GroupProgress<'_>>,
         age_limit: AgeLimit,
-    ) -> Result<rules::DeletionPlan> {
+    ) -> rules::DeletionPlan {
         let config = writer.config();
         // A follower deletes only what is below the leader's log start offset.
         let mut policy = if writer.is_follower() { RetentionPolicy::default() } else { RetentionPolicy::from(config) };
@@ -250,12 +259,9 @@ impl PartitionRetention {
         }
         let view = self.published.view();
         let summaries = summaries_of(&view, self.published.log_end());
-        let age = config.retention.age.unwrap_or_default();
-        let cutoff = rules::age_cutoff(now, age);
-        let largest = |index: usize| view.largest_timestamp(index, cutoff, now);
         let mut limits = self.deletion_limits();
         limits.group_hold = GroupHold::from_config(config, progress, limits.high_watermark);
-        rules::plan(summaries, view.size_bytes(), policy, limits, now, largest)
+        rules::plan(summaries, view.size_bytes(), policy, limits, |end| ages.below(end))
     }
 
     /// Returns the leading segments that are eligible for deletion. `end` is the log end offset.

@@ -1,6 +1,6 @@
 //! Deletes the oldest segments, and advances the log start offset.
 
-pub(super) mod cleanup_stall;
+pub(super) mod append_times;
 pub(super) mod clock_monitor;
 pub(super) mod manager;
 pub(super) mod pending_deletes;

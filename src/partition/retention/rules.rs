@@ -11,8 +11,8 @@
 use std::time::Duration;
 
 use crate::config::PartitionConfig;
-use crate::error::Result;
-use crate::types::{Offset, Timestamp};
+use crate::partition::published::LogSegments;
+use crate::types::Offset;
 
 /// The reason a segment was deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -22,7 +22,7 @@ pub enum DeletionReason {
     BelowLogStart,
     /// The log exceeded `retention.bytes`.
     Size,
-    /// The segment's newest record was older than `retention.ms`.
+    /// The segment's last record was appended more than `retention.ms` ago.
     Age,
     /// The application selected it in [`Partition::delete_segments_while`](crate::Partition::delete_segments_while).
     Manual,
@@ -133,6 +133,18 @@ impl GroupHold {
         };
         Some(Self { first_unread, max_bytes: retention.max_held_bytes })
     }
+
+    /// Returns the first unread offset in the newest segments that fit within the size limit together.
+    pub(crate) fn first_held_offset(self, view: &LogSegments) -> Offset {
+        let mut remaining_bytes = view.size_bytes();
+        for (base_offset, bytes) in view.segments.sizes() {
+            if remaining_bytes <= self.max_bytes {
+                return base_offset.max(self.first_unread);
+            }
+            remaining_bytes = remaining_bytes.saturating_sub(bytes);
+        }
+        Offset::MAX
+    }
 }
 
 /// The offsets that constrain deletion.
@@ -164,34 +176,24 @@ pub(crate) fn deletable(
     })
 }
 
-/// Returns the timestamp below which a record is older than `max_age`.
-pub(crate) fn age_cutoff(now: Timestamp, max_age: Duration) -> Timestamp {
-    let millis = i64::try_from(max_age.as_millis()).unwrap_or(i64::MAX);
-    Timestamp(now.0.saturating_sub(millis))
-}
-
-/// Selects the segments to delete. `total_bytes` is the size of all of `segments`. `max_timestamp` returns the largest
-/// timestamp of the segment at an index, and is only called if the decision depends on age.
+/// Selects the segments to delete. `total_bytes` is the size of all of `segments`. `age_below` returns the age of
+/// the last record below an offset.
 pub(crate) fn plan(
     segments: impl ExactSizeIterator<Item = SegmentSummary>,
     total_bytes: u64,
     policy: RetentionPolicy,
     limits: DeletionLimits,
-    now: Timestamp,
-    mut max_timestamp: impl FnMut(usize) -> Result<Timestamp>,
-) -> Result<DeletionPlan> {
+    age_below: impl Fn(Offset) -> Duration,
+) -> DeletionPlan {
     let mut plan = DeletionPlan::new();
     let mut remaining_bytes = total_bytes;
-    let cutoff = policy.max_age.map(|age| age_cutoff(now, age));
-    for (index, segment) in deletable(segments, limits).enumerate() {
+    for segment in deletable(segments, limits) {
         // Deleting by size never takes the log below `retention.bytes`.
         let mut reason = if segment.end_offset <= limits.log_start {
             DeletionReason::BelowLogStart
         } else if policy.max_bytes.is_some_and(|max_bytes| remaining_bytes >= max_bytes.saturating_add(segment.bytes)) {
             DeletionReason::Size
-        } else if let Some(cutoff) = cutoff
-            && max_timestamp(index)? < cutoff
-        {
+        } else if policy.max_age.is_some_and(|max_age| age_below(segment.end_offset) > max_age) {
             DeletionReason::Age
         } else {
             break;
@@ -208,7 +210,7 @@ pub(crate) fn plan(
         remaining_bytes -= segment.bytes;
         plan.push(reason);
     }
-    Ok(plan)
+    plan
 }
 
 #[cfg(test)]
@@ -225,15 +227,19 @@ mod tests {
         sizes.iter().enumerate().map(summary).collect()
     }
 
+    /// Plans at the time 1000, for segments whose last records were appended at `append_times`.
     fn plan(
         segments: &[SegmentSummary],
         policy: RetentionPolicy,
         limits: DeletionLimits,
-        now: Timestamp,
-        max_timestamp: impl FnMut(usize) -> Result<Timestamp>,
-    ) -> Result<DeletionPlan> {
+        append_times: &[u64],
+    ) -> DeletionPlan {
         let total_bytes = segments.iter().map(|segment| segment.bytes).sum();
-        super::plan(segments.iter().copied(), total_bytes, policy, limits, now, max_timestamp)
+        let age_below = |end| {
+            let index = segments.iter().position(|segment| segment.end_offset == end).unwrap();
+            Duration::from_millis(1000_u64.saturating_sub(append_times[index]))
+        };
+        super::plan(segments.iter().copied(), total_bytes, policy, limits, age_below)
     }
 
     fn limits(high_watermark: u64) -> DeletionLimits {
@@ -244,20 +250,18 @@ mod tests {
         let limits =
             DeletionLimits { group_hold: Some(GroupHold { first_unread: Offset(from), max_bytes }), ..limits(50) };
         let policy = RetentionPolicy { max_bytes: Some(retention_bytes), max_age: None };
-        plan(&segments(&[100; 5]), policy, limits, Timestamp(0), |_| panic!("unexpected timestamp lookup")).unwrap()
+        plan(&segments(&[100; 5]), policy, limits, &[])
     }
 
     fn deleted_by_size(bytes: u64, limits: DeletionLimits) -> usize {
         let policy = RetentionPolicy { max_bytes: Some(bytes), max_age: None };
-        plan(&segments(&[100; 5]), policy, limits, Timestamp(0), |_| panic!("unexpected timestamp lookup"))
-            .unwrap()
-            .len()
+        plan(&segments(&[100; 5]), policy, limits, &[]).len()
     }
 
-    fn deleted_by_age(max_timestamps: &[i64], limits: DeletionLimits) -> usize {
+    fn deleted_by_age(append_times: &[u64], limits: DeletionLimits) -> usize {
         let policy = RetentionPolicy { max_bytes: None, max_age: Some(Duration::from_millis(100)) };
-        let segments = segments(&vec![100; max_timestamps.len()]);
-        plan(&segments, policy, limits, Timestamp(1000), |i| Ok(Timestamp(max_timestamps[i]))).unwrap().len()
+        let segments = segments(&vec![100; append_times.len()]);
+        plan(&segments, policy, limits, append_times).len()
     }
 
     #[test]
@@ -279,8 +283,7 @@ mod tests {
     #[test]
     fn size_and_age_limits_combine() {
         let policy = RetentionPolicy { max_bytes: Some(250), max_age: Some(Duration::from_millis(100)) };
-        let first_three_expired = |i: usize| Ok(Timestamp(if i < 3 { 10 } else { 1000 }));
-        let plan = plan(&segments(&[100; 5]), policy, limits(50), Timestamp(1000), first_three_expired).unwrap();
+        let plan = plan(&segments(&[100; 5]), policy, limits(50), &[10, 10, 10, 1000, 1000]);
         assert_eq!(plan, [DeletionReason::Size, DeletionReason::Size, DeletionReason::Age]);
     }
 
@@ -309,14 +312,8 @@ mod tests {
     fn log_start_offset_overrides_group_hold() {
         let group_hold = Some(GroupHold { first_unread: Offset(0), max_bytes: 1000 });
         let limits = DeletionLimits { log_start: Offset(20), group_hold, ..limits(50) };
-        let plan = plan(
-            &segments(&[100; 5]),
-            RetentionPolicy { max_bytes: Some(0), max_age: None },
-            limits,
-            Timestamp(0),
-            |_| panic!("unexpected timestamp lookup"),
-        );
-        assert_eq!(plan.unwrap(), [DeletionReason::BelowLogStart; 2]);
+        let plan = plan(&segments(&[100; 5]), RetentionPolicy { max_bytes: Some(0), max_age: None }, limits, &[]);
+        assert_eq!(plan, [DeletionReason::BelowLogStart; 2]);
     }
 
     #[test]
@@ -346,7 +343,7 @@ mod tests {
     #[test]
     fn empty_active_segment_is_retained() {
         let policy = RetentionPolicy { max_bytes: Some(0), max_age: None };
-        let plan = plan(&segments(&[100, 0]), policy, limits(50), Timestamp(0), |_| Ok(Timestamp(0))).unwrap();
+        let plan = plan(&segments(&[100, 0]), policy, limits(50), &[]);
         assert_eq!(plan.len(), 1);
     }
 }

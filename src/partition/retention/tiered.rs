@@ -1,20 +1,23 @@
 //! Applies retention to both tiers of a partition, and *evicts* segments: removes them from the disk, while their
 //! records stay readable from the object store.
 
+use std::time::Duration;
+
+use super::append_times::RecordAges;
 use super::manager::{PartitionRetention, summaries_of};
 use super::rules::{
     self, AgeLimit, DeletedSegment, DeletionLimits, DeletionPlan, GroupHold, GroupProgress, RetentionPolicy,
     SegmentSummary,
 };
+use crate::clock::ClockReading;
 use crate::config::BucketAccess;
 use crate::error::Result;
-use crate::partition::published::LogSegments;
 use crate::partition::tier::evidence::Destruction;
 use crate::partition::tier::recovery::save_tier_flag;
 use crate::partition::tier::remote_spans::{RemoteSpan, remote_spans};
 use crate::partition::tier::state::TierState;
 use crate::storage::checkpoint::skip_if_disk_full;
-use crate::types::{Offset, TierId, Timestamp};
+use crate::types::{Offset, TierId};
 
 /// The retention of a tiered partition. Its user holds the removal lock.
 struct TieredRetention<'a> {
@@ -31,13 +34,13 @@ impl<'a> TieredRetention<'a> {
 
     fn delete_expired(
         &self,
-        now: Timestamp,
+        ages: RecordAges<'_>,
         progress: Option<GroupProgress<'_>>,
         age_limit: AgeLimit,
     ) -> Result<Vec<DeletedSegment>> {
         let local = self.local;
         let log_end = local.published.log_end();
-        let (remote, mut reasons) = self.deletion_plan(now, progress, age_limit)?;
+        let (remote, mut reasons) = self.deletion_plan(ages, progress, age_limit)?;
         if reasons.is_empty() {
             return Ok(Vec::new());
         }
@@ -71,7 +74,7 @@ impl<'a> TieredRetention<'a> {
     /// Returns the remote spans, and a plan that covers first those and then the segments.
     fn deletion_plan(
         &self,
-        now: Timestamp,
+        ages: RecordAges<'_>,
         progress: Option<GroupProgress<'_>>,
         age_limit: AgeLimit,
     ) -> Result<(Vec<RemoteSpan>, DeletionPlan)> {
@@ -88,16 +91,11 @@ impl<'a> TieredRetention<'a> {
 
         let listed = remote_spans(&self.tier, &view, offsets.log_end)?;
         let is_estimated = listed.is_none();
-        let remote = listed.unwrap_or_else(|| vec![RemoteSpan::estimate(&self.tier, &view)]);
+        let remote = listed.unwrap_or_else(|| vec![RemoteSpan::estimate(&view)]);
         let mut summaries: Vec<_> = remote.iter().map(|span| span.summary).collect();
         summaries.extend(summaries_of(&view, offsets.log_end));
         let total_bytes = summaries.iter().map(|summary| summary.bytes).sum();
-        let cutoff = rules::age_cutoff(now, policy.max_age.unwrap_or_default());
-        let largest = |index: usize| match remote.get(index) {
-            Some(span) => Ok(span.max_timestamp),
-            None => view.largest_timestamp(index - remote.len(), cutoff, now),
-        };
-        let plan = rules::plan(summaries.into_iter(), total_bytes, policy, limits, now, largest)?;
+        let plan = rules::plan(summaries.into_iter(), total_bytes, policy, limits, |end| ages.below(end));
         if is_estimated && plan.len() <= remote.len() {
             // This would free no disk space, so it can wait for the manifest.
             return Ok((remote, DeletionPlan::new()));
@@ -106,15 +104,14 @@ impl<'a> TieredRetention<'a> {
     }
 
     /// Requests the uploads and evictions that the local retention calls for.
-    fn apply_local_retention(&self, now: Timestamp) -> Result<()> {
+    fn apply_local_retention(&self, ages: RecordAges<'_>) -> Result<()> {
         let settings = self.tier.config.settings;
         let policy = RetentionPolicy { max_bytes: settings.local_bytes, max_age: settings.local_age };
         let (view, offsets) = self.local.published.load();
         let summaries: Vec<_> = summaries_of(&view, offsets.log_end).collect();
         let total_bytes = summaries.iter().map(|summary| summary.bytes).sum();
         let limits = self.eviction_limits(offsets.last_stable)?;
-        let written_at = |index| written_at(&view, index, now);
-        let count = rules::plan(summaries.iter().copied(), total_bytes, policy, limits, now, written_at)?.len();
+        let count = rules::plan(summaries.iter().copied(), total_bytes, policy, limits, |end| ages.below(end)).len();
         drop(view); // lets each eviction free its space at once
 
         // The active segment does not hasten the upload, which would make every object small.
@@ -153,8 +150,6 @@ impl<'a> TieredRetention<'a> {
         if segments.is_empty() {
             return Ok(());
         }
-        let max_timestamp = self.max_timestamp_after_evicting(segments.len())?;
-        local.dir.tier.with_state(|state| state.max_evicted_timestamp = max_timestamp);
         self.save_tier()?;
         // Until the flags require the tier file, its loss would make the remaining segments pass for the whole log.
         if !local.dir.tier.requires_file() {
@@ -164,20 +159,6 @@ impl<'a> TieredRetention<'a> {
         local.delete_segments(&segments, local_start)?;
         // A power loss must not bring the files back, because recovery would delete them without asking the bucket.
         local.dir.sync_directory()
-    }
-
-    /// Returns the largest timestamp in the remote records and the first `count` segments, if it is known.
-    fn max_timestamp_after_evicting(&self, count: usize) -> Result<Option<Timestamp>> {
-        let (view, offsets) = self.local.published.load();
-        let mut largest = match (remote_spans(&self.tier, &view, offsets.log_end)?, self.tier.max_evicted_timestamp) {
-            (Some(spans), _) => spans.iter().map(|span| span.max_timestamp).max().unwrap_or_default(),
-            (None, Some(stored)) => stored,
-            (None, None) => return Ok(None),
-        };
-        for index in 0..count {
-            largest = largest.max(written_at(&view, index, Timestamp(i64::MAX))?);
-        }
-        Ok(Some(largest))
     }
 
     /// Stores the state of the tier. An unfinished deletion leaves the tier's start above the local one. This lowers
@@ -195,7 +176,7 @@ impl PartitionRetention {
     /// partition is tiered. The caller holds the removal lock.
     pub(super) fn apply_tiered_retention(
         &self,
-        now: Timestamp,
+        ages: RecordAges<'_>,
         progress: Option<GroupProgress<'_>>,
         age_limit: AgeLimit,
     ) -> Result<Option<Vec<DeletedSegment>>> {
@@ -203,8 +184,8 @@ impl PartitionRetention {
         let Some(tiered) = TieredRetention::new(self) else { return Ok(None) };
         self.pending_deletes().prune();
         // A failed eviction must not keep retention from freeing space.
-        let evicted = tiered.apply_local_retention(now);
-        let deleted = tiered.delete_expired(now, progress, age_limit)?;
+        let evicted = tiered.apply_local_retention(ages);
+        let deleted = tiered.delete_expired(ages, progress, age_limit)?;
         // Deletions must be reported, so the error then waits for the next attempt.
         if deleted.is_empty() {
             evicted?;
@@ -226,18 +207,18 @@ impl PartitionRetention {
         self.advance_log_start(writer, offset.min(self.published.high_watermark()).min(protected))
     }
 
-    /// Returns the uploaded segments that may leave the disk, each with a time that never decreases along the log.
-    pub(crate) fn eviction_candidates(&self, now: Timestamp) -> Result<Vec<(Timestamp, SegmentSummary)>> {
+    /// Returns the uploaded segments that may leave the disk, each with an age that never increases along the log.
+    pub(crate) fn eviction_candidates(&self, now: ClockReading) -> Result<Vec<(Duration, SegmentSummary)>> {
         let _removal = self.removal_lock.lock();
         let mut candidates = Vec::new();
         let Some(tiered) = TieredRetention::new(self) else { return Ok(candidates) };
         self.dir.check_online()?;
         let segments = tiered.evictable_segments(Offset::MAX)?;
-        let view = self.published.view();
-        let mut newest = Timestamp(i64::MIN);
-        for (index, summary) in segments.into_iter().enumerate() {
-            newest = newest.max(written_at(&view, index, now)?);
-            candidates.push((newest, summary));
+        let ages = self.append_times.ages(now);
+        let mut age = Duration::MAX;
+        for summary in segments {
+            age = age.min(ages.below(summary.end_offset));
+            candidates.push((age, summary));
         }
         Ok(candidates)
     }
@@ -277,14 +258,4 @@ impl PartitionRetention {
 
 fn end_of(segments: &[SegmentSummary]) -> Offset {
     segments.last().map_or(Offset::ZERO, |last| last.end_offset)
-}
-
-/// Returns the time from which a segment's local age counts. As in Kafka, this is its largest timestamp, or its
-/// modification time if that timestamp is in the future.
-fn written_at(view: &LogSegments, index: usize, now: Timestamp) -> Result<Timestamp> {
-    let Some(segment) = view.segments.get(index) else { return Ok(now) };
-    match segment.largest_timestamp()? {
-        Some(largest) if largest <= now => Ok(largest),
-        _ => segment.modified(),
-    }
 }

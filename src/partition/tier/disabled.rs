@@ -35,10 +35,6 @@ impl<'a> tiered_log::TieredLog<'a> {
     pub(super) fn locate_remote(&self, _: &LogSegments, _: Offset, local: OffsetLocation) -> Result<OffsetLocation> {
         Ok(local)
     }
-
-    pub(super) fn oldest_remote_timestamp(&self) -> Option<(Offset, Timestamp)> {
-        None
-    }
 }
 
 impl remote_read::RemoteReader<'_> {

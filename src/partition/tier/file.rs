@@ -27,7 +27,7 @@ pub(crate) struct TierFile {
     /// The log starts at the lower of this and the local log start offset. A deletion raises this one first.
     pub(crate) log_start: Offset,
     pub(crate) tiered_offset: Offset,
-    /// No evicted record has a later timestamp. `None` if that is unknown.
+    /// The largest timestamp of the evicted records. Only the names from `c2674e2a` and earlier have it.
     pub(super) max_evicted_timestamp: Option<Timestamp>,
     /// An offset whose object may be missing or corrupt.
     pub(super) damaged_offset: Option<Offset>,

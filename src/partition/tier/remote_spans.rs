@@ -16,10 +16,10 @@ pub(crate) struct RemoteSpan {
 }
 
 impl RemoteSpan {
-    /// Describes all remote records without a manifest. Both the size and the timestamp err towards keeping them.
-    pub(crate) fn estimate(tier: &TierState, view: &LogSegments) -> Self {
+    /// Describes all remote records without a manifest. The size errs towards keeping them.
+    pub(crate) fn estimate(view: &LogSegments) -> Self {
         let summary = SegmentSummary { base_offset: view.log_start(), end_offset: view.local_log_start, bytes: 0 };
-        Self { summary, max_timestamp: tier.max_evicted_timestamp.unwrap_or(Timestamp(i64::MAX)) }
+        Self { summary, max_timestamp: Timestamp(i64::MAX) }
     }
 }
 

@@ -16,7 +16,7 @@ use crate::config::{BucketAccess, PartitionTiering};
 use crate::error::{Error, Result, TierProblem};
 use crate::storage::{DirEntry, Storage};
 use crate::tiering::format::{Manifest, Page};
-use crate::types::{Fault, Offset, TierId, Timestamp};
+use crate::types::{Fault, Offset, TierId};
 use crate::util::sync::Mutex;
 
 /// The state of a tiered partition.
@@ -41,8 +41,6 @@ pub(crate) struct TierState {
     pub(crate) conflict: Option<String>,
     /// The log end offset when the partition was opened or began to lead. No predecessor can have uploaded more.
     pub(crate) inherited_end: Offset,
-    /// See [`TierFile::max_evicted_timestamp`].
-    pub(crate) max_evicted_timestamp: Option<Timestamp>,
     pub(crate) upload_status: UploadStatus,
     pub(crate) download: DownloadState,
 }
@@ -227,14 +225,12 @@ impl TierTracker {
             faults: Faults::default(),
             conflict: None,
             inherited_end: Offset::ZERO,
-            max_evicted_timestamp: None,
             upload_status: UploadStatus::default(),
             download: DownloadState::default(),
         };
         if let Some(file) = self.files.lock().get(config.id) {
             state.log_start = file.log_start;
             state.tiered_offset = file.tiered_offset;
-            state.max_evicted_timestamp = file.max_evicted_timestamp;
             if let Some(offset) = file.damaged_offset {
                 state.faults.confirm(Fault::Object(offset));
             }
@@ -253,7 +249,7 @@ impl TierTracker {
             id: state.config.id,
             log_start,
             tiered_offset: state.tiered_offset,
-            max_evicted_timestamp: state.max_evicted_timestamp,
+            max_evicted_timestamp: None,
             damaged_offset: state.faults.damaged_offset(),
             synced_offset,
             is_former: false,

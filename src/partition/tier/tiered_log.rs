@@ -182,15 +182,6 @@ impl<'a> TieredLog<'a> {
             ..local
         })
     }
-
-    /// Returns the base offset and the largest timestamp of the oldest object whose records have left the disk.
-    pub(crate) fn oldest_remote_timestamp(&self) -> Option<(Offset, Timestamp)> {
-        let tier = self.dir.tier.state()?;
-        let (view, offsets) = self.published.load();
-        // Retention makes the same call, and reports its errors.
-        let Ok(Some(spans)) = remote_spans(&tier, &view, offsets.log_end) else { return None };
-        spans.first().map(|span| (span.summary.base_offset, span.max_timestamp))
-    }
 }
 
 /// Returns `value * part / whole`, for a `part` of at most `whole`.

@@ -16,7 +16,7 @@ use crate::error::{Error, OtherError, Result};
 use crate::partition::producers::state::{AppendOrigin, DuplicateBatch};
 use crate::partition::producers::state_manager::ProducerCheck;
 use crate::partition::replica::role::LeadershipId;
-use crate::partition::{Partition, PartitionHandle};
+use crate::partition::{Components, Partition, PartitionHandle};
 use crate::record::builder::BatchBuilder;
 use crate::record::control::{EndTxnMarker, TransactionVersion, marker_batch};
 use crate::record::header::{self, BatchHeader};
@@ -127,24 +127,30 @@ impl PartitionHandle {
     /// Returns [`Error::Io`] if a file operation fails, or [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`]
     /// if the partition is not writable. A failed fsync poisons the partition.
     pub fn roll(&self) -> Result<()> {
-        let inner = &*self.inner;
-        inner.ensure_writable()?;
-        let mut writer = inner.lock_writer()?;
+        self.inner.roll()
+    }
+}
+
+impl Components {
+    /// Implements [`PartitionHandle::roll`].
+    pub(in crate::partition) fn roll(&self) -> Result<()> {
+        self.ensure_writable()?;
+        let mut writer = self.lock_writer()?;
         if writer.active_size() == 0 {
             return Ok(());
         }
-        let mut attempt = Roll::new(&mut writer, inner.published.log_end()).run();
+        let mut attempt = Roll::new(&mut writer, self.published.log_end()).run();
         drop(writer);
         while matches!(attempt, Ok(RollOutcome::NeedsSync)) {
-            inner.flusher.sync_for_roll()?;
+            self.flusher.sync_for_roll()?;
             attempt =
-                inner.lock_writer().and_then(|mut writer| Roll::new(&mut writer, inner.published.log_end()).resume());
+                self.lock_writer().and_then(|mut writer| Roll::new(&mut writer, self.published.log_end()).resume());
         }
         // Even a failed roll may have made records durable, so wake the readers before returning its error.
-        inner.published.notify();
+        self.published.notify();
         attempt?;
-        if inner.settings.requires_sync() {
-            inner.flusher.sync_sealed()?;
+        if self.settings.requires_sync() {
+            self.flusher.sync_sealed()?;
         }
         Ok(())
     }

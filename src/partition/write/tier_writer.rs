@@ -46,10 +46,7 @@ impl TierWriter<'_> {
         truncation.install_producers(start, producers)?;
         let writer = &mut *truncation.writer;
         writer.metadata.set_truncated_epochs(epochs_of(manifest))?;
-        writer.dir.tier.with_state(|state| {
-            state.tiered_offset = start;
-            state.max_evicted_timestamp = manifest.max_timestamp();
-        });
+        writer.dir.tier.with_state(|state| state.tiered_offset = start);
         writer.dir.tier.save(manifest.log_start)?;
         if !writer.dir.tier.requires_file() {
             return Err(Error::io("create a file in", &writer.dir.path, std::io::ErrorKind::StorageFull.into()));

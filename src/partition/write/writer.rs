@@ -14,7 +14,7 @@ use super::journal_state::JournalState;
 use super::local_log::{LocalLog, LocalLogFiles};
 use super::quota::QuotaShare;
 use super::roll_state::RollState;
-use crate::clock::{Clock, MonotonicTime, WallBounds};
+use crate::clock::{Clock, MonotonicTime};
 use crate::config::{PartitionConfig, PartitionTiering};
 use crate::error::{Error, Result};
 use crate::partition::handles::Handles;
@@ -33,6 +33,7 @@ use crate::partition::recovery::report::RecoveryReport;
 use crate::partition::replica::high_watermark::HighWatermark;
 use crate::partition::replica::history::ReplicaHistory;
 use crate::partition::replica::role::{LeadershipId, Role};
+use crate::partition::retention::append_times::{AppendTimes, RecordAges};
 use crate::partition::settings::AtomicSettings;
 use crate::partition::tier::recovery::fit_tier_to_log;
 use crate::record::header::BatchHeader;
@@ -62,6 +63,11 @@ pub(crate) struct Writer {
     quota: Option<QuotaShare>,
     /// The number of truncations and reopens.
     rewind_count: u64,
+    /// The value of `rewind_count` at the last append.
+    rewind_count_at_append: u64,
+    append_times: Arc<AppendTimes>,
+    /// Where the hold on tombstones starts, or `None` until maintenance has looked at the groups of the current hold.
+    first_held_offset: Option<Offset>,
     /// The base offsets of the segments whose files were replaced during a reopen that then failed. The next attempt
     /// must not reuse their file handles.
     replaced_segments: SortedSet<Offset>,
@@ -113,6 +119,9 @@ impl Writer {
             config,
             quota: None,
             rewind_count: 0,
+            rewind_count_at_append: 0,
+            first_held_offset: None,
+            append_times: Arc::clone(&handles.append_times),
             replaced_segments: SortedSet::new(),
             last_checkpoint: now,
             dir: Arc::clone(&handles.dir),
@@ -151,6 +160,9 @@ impl Writer {
 
     /// Applies `config`. If that needs a flush but the partition is poisoned, keeps the old durability and fails.
     pub(crate) fn set_config(&mut self, mut config: PartitionConfig) -> Result<ConfigOutcome> {
+        if config.retention != self.config.retention {
+            self.first_held_offset = None;
+        }
         let was_sync_required = self.settings.requires_sync();
         let compacts = config.cleanup_policy.compacts();
         let requires_sync = self.settings.would_require_sync(config.durability);
@@ -324,6 +336,7 @@ impl Writer {
         } else if self.has_journal_only_records() {
             self.log.preallocate_journaled(bytes.len() as u64);
         }
+        self.record_append_time(last.next_offset());
         let space = if last.is_control() { self.space_for_marker(headers) } else { DiskSpace::Free };
         if let Err(error) = self.log.append(space, bytes, headers, aborted) {
             self.update_quota();
@@ -333,6 +346,16 @@ impl Writer {
             self.producers.apply(self.log.active_mut(), bytes, headers, aborted)?;
         }
         Ok(())
+    }
+
+    #[inline]
+    fn record_append_time(&mut self, end: Offset) {
+        if self.active_size() > 0 && self.rewind_count_at_append == self.rewind_count {
+            self.append_times.record_append();
+        } else {
+            self.rewind_count_at_append = self.rewind_count;
+            self.append_times.record_first_append(end);
+        }
     }
 
     /// Publishes the end of the written batches and, if they need no sync, advances the high watermark.
@@ -567,6 +590,7 @@ impl Writer {
     pub(super) fn begin_truncation(&mut self) -> Result<()> {
         self.finish_roll()?;
         self.rewind_count += 1;
+        self.append_times.record_break();
         self.roll_state.reset();
         self.journal.set_tail_start(0);
         mutants::inject!(CLUSTER_JOURNAL_REPLAYS_TRUNCATED, return Ok(()));
@@ -747,8 +771,25 @@ impl Writer {
         }
     }
 
-    pub(crate) fn expire_producers(&mut self, now: MonotonicTime, wall: WallBounds) -> usize {
-        self.producers.expire(now, wall, self.config.producer_id_expiration)
+    /// Returns the offset from which a hold keeps tombstones.
+    pub(crate) fn first_held_offset(&self) -> Offset {
+        if self.config.retention.held_groups.is_empty() {
+            return Offset::MAX;
+        }
+        self.first_held_offset.unwrap_or(Offset::ZERO)
+    }
+
+    pub(crate) const fn set_first_held_offset(&mut self, offset: Offset) {
+        self.first_held_offset = Some(offset);
+    }
+
+    /// Returns whether anything depends on the age of the records, so that it must outlast a restart.
+    pub(crate) fn uses_ages(&self) -> bool {
+        self.config.quiet_roll_age().is_some() || self.metadata.flags().has_producers
+    }
+
+    pub(crate) fn expire_producers(&mut self, now: MonotonicTime, ages: RecordAges<'_>) -> usize {
+        self.producers.expire(now, ages, self.config.producer_id_expiration)
     }
 
     pub(crate) fn unload_index_if_idle(&mut self, now: MonotonicTime) -> bool {

@@ -12,7 +12,7 @@ use super::quorum::QuorumState;
 use crate::error::Error;
 use crate::ids::{DirectoryId, IncarnationId, MetadataLogId, NodeEpoch};
 use crate::protocol::structs;
-use crate::types::{LeaderEpoch, NodeId, Offset, ProducerId, TopicId};
+use crate::types::{LeaderEpoch, NodeId, Offset, ProducerId, Timestamp, TopicId};
 
 structs! {
     struct BrokerRegistrationRequest {
@@ -71,6 +71,8 @@ structs! {
         refusing_nodes: Vec<NodeId> [tag 10001],
         /// A `DiskSpeed`.
         disk_speed: i8 [tag 10002],
+        /// The sender's wall-clock time.
+        time: Option<Timestamp> [tag 10003],
     }
 
     struct BrokerHeartbeatResponse {
@@ -82,6 +84,9 @@ structs! {
         /// A `DiskVerdict`.
         disk_verdict: i8 [tag 10000],
         slow_node: Option<NodeId> [tag 10001],
+        /// The bounds of the time on which the nodes agree.
+        earliest_time: Option<Timestamp> [tag 10002],
+        latest_time: Option<Timestamp> [tag 10003],
     }
 
     struct AlterPartitionRequest {

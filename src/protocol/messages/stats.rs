@@ -72,4 +72,4 @@ structs! {
 }
 
 layout!(OffsetLocation: log_start_offset, last_stable_offset, high_watermark, log_end_offset, truncated_at, lag_bytes,
-    bytes_after_segment, segment_bytes, segment_max_timestamp, next_timestamp);
+    bytes_after_segment, segment_bytes, segment_max_timestamp, next_timestamp, segment_append_time [tag 0]);

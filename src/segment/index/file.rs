@@ -5,8 +5,8 @@ use std::path::Path;
 
 use crate::error::{Corruption, Error};
 use crate::segment::files::FileKind;
+use crate::storage::FileStorage;
 use crate::storage::checkpoint::read_all;
-use crate::storage::{FileStorage, ReadMode};
 use crate::types::Offset;
 
 /// No index is larger than the largest segment.
@@ -22,7 +22,7 @@ pub(super) fn read_index<T>(
 ) -> Result<T, Error> {
     let base_offset = kind.parse_base_offset(path)?;
     // Reading a mapped file would crash the process if its writer truncated it.
-    let storage = FileStorage::new().read_mode(ReadMode::Buffered);
+    let storage = FileStorage::new();
     let Some(bytes) = read_all(&storage, path, MAX_FILE_BYTES)? else {
         return Err(Error::io("open", path, io::ErrorKind::NotFound.into()));
     };

@@ -59,13 +59,13 @@ use system::FileSystem;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ReadMode {
-    /// Returns slices of a memory map, on the known local file systems of Linux. This is the default.
+    /// Returns slices of a memory map, on the known local file systems of Linux.
     ///
     /// Elsewhere, a map cannot be protected from other processes, so reads are copied. So are the reads of a file that
     /// is small or read-only, or that another open handle has written to.
-    #[default]
     Mapped,
-    /// Copies every read into a new buffer.
+    /// Copies every read into a new buffer. The records then never change, and keep no file alive. This is the default.
+    #[default]
     Buffered,
 }
 
@@ -134,11 +134,11 @@ impl Default for FileStorage {
 }
 
 impl FileStorage {
-    /// Creates a storage with [`ReadMode::Mapped`] and the default [`max_open_files`](Self::max_open_files).
+    /// Creates a storage with [`ReadMode::Buffered`] and the default [`max_open_files`](Self::max_open_files).
     #[must_use]
     pub fn new() -> Self {
         Self {
-            read_mode: ReadMode::Mapped,
+            read_mode: ReadMode::Buffered,
             mapped_writes: false,
             pool: DescriptorPool::shared(system::default_max_open_files()),
             resolver: Arc::new(Resolver::new()),
@@ -153,7 +153,7 @@ impl FileStorage {
         Self { creation_mode: CreationMode::private(), ..Self::new() }
     }
 
-    /// Sets how files are read. The default is [`ReadMode::Mapped`].
+    /// Sets how files are read. The default is [`ReadMode::Buffered`].
     #[must_use]
     pub fn read_mode(mut self, mode: ReadMode) -> Self {
         self.read_mode = mode;

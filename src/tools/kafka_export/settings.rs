@@ -68,6 +68,9 @@ pub(super) fn convert(
             if differs_from_default && name != "taffrail.durability" {
                 skip("Kafka has no such topic setting".to_owned());
             }
+        } else if name == "delete.retention.ms" && topic.config.partition.tombstone_retention().is_none() {
+            // Kafka adds this value to the current time, so the largest one would overflow.
+            settings.insert(name, (i64::MAX / 2).to_string());
         } else if let Some(range) = allowed_range(setting, index_entries)
             && let Ok(number) = value.parse::<i128>()
             && !range.contains(&number)

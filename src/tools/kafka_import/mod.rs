@@ -30,7 +30,7 @@ use crate::partition::{OffsetCheckpoints, RecoveryReport};
 use crate::storage::checkpoint::{partition_metadata, write_atomically};
 use crate::storage::directory::restrict_access;
 use crate::storage::directory_names::DirectoryNames;
-use crate::storage::{FileStorage, ReadMode, Storage};
+use crate::storage::{FileStorage, Storage};
 use crate::tools::progress::Progress;
 use crate::types::{TopicId, TopicPartition};
 use crate::util::random::Random;
@@ -70,7 +70,7 @@ impl<'a> KafkaImport<'a> {
         let options = ImportOptions {
             source: source.as_ref().to_owned(),
             target: target.as_ref().to_owned(),
-            storage: Arc::new(FileStorage::new().read_mode(ReadMode::Buffered)),
+            storage: Arc::new(FileStorage::new()),
             clock: Arc::new(SystemClock),
             cluster_id: None,
             seed: Random::from_system().below(u64::MAX),
@@ -90,8 +90,8 @@ impl<'a> KafkaImport<'a> {
         self
     }
 
-    /// Sets the storage backend of both directories. Defaults to a [`FileStorage`] with [`ReadMode::Buffered`],
-    /// because a running broker may truncate a mapped file.
+    /// Sets the storage backend of both directories. Defaults to a [`FileStorage`]. Do not map the files,
+    /// because a running broker may truncate them.
     pub fn storage(mut self, storage: Arc<dyn Storage>) -> Self {
         self.options.storage = storage;
         self

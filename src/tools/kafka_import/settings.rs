@@ -27,7 +27,7 @@ pub(super) fn topic_config(
     };
     let mut ordered: Vec<_> = settings.iter().collect();
     ordered.sort_by_key(|(name, _)| name.as_str() != APPLIED_FIRST);
-    let mut config = TopicConfig::with_unlimited_retention();
+    let mut config = TopicConfig::new();
     for (name, value) in ordered {
         match apply(config.clone(), name, value.trim()) {
             Ok(changed) => config = changed,

@@ -114,7 +114,7 @@ impl<'a> Source<'a> {
         for (name, (id, topic)) in topics {
             let count = topic.isrs.last_key_value().map_or(1, |(last_partition, _)| last_partition + 1);
             let config = if is_internal(name) {
-                internal_topic_config(name)
+                internal_topic_config(name, None)
             } else {
                 topic_config(metadata, node_id, name, &mut report.skipped_settings)
             };

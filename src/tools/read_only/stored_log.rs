@@ -52,7 +52,7 @@ impl StoredTopic {
 
     /// Describes a topic that is known only from its directories, without any partitions yet.
     fn without_settings(name: &str, id: TopicId) -> Self {
-        let config = TopicConfig::with_unlimited_retention().to_description();
+        let config = TopicConfig::new().to_description();
         Self {
             name: name.to_owned(),
             id,

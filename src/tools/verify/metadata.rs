@@ -274,7 +274,7 @@ impl RecoveredMetadata {
             let last_known = known.map(|known| known.config.clone().partitions(count).to_description());
             lost.push(LostSettings { topic: name.clone(), last_known });
         }
-        let config = TopicConfig::with_unlimited_retention().partitions(count);
+        let config = TopicConfig::new().partitions(count);
         Event::TopicCreated { name, id, config, imported: true }
     }
 

@@ -35,7 +35,7 @@ use self::scan::Scanner;
 use crate::error::Error;
 use crate::error::Result;
 pub use crate::partition::verify::problem::{PartitionSummary, Problem, ProblemKind};
-use crate::storage::{FileStorage, ReadMode, Storage};
+use crate::storage::{FileStorage, Storage};
 #[cfg(feature = "tiering")]
 use crate::tiering::{ObjectStore, bucket::Bucket};
 use crate::tools::progress::Progress;
@@ -53,7 +53,7 @@ pub struct Verifier<'a> {
 impl<'a> Verifier<'a> {
     /// Creates a verifier for `directory`.
     pub fn new(directory: impl AsRef<Path>) -> Self {
-        let storage = Arc::new(FileStorage::new().read_mode(ReadMode::Buffered));
+        let storage = Arc::new(FileStorage::new());
         Self {
             directory: directory.as_ref().to_owned(),
             storage,
@@ -63,8 +63,8 @@ impl<'a> Verifier<'a> {
         }
     }
 
-    /// Sets the storage backend. Defaults to a [`FileStorage`] with [`ReadMode::Buffered`], because a running log may
-    /// truncate a mapped file.
+    /// Sets the storage backend. Defaults to a [`FileStorage`]. Do not map the files, because a running log may
+    /// truncate them.
     pub fn storage(mut self, storage: Arc<dyn Storage>) -> Self {
         self.storage = storage;
         self

@@ -71,7 +71,7 @@ impl fmt::Display for LostSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "topic {} lost its settings, and keeps all records until it is configured", self.topic)?;
         let Some(config) = &self.last_known else { return Ok(()) };
-        let differences = config.differences(&TopicConfig::with_unlimited_retention().partitions(config.partitions));
+        let differences = config.differences(&TopicConfig::new().partitions(config.partitions));
         for difference in &differences {
             let value = difference.existing.as_deref().unwrap_or("the default");
             write!(f, "; {} was last known to be {value}", difference.setting)?;

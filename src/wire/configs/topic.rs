@@ -185,7 +185,7 @@ pub(super) fn check_internal_topic(
     requested: &TopicConfig,
 ) -> Result<()> {
     context.authorize(Operation::AlterConfigs, Resource::Cluster).map_err(|_| codes::TOPIC_AUTHORIZATION_FAILED)?;
-    let standard = internal_topic_config(name);
+    let standard = internal_topic_config(name, None);
     for setting in SETTINGS.iter().filter(|setting| !setting.safe_for_internal_topics) {
         let value = setting.value_in(requested);
         if value != setting.value_in(current) && value != setting.value_in(&standard) {

@@ -120,12 +120,15 @@ impl Handler {
         let reply = self.service.execute(Command::Heartbeat(heartbeat)).await?;
         let Reply::Heartbeat { is_fenced, disk, slow_node, .. } = reply else { return Err(Reply::UNEXPECTED) };
         let disk_verdict = disk as i8;
+        let cluster_time = request.time.and_then(|time| self.service.compare_clock(self.from, time));
         Ok(BrokerHeartbeatResponse {
             is_caught_up,
             is_fenced,
             should_shut_down,
             disk_verdict,
             slow_node,
+            earliest_time: cluster_time.map(|time| time.earliest),
+            latest_time: cluster_time.map(|time| time.latest),
             ..Default::default()
         })
     }

@@ -107,7 +107,7 @@ mod validation;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::clock::{ClockReading, MonotonicTime};
+use crate::clock::{ClockReading, MonotonicTime, WallBounds};
 use crate::config::GroupConfig;
 use crate::error::{Error, Result, Unreadable};
 use crate::log::state_machine::{
@@ -312,9 +312,7 @@ impl StateMachine for GroupCoordinatorShard {
 
     fn decide(&mut self, now: ClockReading, command: Command) -> Decision<Event, Result<Reply>> {
         self.transient.clock.step(now.monotonic);
-        // If the wall clock has jumped, the true time is uncertain. Use the earliest possible time to check for expiry,
-        // and the latest possible time as the commit timestamp, so that no offset expires early.
-        let bounds = self.transient.jump_detector.observe(now);
+        let bounds = self.transient.wall_bounds.unwrap_or(WallBounds::exactly(now.wall));
         let wall = if matches!(command, Command::Expire) { bounds.earliest } else { bounds.latest };
         let now = ClockReading { wall, ..now };
         let producer = match &command {
@@ -357,6 +355,10 @@ impl CoordinatorShard for GroupCoordinatorShard {
             Command::CommitOffsets { producer: Some(producer), .. } => Some(producer.id),
             _ => None,
         }
+    }
+
+    fn set_wall_bounds(&mut self, bounds: WallBounds) {
+        self.transient.wall_bounds = Some(bounds);
     }
 
     fn encode(event: &Event) -> CoordinatorRecord {

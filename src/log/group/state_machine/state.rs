@@ -18,7 +18,7 @@ use super::process::Restart;
 use super::protocol::{Epoch, GroupState, Incarnation, MemberReport};
 use super::reconcile::{AwaitedAction, AwaitedMember};
 use super::topics::TopicResolver;
-use crate::clock::{ClockReading, JumpDetector, MonotonicTime, SteppedClock};
+use crate::clock::{ClockReading, MonotonicTime, SteppedClock, WallBounds};
 use crate::config::GroupConfig;
 use crate::log::state_machine::{EventContext, ProducerIdentity};
 use crate::record::control::TransactionResult;
@@ -83,8 +83,8 @@ pub(super) struct TransientState {
     pub(super) config: GroupConfig,
     /// Measures timeouts. It skips time during which the process was suspended or stalled.
     pub(super) clock: SteppedClock,
-    /// Detects jumps of the wall clock, so that they do not make offsets expire early.
-    pub(super) jump_detector: JumpDetector,
+    /// The range of the true time, if the runtime has set it. Otherwise, the time of each command is trusted.
+    pub(super) wall_bounds: Option<WallBounds>,
     /// Identifies this coordinator instance. Each load of the partition starts a new incarnation.
     pub(super) incarnation: Incarnation,
     /// Keyed by group id, then member id.
@@ -467,7 +467,6 @@ impl GroupCoordinatorShard {
     pub(super) fn start_sessions(&mut self, now: ClockReading) {
         let transient = &mut self.transient;
         transient.clock = SteppedClock::new(now.monotonic);
-        transient.jump_detector.observe(now);
         transient.incarnation = Incarnation(now);
         transient.next_tick = now.monotonic;
         transient.expiry.next_check = now.monotonic;

@@ -221,7 +221,7 @@ fn import_topic(image: &MetadataImage, name: String, id: TopicId, partitions: u3
         return Err(Error::UnknownTopic { name });
     }
     check_name_and_id(image, &name, id)?;
-    let config = TopicConfig::with_unlimited_retention().partitions(partitions);
+    let config = TopicConfig::new().partitions(partitions);
     config.validate()?;
     Ok((vec![Event::TopicCreated { name, id, config, imported: true }], Reply::Created { id }))
 }

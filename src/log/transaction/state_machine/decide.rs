@@ -480,10 +480,7 @@ impl TransactionCoordinatorShard {
 
     /// Returns the next batch of expired transactional ids.
     fn expired_ids(&self, now: ClockReading) -> Vec<String> {
-        // Use the earliest possible time, so that a jump of the wall clock expires no id early. This method cannot
-        // modify `self.jump_detector`, so it updates a copy. The resulting `Expire` command updates the original.
-        let mut jump_detector = self.jump_detector;
-        let earliest = jump_detector.observe(now).earliest;
+        let earliest = self.wall_bounds.map_or(now.wall, |bounds| bounds.earliest);
         // A late scan uses the time at which it was due, because no keep-alive arrives while the node is paused.
         let wall = earliest - now.monotonic.since(self.next_expiry);
         let expired = self.transactions().filter(|(_, entry)| is_unused_for(&entry.metadata, ID_EXPIRATION, wall));

@@ -44,7 +44,7 @@ mod state;
 
 use std::time::Duration;
 
-use crate::clock::{ClockReading, MonotonicTime};
+use crate::clock::{ClockReading, MonotonicTime, WallBounds};
 use crate::error::{Result, Unreadable};
 use crate::log::state_machine::{
     CoordinatorRecord, CoordinatorShard, Decision, EventContext, ProducerIdentity, StateMachine,
@@ -184,9 +184,7 @@ impl StateMachine for TransactionCoordinatorShard {
     type Action = Action;
 
     fn decide(&mut self, now: ClockReading, command: Command) -> Decision<Event, Result<Reply>> {
-        // If the wall clock has jumped, the true time is uncertain. Use the earliest possible time to check for expiry,
-        // and the latest possible time as the update timestamp, so that no id expires early.
-        let bounds = self.jump_detector.observe(now);
+        let bounds = self.wall_bounds.unwrap_or(WallBounds::exactly(now.wall));
         let removes_ids = matches!(command, Command::Expire { .. } | Command::ReleaseEmbeddedProducers);
         let wall = if removes_ids { bounds.earliest } else { bounds.latest };
         match decide::decide(self, ClockReading { wall, ..now }, command) {
@@ -203,7 +201,6 @@ impl StateMachine for TransactionCoordinatorShard {
     }
 
     fn on_loaded(&mut self, now: ClockReading) {
-        self.jump_detector.observe(now);
         self.restore_deadlines(now);
     }
 
@@ -226,6 +223,10 @@ impl StateMachine for TransactionCoordinatorShard {
 }
 
 impl CoordinatorShard for TransactionCoordinatorShard {
+    fn set_wall_bounds(&mut self, bounds: WallBounds) {
+        self.wall_bounds = Some(bounds);
+    }
+
     fn encode(event: &Event) -> CoordinatorRecord {
         codec::encode(event)
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::Event;
 use super::lease::{Lease, LeaseTimer};
-use crate::clock::{JumpDetector, MonotonicTime};
+use crate::clock::{MonotonicTime, WallBounds};
 use crate::log::state_machine::ProducerIdentity;
 use crate::record::control::TransactionResult;
 use crate::types::{Offset, ProducerEpoch, ProducerId, Timestamp, TopicPartition};
@@ -109,8 +109,8 @@ pub(crate) struct TransactionCoordinatorShard {
     pub(super) paused_time: Option<Duration>,
     /// The time of the next scan for expired ids.
     pub(super) next_expiry: MonotonicTime,
-    /// Detects jumps of the wall clock, so that they do not make ids expire early.
-    pub(super) jump_detector: JumpDetector,
+    /// The range of the true time, if the runtime has set it. Otherwise, the time of each command is trusted.
+    pub(super) wall_bounds: Option<WallBounds>,
 }
 
 impl TransactionCoordinatorShard {

@@ -176,14 +176,14 @@ impl TopicImage {
     }
 
     fn configured_syncs(&self) -> SyncHistory {
-        SyncHistory::of(self.config.effective_durability(), self.replication_factor() as usize)
+        SyncHistory::of(self.config.weakest_durability(), self.replication_factor() as usize)
     }
 
     /// Replaces the partition at `index`, or appends it if `index` is the next unused one. Ignores any other index.
     fn set_partition(&mut self, index: u32, partition: PartitionImage) {
         // `Durability::Auto` stops syncing as soon as a reassignment to more than one replica starts. The replication
         // factor changes only when that reassignment is complete, so check the target replicas instead.
-        let syncs = SyncHistory::of(self.config.effective_durability(), partition.target_replicas().len());
+        let syncs = SyncHistory::of(self.config.weakest_durability(), partition.target_replicas().len());
         self.sync_history = self.sync_history.min(syncs);
         if let Some(existing) = self.partitions.get_mut(index as usize) {
             *existing = partition;

@@ -2,9 +2,12 @@
 //!
 //! Wall-clock time can move backwards, so it is never used to decide how long to wait.
 //!
-//! If the wall clock jumps by more than 10 seconds relative to the monotonic clock, nothing is deleted or expired
+//! If the wall clock jumps ahead by more than 10 seconds relative to the monotonic clock, nothing is deleted or expired
 //! because of the jump until the jump has lasted for an hour. The jump is then *confirmed*, and the new time is
-//! trusted.
+//! trusted. The time in which a log was closed counts as such a jump. In a cluster, the nodes follow the median of
+//! their clocks.
+
+mod jumps;
 
 use std::fmt;
 use std::panic::AssertUnwindSafe;
@@ -15,6 +18,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crate::types::Timestamp;
 use crate::util::sync::StaticMutex;
+
+pub(crate) use jumps::{ClockCheckpoint, JUMP_CONFIRMATION, JumpDetector, MAX_DRIFT_MS, WallBounds};
 
 /// A point on the monotonic clock, in nanoseconds since an arbitrary origin. Only differences are meaningful.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -101,79 +106,6 @@ impl SteppedClock {
 impl Default for SteppedClock {
     fn default() -> Self {
         Self::new(MonotonicTime::default())
-    }
-}
-
-/// Changes of the wall clock up to this size count as drift, and take effect immediately.
-const MAX_DRIFT_MS: u64 = 10_000;
-/// A change of more than `MAX_DRIFT_MS` is confirmed, and takes effect, once it has lasted for this long.
-const JUMP_CONFIRMATION: Duration = Duration::from_secs(3600);
-
-/// The range in which the true time lies. The bounds differ only during an unconfirmed jump of the wall clock.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct WallBounds {
-    /// The lower bound. Use it to decide whether something has expired, so that nothing expires early.
-    pub(crate) earliest: Timestamp,
-    /// The upper bound. Use it as the start of a period after which something expires, so that the period is never too
-    /// short.
-    pub(crate) latest: Timestamp,
-}
-
-/// Detects jumps of the wall clock by tracking its *skew*: wall-clock time minus monotonic time, in milliseconds.
-///
-/// The first reading is trusted. Suspending the machine looks like a forward jump, because the monotonic clock stops
-/// while the machine is suspended.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct JumpDetector {
-    /// The skew without the unconfirmed jump, or `None` before the first reading.
-    trusted_skew: Option<i64>,
-    jump: Option<UnconfirmedJump>,
-}
-
-/// A jump of the wall clock that has not lasted for `JUMP_CONFIRMATION` yet.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct UnconfirmedJump {
-    started_at: MonotonicTime,
-    /// The size in milliseconds (negative if backwards). If the wall clock moves again during the wait, this keeps the
-    /// size closest to zero, because only that much has lasted for the whole wait.
-    size_ms: i64,
-}
-
-impl JumpDetector {
-    /// Records a reading, and returns the bounds of the true time.
-    pub(crate) fn observe(&mut self, now: ClockReading) -> WallBounds {
-        let monotonic_ms = (now.monotonic.0 / 1_000_000).cast_signed();
-        let skew = now.wall.0.saturating_sub(monotonic_ms);
-        let mut trusted_skew = self.trusted_skew.unwrap_or(skew);
-        let size_ms = skew.saturating_sub(trusted_skew);
-
-        let jump = match self.jump {
-            // Another jump in the same direction does not restart the wait. Otherwise, a machine that is suspended
-            // often would never confirm a jump.
-            Some(ongoing) if ongoing.size_ms.signum() == size_ms.signum() => UnconfirmedJump {
-                started_at: ongoing.started_at,
-                size_ms: std::cmp::min_by_key(ongoing.size_ms, size_ms, |size| size.unsigned_abs()),
-            },
-            _ => UnconfirmedJump { started_at: now.monotonic, size_ms },
-        };
-        let is_drift = size_ms.unsigned_abs() <= MAX_DRIFT_MS;
-        let is_confirmed = now.monotonic.since(jump.started_at) >= JUMP_CONFIRMATION;
-        if is_drift || is_confirmed {
-            trusted_skew = trusted_skew.saturating_add(jump.size_ms);
-            self.jump = None;
-        } else {
-            self.jump = Some(jump);
-        }
-        self.trusted_skew = Some(trusted_skew);
-
-        let unconfirmed_ms = skew.saturating_sub(trusted_skew);
-        let expected = Timestamp(now.wall.0.saturating_sub(unconfirmed_ms));
-        WallBounds { earliest: expected.min(now.wall), latest: expected.max(now.wall) }
-    }
-
-    /// Returns the size of the unconfirmed jump in milliseconds, if there is one.
-    pub(crate) fn unconfirmed_jump_ms(&self) -> Option<i64> {
-        self.jump.map(|jump| jump.size_ms)
     }
 }
 
