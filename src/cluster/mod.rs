@@ -5,6 +5,7 @@
 pub(crate) mod admin;
 mod builder;
 pub(crate) mod clients;
+mod clocks;
 pub(crate) mod conversion;
 pub(crate) mod disk_monitor;
 pub(crate) mod membership;

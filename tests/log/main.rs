@@ -10,6 +10,7 @@ mod backup;
 mod backup_order;
 mod consumer;
 mod conventions;
+mod defaults;
 mod error_messages;
 mod footprint;
 mod idle;

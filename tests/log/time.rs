@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use taffrail::admin::OffsetResetTarget;
 use taffrail::clock::{Clock, ManualClock};
-use taffrail::config::{CleanupPolicy, GroupConfig, TimestampType};
+use taffrail::config::{GroupConfig, TimestampType};
 use taffrail::storage::MemoryStorage;
 use taffrail::testkit::LogTestExt as _;
 use taffrail::{BatchBuilder, Error, Log, Offset, Partition, ReadOptions, Record, Result, Timestamp, TopicConfig};

@@ -14,7 +14,6 @@ use taffrail::clock::Clock;
 use taffrail::config::{CorruptionPolicy, DiskQuota, QuotaPolicy};
 use taffrail::error::TierProblem;
 use taffrail::lag::LagAlert;
-use taffrail::partition::CleanupStall;
 use taffrail::storage::{Fault, MemoryStorage, Storage};
 use taffrail::tiering::{RestoreMode, StoreFault, StoreMethod};
 use taffrail::{CleanupPolicy, Error, Log, Offset, Partition, Record, Retention, Timestamp, TopicConfig};
@@ -108,7 +107,7 @@ fn size_limit_counts_each_byte_once() {
 }
 
 #[test]
-fn future_timestamp_delays_deletion_but_not_eviction() {
+fn future_timestamp_delays_neither_eviction_nor_deletion() {
     let fixture = Fixture::new();
     let now = fixture.clock.wall();
     fixture.storage.set_time(now);
@@ -126,9 +125,7 @@ fn future_timestamp_delays_deletion_but_not_eviction() {
     fixture.run(&log, 10);
     assert_eq!(offsets(&log), [0, 13, 13]);
     fixture.run(&log, 2);
-    assert_eq!(offsets(&log), [12, 13, 13]);
-    let stall = log.partition((TOPIC, 0)).unwrap().cleanup_stall();
-    assert!(matches!(stall, Some(CleanupStall::FutureTimestamp { base_offset: Offset(12), .. })), "{stall:?}");
+    assert_eq!(offsets(&log), [13, 13, 13]);
 }
 
 #[test]

@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::MemberContext;
-use super::clocks::ClockCheck;
 use super::connection::{ControllerConnection, invalid_response, is_unavailable};
 use super::publisher::MetadataPublisher;
 use crate::clock::{MonotonicTime, WallBounds};
+use crate::cluster::clocks::ClockCheck;
 use crate::cluster::disk_monitor::DiskMonitor;
 use crate::cluster::process::LocalProcess;
 use crate::error::{Error, OtherError, Result};

@@ -16,7 +16,6 @@
 mod address_book;
 #[cfg(feature = "tiering")]
 mod catalog_host;
-mod clocks;
 mod connection;
 mod directory;
 mod elections;

@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::clocks::NodeClocks;
 use super::connection::{ControllerConnection, is_unavailable};
 use super::quorum_host::QuorumHost;
 use super::voter_changes;
 use crate::clock::{ClockReading, MonotonicTime, WallBounds};
+use crate::cluster::clocks::NodeClocks;
 use crate::error::{Error, Result};
 use crate::log::metadata::feed::{MetadataFeed, Snapshot};
 use crate::log::metadata::state_machine::{Command, MetadataImage, MetadataPosition, Reply};

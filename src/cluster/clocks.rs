@@ -25,11 +25,11 @@ const REPORT_DELAY: Duration = Duration::from_secs(10);
 
 /// The controller's record of each node's time, with the controller's monotonic time at its arrival.
 #[derive(Default)]
-pub(super) struct NodeClocks(Mutex<SortedMap<NodeId, ClockReading>>);
+pub(crate) struct NodeClocks(Mutex<SortedMap<NodeId, ClockReading>>);
 
 impl NodeClocks {
     /// Records the time of `node`. Returns the cluster's time, or `None` if only one of several clocks is known.
-    pub(super) fn compare(
+    pub(crate) fn compare(
         &self,
         node: NodeId,
         reading: ClockReading,
@@ -64,13 +64,13 @@ fn median(times: &mut [Timestamp]) -> Option<WallBounds> {
 
 /// Adopts the cluster's time on one node, and reports if the node's own clock differs.
 #[derive(Default)]
-pub(super) struct ClockCheck {
+pub(crate) struct ClockCheck {
     differs_since: Mutex<Option<MonotonicTime>>,
 }
 
 impl ClockCheck {
     /// Handles the answer to a heartbeat that was sent at `sent_at`.
-    pub(super) fn adopt(&self, env: &Environment, cluster_time: WallBounds, sent_at: MonotonicTime) {
+    pub(crate) fn adopt(&self, env: &Environment, cluster_time: WallBounds, sent_at: MonotonicTime) {
         let now = env.now();
         if now.monotonic.since(sent_at) > MAX_ROUND_TRIP {
             return;

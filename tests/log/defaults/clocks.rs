@@ -1,0 +1,147 @@
+//! One reading of one clock deletes nothing.
+
+use std::time::Duration;
+
+use taffrail::{Record, Timestamp};
+
+use super::{DAY, HOUR, MINUTE, Machine, SECOND, START, WEEK, is_in_segments, with_age};
+use crate::support::cluster::TestCluster;
+
+/// The errors of a clock, in days.
+const ERRORS: [i64; 4] = [8, 3650, -8, -19_000];
+
+fn shifted(time: Timestamp, days: i64) -> Timestamp {
+    Timestamp(time.0 + days * 86_400_000)
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Correction {
+    WhileRunning,
+    AtRestart,
+    AfterPowerLoss,
+}
+
+#[test]
+fn wrong_clock_at_a_start_neither_shortens_nor_prolongs_a_life() {
+    for error in ERRORS {
+        for correction in [Correction::WhileRunning, Correction::AtRestart, Correction::AfterPowerLoss] {
+            let machine = Machine::new(with_age(WEEK));
+            machine.send(Record::new("before"));
+            let machine = machine.restart_at(shifted(START, error));
+            machine.send(Record::new("during"));
+            machine.run_for(5 * SECOND);
+            let true_time = START + 5 * SECOND;
+            let machine = match correction {
+                Correction::WhileRunning => {
+                    machine.clock.set_wall(true_time);
+                    machine
+                }
+                Correction::AtRestart => machine.restart_at(true_time),
+                Correction::AfterPowerLoss => Machine::open(machine.storage.crash(1), true_time),
+            };
+            machine.run_for(3 * DAY);
+            let machine = machine.restart_after(SECOND);
+            machine.run_for(4 * DAY - HOUR);
+            assert!(machine.has("before") && machine.has("during"), "{error} days, {correction:?}");
+            machine.run_for(WEEK);
+            assert_eq!(machine.values(), [], "{error} days, {correction:?}");
+        }
+    }
+}
+
+#[test]
+fn first_records_follow_a_clock_that_is_set_soon_after_the_start() {
+    for error in ERRORS {
+        let machine = Machine::starting_at(shifted(START, error), with_age(WEEK));
+        machine.send(Record::new("order"));
+        machine.run_for(5 * SECOND);
+        machine.clock.set_wall(START);
+        machine.run_for(2 * HOUR);
+        let machine = machine.restart_after(SECOND);
+        machine.run_for(6 * DAY);
+        assert!(machine.has("order"), "{error} days");
+        machine.run_for(2 * DAY);
+        assert!(!machine.has("order"), "{error} days");
+    }
+}
+
+#[test]
+fn clock_that_is_behind_for_a_day_shortens_no_life() {
+    let machine = Machine::new(with_age(WEEK));
+    machine.send(Record::new("before"));
+    let machine = machine.restart_at(Timestamp(0));
+    machine.send(Record::new("during"));
+    machine.run_for(DAY);
+    let machine = machine.restart_at(START + DAY);
+    machine.run_for(5 * DAY);
+    assert!(machine.has("before") && machine.has("during"));
+}
+
+#[test]
+fn downtime_counts_once_the_clock_has_lasted_for_an_hour() {
+    for run in [2 * HOUR, 25 * MINUTE] {
+        let machine = Machine::new(with_age(WEEK));
+        machine.send(Record::new("order"));
+        let mut machine = machine.restart_after(8 * DAY);
+        for minutes in (5..=75).step_by(5) {
+            machine.run_for(5 * MINUTE);
+            assert!(machine.has("order") || minutes >= 60, "deleted after {minutes} minutes");
+            if (minutes * 60) % run.as_secs() == 0 {
+                machine = machine.restart_after(SECOND);
+            }
+        }
+        assert!(!machine.has("order"), "runs of {run:?}");
+    }
+}
+
+#[test]
+fn program_that_runs_for_a_minute_a_day_expires_its_records() {
+    let mut machine = Machine::new(with_age(WEEK));
+    machine.send(Record::new("order"));
+    for day in 0..10 {
+        machine.run_for(MINUTE);
+        assert!(machine.has("order") || day >= 7, "deleted on day {day}");
+        machine = machine.restart_after(DAY - MINUTE);
+    }
+    assert!(!machine.has("order"));
+}
+
+/// Advances the clocks of all nodes in steps, and lets the cluster recover from each.
+fn run_cluster_for(cluster: &TestCluster, duration: Duration) {
+    for _ in 0..3 {
+        cluster.clock().advance(duration / 3);
+        cluster.run_for(2 * SECOND);
+    }
+}
+
+#[cfg_attr(not(feature = "slow-tests"), ignore = "takes more than half a second")]
+#[test]
+fn one_wrong_clock_in_a_cluster_deletes_nothing_and_is_reported() {
+    for (error, direction) in [(8, "11520 min ahead of"), (-8, "11520 min behind")] {
+        let cluster = TestCluster::new(3);
+        cluster.create_topic("t", with_age(WEEK).partitions(3));
+        let producer = cluster.log(0).producer().open().unwrap();
+        for partition in 0..3 {
+            producer.send("t", Record::new("order").partition(partition)).unwrap().wait().unwrap();
+        }
+        cluster.stop(2);
+        cluster.clock_skew(2).set_wall(shifted(Timestamp(0), error));
+        cluster.restart(2);
+        cluster.run_until("node 2 leads", || {
+            // The election fails until the node is in sync.
+            let _ = cluster.log(0).cluster().unwrap().elect_preferred_leaders();
+            (0..3).any(|partition| cluster.leader("t", partition) == 2)
+        });
+        run_cluster_for(&cluster, 6 * HOUR);
+        for partition in 0..3 {
+            assert_eq!(cluster.values(0, "t", partition), ["order"]);
+        }
+        let errors = [0, 1, 2].map(|node| cluster.log(node).background_errors());
+        let reports = errors.map(|errors| errors.iter().any(|error| error.to_string().contains(direction)));
+        assert_eq!(reports, [false, false, true]);
+
+        run_cluster_for(&cluster, WEEK);
+        run_cluster_for(&cluster, HOUR);
+        assert!((0..3).all(|node| !is_in_segments(&cluster.storage(node), "order")));
+    }
+}
