@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::committed_offset::{CommittedOffset, to_explicit_offsets};
+use super::committed_offset::{CommittedOffset, fetch_with_topic_ids, to_explicit_offsets};
 use super::consumer_records::ConsumerRecords;
 use super::core::{ConsumerCore, GracefulStop};
 use super::fetcher::{FetchBound, FetchOutcome, Fetcher, Handling};
@@ -543,16 +543,12 @@ impl Consumer {
     ) -> Result<Vec<(TopicPartition, CommittedOffset)>> {
         let node = self.core.fetcher.node();
         node.check_open()?;
-        let partitions = partitions.into_iter().map(Into::into).collect();
-        let offsets = node.groups().fetch_offsets(
-            self.core.session.group(),
-            Some(partitions),
-            /* require_stable */ false,
-            node.env().api_deadline(),
-        )?;
+        let partitions: Vec<_> = partitions.into_iter().map(Into::into).collect();
+        let offsets =
+            fetch_with_topic_ids(node, self.core.session.group(), Some(&partitions), node.env().api_deadline())?;
         let mut sorted = SortedMap::new();
-        for (partition, committed) in offsets {
-            sorted.insert(partition, CommittedOffset::from(committed.value));
+        for (partition, commit, topic_id) in offsets {
+            sorted.insert(partition, CommittedOffset::from_stored(commit.value, topic_id));
         }
         Ok(sorted.into_iter().collect())
     }

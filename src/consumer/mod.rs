@@ -61,6 +61,7 @@ pub use crate::log::group::state_machine::Assignor;
 pub use asynchronous::{AsyncConsumer, AsyncConsumerTransaction, AsyncReader};
 pub use builder::ConsumerBuilder;
 pub use committed_offset::CommittedOffset;
+pub(crate) use committed_offset::fetch_with_topic_ids;
 pub use consumer_record::{ConsumerRecord, ConsumerRecordView};
 pub use consumer_records::{ConsumerRecords, ConsumerRecordsIter, IntoConsumerRecords, PartitionRecords};
 pub use handle::Consumer;

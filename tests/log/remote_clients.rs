@@ -155,7 +155,7 @@ fn committed_offset_survives_a_restart_and_is_used_by_consumers(mode: Mode) {
 
     let fixture = fixture.crash_and_reopen(1);
     let stored = fixture.log.committed_offset("g", PARTITION).unwrap().unwrap();
-    assert_eq!(stored.position(), position.topic_id(None));
+    assert_eq!(stored.position(), position);
     assert_eq!(stored.metadata, "note");
     assert_eq!(fixture.log.committed_offset("other", PARTITION).unwrap(), None);
     let mut consumer = fixture.member("t").open().unwrap();

@@ -356,7 +356,8 @@ impl AsyncReader {
         poll_fn(|context| self.poller.poll_record(context)).await
     }
 
-    /// Runs `operation` on the reader's thread, like [`AsyncConsumer::call`].
+    /// Runs `operation` on the reader's thread, like [`AsyncConsumer::call`]. Use this to save a [`Reader::position`],
+    /// and to [seek](Reader::seek) to it after a restart.
     ///
     /// # Errors
     ///

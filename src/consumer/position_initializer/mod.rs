@@ -12,10 +12,9 @@ mod start_commits;
 use std::time::Duration;
 
 use self::start_commits::StartCommits;
-use super::committed_offset::CommittedOffset;
 use super::fetcher::Fetcher;
 use super::group_session::Wait;
-use super::position::{FetchPosition, StartOffset};
+use super::position::{FetchPosition, Position, StartOffset};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::log::group::client::PendingReply;
@@ -149,7 +148,7 @@ impl PositionInitializer {
         let state = &fetcher.assignment().states()[index];
         let committed_position = match committed {
             Some(commit) if commit.applies_to(state.topic_id()) => {
-                Some(CommittedOffset::from(commit.value.clone()).position())
+                Some(Position::new(commit.value.offset, commit.value.leader_epoch))
             }
             _ => None,
         };

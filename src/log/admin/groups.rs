@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::records::find_topic_id;
 use crate::clock::MonotonicTime;
-use crate::consumer::{CommittedOffset, PartitionSelector};
+use crate::consumer::{CommittedOffset, PartitionSelector, fetch_with_topic_ids};
 use crate::error::{Error, Result};
 use crate::log::fetch::read_service::{OffsetSpec, PartitionQuery};
 use crate::log::group::client::PendingReply;
@@ -149,8 +149,8 @@ pub(crate) fn describe(node: &Node, name: &str) -> Result<GroupDescription> {
     let deadline = node.env().api_deadline();
     let description = node.groups().describe(name, deadline)?;
     let mut offsets = Vec::new();
-    for offset in node.groups().fetch_offsets(name, None, /* require_stable */ false, deadline)? {
-        offsets.push(group_offset(offset));
+    for (partition, commit, topic_id) in fetch_with_topic_ids(node, name, None, deadline)? {
+        offsets.push(group_offset(partition, commit, topic_id));
     }
     // Assignments contain topic ids. If the coordinator knows a newer topic than this node, fetch its name.
     let is_unknown = |(topic_id, _partitions)| node.local_topics().get_by_id(topic_id).is_err();
@@ -212,12 +212,13 @@ pub(crate) async fn committed_offset(
     partition: TopicPartition,
 ) -> Result<Option<CommittedOffset>> {
     let deadline = node.env().api_deadline();
-    node.find_topic_async(&partition.topic, Some(partition.partition), deadline).await?;
+    // Read the id first, so that an offset of a deleted topic never gets the id of a later one with the same name.
+    let topic_id = node.find_topic_async(&partition.topic, Some(partition.partition), deadline).await?.id;
     // Naming the partition makes the coordinator confirm its leadership.
     let partitions = Some(vec![partition]);
     let mut offsets =
         node.groups().fetch_offsets_async(&group, partitions, /* require_stable */ false, deadline).await?;
-    Ok(offsets.pop().map(|(_, commit)| commit.value.into()))
+    Ok(offsets.pop().map(|(_, commit)| CommittedOffset::from_stored(commit.value, Some(topic_id))))
 }
 
 /// Implements `Log::reset_group_offsets`: computes the new offset of each selected partition, and commits them all.
@@ -347,8 +348,9 @@ impl OffsetResetTarget {
     }
 }
 
-pub(crate) fn group_offset((partition, commit): (TopicPartition, OffsetCommit)) -> GroupOffset {
-    GroupOffset { partition, committed: commit.value.into(), timestamp: commit.commit_timestamp }
+pub(crate) fn group_offset(partition: TopicPartition, commit: OffsetCommit, topic_id: Option<TopicId>) -> GroupOffset {
+    let committed = CommittedOffset::from_stored(commit.value, topic_id);
+    GroupOffset { partition, committed, timestamp: commit.commit_timestamp }
 }
 
 pub(crate) fn group_description(

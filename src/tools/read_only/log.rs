@@ -331,7 +331,11 @@ impl ReadOnlyLog {
                 reply => reply?.into_description()?,
             };
             let fetch = Command::FetchOffsets { group: name.to_owned(), partitions: None, require_stable: false };
-            let offsets = query(fetch)?.into_offsets()?.into_iter().map(group_offset).collect();
+            let mut offsets = Vec::new();
+            for (partition, commit) in query(fetch)?.into_offsets()? {
+                let topic_id = topics.get(&partition.topic).map(|topic| topic.id);
+                offsets.push(group_offset(partition, commit, topic_id));
+            }
             let names = TopicNames(topics.values().map(|topic| (topic.id, topic.name.as_str())).collect());
             return Ok(Some(group_description(description, &names, offsets)));
         }

@@ -6,6 +6,7 @@ mod groups;
 mod invalid_input;
 mod late_commits;
 mod stats;
+mod stored_positions;
 mod topic_deletion;
 mod topic_names;
 mod topic_settings;
