@@ -13,6 +13,7 @@ mod conventions;
 mod error_messages;
 mod footprint;
 mod idle;
+mod journal_erasure;
 mod naive_application;
 mod producer;
 mod read_only;

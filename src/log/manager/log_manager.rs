@@ -248,6 +248,11 @@ impl LogManager {
         }
     }
 
+    /// Starts to remove the journal's copies of records, some of which may have been deleted. Does not block.
+    pub(crate) fn erase_journal(&self) {
+        self.journal.request_erasure();
+    }
+
     /// Adds the reasons why the partitions cannot use the journal to the background errors.
     pub(crate) fn report_journal_errors(&self) {
         if let Some(error) = self.replay_error.get() {

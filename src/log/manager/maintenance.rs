@@ -1,6 +1,6 @@
 //! Runs a node's periodic jobs. They update the local partitions to match the metadata, apply retention, refill the
-//! disk reserve (a file that sets space aside for recovering from a full disk), report metrics, save checkpoints and
-//! scrub.
+//! disk reserve (a file that sets space aside for recovering from a full disk), report metrics, save checkpoints,
+//! erase the journal and scrub.
 //!
 //! A process can end before retention is first due. Retention therefore *catches up* when a log closes after a short
 //! run, and early in the next run if the log was not closed. It never runs while the log opens, because the application
@@ -25,6 +25,7 @@ use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::{Scheduler, Worker};
 use crate::log::runtime::thread_group::{DiskJob, ThreadGroup};
 use crate::log::startup::BaseComponents;
+use crate::partition::journal::ERASURE_INTERVAL;
 use crate::util::sync::Mutex;
 use crate::util::{metrics, trace};
 
@@ -55,6 +56,7 @@ struct Timers {
     maintenance: Timer,
     checkpoint: Timer,
     metrics: Timer,
+    journal_erasure: Timer,
 }
 
 struct Timer {
@@ -88,6 +90,7 @@ impl Maintenance {
             maintenance: Timer::start(MAINTENANCE_INTERVAL, now),
             checkpoint: Timer::start(CHECKPOINT_INTERVAL, now),
             metrics: Timer::start(METRICS_INTERVAL, now),
+            journal_erasure: Timer::start(ERASURE_INTERVAL, now),
         });
         let scrubber = Scrubber::new(Arc::clone(&base.env), Arc::clone(base.log_manager.topics()), scrub);
         Self {
@@ -303,7 +306,11 @@ impl Worker for Maintenance {
         let is_maintenance_due = timers.maintenance.restart_if_due(now.monotonic);
         let is_checkpoint_due = timers.checkpoint.restart_if_due(now.monotonic);
         let are_metrics_due = timers.metrics.restart_if_due(now.monotonic);
+        let is_erasure_due = timers.journal_erasure.restart_if_due(now.monotonic);
         drop(timers);
+        if is_erasure_due {
+            self.log_manager.erase_journal();
+        }
         if is_maintenance_due {
             self.maintain(now);
         }

@@ -10,6 +10,10 @@
 //! syncs at once. A segment is *due* when this pace requires it to be synced. If the checkpoint falls behind, commits
 //! wait for it briefly, because a full journal would delay them for much longer.
 //!
+//! An entry is a copy of records, and must not outlive their deletion for long. The log therefore requests an *erasure*
+//! at fixed intervals. The erasure checkpoints each file in turn, and then truncates it. Commits continue in the other
+//! file meanwhile.
+//!
 //! The journal is only an optimization. If it is full, disabled or fails, each partition syncs its own segment.
 //!
 //! `src/guide/design/durability_and_recovery.md` explains the design.
@@ -21,7 +25,7 @@
 //! 2. While a stamp exists, the bytes that its entries describe never change. A partition syncs its segment and removes
 //!    the stamp before it truncates or replaces a segment, and a new stamp gets a new id. Any valid entry can therefore
 //!    be replayed at any time, even a stale one in a reused file or one from a failed commit.
-//! 3. An entry is overwritten only after its bytes are synced in the segment, or its stamp is removed.
+//! 3. An entry is overwritten or erased only after its bytes are synced in the segment, or its stamp is removed.
 //! 4. Both files are durable before a stamp is created, and are removed only after the removal of every stamp is
 //!    durable. A stamp without both files therefore shows that entries may have been lost.
 //! 5. No entry is acknowledged until its stamp is durable. A commit syncs the directories of the stamps that it has
@@ -30,7 +34,7 @@
 //! # Locks
 //!
 //! The journal's locks are never held during I/O or a call to a partition. The exception is `Journal::writer`, which
-//! only the committing thread takes. A thread that holds a partition's writer lock must not wait for a commit.
+//! only the thread that commits or erases takes. A thread that holds a partition's writer lock must not wait for a commit.
 
 mod files;
 mod format;
@@ -51,7 +55,7 @@ use crate::types::Offset;
 use crate::util::collections::SortedMap;
 use crate::util::mutants;
 use crate::util::random::Random;
-use crate::util::sync::{Condvar, Mutex, wait_for};
+use crate::util::sync::{Condvar, Mutex, MutexGuard, wait_for};
 
 pub(crate) use files::{LogStamps, check_exists, remove_files};
 use format::ENTRY_HEADER_BYTES;
@@ -81,6 +85,9 @@ const MAX_STEP_SEGMENTS: usize = 16;
 const MAX_DUE_SEGMENTS: u64 = 16;
 /// The longest that a commit waits for a checkpoint that is behind.
 const MAX_CHECKPOINT_WAIT: Duration = Duration::from_millis(20);
+
+/// The interval between erasures. A deleted record must leave the journal within an hour, even if one of them fails.
+pub(crate) const ERASURE_INTERVAL: Duration = Duration::from_secs(20 * 60);
 
 /// Calls an operation with each index below a count, possibly on several threads, and waits for all calls.
 pub(crate) type Overlap = Box<dyn Fn(usize, &(dyn Fn(usize) + Sync)) + Send + Sync>;
@@ -196,6 +203,7 @@ pub(crate) struct Journal {
 #[derive(Default)]
 struct State {
     is_enabled: bool,
+    /// Whether a thread is writing a commit, or truncating a file.
     is_committing: bool,
     /// The partitions with unsynced appends, by the key that each got from `Journal::new_key`.
     waiting: SortedMap<u64, Weak<dyn JournalClient>>,
@@ -209,7 +217,11 @@ struct State {
     /// The number of segments in `unsynced` that can wait until the current file is fuller.
     postponed: u64,
     checkpointer: Checkpointer,
-    /// The error of the latest failed commit, until [`Journal::take_error`] returns it.
+    /// Whether the files may have entries that no erasure in progress will remove.
+    needs_erasure: bool,
+    /// While an erasure is in progress, only that erasure switches the files.
+    erasure: Option<Erasure>,
+    /// The error of the latest failed commit or erasure, until [`Journal::take_error`] returns it.
     error: Option<Error>,
 }
 
@@ -225,9 +237,34 @@ enum Checkpointer {
     Stalled,
 }
 
+/// The files that an erasure has yet to truncate.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Erasure {
+    BothFiles,
+    PreviousFile,
+}
+
 impl State {
     fn is_step_due(&self) -> bool {
-        self.unsynced.len() as u64 > self.postponed
+        self.unsynced.len() as u64 > self.postponed || self.erasure.is_some()
+    }
+
+    /// Starts the checkpoint of the previous file, in which `dependents` have entries.
+    fn begin_checkpoint(&mut self, dependents: Dependents) {
+        self.checkpoint_len = dependents.len() as u64;
+        self.unsynced = dependents;
+    }
+
+    /// Repeats the checkpoint for the partitions whose sync has failed.
+    fn retry_checkpoint(&mut self) {
+        let failed = std::mem::take(&mut self.failed);
+        self.begin_checkpoint(failed);
+    }
+
+    /// Leaves the remaining files to the next erasure.
+    const fn abandon_erasure(&mut self) {
+        self.erasure = None;
+        self.needs_erasure = true;
     }
 
     fn is_checkpoint_behind(&self) -> bool {
@@ -253,10 +290,11 @@ impl FileWriter {
         FILE_BYTES_PER_PARTITION * self.dependents.len() as u64
     }
 
-    /// Continues at the start of the other file.
-    const fn switch_file(&mut self) {
+    /// Continues at the start of the other file. Returns the dependents of the file that was current.
+    fn switch_file(&mut self) -> Dependents {
         self.current = 1 - self.current;
         self.position = 0;
+        std::mem::take(&mut self.dependents)
     }
 }
 
@@ -344,6 +382,7 @@ impl Journal {
             return;
         }
         state.is_committing = true;
+        state.needs_erasure = true;
         drop(state);
         let _guard = CommitGuard(self);
         self.wait_for_checkpoint();
@@ -399,6 +438,10 @@ impl Journal {
         let remaining_bytes = if self.is_full(writer) { 0 } else { end.saturating_sub(writer.position) };
         let mut state = self.state.lock();
         state.postponed = state.checkpoint_len * remaining_bytes / end.max(1);
+        self.request_due_steps(state);
+    }
+
+    fn request_due_steps(&self, mut state: MutexGuard<'_, State>) {
         if state.is_step_due() && state.checkpointer == Checkpointer::Idle {
             state.checkpointer = Checkpointer::Requested;
             drop(state);
@@ -459,7 +502,7 @@ impl Journal {
         writer.position = self.file_bytes();
     }
 
-    /// Returns an error if a commit has failed since the last call. A failed checkpoint is not included, because the
+    /// Returns an error if a commit or an erasure has failed since the last call. A failed checkpoint is not included, because the
     /// partition whose sync has failed reports that itself.
     pub(crate) fn take_error(&self) -> Option<Error> {
         self.state.lock().error.take()
@@ -512,28 +555,77 @@ impl Journal {
         Ok(())
     }
 
-    /// Continues in the other file and starts the checkpoint of the current one. Returns `false` without switching if
-    /// the other file is still needed, because its checkpoint is running or has failed. In the latter case, also
-    /// begins a retry for the partitions that failed.
+    /// Continues in the other file and starts the checkpoint of the current one. Returns `false` without switching
+    /// during an erasure, or if the other file is still needed, because its checkpoint is running or has failed. In the
+    /// last case, also begins a retry for the partitions that failed.
     fn switch_files(&self, writer: &mut FileWriter) -> bool {
         let mut state = self.state.lock();
-        if !state.unsynced.is_empty() {
+        if !state.unsynced.is_empty() || state.erasure.is_some() {
             return false;
         }
-        let is_other_file_free = state.failed.is_empty();
-        if is_other_file_free {
-            state.unsynced = std::mem::take(&mut writer.dependents);
-            writer.switch_file();
-        } else {
-            // The other file is still needed, so retry its checkpoint.
-            state.unsynced = std::mem::take(&mut state.failed);
+        if !state.failed.is_empty() {
+            state.retry_checkpoint();
+            return false;
         }
-        state.checkpoint_len = state.unsynced.len() as u64;
-        is_other_file_free
+        state.begin_checkpoint(writer.switch_file());
+        true
     }
 
-    /// Syncs a few partitions that depend on the previous file. Returns `false` if no step is due. Only one thread at a
-    /// time may call this.
+    /// Asks the checkpoint to remove all entries that have been written so far. Does not block.
+    pub(crate) fn request_erasure(&self) {
+        let mut state = self.state.lock();
+        if !state.needs_erasure || state.erasure.is_some() {
+            return;
+        }
+        state.needs_erasure = false;
+        state.erasure = Some(Erasure::BothFiles);
+        if state.unsynced.is_empty() {
+            state.retry_checkpoint();
+        }
+        self.request_due_steps(state);
+    }
+
+    /// Truncates the previous file, whose checkpoint has ended. If the erasure also covers the current file, then
+    /// switches the files, so that the next checkpoint releases that one.
+    fn erase_previous_file(&self, erasure: Erasure) {
+        let mut state = self.state.lock();
+        while state.is_committing {
+            self.commit_finished.wait(&mut state);
+        }
+        // Closing the journal forgets which entries are still needed.
+        if !state.is_enabled || !state.failed.is_empty() {
+            state.abandon_erasure();
+            return;
+        }
+        state.is_committing = true;
+        drop(state);
+        let _guard = CommitGuard(self);
+        let mut writer = self.writer.lock();
+        let result = self.truncate_previous_file(&writer);
+        let mut state = self.state.lock();
+        match (result, erasure) {
+            (Ok(()), Erasure::BothFiles) => {
+                state.begin_checkpoint(writer.switch_file());
+                state.erasure = Some(Erasure::PreviousFile);
+            }
+            (Ok(()), Erasure::PreviousFile) => state.erasure = None,
+            (Err(error), _) => {
+                state.error = Some(error);
+                state.abandon_erasure();
+            }
+        }
+    }
+
+    fn truncate_previous_file(&self, writer: &FileWriter) -> Result<()> {
+        let Some(files) = &writer.files else { return Ok(()) };
+        let previous = 1 - writer.current;
+        let path = self.directory.join(FILE_NAMES[previous]);
+        files[previous].truncate(0).map_err(|error| Error::io("truncate", &path, error))?;
+        files[previous].sync().map_err(|error| Error::io(Error::SYNC, &path, error))
+    }
+
+    /// Syncs a few partitions that depend on the previous file, or erases that file once none does. Returns `false` if
+    /// no step is due. Only one thread at a time may call this.
     pub(crate) fn checkpoint_step(&self) -> bool {
         let mut state = self.state.lock();
         if !state.is_step_due() {
@@ -541,7 +633,15 @@ impl Journal {
             return false;
         }
         state.checkpointer = Checkpointer::Running;
-        let due = usize::try_from(state.unsynced.len() as u64 - state.postponed).unwrap_or(usize::MAX);
+        if let Some(erasure) = state.erasure
+            && state.unsynced.is_empty()
+        {
+            drop(state);
+            self.erase_previous_file(erasure);
+            return true;
+        }
+        let postponed = if state.erasure.is_some() { 0 } else { state.postponed };
+        let due = usize::try_from(state.unsynced.len() as u64 - postponed).unwrap_or(usize::MAX);
         let mut step = Vec::new();
         for dependent in state.unsynced.values().take(due.clamp(MIN_STEP_SEGMENTS, MAX_STEP_SEGMENTS)) {
             step.push(dependent.clone());

@@ -11,6 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use taffrail::clock::ManualClock;
 use taffrail::config::{CleanerConfig, CleanupPolicy, JournalConfig};
@@ -288,6 +289,35 @@ fn io_error_at_every_operation_keeps_exactly_the_acknowledged_records() {
         },
         |storage, model, number| model.check(&storage.crash(number), &format!("operation {number}")),
     );
+}
+
+#[test]
+fn erasure_keeps_the_acknowledged_records_after_a_fault_at_every_operation() {
+    let erase = |inject: &dyn Fn(&MemoryStorage, u64)| {
+        let storage = MemoryStorage::new(1);
+        let clock = Arc::new(ManualClock::at(Timestamp(1_000_000)));
+        // The last round starts the second file, while the first one still has entries that are needed.
+        let (log, mut model) = start(builder(&storage).clock(Arc::clone(&clock) as _), 4);
+        let first_operation = storage.operation_count();
+        inject(&storage, first_operation);
+        clock.advance(Duration::from_secs(3600));
+        log.tick();
+        log.tick();
+        let operation_count = storage.operation_count() - first_operation;
+        let is_erased =
+            [FIRST_FILE, SECOND_FILE].map(|file| storage.contents(file).is_some_and(|bytes| bytes.is_empty()));
+        model.check(&storage.snapshot().crash(operation_count), "after the erasure");
+        // The round fails if the fault has poisoned a partition.
+        let _ = model.round(&log);
+        model.check(&storage.crash(operation_count), "after another round");
+        (operation_count, is_erased)
+    };
+    let (operation_count, is_erased) = erase(&|_, _| {});
+    assert_eq!(is_erased, [true, true]);
+    for index in (0..operation_count).step_by(fault_stride()) {
+        erase(&|storage, first| storage.crash_at(first + index));
+        erase(&|storage, first| storage.fail_at(first + index, Fault::SyncFailure));
+    }
 }
 
 #[test]
