@@ -18,6 +18,10 @@ pub enum Disconnect {
     /// way to make the client refresh its metadata.
     #[error("a produce request with acks=0 failed")]
     ProduceFailed,
+    /// A transactional producer's request arrived after that producer had moved to a newer connection. The request was
+    /// refused, because it may belong to an earlier transaction.
+    #[error("the producer has replaced this connection with a newer one")]
+    Replaced,
     /// The client has been idle, or has not read its responses, for too long. See
     /// [`Connection::timeout`](super::Connection::timeout).
     #[error("the connection timed out")]

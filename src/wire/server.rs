@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::connection::{Connection, Shared};
+use super::context::offset_connections::OffsetConnections;
 use super::context::quotas::QuotaUsage;
 use super::context::user_state::UserState;
 use super::context::{ANONYMOUS, ServerConfig, ServerState, Session};
@@ -18,8 +19,9 @@ use crate::config::TopicConfig;
 use crate::error::{Error, Result};
 use crate::log::log::Log;
 use crate::log::node::Node;
+use crate::log::transaction::state_machine::ConnectionId;
 use crate::partition::{LARGE_SLOTS, SMALL_SLOTS};
-use crate::util::sync::RwLock;
+use crate::util::sync::{Mutex, RwLock};
 
 /// The number of requests that may copy or search the log's state at once.
 const SCAN_PERMITS: usize = 9;
@@ -91,6 +93,8 @@ impl Server {
     fn session(&self, host: String) -> Session {
         Session {
             server: Arc::clone(&self.state),
+            connection: ConnectionId::next(self.state.node.clock().monotonic()),
+            is_replaced: Arc::default(),
             throttled_until: Arc::default(),
             principal: ANONYMOUS.to_owned(),
             host,
@@ -245,6 +249,7 @@ impl ServerBuilder {
             large_slots: Pool::new(LARGE_SLOTS),
             quota_usage: QuotaUsage::default(),
             user_state: UserState::new(config.max_state_bytes),
+            offset_connections: Mutex::new(OffsetConnections::new(config.idle_timeout)),
             config,
         });
         Ok(Server { state, shared })

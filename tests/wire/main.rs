@@ -11,6 +11,7 @@ mod client;
 mod connections;
 mod deadlines;
 mod decompression;
+mod delayed_requests;
 mod failing_disks;
 mod fetch_sessions;
 mod fuzzing;

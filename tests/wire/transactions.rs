@@ -17,13 +17,13 @@ use crate::support::wait_until;
 
 /// A producer with the transactional id `id`, which writes to the first partition of `orders`.
 #[derive(Clone, Copy, Debug)]
-struct Producer {
-    id: i64,
-    epoch: i16,
+pub(crate) struct Producer {
+    pub(crate) id: i64,
+    pub(crate) epoch: i16,
 }
 
 impl Producer {
-    fn init(coordinator: &mut Client) -> Result<Self, i16> {
+    pub(crate) fn init(coordinator: &mut Client) -> Result<Self, i16> {
         let mut response = coordinator.call(&Request::new(22, 0).string("id").i32(60_000));
         match response.skip(4).i16() {
             0 => Ok(Self { id: response.i64(), epoch: response.i16() }),
@@ -31,11 +31,11 @@ impl Producer {
         }
     }
 
-    fn request(self, api_key: i16, version: i16) -> Request {
+    pub(crate) fn request(self, api_key: i16, version: i16) -> Request {
         Request::new(api_key, version).string("id").i64(self.id).i16(self.epoch)
     }
 
-    fn add_partition(self, coordinator: &mut Client) -> i16 {
+    pub(crate) fn add_partition(self, coordinator: &mut Client) -> i16 {
         coordinator.call(&self.request(24, 0).partition("orders", 0)).skip(4).partition().i16()
     }
 
@@ -46,7 +46,7 @@ impl Producer {
         batch_with(builder, value)
     }
 
-    fn produce(self, leader: &mut Client, sequence: i32, value: &str) -> Result<i64, i16> {
+    pub(crate) fn produce(self, leader: &mut Client, sequence: i32, value: &str) -> Result<i64, i16> {
         produce_result(leader.call(&produce_request(Some("id"), -1, "orders", &self.batch(sequence, value))))
     }
 
@@ -57,20 +57,20 @@ impl Producer {
     }
 
     /// Starts a transaction with one record.
-    fn begin(client: &mut Client) -> Self {
+    pub(crate) fn begin(client: &mut Client) -> Self {
         let producer = Self::init(client).unwrap();
         assert_eq!(producer.add_partition(client), 0);
         assert_eq!(producer.produce(client, 0, "open"), Ok(0));
         producer
     }
 
-    fn end(self, coordinator: &mut Client, commits: bool) -> i16 {
+    pub(crate) fn end(self, coordinator: &mut Client, commits: bool) -> i16 {
         coordinator.call(&self.request(26, 2).i8(commits.into())).skip(4).i16()
     }
 }
 
 /// Repeats a request while the coordinator is still completing the previous transaction.
-fn retry(mut request: impl FnMut() -> i16) -> i16 {
+pub(crate) fn retry(mut request: impl FnMut() -> i16) -> i16 {
     let mut code = 0;
     wait_until("the previous transaction completes", || {
         code = request();

@@ -29,7 +29,7 @@ use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::log::startup::BaseComponents;
 use crate::log::state_machine::ProducerIdentity;
-use crate::log::transaction::state_machine::{Reply, validate_id, validate_timeout};
+use crate::log::transaction::state_machine::{ConnectionId, Reply, validate_id, validate_timeout};
 use crate::partition::Partition;
 use crate::record::control::{TransactionResult, TransactionVersion};
 use crate::types::{TopicId, TopicPartition};
@@ -182,8 +182,15 @@ impl TransactionClient {
     }
 
     /// Runs a request on this node's coordinator, without retries. Fails if another node coordinates `id`.
-    pub(crate) async fn call_local(&self, id: &str, request: TxnRequest<'_>, deadline: MonotonicTime) -> Result<Reply> {
-        self.coordinator.handle(id, request, None, deadline).await
+    /// `connection` is set if the request came straight from a Kafka producer.
+    pub(crate) async fn call_local(
+        &self,
+        connection: Option<ConnectionId>,
+        id: &str,
+        request: TxnRequest<'_>,
+        deadline: MonotonicTime,
+    ) -> Result<Reply> {
+        self.coordinator.handle_from(connection, id, request, None, deadline).await
     }
 
     #[cfg(feature = "wire")]

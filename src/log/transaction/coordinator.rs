@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::context::{PendingMarkers, TransactionContext};
 use super::held_leases::{HeldLease, HeldLeases};
 use super::request::TxnRequest;
-use super::state_machine::{Command, Reply};
+use super::state_machine::{Command, ConnectionId, Reply};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
 use crate::log::coordinator::runtime::CoordinatorRuntime;
@@ -84,13 +84,29 @@ impl TransactionCoordinator {
         epoch: Option<LeaderEpoch>,
         deadline: MonotonicTime,
     ) -> Result<Reply> {
+        self.handle_from(None, id, request, epoch, deadline).await
+    }
+
+    /// Like [`Self::handle`], for a request that may have come from the `connection` of a Kafka client.
+    pub(super) async fn handle_from(
+        self: &Arc<Self>,
+        connection: Option<ConnectionId>,
+        id: &str,
+        request: TxnRequest<'_>,
+        epoch: Option<LeaderEpoch>,
+        deadline: MonotonicTime,
+    ) -> Result<Reply> {
         let received_at = self.executor.now();
         let wait_until = wait_limit(received_at, deadline);
         let mut new_producer_id = None;
         let mut marker_waits = 0;
         loop {
             let context = self.mode.prepare_context(self, id)?;
-            let responder = self.submit(context, id, request.to_command(id, new_producer_id), epoch)?;
+            let mut command = request.to_command(id, new_producer_id);
+            if let Some(connection) = connection {
+                command = Command::FromConnection { connection, command: Box::new(command) };
+            }
+            let responder = self.submit(context, id, command, epoch)?;
             let may_reuse_producer_id = request.is_takeover() && new_producer_id.is_none();
             match self.runtime.complete(context, &responder).await {
                 // The shard cannot allocate producer ids, so get one and submit the request again.

@@ -365,6 +365,10 @@ impl Connection {
     /// an offset commit can start before the earlier ones have finished, and only once those have been appended.
     fn start_requests(&mut self, context: &mut Context<'_>) {
         while !self.is_closing() {
+            if self.session.is_replaced.load(Ordering::Relaxed) {
+                self.close(Disconnect::Replaced);
+                return;
+            }
             self.mute_if_throttled();
             let frame = match self.input.peek_frame(self.max_frame_bytes()) {
                 Ok(Some(frame)) => frame,

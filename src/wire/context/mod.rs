@@ -1,17 +1,19 @@
 //! The server, client and request state that is passed to a handler.
 
 pub(super) mod audit;
+pub(super) mod offset_connections;
 mod patterns;
 pub(super) mod quotas;
 mod time_limit;
 pub(super) mod user_state;
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use self::audit::AuditLimits;
+use self::offset_connections::OffsetConnections;
 use self::patterns::CachedMatches;
 use self::quotas::{Quota, QuotaType, QuotaUsage};
 use self::time_limit::{DEFAULT_TIMEOUT, MAX_TIMEOUT, TimeLimit};
@@ -32,6 +34,7 @@ use crate::log::coordinator::client_timeout::{CLIENT_TIMEOUT, with_client_timeou
 use crate::log::manager::local_topics::Topic;
 use crate::log::node::Node;
 use crate::log::runtime::executor::Executor;
+use crate::log::transaction::state_machine::ConnectionId;
 use crate::types::TopicId;
 use crate::util::sync::{Mutex, RwLock};
 
@@ -77,12 +80,16 @@ pub(super) struct ServerState {
     pub(super) large_slots: Arc<Pool>,
     pub(super) quota_usage: QuotaUsage,
     pub(super) user_state: UserState,
+    pub(super) offset_connections: Mutex<OffsetConnections>,
 }
 
 /// The state that the requests of one connection share.
 #[derive(Clone)]
 pub(super) struct Session {
     pub(super) server: Arc<ServerState>,
+    pub(super) connection: ConnectionId,
+    /// Set once a request has been refused because its producer has moved to a newer connection.
+    pub(super) is_replaced: Arc<AtomicBool>,
     /// The [`MonotonicTime`] at which the connection's latest throttle ends.
     pub(super) throttled_until: Arc<AtomicU64>,
     pub(super) principal: String,
@@ -103,6 +110,13 @@ impl Session {
             users: self.server.config.users.read().clone(),
             image: self.server.node.metadata().image(),
         }
+    }
+
+    /// Makes the connection close after the current request, and returns the retriable error for that request. A client
+    /// that still uses the connection then retries on a new one, which is accepted.
+    pub(super) fn close_as_replaced(&self) -> Error {
+        self.is_replaced.store(true, Ordering::Relaxed);
+        codes::COORDINATOR_NOT_AVAILABLE
     }
 
     /// Fails if the node cannot serve clients.

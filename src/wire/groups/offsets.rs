@@ -169,7 +169,7 @@ pub(in crate::wire) async fn txn_offset_commit(
 ) -> TxnOffsetCommitResponse {
     let TxnOffsetCommitRequest { transactional_id, group_id: group, member_id, generation_id, topics, .. } = request;
     let producer = ProducerIdentity { id: request.producer_id, epoch: request.producer_epoch };
-    let access = check_transactional_commit(&context, &transactional_id, &group);
+    let access = check_transactional_commit(&context, &transactional_id, producer, &group);
     let topics = topics.into_iter().map(Into::into).collect();
     let mut commit = Commit::check(&context, &access, topics);
     commit.reserve(&context, &group, Some(producer));
@@ -194,14 +194,27 @@ pub(in crate::wire) async fn txn_offset_commit(
                 other => other,
             };
             fail_remaining(&mut results, &error);
+        } else {
+            let session = &context.session;
+            session.server.offset_connections.lock().insert(producer, session.connection, context.executor().now());
         }
     }
     TxnOffsetCommitResponse { topics: results, ..TxnOffsetCommitResponse::default() }
 }
 
-fn check_transactional_commit(context: &RequestContext, transactional_id: &str, group: &str) -> Result<()> {
+fn check_transactional_commit(
+    context: &RequestContext,
+    transactional_id: &str,
+    producer: ProducerIdentity,
+    group: &str,
+) -> Result<()> {
     context.authorize(Operation::Write, Resource::TransactionalId(transactional_id))?;
-    check_group(context, Operation::Read, group)
+    check_group(context, Operation::Read, group)?;
+    let session = &context.session;
+    if session.server.offset_connections.lock().is_replaced(producer, session.connection) {
+        return Err(session.close_as_replaced());
+    }
+    Ok(())
 }
 
 /// Checks that the producer's transaction includes the group's partition of the offsets topic. Since version 5, the

@@ -1,7 +1,8 @@
 //! Handles `InitProducerId`, `AddPartitionsToTxn`, `AddOffsetsToTxn` and `EndTxn`.
 //!
 //! With KIP-890, a client sends only the first and the last of these, and gets a new epoch after each transaction.
-//! Older clients add their partitions explicitly, and keep their epoch.
+//! Older clients add their partitions explicitly, and keep their epoch. The coordinator recognizes their delayed requests
+//! by the connection.
 
 pub(super) mod admin;
 
@@ -13,7 +14,7 @@ use crate::error::{Error, Result};
 use crate::log::metadata::state_machine::is_internal;
 use crate::log::state_machine::ProducerIdentity;
 use crate::log::transaction::request::TxnRequest;
-use crate::log::transaction::state_machine::{Reply, validate_id, validate_timeout};
+use crate::log::transaction::state_machine::{ConnectionId, Reply, validate_id, validate_timeout};
 use crate::protocol::{
     AddOffsetsToTxnRequest, AddOffsetsToTxnResponse, AddPartitionsToTxnRequest, AddPartitionsToTxnResponse,
     AddPartitionsToTxnResult, AddPartitionsToTxnTopicResult, AddPartitionsToTxnTransaction, EndTxnRequest,
@@ -146,7 +147,8 @@ async fn add_to_transaction(
         } else {
             TxnRequest::AddPartitions { producer, partitions: &partitions }
         };
-        call(context, id, request).await.err()
+        let connection = (context.version < FIRST_VERSION_FOR_BROKERS).then_some(context.session.connection);
+        call_from(context, connection, id, request).await.err()
     };
     for result in results.iter_mut().flat_map(|topic| &mut topic.results_by_partition) {
         if result.error.is_none() {
@@ -203,12 +205,25 @@ fn authorize(context: &RequestContext, id: &str) -> Result<()> {
     validate_id(id).map_err(|_| codes::INVALID_REQUEST)
 }
 
-/// Calls this node's coordinator, and returns the producer's next identity if the reply has one.
+/// Calls this node's coordinator for a producer, and returns the producer's next identity if the reply has one.
 async fn call(context: &RequestContext, id: &str, request: TxnRequest<'_>) -> Result<Option<ProducerIdentity>> {
+    call_from(context, Some(context.session.connection), id, request).await
+}
+
+/// Like [`call`]. `connection` is `None` if a broker has sent the request.
+async fn call_from(
+    context: &RequestContext,
+    connection: Option<ConnectionId>,
+    id: &str,
+    request: TxnRequest<'_>,
+) -> Result<Option<ProducerIdentity>> {
     reserve_state(context, id, request).map_err(|error| codes::bare(&error))?;
-    let reply = context.node().txn_client().call_local(id, request, context.deadline());
+    let reply = context.node().txn_client().call_local(connection, id, request, context.deadline());
     match context.call_coordinator(reply).await {
         Ok(Reply::Identity(identity)) => Ok(Some(identity)),
+        Ok(Reply::ConnectionReplaced) => Err(context.session.close_as_replaced()),
+        // Clients retry after this error, on the same connection.
+        Ok(Reply::ConnectionUnknown) => Err(codes::for_coordinator(&Error::ConcurrentTransactions)),
         Ok(_) => Ok(None),
         Err(Error::ProducerFenced { .. }) if context.version < first_version_with_producer_fenced(request) => {
             Err(codes::INVALID_PRODUCER_EPOCH)

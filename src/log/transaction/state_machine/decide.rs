@@ -1,5 +1,5 @@
 //! Command handlers of the transaction coordinator. Each returns events and a reply, or an error. The only state that
-//! they modify is timers. A string named `id` is a transactional id.
+//! they modify is timers and connections. A string named `id` is a transactional id.
 //!
 //! A *bump* increments the producer epoch, which fences the previous one. It happens when a producer acquires the id,
 //! and when a transaction ends (KIP-890). A request with the previous epoch may thus be a retry, or come from a
@@ -10,6 +10,7 @@
 
 use std::time::Duration;
 
+use super::connections::{ConnectionId, ConnectionStatus};
 use super::lease::{Lease, LeaseTimer};
 use super::state::{
     BumpReason, PartitionsByTopic, TRANSACTION_VERSION, TransactionCoordinatorShard, TransactionEntry,
@@ -49,6 +50,7 @@ pub(super) fn decide(shard: &mut TransactionCoordinatorShard, now: ClockReading,
             end_txn(shard, now, id, producer, outcome, new_producer_id)
         }
         Command::EndTxnInEpoch { id, producer, outcome } => end_txn_in_epoch(shard, now, id, producer, outcome),
+        Command::FromConnection { connection, command } => decide_for_connection(shard, now, connection, *command),
         Command::VerifyPartitions { id, producer, partitions } => verify_partitions(shard, &id, producer, &partitions),
         Command::Complete { id, producer } => Ok((complete(shard, now, id, producer), Reply::Done)),
         Command::AbortTimedOut { id, producer } => Ok((abort_timed_out(shard, now, id, producer), Reply::Done)),
@@ -57,6 +59,27 @@ pub(super) fn decide(shard: &mut TransactionCoordinatorShard, now: ClockReading,
         Command::Remove { id, producer } => Ok((remove(shard, id, producer), Reply::Done)),
         Command::KeepAlive { id } => Ok((keep_alive(shard, now, id), Reply::Done)),
         Command::Expire { ids } => Ok((expire(shard, now, ids), Reply::Done)),
+    }
+}
+
+fn decide_for_connection(
+    shard: &mut TransactionCoordinatorShard,
+    now: ClockReading,
+    connection: ConnectionId,
+    command: Command,
+) -> CommandResult {
+    // A late copy of any other command changes nothing, or is fenced by its epoch.
+    let (Command::AddPartitions { id, producer, .. } | Command::EndTxnInEpoch { id, producer, .. }) = &command else {
+        return decide(shard, now, command);
+    };
+    let transaction = find_transaction(shard, id)?;
+    check_owner(id, transaction, *producer)?;
+    let ends_ongoing_transaction =
+        matches!(command, Command::EndTxnInEpoch { .. }) && transaction.metadata.state == TransactionState::Ongoing;
+    match shard.connections.observe(id, *producer, connection) {
+        ConnectionStatus::Replaced => Ok((Vec::new(), Reply::ConnectionReplaced)),
+        ConnectionStatus::Unknown if ends_ongoing_transaction => Ok((Vec::new(), Reply::ConnectionUnknown)),
+        ConnectionStatus::Unknown | ConnectionStatus::Newest => decide(shard, now, command),
     }
 }
 

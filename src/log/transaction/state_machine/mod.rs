@@ -18,7 +18,8 @@
 //! version 2). Markers carry an epoch one above that of the transaction's records, and the producer continues with that
 //! epoch. Late records, requests and markers from an earlier transaction are therefore fenced. When the epochs of a
 //! producer id are exhausted, [`Reply::NeedsProducerId`] asks the caller to supply a new id. Kafka clients
-//! that predate KIP-890 keep their epoch between transactions, and end them with [`Command::EndTxnInEpoch`].
+//! that predate KIP-890 keep their epoch between transactions, and end them with [`Command::EndTxnInEpoch`]. Their late
+//! requests are recognized by their [`connections`].
 //!
 //! **Completion.** The result of a prepared transaction is final, so the caller gets its reply before the markers are
 //! written. Marker writes are idempotent. They are repeated, even after a crash, until [`Command::Complete`] confirms
@@ -38,6 +39,7 @@
 //! - A rejected command changes nothing.
 
 mod codec;
+mod connections;
 mod decide;
 mod lease;
 mod state;
@@ -52,6 +54,7 @@ use crate::log::state_machine::{
 use crate::record::control::{TransactionResult, TransactionVersion};
 use crate::types::{ProducerId, TopicPartition};
 
+pub(crate) use connections::ConnectionId;
 pub(crate) use decide::{validate_id, validate_timeout};
 pub(crate) use lease::RENEWAL_INTERVAL;
 #[cfg(test)]
@@ -113,6 +116,8 @@ pub(crate) enum Command {
     },
     /// Like `EndTxn`, but the producer keeps its epoch, as in the protocol before KIP-890.
     EndTxnInEpoch { id: String, producer: ProducerIdentity, outcome: TransactionResult },
+    /// Runs the command of a Kafka client, unless it may be a delayed copy from an earlier transaction.
+    FromConnection { connection: ConnectionId, command: Box<Self> },
     /// Checks that the transaction is ongoing and includes the partitions.
     VerifyPartitions { id: String, producer: ProducerIdentity, partitions: Vec<TopicPartition> },
     /// Reports that the transaction's markers are durable in all its partitions.
@@ -140,6 +145,10 @@ pub(crate) enum Reply {
     Aborting,
     /// Retry the command with a new producer id.
     NeedsProducerId,
+    /// The command did not run, because the producer has replaced the connection from which it came.
+    ConnectionReplaced,
+    /// The command did not run. It runs if the client repeats it, which shows that the client still uses the connection.
+    ConnectionUnknown,
     /// The command succeeded.
     Done,
 }
@@ -202,6 +211,7 @@ impl StateMachine for TransactionCoordinatorShard {
 
     fn on_loaded(&mut self, now: ClockReading) {
         self.restore_deadlines(now);
+        self.connections = connections::Connections::new(now.monotonic);
     }
 
     fn actions(&self, now: ClockReading) -> Vec<Action> {

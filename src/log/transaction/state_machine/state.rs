@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use super::Event;
+use super::connections::Connections;
 use super::lease::{Lease, LeaseTimer};
 use crate::clock::{MonotonicTime, WallBounds};
 use crate::log::state_machine::ProducerIdentity;
@@ -105,6 +106,7 @@ pub(crate) struct TransactionCoordinatorShard {
     pub(super) deadlines: SortedMap<String, MonotonicTime>,
     /// The timer of each ongoing transaction that has a lease.
     pub(super) lease_timers: SortedMap<String, LeaseTimer>,
+    pub(super) connections: Connections,
     /// The total length of the node's pauses when the timers were last corrected, or `None` if they never were.
     pub(super) paused_time: Option<Duration>,
     /// The time of the next scan for expired ids.
@@ -176,6 +178,7 @@ impl TransactionCoordinatorShard {
             }
             Event::Removed { id } => {
                 self.transactions.remove(id);
+                self.connections.remove(id);
                 self.prepared.remove(id);
                 self.deadlines.remove(id);
                 self.lease_timers.remove(id);
