@@ -55,20 +55,12 @@ pub(crate) struct IncarnationId(pub(crate) [u8; 16]);
 pub(crate) struct MetadataLogId(pub(crate) [u8; 16]);
 
 impl MetadataLogId {
-    /// Turns a random UUID into one of version 7, which starts with its time of creation (RFC 9562).
+    /// Turns a random UUID into one of version 7, which starts with its time of creation (RFC 9562). Only the
+    /// previous release reads that time.
     pub(crate) fn new(now: Timestamp, mut uuid: [u8; 16]) -> Self {
         uuid[..6].copy_from_slice(&now.0.max(0).to_be_bytes()[2..]);
         uuid[6] = (uuid[6] & 0x0f) | 0x70;
         Self(uuid)
-    }
-
-    /// Returns when the log was created, according to the clock of its first controller. Returns `None` for an id from
-    /// before ids had a time.
-    pub(crate) fn creation_time(self) -> Option<Timestamp> {
-        let mut millis = [0; 8];
-        millis[2..].copy_from_slice(&self.0[..6]);
-        let version = self.0[6] >> 4;
-        (version == 7).then_some(Timestamp(i64::from_be_bytes(millis)))
     }
 }
 

@@ -20,6 +20,7 @@
 //!   Two of every seven seeds also run `appenders`, as do all from 10,000,000,000 on.
 //! - Faults: `faults`, `corruption` and `rollback`. `protection` keeps them from destroying the last copy of a
 //!   record. `scenarios` adds directed faults, also beyond that limit. `outage` restarts only a majority at the end.
+//!   `stray` runs a node of an older cluster with the same id.
 //! - Checks: `observer` and `replicas` build one `committed_log` per partition and compare all replicas with it.
 //!   `history` compares the committed logs with the clients' results, like Jepsen's Kafka workload. `quorum_observer`
 //!   and `metadata` check the metadata quorum. `model` holds all this state. `group_model` checks committed offsets,
@@ -94,6 +95,7 @@ mod rollback;
 mod scale;
 mod scenarios;
 mod simulation;
+mod stray;
 #[path = "../support/mod.rs"]
 mod support;
 #[cfg(feature = "tiering")]
@@ -125,6 +127,7 @@ const COMMON_EVENTS: &[&str] = &[
     "network partitions",
     "clogged links",
     "clock jumps",
+    "starts of a stray node",
     "leader changes",
     "coordinator changes",
     "ISR shrinks",

@@ -109,6 +109,8 @@ pub(crate) struct Plan {
     pub(crate) journal: JournalConfig,
     pub(crate) upkeep: Upkeep,
     pub(crate) appenders: Option<AppenderPlan>,
+    /// The id of a node of an older cluster that calls this one, if the run has such a node.
+    pub(crate) stray_node: Option<u32>,
     /// If set, this fault replaces the random ones.
     pub(crate) lasting_fault: Option<LastingFault>,
     /// If set, the faults of the `liveness` module replace the random ones.
@@ -155,6 +157,7 @@ impl Plan {
             protects_replicas: true,
             upkeep: Upkeep { scrubs: matches!(seed % 11, 3 | 5 | 8), balances_leaders: matches!(seed % 11, 5 | 8 | 9) },
             appenders: has_appenders(seed).then_some(AppenderPlan::new(seed)),
+            stray_node: (seed % 17 < 4).then_some(9),
             lasting_fault: None,
             commit_bound: None,
             #[cfg(feature = "tiering")]

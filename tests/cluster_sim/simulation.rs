@@ -25,6 +25,7 @@ use crate::readers::ReaderActor;
 use crate::reassignments::ReassignmentAdmin;
 use crate::replicas::PartitionModel;
 use crate::rng::Rng;
+use crate::stray::StrayNode;
 use crate::support::cluster::TestCluster;
 #[cfg(feature = "tiering")]
 use crate::tier::{
@@ -129,6 +130,9 @@ fn start(plan: Plan, model: &SharedModel) -> World {
         .wrap_storage(lasting_faults::storage_wrapper(&plan))
         .config(|config| plan.configure_cluster(config))
         .customize(move |node, builder| {
+            if plan.stray_node == Some(node) {
+                return builder;
+            }
             let model = shared.clone();
             let quorum_model = shared.clone();
             #[cfg(feature = "tiering")]
@@ -227,6 +231,9 @@ fn create_actors(world: &World, group: &SharedGroup) -> Vec<Mutex<Scheduled>> {
     }
     if !plan.seed.is_multiple_of(3) {
         actors.push(("the injector of hints", Box::new(HintInjector)));
+    }
+    if let Some(node) = plan.stray_node {
+        actors.push(("the stray node", Box::new(StrayNode::new(world, node))));
     }
     let schedule =
         |(name, actor)| Scheduled { name, actor, rng: Rng::seeded(rng.next_seed()), next_step: MonotonicTime(0) };

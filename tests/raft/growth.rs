@@ -53,6 +53,11 @@ fn report(cluster: &TestCluster, node: u32) -> Option<String> {
     errors.iter().find(|error| matches!(error, Error::InvalidConfig { setting: "voters", .. })).map(Error::to_string)
 }
 
+fn reports_rival(cluster: &TestCluster, node: u32, rival: u32) -> bool {
+    let report = format!("node {rival} belongs to another cluster with the same id");
+    cluster.log(node).background_errors().iter().any(|error| error.to_string().contains(&report))
+}
+
 fn lose_disk_and_start_cut_off(cluster: &TestCluster, node: u32) {
     cluster.wipe(node);
     cluster.isolate(node);
@@ -173,22 +178,22 @@ fn node_that_is_left_of_a_second_cluster_does_not_stop_the_first() {
 }
 
 #[test]
-fn later_of_two_clusters_without_a_common_node_stops() {
+fn two_clusters_without_a_common_node_continue_and_report_each_other() {
     let cluster = one_node();
     start(&cluster, 2, &[2]).unwrap();
     start(&cluster, 3, &[2]).unwrap();
     cluster.isolate(1);
-    write(&cluster, 3, "astray").unwrap();
+    write(&cluster, 3, "other").unwrap();
     cluster.heal();
     start(&cluster, 2, &[1, 2, 3]).unwrap();
     cluster.run_for(10 * SECOND);
-    assert_superseded(&write(&cluster, 2, "refused"));
-    assert_superseded(&write(&cluster, 3, "refused"));
+    assert_eq!(write(&cluster, 3, "another").unwrap(), 1);
     assert_eq!(write(&cluster, 1, "first").unwrap(), 0);
+    assert!(reports_rival(&cluster, 1, 2) && reports_rival(&cluster, 2, 1));
 }
 
 #[test]
-fn first_cluster_continues_although_the_second_has_more_running_nodes() {
+fn two_clusters_with_the_same_members_continue_and_report_each_other() {
     let cluster = three_nodes(&[2, 3]);
     (4..=5).for_each(|node| start(&cluster, node, &[1, 2, 3]).unwrap());
     cluster.log(1).cluster().unwrap().wait_for_nodes(5, MINUTE).unwrap();
@@ -204,19 +209,78 @@ fn first_cluster_continues_although_the_second_has_more_running_nodes() {
         start(&cluster, node, &[1, 2, 3]).unwrap();
     }
     cluster.run_for(20 * SECOND);
-    (1..=2).for_each(|node| cluster.log(node).check_open().unwrap());
-    (3..=5).for_each(|node| assert_superseded(&cluster.log(node).check_open()));
+    (1..=5).for_each(|node| cluster.log(node).check_open().unwrap());
+    assert!(reports_rival(&cluster, 1, 3) && reports_rival(&cluster, 3, 1));
 }
 
-#[test]
-fn older_stray_node_does_not_stop_a_cluster_that_has_never_listed_it() {
+/// Node 1 is left over from an older cluster, and calls the nodes 2 to 4, which have never listed it.
+fn cluster_with_stray_node() -> TestCluster {
     let cluster = one_node();
     cluster.run_for(SECOND);
     (2..=4).for_each(|node| start(&cluster, node, &[2, 3, 4]).unwrap());
     write(&cluster, 2, "first").unwrap();
     start(&cluster, 1, &[1, 2, 3, 4]).unwrap();
-    cluster.run_for(20 * SECOND);
-    assert_eq!(write(&cluster, 2, "second").unwrap(), 1);
+    cluster.run_for(5 * SECOND);
+    cluster
+}
+
+#[test]
+fn stray_node_stops_no_cluster_whichever_nodes_are_cut_off_or_stopped() {
+    for affected in [&[2][..], &[3], &[4], &[2, 3], &[2, 4], &[3, 4]] {
+        for is_stopped in [false, true] {
+            let cluster = cluster_with_stray_node();
+            for &node in affected {
+                cluster.isolate(node);
+                cluster.unblock(1, node);
+                cluster.unblock(node, 1);
+                if is_stopped {
+                    cluster.kill(node);
+                }
+            }
+            cluster.run_for(10 * SECOND);
+            cluster.heal();
+            if is_stopped {
+                affected.iter().for_each(|&node| start(&cluster, node, &[2, 3, 4]).unwrap());
+            }
+            cluster.run_for(5 * SECOND);
+            for node in 2..=4 {
+                let result = cluster.log(node).check_open();
+                assert!(result.is_ok(), "{affected:?}, stopped: {is_stopped}: node {node} reports {result:?}");
+                assert!(reports_rival(&cluster, node, 1));
+            }
+            assert_eq!(write(&cluster, 2, "second").unwrap(), 1);
+        }
+    }
+}
+
+#[test]
+fn node_with_a_new_disk_does_not_join_a_stray_node() {
+    let cluster = cluster_with_stray_node();
+    cluster.wipe(4);
+    cluster.isolate(4);
+    cluster.unblock(1, 4);
+    cluster.unblock(4, 1);
+    cluster.run_for(SECOND);
+    start(&cluster, 4, &[2, 3, 4]).unwrap();
+    cluster.run_for(10 * SECOND);
+    cluster.heal();
+    assert_eq!(write(&cluster, 4, "second").unwrap(), 1);
+}
+
+/// Each cluster has recorded the other's voter, and has a node that the other never had.
+#[test]
+fn two_clusters_that_each_have_proof_against_the_other_continue() {
+    let cluster = three_nodes(&[]);
+    cluster.wipe(4);
+    lose_disk_and_start_cut_off(&cluster, 1);
+    cluster.unblock(1, 4);
+    cluster.unblock(4, 1);
+    cluster.restart(4);
+    cluster.log(4).cluster().unwrap().wait_for_nodes(2, MINUTE).unwrap();
+    cluster.heal();
+    cluster.run_for(10 * SECOND);
+    (1..=4).for_each(|node| cluster.log(node).check_open().unwrap());
+    assert!(reports_rival(&cluster, 1, 2) && reports_rival(&cluster, 2, 1));
 }
 
 #[test]

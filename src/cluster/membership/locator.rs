@@ -285,13 +285,26 @@ impl ControllerLocator {
         has_different_log && !includes_voters(quorum, &self.voters())
     }
 
-    /// Adopts the description of the quorum that node `from` sent, unless it is outdated, invalid or
-    /// [unrelated](Self::is_unrelated).
+    /// Returns `true` if this node has yet to join a cluster, and knows neither `from` nor any present or former voter
+    /// of its `quorum`. Otherwise, a leftover node of an older cluster could take this node over just by calling it.
+    fn is_stranger(&self, from: NodeId, quorum: &QuorumState) -> bool {
+        if self.log_id().is_some() {
+            return false;
+        }
+        let mut known = self.configured_nodes();
+        known.extend(self.voters());
+        let knows_voter = quorum.voters.iter().any(|voter| known.contains(&voter.node_id));
+        let knows_former_voter = quorum.removed_voters.iter().any(|voter| known.contains(voter));
+        !known.contains(&from) && !knows_voter && !knows_former_voter
+    }
+
+    /// Adopts the description of the quorum that node `from` sent, unless it is outdated, invalid,
+    /// [unrelated](Self::is_unrelated) or from a [stranger](Self::is_stranger).
     pub(super) fn observe(&self, from: NodeId, mut quorum: QuorumState) {
         let is_valid = (1..=MAX_VOTERS).contains(&quorum.voters.len())
             && quorum.learners.len() <= MAX_VOTERS
             && quorum.removed_voters.len() <= MAX_VOTERS;
-        if !is_valid || self.is_unrelated(&quorum) {
+        if !is_valid || self.is_unrelated(&quorum) || self.is_stranger(from, &quorum) {
             return;
         }
         // Only the controller itself can show that it is active.

@@ -18,8 +18,9 @@
 //!
 //! A rejection ends with the 16-byte ids of any metadata logs whose clusters were recovered into new ones.
 //!
-//! A [`Roster`] follows the rejection of a call from another cluster with the same id. It continues with its `u32`
-//! length and its stored form.
+//! A [`Membership`] follows the rejection of a call from another cluster with the same id. It continues with the stored
+//! forms of its roster and its voters, each after its `u32` length. The previous release neither sends nor reads the
+//! voters.
 //!
 //! A [`Fragment`] continues with its `u32` index, the `u32` number of fragments, and a part of another frame.
 //!
@@ -37,10 +38,11 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes};
 use crc_fast::{CrcAlgorithm, Digest};
 
-use super::rivals::Roster;
+use super::rivals::Membership;
 use crate::cluster::transport::{ClusterIdentity, Frame, MAX_FRAME_BYTES};
 use crate::ids::MetadataLogId;
 use crate::protocol::{Encoded, Request, request_name, stored};
+use crate::util::collections::SortedSet;
 
 /// The protocol versions that this build supports. `.ci/run upgrade` also makes builds with other ranges.
 pub(super) const VERSIONS: RangeInclusive<u16> = 5..=5;
@@ -208,7 +210,7 @@ pub(super) enum Decoded {
     /// The sender has another protocol version, or belongs to another cluster.
     Incompatible(CallId, ClusterIdentity),
     /// The answer of another cluster with the same id to this node's call.
-    Roster(CallId, Roster),
+    Membership(CallId, Membership),
     /// The sender found this node's call incompatible with its own version or cluster.
     Rejection {
         call: CallId,
@@ -295,9 +297,10 @@ pub(super) fn encode_rejection(call: CallId, cluster: &ClusterIdentity, former_l
     seal(header, Vec::new())
 }
 
-pub(super) fn encode_roster(call: CallId, cluster: &ClusterIdentity, roster: &Roster) -> Frame {
+pub(super) fn encode_membership(call: CallId, cluster: &ClusterIdentity, membership: &Membership) -> Frame {
     let mut header = start_header(ROSTER, call, cluster);
-    put_bytes(&mut header, &stored::encode(roster));
+    put_bytes(&mut header, &stored::encode(&membership.roster));
+    put_bytes(&mut header, &stored::encode(&membership.voters));
     seal(header, Vec::new())
 }
 
@@ -374,7 +377,11 @@ pub(super) fn decode(frame: Frame, own_cluster: &ClusterIdentity) -> Option<Deco
     }
     if kind == ROSTER && own_cluster.is_rival(&cluster) {
         let roster = stored::decode(&reader.bytes(MAX_ROSTER_BYTES)?).ok()?;
-        return Some(Decoded::Roster(call, roster));
+        let mut voters = SortedSet::new();
+        if reader.remaining > 0 {
+            voters = stored::decode(&reader.bytes(MAX_ROSTER_BYTES)?).ok()?;
+        }
+        return Some(Decoded::Membership(call, Membership { roster, voters }));
     }
     if !VERSIONS.contains(&version) || own_cluster.is_foreign(&cluster) {
         return Some(Decoded::Incompatible(call, cluster));

@@ -73,7 +73,7 @@ use crate::util::trace;
 
 pub(crate) use self::envelope::RawRequest;
 pub(crate) use self::outbound::MAX_CALLS_PER_API;
-pub(crate) use self::rivals::Roster;
+pub(crate) use self::rivals::{Membership, Roster};
 pub(crate) use self::typed::{Call, RawCall, ReceivedResponse};
 
 /// The interval at which expired responses and departed peers are removed.
@@ -463,10 +463,10 @@ impl Router {
                     self.answer_rival(from, call);
                 }
             }
-            Some(Decoded::Roster(call, roster)) => {
+            Some(Decoded::Membership(call, membership)) => {
                 // Only the answer to a call of this process shows that the two nodes reach each other.
                 if call.incarnation == self.incarnation {
-                    self.rivals().on_roster(from, roster);
+                    self.rivals().on_answer(from, membership);
                 }
             }
             Some(Decoded::Rejection { call, cluster, former_log_ids }) => {
@@ -486,10 +486,10 @@ impl Router {
 
     fn answer_rival(&self, rival: NodeId, call: CallId) {
         self.rivals().on_contact(rival, self.executor.now());
-        let Some(roster) = self.rivals().own_roster.clone() else { return };
+        let Some(membership) = self.rivals().own_membership.clone() else { return };
         // A node that has stopped acknowledges nothing, so no cluster has to stop for it.
         if self.env.check_open().is_ok() {
-            self.transport.send(rival, envelope::encode_roster(call, self.cluster(), &roster));
+            self.transport.send(rival, envelope::encode_membership(call, self.cluster(), &membership));
         }
     }
 

@@ -1,7 +1,7 @@
 //! What a node has heard from *rivals*, the nodes of another cluster with the same cluster id.
 //!
-//! A node runs no call of a rival. It answers each with a rejection and with its own [`Roster`], from which the rival
-//! can tell whether its cluster must stop.
+//! A node runs no call of a rival. It answers each with a rejection and with its own [`Membership`], from which the
+//! rival can tell whether its cluster must stop.
 
 use std::time::Duration;
 
@@ -23,17 +23,26 @@ stored_struct! {
         pub(crate) members: SortedSet<NodeId>,
         /// The members that have just responded as nodes of this cluster.
         pub(crate) running: SortedSet<NodeId>,
+        /// Only the previous release reads this.
         pub(crate) has_one_voter: bool,
     }
 }
 
+/// What a cluster tells its rivals about itself.
+#[derive(Clone, Debug)]
+pub(crate) struct Membership {
+    pub(crate) roster: Roster,
+    /// Empty if the node runs the previous release, which sends only the roster.
+    pub(crate) voters: SortedSet<NodeId>,
+}
+
 #[derive(Default)]
 pub(crate) struct Rivals {
-    /// The roster with which this node answers. `None` unless it serves clients and knows of a rival.
-    pub(crate) own_roster: Option<Roster>,
+    /// The answer of this node. `None` unless it serves clients and knows of a rival.
+    pub(crate) own_membership: Option<Membership>,
     last_contact: SortedMap<NodeId, MonotonicTime>,
     /// The latest answer of each rival to a call of this process.
-    rosters: SortedMap<NodeId, Roster>,
+    answers: SortedMap<NodeId, Membership>,
 }
 
 impl Rivals {
@@ -41,8 +50,8 @@ impl Rivals {
         self.last_contact.insert(rival, now);
     }
 
-    pub(super) fn on_roster(&mut self, rival: NodeId, roster: Roster) {
-        self.rosters.insert(rival, roster);
+    pub(super) fn on_answer(&mut self, rival: NodeId, membership: Membership) {
+        self.answers.insert(rival, membership);
     }
 
     /// Forgets the rivals that have fallen silent, and returns the others.
@@ -51,8 +60,8 @@ impl Rivals {
         self.last_contact.keys().copied().collect()
     }
 
-    /// Returns the rosters that have arrived since the last call.
-    pub(crate) fn take_rosters(&mut self) -> SortedMap<NodeId, Roster> {
-        std::mem::take(&mut self.rosters)
+    /// Returns the answers that have arrived since the last call.
+    pub(crate) fn take_answers(&mut self) -> SortedMap<NodeId, Membership> {
+        std::mem::take(&mut self.answers)
     }
 }
