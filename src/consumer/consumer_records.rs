@@ -167,7 +167,8 @@ impl PartitionRecords {
 
     /// Returns the offset at which the partition's next fetch starts.
     ///
-    /// To resume from there later, store [`Reader::position`](crate::Reader::position), which also identifies the topic.
+    /// To resume from there later, store [`Reader::position`](crate::Reader::position), which also identifies the
+    /// topic.
     #[must_use]
     pub fn next_offset(&self) -> Offset {
         self.last_fetch().next_offset()

@@ -34,7 +34,8 @@
 //! # Locks
 //!
 //! The journal's locks are never held during I/O or a call to a partition. The exception is `Journal::writer`, which
-//! only the thread that commits or erases takes. A thread that holds a partition's writer lock must not wait for a commit.
+//! only the thread that commits or erases takes. A thread that holds a partition's writer lock must not wait for a
+//! commit.
 
 mod files;
 mod format;
@@ -502,8 +503,8 @@ impl Journal {
         writer.position = self.file_bytes();
     }
 
-    /// Returns an error if a commit or an erasure has failed since the last call. A failed checkpoint is not included, because the
-    /// partition whose sync has failed reports that itself.
+    /// Returns an error if a commit or an erasure has failed since the last call. A failed checkpoint is not
+    /// included, because the partition whose sync has failed reports that itself.
     pub(crate) fn take_error(&self) -> Option<Error> {
         self.state.lock().error.take()
     }

@@ -1,8 +1,8 @@
 //! Handles `InitProducerId`, `AddPartitionsToTxn`, `AddOffsetsToTxn` and `EndTxn`.
 //!
 //! With KIP-890, a client sends only the first and the last of these, and gets a new epoch after each transaction.
-//! Older clients add their partitions explicitly, and keep their epoch. The coordinator recognizes their delayed requests
-//! by the connection.
+//! Older clients add their partitions explicitly, and keep their epoch. The coordinator recognizes their delayed
+//! requests by the connection.
 
 pub(super) mod admin;
 

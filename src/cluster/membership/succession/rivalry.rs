@@ -133,8 +133,8 @@ fn must_yield(own: &Membership, other: &Membership) -> bool {
     !are_separate && seems_formatted_from(own, other) && !seems_formatted_from(other, own)
 }
 
-/// Returns `true` if `second` looks like the result of formatting some nodes of `first`: `first` has recorded all voters
-/// of `second` as its own nodes, and also has a node that `second` never had.
+/// Returns `true` if `second` looks like the result of formatting some nodes of `first`: `first` has recorded all
+/// voters of `second` as its own nodes, and also has a node that `second` never had.
 fn seems_formatted_from(second: &Membership, first: &Membership) -> bool {
     let had_all_voters = second.voters.iter().all(|voter| first.roster.members.contains(voter));
     let has_other_nodes = first.roster.members.iter().any(|node| !second.roster.members.contains(node));

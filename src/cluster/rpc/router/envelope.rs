@@ -499,3 +499,28 @@ impl FrameReader {
         Some(Encoded { body: std::mem::take(&mut self.chunks).into(), error_details })
     }
 }
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+    use crate::cluster::rpc::router::Roster;
+    use crate::types::NodeId;
+
+    #[test]
+    fn membership_is_decoded_with_and_without_its_voters() {
+        let cluster = |id| ClusterIdentity { cluster_id: "test".to_owned(), log_id: Some(MetadataLogId([id; 16])) };
+        let nodes: SortedSet<_> = [NodeId(1)].into_iter().collect();
+        let log_id = MetadataLogId([1; 16]);
+        let roster = Roster { log_id, members: nodes.clone(), running: nodes.clone(), has_one_voter: true };
+        let mut previous_release = start_header(ROSTER, CallId::default(), &cluster(1));
+        put_bytes(&mut previous_release, &stored::encode(&roster));
+        let current = encode_membership(CallId::default(), &cluster(1), &Membership { roster, voters: nodes });
+        // The previous release reads the same fields, and ignores the rest of the frame.
+        assert!(current.to_bytes()[4..].starts_with(&previous_release[4..]));
+
+        for (frame, voter_count) in [(current, 1), (seal(previous_release, Vec::new()), 0)] {
+            let Some(Decoded::Membership(_, membership)) = decode(frame, &cluster(2)) else { panic!("malformed") };
+            assert_eq!((membership.roster.members.len(), membership.voters.len()), (1, voter_count));
+        }
+    }
+}

@@ -147,7 +147,7 @@ pub(crate) enum Reply {
     NeedsProducerId,
     /// The command did not run, because the producer has replaced the connection from which it came.
     ConnectionReplaced,
-    /// The command did not run. It runs if the client repeats it, which shows that the client still uses the connection.
+    /// The command did not run. It runs if the client repeats it, which shows that the connection is in use.
     ConnectionUnknown,
     /// The command succeeded.
     Done,
