@@ -14,6 +14,7 @@ mod defaults;
 mod error_messages;
 mod footprint;
 mod idle;
+mod journal_erasure;
 mod naive_application;
 mod producer;
 mod read_only;
