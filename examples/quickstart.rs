@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use taffrail::{ClusterConfig, InProcessNetwork, Log, NodeId, Record, Retention, Timestamp, TopicConfig};
+use taffrail::{ClusterConfig, InProcessNetwork, Log, NodeId, Record, Timestamp, TopicConfig};
 
 type AppResult<T> = Result<T, Box<dyn std::error::Error>>;
 
@@ -48,8 +48,7 @@ fn run(path: &str) -> AppResult<()> {
     let second = start(NodeId(2))?;
     let third = start(NodeId(3))?;
 
-    // The default retention of 7 days would delete these flights from 2013.
-    let config = TopicConfig::new().partitions(8).replication_factor(3).retention(Retention::forever());
+    let config = TopicConfig::new().partitions(8).replication_factor(3);
     log.create_topic("flights", config)?;
     println!("started 3 nodes, with 8 partitions of 3 replicas");
 

@@ -38,7 +38,7 @@ fn run(path: &str) -> AppResult<()> {
     let directory = disk.path().join("log");
     let log = Log::builder(&directory).object_store(Arc::clone(&store)).open()?;
 
-    // The topic retains its records for 7 days as usual, but each partition keeps only about 64 KiB on the disk.
+    // The topic keeps all of its records as usual, but each partition keeps only about 64 KiB on the disk.
     let config = TopicConfig::new()
         .partitions(PARTITIONS)
         .segment_bytes(64 << 10)

@@ -68,7 +68,7 @@ impl GroupConfig {
 
     /// Makes unused committed offsets expire after `retention` (Kafka: `offsets.retention.minutes`). By default, a
     /// group and its offsets are kept until [`Log::delete_group`](crate::Log::delete_group) is called, whereas Kafka
-    /// and `taffrail serve` keep them for 7 days. Must be greater than zero.
+    /// keeps them for 7 days. Must be greater than zero.
     ///
     /// With this setting, a group that has neither members nor offsets is deleted, and its next consumer starts at its
     /// [`start_offset`](crate::consumer::ConsumerBuilder::start_offset). A group never expires while any topic names it

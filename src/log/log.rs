@@ -499,6 +499,10 @@ impl Log {
     /// replicas or a longer retention, so an older version of an application still starts after a newer one has raised
     /// them. [`EnsureTopicResult::differences`] reports such settings. Producers use all the topic's partitions.
     ///
+    /// There is one exception. Releases up to `c2674e2a` did not store a retention of 7 days, a `delete_retention` of 24
+    /// hours or [`Durability::Auto`](crate::config::Durability::Auto), which were their defaults. The first call in the
+    /// minute after the upgrade gives the topic such a value back, if `config` sets it.
+    ///
     /// The topic must keep and protect its records at least as well as each setting that `config` sets, even to
     /// its default value. This covers retention and holds, the cleanup policy and the delays of compaction, durability
     /// and flushing, the replica counts, unclean elections, the expiration of producer ids, and uploads. All other

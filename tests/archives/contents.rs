@@ -16,6 +16,10 @@ const NEW_TOPIC: &str = "after-upgrade";
 const NEW_GROUP: &str = "after-upgrade";
 const SNAPSHOT_FILE: &str = "/log/__taffrail_metadata-0/snapshot.taffrail";
 
+/// The settings whose defaults have changed since the archives were written, with their values now.
+const NEW_DEFAULTS: [(&str, &str); 3] =
+    [("retention.ms", "-1"), ("delete.retention.ms", "9223372036854775807"), ("taffrail.durability", "sync")];
+
 /// The nodes that hold the contents.
 pub(crate) trait Nodes {
     /// Returns the log of each running node. The clients use the first.
@@ -91,11 +95,13 @@ impl Topic {
                 assert_eq!(state.replicas.len() as u64, replicas, "replicas of {name}");
             }
         }
-        // A later version may list further settings.
+        // A later version may list further settings, and omits those that have become its default.
         let settings = description.config.settings();
         for (key, expected) in object(&self.settings) {
+            let expected = expected.as_str().unwrap();
+            let default = NEW_DEFAULTS.iter().find(|(name, _)| name == key).map(|(_, value)| *value);
             let actual = settings.iter().find(|(name, _)| name == key).map(|(_, value)| value.as_str());
-            assert_eq!(actual, expected.as_str(), "{key} of {name}");
+            assert_eq!(actual.or(default), Some(expected), "{key} of {name}");
         }
     }
 }

@@ -64,6 +64,11 @@ impl Fixture {
         Ok(self.cluster.now().since(started))
     }
 
+    /// Uses up the space that the active segments have preallocated, and returns the error of the next record.
+    fn send_until_full(&mut self) -> taffrail::Error {
+        (0..4).find_map(|_| self.send().err()).expect("the disks should be full")
+    }
+
     /// Sends a record every second, and checks that none of them waits for long.
     #[track_caller]
     fn assert_writes_continue(&mut self, seconds: usize) {
@@ -216,7 +221,7 @@ fn leadership_settles_and_reads_and_retention_work_when_every_replica_is_full() 
                 BrokenDisk::Full.apply(&fixture.cluster.storage(node));
             }
             let epoch = fixture.leader_epoch();
-            let error = fixture.send().unwrap_err();
+            let error = fixture.send_until_full();
             assert!(error.is_disk_full(), "{error}");
             assert!(fixture.leader_epoch() <= epoch + 2, "{:?}", fixture.cluster.state(TOPIC, 0));
             assert_eq!(fixture.isr().len(), min_isr as usize);
@@ -237,7 +242,7 @@ fn full_leader_hands_over_once_another_replica_has_room_again() {
     for node in 1..=3 {
         BrokenDisk::Full.apply(&fixture.cluster.storage(node));
     }
-    fixture.send().unwrap_err();
+    fixture.send_until_full();
     let leader = fixture.leader();
     for node in fixture.cluster.followers(TOPIC, 0) {
         BrokenDisk::repair(&fixture.cluster.storage(node));
@@ -254,7 +259,7 @@ fn full_replica_rejoins_if_the_isr_is_too_small_without_it() {
     for node in 1..=3 {
         BrokenDisk::Full.apply(&fixture.cluster.storage(node));
     }
-    fixture.send().unwrap_err();
+    fixture.send_until_full();
     assert!(!fixture.isr().contains(&full));
     fixture.cluster.stop(fixture.leader());
     fixture.cluster.run_for(2 * SECOND);

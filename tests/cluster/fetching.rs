@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use taffrail::admin::OffsetResetTarget;
+use taffrail::config::Durability;
 use taffrail::consumer::{OffsetResetPolicy, Position, ReaderBuilder, StartOffset};
 use taffrail::record::BatchBuilder;
 use taffrail::testkit::{LogTestExt as _, OtherError};
@@ -258,7 +259,7 @@ fn replaced_leader_neither_rejects_newer_offsets_nor_returns_its_stale_end_offse
 #[test]
 fn new_leader_with_a_lagging_high_watermark_does_not_move_readers_back() {
     let cluster = TestCluster::builder(3).config(|config| config.api_timeout(LONG / 4)).start();
-    cluster.create_topic("t", TopicConfig::new().replication_factor(3));
+    cluster.create_topic("t", TopicConfig::new().durability(Durability::Auto).replication_factor(3));
     let old_leader = cluster.leader("t", 0);
     let followers = cluster.followers("t", 0);
     let partition = |node| cluster.log(node).raw_partition("t", 0).unwrap();

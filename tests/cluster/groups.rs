@@ -598,7 +598,9 @@ fn synced_offset_commit_survives_a_power_loss_on_all_nodes() {
 
 #[test]
 fn durability_that_comes_too_late_for_the_offsets_topic_is_reported_until_it_is_set() {
-    let cluster = TestCluster::builder(3).config(|config| config.offsets_topic_partitions(1)).start();
+    let cluster = TestCluster::builder(3)
+        .config(|config| config.offsets_topic_partitions(1).internal_topic_durability(Durability::Auto))
+        .start();
     cluster.create_topic(TOPIC, topic());
     commit(&mut manual_consumer(&cluster, 0), 7).unwrap();
     cluster.try_restart(1, cluster.config().clone().internal_topic_durability(Durability::Sync)).unwrap();

@@ -50,7 +50,10 @@ fn log_start(cluster: &TestCluster, node: u32, partition: u32) -> u64 {
 #[test]
 fn lag_is_the_same_on_every_node_and_during_a_failover() {
     let cluster = TestCluster::builder(3).faults(Faults::LOSSY).start();
-    cluster.create_topic("t", TopicConfig::new().partitions(3).replication_factor(3));
+    cluster.create_topic(
+        "t",
+        TopicConfig::new().retention(Retention::forever().age(3600 * SECOND)).partitions(3).replication_factor(3),
+    );
     for partition in 0..3 {
         append(&cluster, partition, 5);
         commit(&cluster, partition, partition.into());

@@ -112,7 +112,7 @@ fn replicas_are_byte_identical_on_a_lossy_network() {
 
 #[test]
 fn each_commit_takes_one_round_trip() {
-    let (cluster, [leader, follower, _]) = start(topic());
+    let (cluster, [leader, follower, _]) = start(topic().durability(Durability::Auto));
     for _ in 0..20 {
         assert_eq!(commit(&cluster, leader, &["a"]), Duration::from_millis(2));
     }
@@ -261,7 +261,7 @@ fn eligible_replica_takes_over_when_the_last_leader_loses_its_disk() {
 
 #[test]
 fn auto_durability_syncs_before_a_commit_only_while_the_leader_is_alone_in_the_isr() {
-    let (cluster, [leader, first, second]) = start(topic().min_insync_replicas(1));
+    let (cluster, [leader, first, second]) = start(topic().durability(Durability::Auto).min_insync_replicas(1));
     let synced_after = |value| {
         commit(&cluster, leader, &[value]);
         replica(&cluster, leader).synced_offset().0
@@ -315,7 +315,7 @@ fn lagging_follower_adopts_a_log_start_offset_inside_a_batch() {
 
 #[test]
 fn followers_compact_and_keep_tombstones_for_an_absent_replica() {
-    let config = topic().cleanup_policy(CleanupPolicy::Compact).delete_retention(SECOND);
+    let config = topic().durability(Durability::Auto).cleanup_policy(CleanupPolicy::Compact).delete_retention(SECOND);
     let (cluster, nodes @ [leader, follower, absent]) = start(config);
     let assert_compacts_to = |node, expected: &[&str]| {
         for _ in 0..2 {
@@ -349,7 +349,7 @@ fn followers_compact_and_keep_tombstones_for_an_absent_replica() {
 
 #[test]
 fn poisoned_leader_is_replaced_and_recovers() {
-    let (cluster, [leader, ..]) = start(topic());
+    let (cluster, [leader, ..]) = start(topic().durability(Durability::Auto));
     commit(&cluster, leader, &["a"]);
     fail_syncs(&cluster, leader);
     replica(&cluster, leader).sync().unwrap_err();

@@ -56,7 +56,7 @@ fn appender_continues_after_its_producer_state_has_expired(mode: Mode) {
 
 fn appender_continues_after_retention_has_emptied_the_partition(mode: Mode) {
     let fixture = ClientFixture::new(mode.without_tier());
-    fixture.log.create_topic("t", TopicConfig::new()).unwrap();
+    fixture.log.create_topic("t", TopicConfig::new().retention(Retention::forever().age(24 * HOUR))).unwrap();
     let mut appender = fixture.log.appender(TOPIC).open().unwrap();
     append(&mut appender).unwrap();
     idle_for_weeks(&fixture);

@@ -101,8 +101,9 @@ fn has_offsets(log: &Log, group: &str) -> bool {
 
 #[test]
 fn groups_of_daily_deploys_expire() {
-    // Processes that run for only minutes need several runs to complete the grace period.
-    for (uptime, max_days) in [(DAY, 9), (5 * MINUTE, 11), (150 * SECOND, 14)] {
+    // Processes that run for only minutes need several runs to complete the grace period, and one more to confirm the
+    // time in which they were stopped.
+    for (uptime, max_days) in [(DAY, 9), (5 * MINUTE, 12), (150 * SECOND, 15)] {
         for ending in [Ending::Close, Ending::Kill] {
             let mut machine = Machine::new();
             for day in 0..20 {

@@ -81,18 +81,19 @@ fn assert_same_builder(from_text: Result<impl Debug>, typed: impl Debug) {
 fn every_kafka_topic_property_is_accepted_at_its_default() {
     assert_eq!(pairs(KAFKA_TOPIC_DEFAULTS).count(), 37);
     let config = topic(KAFKA_TOPIC_DEFAULTS);
-    assert_eq!(config.to_description(), TopicConfig::new().min_insync_replicas(1).to_description());
+    let differing = topic("min.insync.replicas=1 retention.ms=604800000 delete.retention.ms=86400000");
+    assert_eq!(config.to_description(), differing.to_description());
     let log = memory_log();
     log.create_topic("plain", config.clone()).unwrap();
     log.create_topic("compacted", config.clone().set("cleanup.policy", "compact").unwrap()).unwrap();
     log.create_topic("stamped", config.set("message.timestamp.type", "LogAppendTime").unwrap()).unwrap();
 }
 
-/// Built-in defaults are not stored, so changing one would change existing topics. The test above pins Kafka's.
+/// Most built-in defaults are not stored, so changing one would change existing topics. The test above pins Kafka's.
 #[test]
 fn defaults_of_own_topic_settings_never_change() {
     let defaults = "
-        taffrail.durability=auto taffrail.hold.groups= taffrail.hold.bytes.max=0 taffrail.flush.interval.ms=5
+        taffrail.durability=sync taffrail.hold.groups= taffrail.hold.bytes.max=0 taffrail.flush.interval.ms=5
         taffrail.checkpoint.interval.ms=5000 taffrail.idle.after.ms=10000 taffrail.decompressed.bytes.max=67108864
         producer.id.expiration.ms=86400000 remote.upload.interval.ms=600000";
     assert_eq!(topic(defaults).to_description(), TopicConfig::new());
@@ -144,11 +145,11 @@ fn flush_limits_never_weaken_durability() {
         let config = topic(settings).partition_config();
         (config.get_durability(), config.get_flush_interval().as_millis())
     };
-    assert_eq!(effective("flush.messages=1"), (Durability::Sync, 5));
-    assert_eq!(effective("flush.ms=60000"), (Durability::Sync, 5));
-    assert_eq!(effective("flush.ms=2 taffrail.flush.interval.ms=9"), (Durability::Sync, 2));
+    assert_eq!(effective("taffrail.durability=auto flush.messages=1"), (Durability::Sync, 5));
+    assert_eq!(effective("taffrail.durability=auto flush.ms=60000"), (Durability::Sync, 5));
+    assert_eq!(effective("taffrail.durability=auto flush.ms=2 taffrail.flush.interval.ms=9"), (Durability::Sync, 2));
     assert_eq!(effective("taffrail.durability=sync flush.ms=9223372036854775807"), (Durability::Sync, 5));
-    assert_eq!(effective("flush.ms=2 flush.ms=9223372036854775807"), (Durability::Auto, 5));
+    assert_eq!(effective("taffrail.durability=auto flush.ms=2 flush.ms=9223372036854775807"), (Durability::Auto, 5));
 
     let log = memory_log();
     for settings in ["flush.ms=1 taffrail.durability=os", "taffrail.durability=os flush.messages=1"] {
@@ -360,7 +361,7 @@ fn settings_without_an_effect_survive_a_restart_and_a_backup() {
     for log in [builder("data").open().unwrap(), builder("backup").restore_backup_in_place().unwrap()] {
         assert_eq!(log.describe_topic("t").unwrap().config, config.to_description());
         let effective = log.partition(("t", 0)).unwrap().config();
-        assert_eq!(effective.get_retention(), &Retention::forever());
+        assert_eq!(effective.get_retention(), &Retention::forever().hold_for_groups(["g"], 1));
         assert_eq!(effective.get_max_timestamp_before(), None);
     }
 }
@@ -374,7 +375,7 @@ fn settings_without_an_effect_are_still_validated() {
 #[test]
 fn extreme_values_of_topic_settings_read_back_unchanged() {
     const EXTREMES: &str = "
-        delete.retention.ms=0 delete.retention.ms=9223372036854775807 file.delete.delay.ms=0
+        delete.retention.ms=0 delete.retention.ms=9223372036854775806 file.delete.delay.ms=0
         file.delete.delay.ms=9223372036854775807 flush.messages=1 flush.messages=9223372036854775806 flush.ms=0
         flush.ms=9223372036854775806 index.interval.bytes=0 index.interval.bytes=2147483647 max.compaction.lag.ms=1
         max.compaction.lag.ms=9223372036854775806 max.message.bytes=2147483647 message.timestamp.after.max.ms=0

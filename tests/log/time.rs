@@ -84,15 +84,15 @@ impl Fixture {
 }
 
 #[test]
-fn offsets_outlast_downtime_by_a_grace_period() {
+fn offsets_outlast_downtime_until_the_clock_has_lasted() {
     let fixture = Fixture::new(TopicConfig::new());
     commit(&fixture.log);
     let fixture = fixture.reopen_after(8 * DAY);
-    for uptime in [Duration::ZERO, 9 * MINUTE] {
+    for uptime in [Duration::ZERO, 59 * MINUTE] {
         fixture.advance(uptime);
         assert!(has_offsets(&fixture.log));
     }
-    fixture.advance(MINUTE);
+    fixture.advance(15 * MINUTE);
     assert!(!has_offsets(&fixture.log));
 }
 
@@ -132,9 +132,11 @@ fn new_coordinator_does_not_expire_offsets() {
 #[test]
 fn only_a_lasting_jump_expires_records_offsets_and_transactional_ids() {
     for (duration, expires) in [(2 * SECOND, false), (2 * HOUR, true)] {
-        let fixture = Fixture::new(TopicConfig::new());
+        let fixture = Fixture::new(TopicConfig::new().retention(taffrail::Retention::forever().age(7 * DAY)));
         let producer_id = || fixture.log.transactional_producer("tx").open().unwrap().producer_id();
         fixture.append(fixture.clock.wall()).unwrap();
+        // The records of the last hour would move with the clock.
+        fixture.advance(HOUR);
         commit(&fixture.log);
         let first_id = producer_id();
         jump(&fixture.clock, 365);
@@ -166,8 +168,9 @@ fn offsets_and_transactional_ids_used_during_a_backward_jump_do_not_expire() {
 
 #[test]
 fn repeated_forward_jumps_do_not_postpone_retention_forever() {
-    let fixture = Fixture::new(TopicConfig::new());
+    let fixture = Fixture::new(TopicConfig::new().retention(taffrail::Retention::forever().age(7 * DAY)));
     fixture.append(START).unwrap();
+    fixture.advance(HOUR);
     for expected_start in [0, 0, 0, 1] {
         jump(&fixture.clock, 8);
         fixture.advance(20 * MINUTE);
@@ -178,7 +181,8 @@ fn repeated_forward_jumps_do_not_postpone_retention_forever() {
 #[test]
 fn only_a_lasting_jump_expires_tombstones_and_producers() {
     let clock = Arc::new(ManualClock::at(START));
-    let partition = compacted::builder(&MemoryStorage::new(1), &clock, compacted::config()).open().unwrap();
+    let partition =
+        compacted::builder(&MemoryStorage::new(1), &clock, compacted::config().delete_retention(DAY)).open().unwrap();
     // Advances the clock by `duration`, and then runs compaction and maintenance. Returns whether the tombstone still
     // exists, and the number of producers that have expired.
     let clean_after = |duration| {

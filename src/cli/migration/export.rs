@@ -80,7 +80,9 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         "skipped_settings": settings::skipped_to_json(&report.skipped_settings),
     }))?;
     if followers.is_empty() {
-        note("note: Kafka does not sync records by default; use --followers or set flush.messages=1 to keep them safe");
+        note(
+            "note: Kafka does not sync offsets, transactions or topics without flush.messages=1; use --followers to keep them safe",
+        );
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -14,7 +14,7 @@ use crate::store::Store;
 
 /// Create a topic
 ///
-/// By default, the topic keeps records for 7 days.
+/// By default, the topic keeps all of its records.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
     /// The log's directory

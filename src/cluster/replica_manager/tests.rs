@@ -12,7 +12,7 @@ use crate::cluster::replica::{
     Assignment, ClusterReplica, FetchStep, PartitionFetch, RoleChange, SessionLink, WorkQueue,
 };
 use crate::cluster::replication::{FetchPosition, IsrReplication, ReplicationContext};
-use crate::config::ClusterConfig;
+use crate::config::{ClusterConfig, Durability, PartitionConfig};
 use crate::error::{Error, OtherError, Result};
 use crate::ids::{NodeEpoch, PartitionId};
 use crate::log::replica::Replica;
@@ -69,7 +69,8 @@ impl Fixture {
                 node_id: None,
             };
             let builder = Partition::builder(format!("/log/orders-{index}")).storage(Arc::clone(&storage));
-            let partition = builder.in_log(context).open().unwrap();
+            let config = PartitionConfig::new().durability(Durability::Auto);
+            let partition = builder.config(config).in_log(context).open().unwrap();
             let isr = IsrReplication::new(&ReplicationContext::new(LEADER, partition.name().clone(), 30 * SECOND));
             let replica = ClusterReplica::new(
                 PartitionId::new(TOPIC, index),

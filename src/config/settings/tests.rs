@@ -171,7 +171,6 @@ fn settings_use_expected_keys() {
     let text: Vec<_> = config.settings().iter().map(|(name, value)| format!("{name}={value}")).collect();
     let expected = [
         "cleanup.policy=compact,delete",
-        "retention.ms=-1",
         "retention.bytes=7",
         "segment.bytes=100",
         "segment.ms=9223372036854775807",

@@ -50,3 +50,61 @@ pub(crate) fn update_command(topic: &TopicImage, requested: &TopicConfig) -> Res
     let config = topic.config.with_stored_defaults(requested)?;
     Ok(Command::UpdateTopicConfig { name: topic.name.clone(), fingerprint: topic.config.fingerprint(), config })
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use crate::Log;
+    use crate::clock::ManualClock;
+    use crate::config::{Durability, Retention, StoredTopicConfig, TopicConfig};
+    use crate::storage::MemoryStorage;
+
+    const WEEK: Duration = Duration::from_hours(7 * 24);
+
+    fn open(storage: &MemoryStorage, clock: &Arc<ManualClock>) -> Log {
+        let builder = Log::builder("data").storage(storage.shared()).clock(clock.clone());
+        builder.background_threads(false).open().unwrap()
+    }
+
+    /// Returns a log whose topic `t` is stored as an earlier release would have stored it.
+    fn log_with_outdated_topic(storage: &MemoryStorage, clock: &Arc<ManualClock>) -> Log {
+        let log = open(storage, clock);
+        let stored = StoredTopicConfig { partitions: 1, ..StoredTopicConfig::default() };
+        log.create_topic("t", TopicConfig::from_stored(stored.clone()).unwrap()).unwrap();
+        assert_eq!(log.describe_topic("t").unwrap().config.to_stored(), stored);
+        log
+    }
+
+    #[test]
+    fn outdated_topic_gets_and_stores_the_new_defaults() {
+        for closes in [false, true] {
+            let (storage, clock) = (MemoryStorage::new(1), Arc::default());
+            let mut log = log_with_outdated_topic(&storage, &clock);
+            let config = log.describe_topic("t").unwrap().config;
+            assert_eq!((config.get_retention().get_age(), config.get_durability()), (None, Durability::Sync));
+            if closes {
+                log.close().unwrap();
+                log = open(&storage, &clock);
+            } else {
+                clock.advance(Duration::from_secs(61));
+                log.tick();
+            }
+            assert_eq!(log.describe_topic("t").unwrap().config.to_stored().defaults.len(), 3);
+        }
+    }
+
+    #[test]
+    fn first_ensure_topic_restores_a_named_value_that_was_the_default() {
+        let (storage, clock) = (MemoryStorage::new(1), Arc::default());
+        let log = log_with_outdated_topic(&storage, &clock);
+        let named = TopicConfig::new().retention(Retention::forever().age(WEEK)).durability(Durability::Auto);
+        assert_eq!(log.ensure_topic("t", named.clone()).unwrap().differences, []);
+        assert_eq!(log.describe_topic("t").unwrap().config, named.to_description());
+
+        log.set_topic_config("t", TopicConfig::new().retention(Retention::forever())).unwrap();
+        log.ensure_topic("t", named).unwrap();
+        assert_eq!(log.describe_topic("t").unwrap().config.get_retention().get_age(), None);
+    }
+}

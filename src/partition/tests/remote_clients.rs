@@ -115,7 +115,7 @@ fn invalid_fetched_batch_is_neither_returned_nor_skipped() {
 
 #[test]
 fn timestamp_lookup_follows_isolation_level() {
-    let partition = leader(PartitionConfig::new());
+    let partition = leader(PartitionConfig::new().durability(Durability::Auto));
     let finds = |level| partition.offset_for_timestamp_with(NOW, level).unwrap().is_some();
     append(&partition, transactional(0));
     assert!(!finds(IsolationLevel::ReadUncommitted));

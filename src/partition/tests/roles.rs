@@ -105,7 +105,7 @@ fn durable_append_is_not_committed_until_high_watermark_passes() {
 
 #[test]
 fn high_watermark_of_later_leader_does_not_commit_append() {
-    let partition = leader(PartitionConfig::new());
+    let partition = leader(PartitionConfig::new().durability(Durability::Auto));
     let committed = append(&partition, batch(1));
     let replaced = append(&partition, batch(1));
     partition.replication().update_high_watermark(Offset(1));
@@ -157,7 +157,8 @@ fn sole_replica_syncs_everything_before_next_commit() {
         flush_listener: Some(Arc::clone(&requests) as _),
         ..context(&storage, /* clean_shutdown */ false)
     };
-    let partition = builder(&storage, PartitionConfig::new()).in_log(context).open().unwrap();
+    let partition =
+        builder(&storage, PartitionConfig::new().durability(Durability::Auto)).in_log(context).open().unwrap();
     partition.replication().become_leader(LeaderEpoch(0)).unwrap();
     append(&partition, batch(1));
     partition.roll().unwrap();

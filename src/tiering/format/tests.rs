@@ -39,6 +39,7 @@ fn keys_are_pinned() {
 #[test]
 fn catalog_is_pinned() {
     let config = TopicConfig::new().partitions(9).replication_factor(3).min_insync_replicas(2).segment_bytes(1 << 20);
+    let config = TopicConfig::from_stored(StoredTopicConfig { defaults: Vec::new(), ..config.to_stored() }).unwrap();
     let topic = CatalogTopic {
         name: "t".to_owned(),
         id: TopicId([7; 16]),

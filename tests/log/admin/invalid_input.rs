@@ -58,8 +58,9 @@ fn snapshot_files(fixture: &ClientFixture) -> Vec<Tree> {
     fixture.settle();
     let mut trees: Vec<_> = fixture.storages().iter().map(snapshot_storage).collect();
     if fixture.is_remote() {
+        let is_rewritten = |path: &str| ["-checkpoint", "clock.taffrail"].iter().any(|end| path.ends_with(end));
         for tree in &mut trees {
-            tree.retain(|path, _| !path.to_string_lossy().ends_with("-checkpoint"));
+            tree.retain(|path, _| !is_rewritten(&path.to_string_lossy()));
         }
     }
     trees

@@ -66,12 +66,12 @@ fn change_that_names_nothing_is_rejected(mode: Mode) {
     let log = &fixture.log;
     log.create_topic("t", TopicConfig::new()).unwrap();
     let outdated = config_of(log);
-    log.set_topic_config("t", config_of(log).retention(Retention::forever())).unwrap();
+    log.set_topic_config("t", config_of(log).retention(Retention::forever().bytes(1 << 30))).unwrap();
     for config in [outdated, TopicConfig::new()] {
         let result = log.set_topic_config("t", config);
         assert!(matches!(result, Err(Error::InvalidConfig { .. })), "{result:?}");
     }
-    assert_eq!(config_of(log).get_retention(), &Retention::forever());
+    assert_eq!(config_of(log).get_retention(), &Retention::forever().bytes(1 << 30));
 }
 
 fn partition_count_is_checked_only_if_named(mode: Mode) {

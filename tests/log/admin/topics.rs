@@ -147,7 +147,7 @@ fn broker_topic_is_imported_with_unlimited_retention() {
     assert!(!before.is_empty());
     let producer = log.producer().open().unwrap();
     producer.send("orders", Record::new("ours").key("k")).unwrap().wait().unwrap();
-    let result = log.ensure_topic("orders", TopicConfig::new()).unwrap();
+    let result = log.ensure_topic("orders", TopicConfig::new().set("retention.ms", "604800000").unwrap()).unwrap();
     assert!(
         !result.created && result.differences.iter().any(|difference| difference.setting == "retention.ms"),
         "{result:?}"
@@ -265,7 +265,11 @@ fn assert_protects_more(key: &str, stronger: &TopicConfig, weaker: &TopicConfig)
 #[test]
 fn ensure_topic_rejects_a_topic_that_keeps_less_than_was_named() {
     let new = TopicConfig::new;
-    assert_protects_more("retention.ms", &new().retention(Retention::forever()), &new());
+    assert_protects_more(
+        "retention.ms",
+        &new().retention(Retention::forever()),
+        &new().set("retention.ms", "1000").unwrap(),
+    );
     for (key, stronger, weaker) in PROTECTIONS {
         assert_protects_more(key, &new().set(key, stronger).unwrap(), &new().set(key, weaker).unwrap());
     }

@@ -134,14 +134,14 @@ fn one_wrong_clock_in_a_cluster_deletes_nothing_and_is_reported() {
         });
         run_cluster_for(&cluster, 6 * HOUR);
         for partition in 0..3 {
-            assert_eq!(cluster.values(0, "t", partition), ["order"]);
+            assert_eq!(cluster.values(1, "t", partition), ["order"]);
         }
-        let errors = [0, 1, 2].map(|node| cluster.log(node).background_errors());
+        let errors = [1, 3, 2].map(|node| cluster.log(node).background_errors());
         let reports = errors.map(|errors| errors.iter().any(|error| error.to_string().contains(direction)));
         assert_eq!(reports, [false, false, true]);
 
         run_cluster_for(&cluster, WEEK);
         run_cluster_for(&cluster, HOUR);
-        assert!((0..3).all(|node| !is_in_segments(&cluster.storage(node), "order")));
+        assert!((1..=3).all(|node| !is_in_segments(&cluster.storage(node), "order")));
     }
 }

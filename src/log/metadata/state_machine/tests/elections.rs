@@ -161,7 +161,7 @@ fn election_waits_for_min_isr_candidates_and_ranks_by_epoch_before_offset() {
 
 #[test]
 fn election_is_unclean_once_every_candidate_shows_signs_of_loss() {
-    let mut cluster = Cluster::with_topic(TopicConfig::new());
+    let mut cluster = Cluster::with_topic(TopicConfig::new().durability(Durability::Auto));
     cluster.fence(&[1, 2, 3]);
     cluster.restart_after_power_loss(1);
     cluster.restart_after_power_loss(2);
@@ -195,7 +195,7 @@ fn power_loss_is_no_sign_of_loss_if_the_topic_always_synced() {
     cluster.assert_leader_isr_elr(None, &[], &[1, 3]);
     assert_eq!(cluster.partition().suspect_replicas, []);
     cluster.replace_directory(3);
-    cluster.configure(TopicConfig::new()).unwrap();
+    cluster.configure(TopicConfig::new().durability(Durability::Auto)).unwrap();
     cluster.configure(synced).unwrap();
     cluster.restart_after_power_loss(1);
     assert_eq!(raw_ids(&cluster.partition().suspect_replicas), [1, 3]);

@@ -22,7 +22,8 @@ struct Model {
 impl Model {
     fn new(seed: u64) -> Self {
         let mut cluster = Cluster::new(NODES);
-        cluster.run(create("t", 1, TopicConfig::new().replication_factor(NODES))).unwrap();
+        // In this model, a power loss can take committed records.
+        cluster.run(create("t", 1, TopicConfig::new().durability(Durability::Auto).replication_factor(NODES))).unwrap();
         Self {
             cluster,
             random: Random::seeded(seed),

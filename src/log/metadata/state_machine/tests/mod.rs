@@ -124,7 +124,7 @@ fn update_of_an_outdated_config_is_a_conflict() {
     for (current, reply) in [
         (old.clone(), Reply::Done),
         (old.clone().partitions(2), Reply::Conflict),
-        (old.clone().set("retention.ms", "-1").unwrap(), Reply::Conflict),
+        (old.clone().set("retention.ms", "1").unwrap(), Reply::Conflict),
     ] {
         let mut image = image_after([create("t", 1, current.clone())]);
         assert_eq!(run(&mut image, update.clone()).unwrap(), reply);
@@ -333,13 +333,15 @@ fn encoding_matches_documented_layout() {
     };
     let mut expected = vec![1, 3, b'a', b'b'];
     expected.extend_from_slice(&[5; 16]);
-    expected.extend_from_slice(&[0, 0, 0, 2, 0, 0, 0, 3, 0xff, 0xff, 0xff, 0xff, 1, 2]);
+    expected.extend_from_slice(&[0, 0, 0, 2, 0, 0, 0, 3, 0xff, 0xff, 0xff, 0xff]);
+    expected.extend_from_slice(b"\x04\x14delete.retention.ms\x149223372036854775807\x0dretention.ms\x03-1");
+    expected.extend_from_slice(b"\x14taffrail.durability\x05sync\x02");
     expected.extend_from_slice(b"\x0esegment.bytes\x04100");
     expected.extend_from_slice(&[0, 1, 0]);
     assert_eq!(encoded(&event), expected);
     let config = TopicConfig::new().retention(Retention::forever().hold_for_groups(["a", "b"], 7));
     let changed = encoded(&Event::ConfigChanged { id: id(5), config });
-    assert!(changed.starts_with(&[&[3][..], &[5; 16], &[0, 0, 0, 1], &[0xff; 8], &[1]].concat()));
+    assert!(changed.starts_with(&[&[3][..], &[5; 16], &[0, 0, 0, 1], &[0xff; 8], &[4]].concat()));
     for setting in ["\x0dretention.ms\x03-1", "\x15taffrail.hold.groups\x04a,b", "\x18taffrail.hold.bytes.max\x027"] {
         assert!(String::from_utf8_lossy(&changed).contains(setting), "{setting:?}");
     }
