@@ -28,6 +28,15 @@ impl WallBounds {
         Self { earliest: time, latest: time }
     }
 
+    pub(crate) const fn width(self) -> Duration {
+        Duration::from_millis(self.latest.0.abs_diff(self.earliest.0))
+    }
+
+    /// Returns whether `time` differs from neither bound by more than a drift.
+    pub(crate) const fn agrees_with(self, time: Timestamp) -> bool {
+        self.earliest.0.abs_diff(time.0) <= MAX_DRIFT_MS && self.latest.0.abs_diff(time.0) <= MAX_DRIFT_MS
+    }
+
     pub(crate) fn after(self, duration: Duration) -> Self {
         Self { earliest: self.earliest + duration, latest: self.latest + duration }
     }

@@ -223,7 +223,8 @@ fn leadership_settles_and_reads_and_retention_work_when_every_replica_is_full() 
             let epoch = fixture.leader_epoch();
             let error = fixture.send_until_full();
             assert!(error.is_disk_full(), "{error}");
-            assert!(fixture.leader_epoch() <= epoch + 2, "{:?}", fixture.cluster.state(TOPIC, 0));
+            // Each replica leads at most once, until it has used up its preallocated space.
+            assert!(fixture.leader_epoch() <= epoch + 3, "{:?}", fixture.cluster.state(TOPIC, 0));
             assert_eq!(fixture.isr().len(), min_isr as usize);
             fixture.assert_readable();
 

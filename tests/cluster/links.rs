@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use taffrail::config::Durability;
 use taffrail::testkit::LogTestExt as _;
 use taffrail::{Offset, Producer, Reader, Record, TopicConfig};
 
@@ -15,7 +16,11 @@ const VALUE: &[u8] = &[7; 8_000];
 fn start(partitions: u32, round_trip: Duration) -> TestCluster {
     let cluster = TestCluster::new(3);
     cluster.set_round_trip(round_trip);
-    cluster.create_topic("t", TopicConfig::new().partitions(partitions).max_message_bytes(16 << 20));
+    // The bounds of these tests count round trips, and leave no time for syncs.
+    cluster.create_topic(
+        "t",
+        TopicConfig::new().durability(Durability::Auto).partitions(partitions).max_message_bytes(16 << 20),
+    );
     cluster.create_topic("quiet", TopicConfig::new());
     cluster.run_for(SECOND);
     cluster

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use taffrail::cluster::ReassignmentPlan;
+use taffrail::config::Durability;
 use taffrail::storage::OperationKind;
 use taffrail::testkit::{LogTestExt as _, spend_disk_time};
 use taffrail::{NodeId, Producer, Record, TopicConfig};
@@ -16,7 +17,10 @@ const SECOND: Duration = Duration::from_secs(1);
 /// Starts a cluster in which node 1 leads all partitions of the topic `t`, and the nodes 2 and 3 follow.
 fn start(partitions: u32) -> (TestCluster, Producer) {
     let cluster = TestCluster::new(3);
-    cluster.create_topic("t", TopicConfig::new().partitions(partitions).replication_factor(3));
+    cluster.create_topic(
+        "t",
+        TopicConfig::new().durability(Durability::Auto).partitions(partitions).replication_factor(3),
+    );
     for index in 0..partitions {
         move_to(&cluster, ("t", index), &[1, 2, 3]);
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use taffrail::config::Durability;
 use taffrail::testkit::LogTestExt as _;
 use taffrail::{Consumer, LogBuilder, Producer, Record, TopicConfig};
 
@@ -211,7 +212,12 @@ fn paths_share_the_echo_requests_of_their_links() {
 fn members_do_not_repeat_their_checks_of_distant_nodes() {
     let [near, distant] = [2, 60].map(|millis| {
         let shape = Shape { members: 6, ..SMALL };
-        let cluster = start_cluster(shape);
+        // With syncs, the members would join in another number of steps.
+        let cluster =
+            TestCluster::builder(shape.nodes).config(|config| config.internal_topic_durability(Durability::Auto));
+        let cluster = cluster.start();
+        cluster.create_topic("t", TopicConfig::new().partitions(shape.partitions));
+        cluster.run_for(SECOND);
         cluster.set_round_trip(millis * MILLISECOND);
         cluster.count_frames(|| drop(join_group(&cluster, shape)))["FindControllerRequest"]
     });

@@ -29,7 +29,7 @@ pub const CHANGES: &[(&str, &str)] = &[
     ("segment.ms", "1014"),
     ("taffrail.checkpoint.interval.ms", "1015"),
     ("taffrail.decompressed.bytes.max", "1016"),
-    ("taffrail.durability", "sync"),
+    ("taffrail.durability", "auto"),
     ("taffrail.flush.interval.ms", "1017"),
     ("taffrail.idle.after.ms", "1018"),
     ("unclean.leader.election.enable", "true"),

@@ -122,7 +122,7 @@ fn assert_refuses_bucket(fixture: &Fixture, log: &Log, expected: TierProblem) {
 fn settings_read_back_exactly() {
     for text in [
         "remote.storage.enable=true local.retention.ms=0 local.retention.bytes=5 remote.upload.interval.ms=7",
-        "retention.ms=-1 remote.storage.enable=true local.retention.ms=-1 local.retention.bytes=-1",
+        "remote.storage.enable=true local.retention.ms=-1 local.retention.bytes=-1",
         "remote.storage.enable=true local.retention.ms=604800000 remote.log.copy.disable=true",
         "local.retention.ms=9223372036854775807 remote.log.delete.on.disable=true",
     ] {
@@ -137,8 +137,8 @@ fn settings_read_back_exactly() {
 fn invalid_settings_are_named() {
     for (text, setting) in [
         ("local.retention.ms=-3", "local.retention.ms"),
-        ("local.retention.ms=-1", "local.retention.ms"),
-        ("local.retention.ms=604800001", "local.retention.ms"),
+        ("retention.ms=604800000 local.retention.ms=-1", "local.retention.ms"),
+        ("retention.ms=604800000 local.retention.ms=604800001", "local.retention.ms"),
         ("retention.bytes=9 local.retention.bytes=10", "local.retention.bytes"),
         ("remote.log.copy.disable=true local.retention.bytes=10", "local.retention.bytes"),
         ("remote.log.copy.disable=true cleanup.policy=compact", "remote.log.copy.disable"),

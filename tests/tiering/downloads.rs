@@ -437,6 +437,8 @@ fn download_keeps_a_log_start_inside_a_batch() {
 #[test]
 fn download_does_not_bring_back_deleted_keys() {
     let (fixture, log) = uploaded(compacted().delete_retention(Duration::ZERO));
+    // The log crashed before it had stored its time, so no tombstone expires in the first hour.
+    fixture.clock.advance(Duration::from_hours(1));
     log.producer().open().unwrap().send(TOPIC, Record::tombstone("001")).unwrap().wait().unwrap();
     let compact = |log: &Log, first| {
         for number in first..first + 2 {

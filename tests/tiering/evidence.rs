@@ -603,8 +603,7 @@ fn old_directory_refuses_appends_and_never_changes_the_bucket() {
 
 #[test]
 fn records_expire_after_a_restart_during_an_outage() {
-    // An evicted record with a later timestamp keeps the log, as it would on the disk.
-    for (millis_ahead, expected_start) in [(0, 70), (1_000_000, 0)] {
+    for millis_ahead in [0, 1_000_000] {
         let fixture = Fixture::new();
         let config = keeping_half().retention(Retention::forever().age(Duration::from_secs(60)));
         let log = fixture.open(config.clone());
@@ -619,10 +618,10 @@ fn records_expire_after_a_restart_during_an_outage() {
 
         let log = fixture.open(config);
         fixture.run(&log, 70);
-        assert_eq!(log.partition((TOPIC, 0)).unwrap().log_start_offset(), Offset(expected_start));
+        assert_eq!(log.partition((TOPIC, 0)).unwrap().log_start_offset(), Offset(70));
         fixture.store.intercept(|_| None);
         append(&log, 70..71);
         fixture.run(&log, 10);
-        assert_eq!(read_all(&log), (expected_start..71).collect::<Vec<_>>());
+        assert_eq!(read_all(&log), (70..71).collect::<Vec<_>>());
     }
 }

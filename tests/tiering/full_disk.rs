@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use taffrail::admin::OffsetResetTarget;
+use taffrail::config::Durability;
 use taffrail::config::{DiskQuota, QuotaPolicy, TieringConfig};
 use taffrail::storage::{Fault, OperationKind};
 use taffrail::testkit::LogTestExt as _;
@@ -111,7 +112,11 @@ fn full_followers_copy_the_rest_of_an_open_transaction() {
     let cluster = TestCluster::builder(3)
         .customize(move |_, builder| builder.object_store(Arc::clone(&store) as _).disk_reserve_bytes(1 << 20))
         .start();
-    cluster.create_topic(TOPIC, TopicConfig::new().remote_storage(true).replication_factor(3));
+    // With syncs, the followers would have preallocated the space.
+    cluster.create_topic(
+        TOPIC,
+        TopicConfig::new().durability(Durability::Auto).remote_storage(true).replication_factor(3),
+    );
     let log = cluster.log(0);
     for _ in 0..40 {
         send(&log).unwrap();

@@ -110,7 +110,7 @@ fn concurrent_changes_to_a_topic_all_take_effect() {
     let set =
         |name, value| Request::new(44, 0).i32(1).i8(2).string("orders").i32(1).string(name).i8(0).string(value).i8(0);
     let grow = Request::new(37, 0).i32(1).string("orders").i32(2).i32(-1).i32(0).i8(0);
-    let requests = [set("retention.ms", "-1"), set("max.message.bytes", "99999"), grow];
+    let requests = [set("retention.ms", "99999"), set("max.message.bytes", "99999"), grow];
     let mut clients = [1, 1, 2].map(|node| cluster.connect(node));
     let mut responses = [None, None, None];
     clients.iter_mut().zip(&requests).for_each(|(client, request)| client.send(request));
@@ -125,7 +125,7 @@ fn concurrent_changes_to_a_topic_all_take_effect() {
     wait_until("the nodes agree", || configs().windows(2).all(|pair| pair[0] == pair[1]));
     let [config, ..] = configs();
     assert_eq!((config.get_partitions(), config.partition_config().get_max_message_bytes()), (2, 99_999));
-    assert!(config.settings().contains(&("retention.ms", "-1".to_owned())));
+    assert!(config.settings().contains(&("retention.ms", "99999".to_owned())));
 }
 
 #[test]

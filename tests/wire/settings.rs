@@ -263,7 +263,7 @@ fn change_by_the_application_replaces_an_override() {
     broker.log.set_topic_config("t", config.clone()).unwrap();
     change(&mut client, "preallocate", Some("true"));
     assert_eq!(broker.log.describe_topic("t").unwrap().config.settings(), config.settings());
-    let expected = ["preallocate=true", "retention.bytes=7", "retention.ms=-1", "segment.bytes=4000"];
+    let expected = ["preallocate=true", "retention.bytes=7", "segment.bytes=4000"];
     assert_eq!(set_on_topic(&mut client), expected);
 }
 
@@ -275,7 +275,7 @@ fn defaults_of_the_server_are_not_overrides() {
     create(&mut client, &[("retention.bytes", "7"), ("flush.messages", "1")]);
     let described = describe(&mut client);
     let keys = ["retention.bytes", "retention.ms", "taffrail.durability", "segment.ms"];
-    assert_eq!(keys.map(|key| described[key].source), [TOPIC, SERVER, SERVER, DEFAULT]);
+    assert_eq!(keys.map(|key| described[key].source), [TOPIC, DEFAULT, SERVER, DEFAULT]);
 
     let durability = || broker.log.partition(("t", 0)).unwrap().config().get_durability();
     assert_eq!(durability(), Durability::Sync);
@@ -339,17 +339,17 @@ fn explicit_min_insync_replicas_is_kept_when_replicas_are_added() {
 
 #[test]
 fn topic_keeps_the_defaults_with_which_it_was_created() {
-    let defaults = TopicConfig::new().retention(Retention::forever());
+    let defaults = TopicConfig::new().retention(Retention::forever().age(std::time::Duration::from_secs(9)));
     let broker = Broker::with(|server| server.topic_defaults(defaults));
     create(&mut broker.connect(), &[("retention.ms", YEAR_MS)]);
 
     let restarted_without_defaults = broker.crash();
     let mut client = restarted_without_defaults.connect();
     replace(&mut client, &[]);
-    let expected = Described { value: "-1".to_owned(), is_read_only: false, source: SERVER };
+    let expected = Described { value: "9000".to_owned(), is_read_only: false, source: SERVER };
     assert_eq!(describe(&mut client)["retention.ms"], expected);
     let config = restarted_without_defaults.log.describe_topic("t").unwrap().config;
-    assert_eq!(config.get_retention(), &Retention::forever());
+    assert_eq!(config.get_retention(), &Retention::forever().age(std::time::Duration::from_secs(9)));
 }
 
 #[test]

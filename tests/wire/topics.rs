@@ -170,10 +170,10 @@ fn old_records_remain_until_the_next_retention_check() {
     let clock = Arc::new(ManualClock::at(NOW));
     let builder = Log::builder("/log").storage(MemoryStorage::new(1).shared()).clock(Arc::clone(&clock) as _);
     let log = builder.background_threads(false).retention_check_interval(Duration::from_secs(300)).open().unwrap();
-    log.create_topic("t", TopicConfig::new()).unwrap();
+    log.create_topic("t", TopicConfig::new().set("retention.ms", "500").unwrap()).unwrap();
     let producer = log.producer().open().unwrap();
     for (seconds, log_start) in [(29, 0), (1, 2), (299, 2), (1, 4)] {
-        producer.send("t", Record::new("old").timestamp(Timestamp(1))).unwrap().wait().unwrap();
+        producer.send("t", Record::new("old")).unwrap().wait().unwrap();
         clock.advance(Duration::from_secs(seconds));
         log.tick();
         assert_eq!(log.partition(("t", 0)).unwrap().log_start_offset().0, log_start);

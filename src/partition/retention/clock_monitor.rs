@@ -3,7 +3,7 @@
 //! - A jump of the wall clock counts only once it has lasted. See [`JumpDetector`].
 //! - The time between two runs is such a jump. It has lasted once this run has gone on for an hour, or once a run that
 //!   starts an hour later reads a time that is no earlier.
-//! - A node of a cluster does not read its own wall clock here, but the time on which most nodes agree.
+//! - A node of a cluster reads its own wall clock only while that agrees with the median of all nodes.
 //!
 //! `clock.taffrail` carries this from one run to the next. It is one checksummed frame (see
 //! `storage::checkpoint::framed`):
@@ -156,7 +156,11 @@ impl State {
     fn observe(&mut self, now: ClockReading) -> WallBounds {
         let reading = match self.source {
             TimeSource::OwnClock => WallBounds::exactly(now.wall),
-            TimeSource::Cluster(Some((time, received_at))) => time.after(now.monotonic.since(received_at)),
+            TimeSource::Cluster(Some((time, received_at))) => {
+                let time = time.after(now.monotonic.since(received_at));
+                // The answer was on its way for a while, so a correct clock is more exact.
+                if time.agrees_with(now.wall) { WallBounds::exactly(now.wall) } else { time }
+            }
             TimeSource::Cluster(None) => {
                 let earliest = self.previous_checkpoint().trusted + now.monotonic.since(self.opened_at);
                 return WallBounds { earliest, latest: earliest.max(now.wall) };

@@ -67,7 +67,7 @@ fn leader(config: PartitionConfig) -> Partition {
 }
 
 fn compacted() -> PartitionConfig {
-    PartitionConfig::new().cleanup_policy(CleanupPolicy::Compact).delete_retention(Duration::from_hours(24))
+    PartitionConfig::new().cleanup_policy(CleanupPolicy::Compact).delete_retention(std::time::Duration::from_hours(24))
 }
 
 /// Returns a batch of `records` records, all with the key "k".

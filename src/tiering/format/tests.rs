@@ -3,6 +3,7 @@
 use std::fmt::Debug;
 
 use super::*;
+use crate::config::StoredTopicConfig;
 use crate::config::TopicConfig;
 use crate::ids::TieredLogId;
 use crate::segment::AbortedRange;

@@ -75,7 +75,7 @@ fn longer_min_lag_interrupts_round() {
     let (partition, ..) = new_partition(config());
     fill(&partition, 0);
     step_round(&partition);
-    partition.set_config(config().min_compaction_lag(Duration::from_secs(1))).unwrap();
+    partition.set_config(config().min_compaction_lag(Duration::from_secs(2))).unwrap();
     assert_eq!(finish_round(&partition), Some(CompactionStopReason::Interrupted));
     assert_eq!(
         (finish_round(&partition), record_lines(&partition).len()),

@@ -233,10 +233,11 @@ fn last_marker_of_a_producer_is_kept_as_an_empty_batch() {
 
 #[test]
 fn pinned_recent_and_unstable_records_are_not_compacted() {
-    let (partition, ..) = new_partition(config());
+    let (partition, _, clock) = new_partition(config());
     for round in 0..4_i64 {
         put(&partition, &[(Some("a"), Some("v"), 1000 * round)]);
         partition.roll().unwrap();
+        clock.advance(Duration::from_secs(1));
     }
     let pin = partition.pin(Offset(2)).unwrap();
     compact(&partition, 10_000);
@@ -405,7 +406,7 @@ fn oversized_output_is_split_into_segments() {
 
 #[test]
 fn dirty_ratio_and_max_lag_trigger_compaction() {
-    let (partition, ..) = new_partition(config());
+    let (partition, _, clock) = new_partition(config());
     let run_rounds = |partition: &Partition, millis| {
         let mut rounds = 0;
         loop {
@@ -422,12 +423,13 @@ fn dirty_ratio_and_max_lag_trigger_compaction() {
         partition.roll().unwrap();
     }
     assert_eq!(run_rounds(&partition, 1000), 1, "the whole log is dirty");
+    clock.advance(Duration::from_millis(50));
     put(&partition, &[(Some("a"), Some("w"), 50)]);
     partition.roll().unwrap();
     assert_eq!(run_rounds(&partition, 1000), 0, "a dirty ratio of 0.2 is below the threshold");
     partition.set_config(config().max_compaction_lag(Some(HUNDRED_MS))).unwrap();
-    assert_eq!(run_rounds(&partition, 150), 0, "exactly at the maximum lag");
-    assert_eq!(run_rounds(&partition, 151), 1);
+    assert_eq!(run_rounds(&partition, 149), 0, "just below the maximum lag");
+    assert_eq!(run_rounds(&partition, 150), 1);
     partition.set_config(config().min_cleanable_dirty_ratio(Ratio::new(0.1))).unwrap();
     put(&partition, &[(Some("a"), Some("x"), 50)]);
     partition.roll().unwrap();
@@ -447,14 +449,15 @@ fn maintenance_compacts_unmanaged_partition() {
         config().cleanup_policy(CleanupPolicy::CompactAndDelete).retention(Retention::forever().age(HUNDRED_MS));
     let (partition, _storage, clock) = new_partition(compact_and_delete);
     for time in [10, 20, 30] {
+        clock.advance(Duration::from_millis(10));
         put(&partition, &[(Some("a"), Some("v"), time)]);
         partition.roll().unwrap();
     }
-    let now = |millis| ClockReading::new(Timestamp(millis), clock.monotonic());
-    let report = partition.maintain_at(now(40)).unwrap();
+    let report = partition.maintain().unwrap();
     assert_eq!(report.compaction.map(|report| report.records_dropped), Some(2));
     assert_eq!((record_lines(&partition), partition.log_start_offset()), (vec!["2 a v".to_owned()], Offset(0)));
-    let report = partition.maintain_at(now(131)).unwrap();
+    clock.advance(Duration::from_millis(101));
+    let report = partition.maintain().unwrap();
     assert!(report.deleted_segments.len() == 1 && report.compaction.is_none());
     assert_eq!((record_lines(&partition).len(), partition.log_start_offset()), (0, Offset(3)));
 }

@@ -273,7 +273,9 @@ fn range_compacted_by_kafka_is_preserved() {
     let directory = tempfile::tempdir().unwrap();
     let path = copy_fixture(directory.path(), /* with_broker_files */ true);
     let config = PartitionConfig::new().segment_bytes(32_768).cleanup_policy(CleanupPolicy::Compact);
-    let partition = Partition::open(&path, config).unwrap();
+    let clock = Arc::new(ManualClock::default());
+    let config = config.delete_retention(Duration::from_hours(24));
+    let partition = Partition::builder(&path).config(config).clock(clock).open().unwrap();
     check_content(&partition);
     // Kafka compacted the fixture up to offset 167. Pinning an offset keeps the records at or after it from being
     // compacted, so this pin confines compaction to the same range.

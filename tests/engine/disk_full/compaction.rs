@@ -226,7 +226,7 @@ fn tombstones_of_deleted_groups_do_not_fill_the_quota() {
 fn tombstones_of_a_topic_fill_the_quota_only_until_they_expire() {
     let disk = Disk::in_memory(32);
     let log = open(&disk, SMALL_QUOTA, QuotaPolicy::RejectWrites);
-    log.create_topic("state", compacted()).unwrap();
+    log.create_topic("state", compacted().delete_retention(DAY)).unwrap();
     let producer = log.producer().open().unwrap();
     for index in 0..6 {
         producer.send("state", Record::tombstone(&format!("{index:01000}"))).unwrap().wait().unwrap();

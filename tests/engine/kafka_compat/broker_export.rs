@@ -379,7 +379,8 @@ fn settings_do_not_depend_on_the_brokers_defaults() {
         ("t", "retention.bytes", "-1"),
         ("t", "cleanup.policy", "delete"),
         ("t", "flush.messages", "1"),
-        ("small", "retention.ms", "604800000"),
+        ("small", "retention.ms", "-1"),
+        ("small", "delete.retention.ms", "4611686018427387903"),
         ("small", "segment.bytes", "1048576"),
         ("small", "segment.index.bytes", "144"),
     ] {

@@ -277,27 +277,25 @@ fn retention_deletes_segments_above_the_size_limit() {
     }
 }
 
-/// Retention uses record timestamps and stops at the first segment that has not expired.
+/// Retention counts from the append, and stops at the first segment that has not expired.
 #[test]
 fn retention_deletes_expired_segments() {
     let config = PartitionConfig::new()
         .segment_bytes(300)
         .durability(Durability::Os)
         .retention(Retention::forever().age(Duration::from_millis(100)));
-    let partition = open_on(&MemoryStorage::new(1), config);
-    for timestamp in [10, 999_999, 10] {
+    let clock = Arc::new(ManualClock::at(Timestamp(1_000_000)));
+    let builder = Partition::builder("wal-0").config(config).storage(MemoryStorage::new(1).shared());
+    let partition = builder.clock(clock.clone()).open().unwrap();
+    for (delay, timestamp) in [(0, 999_999), (50, 10), (0, 10)] {
+        clock.advance(Duration::from_millis(delay));
         let _ = partition.append(&mut batch(1, 150, timestamp)).unwrap();
     }
-    let clock = ManualClock::at(Timestamp(1_000));
-    assert_eq!(partition.maintain_at(clock.now()).unwrap().deleted_segments.len(), 1);
+    clock.advance(Duration::from_millis(100));
+    assert_eq!(partition.maintain().unwrap().deleted_segments.len(), 1, "the others are exactly 100 ms old");
     assert_eq!(partition.log_start_offset(), Offset(1));
-    clock.set_wall(Timestamp(1_000_099));
-    assert!(
-        partition.maintain_at(clock.now()).unwrap().deleted_segments.is_empty(),
-        "the record is exactly 100 ms old"
-    );
-    clock.set_wall(Timestamp(1_000_100));
-    assert_eq!(partition.maintain_at(clock.now()).unwrap().deleted_segments.len(), 2);
+    clock.advance(Duration::from_millis(1));
+    assert_eq!(partition.maintain().unwrap().deleted_segments.len(), 2);
     assert_eq!(partition.log_start_offset(), Offset(3));
 }
 
@@ -457,6 +455,7 @@ fn retention_skips_pinned_segments() {
     }
     let pin = partition.pin(Offset(2)).unwrap();
     let clock = ManualClock::at(Timestamp(1_000_000));
+    clock.advance(Duration::from_millis(2));
     assert_eq!(partition.maintain_at(clock.now()).unwrap().deleted_segments.len(), 2);
     assert_eq!(partition.log_start_offset(), Offset(2));
     drop(pin);

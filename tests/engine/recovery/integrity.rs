@@ -8,7 +8,7 @@
 //! `storage.snapshot()` returns a copy of the storage as a process crash would leave it. The original stays usable.
 
 use std::ops::Range;
-use std::time::SystemTime;
+use std::time::Duration;
 
 use taffrail::config::{CleanupPolicy, CorruptionPolicy, Durability, Ratio, Retention};
 use taffrail::partition::TruncateMode;
@@ -140,30 +140,25 @@ fn tolerated_missing_segment_is_not_mistaken_for_a_compacted_range() {
 }
 
 #[test]
-fn incomplete_segment_expires_with_the_next_segment() {
-    let now = Timestamp::from(SystemTime::now());
-    let old = Timestamp(1);
-    for (newest, log_start) in [(now, 0), (old, 8)] {
-        for damage in [Damage::Delete, Damage::Halve] {
-            let storage = MemoryStorage::new(1);
-            let log = open(&storage, CorruptionPolicy::Tolerate);
-            let config = TopicConfig::new().partitions(1).segment_bytes(280).retention(Retention::forever());
-            let config = config.set("segment.ms", &now.0.to_string()).unwrap();
-            log.create_topic("t", config.clone()).unwrap();
-            for timestamp in [old, old, newest, newest, newest, newest, newest, newest, now] {
-                let mut batch = BatchBuilder::new();
-                batch.push(&Record::new("v").key("k").timestamp(timestamp)).unwrap();
-                log.raw_partition("t", 0).unwrap().append(&mut batch).unwrap().wait().unwrap();
-            }
-            log.close().unwrap();
-            damage.apply(&storage, segment_path(0));
-
-            let log = open(&storage, CorruptionPolicy::Tolerate);
-            log.set_topic_config("t", config.set("retention.ms", "86400000").unwrap()).unwrap();
-            let partition = log.raw_partition("t", 0).unwrap();
-            partition.maintain().unwrap();
-            assert_eq!(partition.log_start_offset(), Offset(log_start));
+fn old_timestamps_of_an_incomplete_segment_do_not_hide_its_loss() {
+    for damage in [Damage::Delete, Damage::Halve] {
+        let storage = MemoryStorage::new(1);
+        let log = open(&storage, CorruptionPolicy::Tolerate);
+        let config =
+            TopicConfig::new().segment_bytes(280).retention(Retention::forever().age(Duration::from_hours(24)));
+        log.create_topic("t", config).unwrap();
+        for _ in 0..9 {
+            let mut batch = BatchBuilder::new();
+            batch.push(&Record::new("v").key("k").timestamp(Timestamp(1))).unwrap();
+            log.raw_partition("t", 0).unwrap().append(&mut batch).unwrap().wait().unwrap();
         }
+        log.close().unwrap();
+        damage.apply(&storage, segment_path(0));
+
+        let log = open(&storage, CorruptionPolicy::Tolerate);
+        let partition = log.raw_partition("t", 0).unwrap();
+        partition.maintain().unwrap();
+        assert_eq!(partition.log_start_offset(), Offset(0));
     }
 }
 

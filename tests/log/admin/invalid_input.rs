@@ -58,7 +58,9 @@ fn snapshot_files(fixture: &ClientFixture) -> Vec<Tree> {
     fixture.settle();
     let mut trees: Vec<_> = fixture.storages().iter().map(snapshot_storage).collect();
     if fixture.is_remote() {
-        let is_rewritten = |path: &str| ["-checkpoint", "clock.taffrail"].iter().any(|end| path.ends_with(end));
+        let is_rewritten = |path: &str| {
+            ["-checkpoint", "clock.taffrail", "append-times.taffrail"].iter().any(|end| path.ends_with(end))
+        };
         for tree in &mut trees {
             tree.retain(|path, _| !is_rewritten(&path.to_string_lossy()));
         }
@@ -73,7 +75,12 @@ fn assert_rejected<T>(fixture: &ClientFixture, call: impl FnOnce(&Log) -> Result
         || (snapshot_files(fixture), log.list_topics().unwrap(), format!("{:?}", log.describe_topic("orders")));
     let before = snapshot();
     let Err(error) = call(log) else { panic!("the call should have been rejected") };
-    assert!(snapshot() == before, "the rejected call changed the log: {error}");
+    let after = snapshot();
+    for (old, new) in before.0.iter().zip(&after.0) {
+        let changed: Vec<_> = old.keys().chain(new.keys()).filter(|path| old.get(*path) != new.get(*path)).collect();
+        assert!(changed.is_empty(), "the rejected call changed {changed:?}: {error}");
+    }
+    assert!(after == before, "the rejected call changed the log: {error}");
     assert_eq!(error.kind(), ErrorKind::NonRetriable, "{error}");
     error
 }

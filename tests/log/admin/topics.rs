@@ -231,7 +231,6 @@ const PROTECTIONS: &[(&str, &str, &str)] = &[
     ("retention.ms", "604800000", "1000"),
     ("retention.bytes", "-1", "1000000"),
     ("cleanup.policy", "delete", "compact,delete"),
-    ("cleanup.policy", "compact", "delete"),
     ("taffrail.durability", "sync", "auto"),
     ("taffrail.durability", "auto", "os"),
     ("flush.messages", "1", "9223372036854775807"),
@@ -273,6 +272,8 @@ fn ensure_topic_rejects_a_topic_that_keeps_less_than_was_named() {
     for (key, stronger, weaker) in PROTECTIONS {
         assert_protects_more(key, &new().set(key, stronger).unwrap(), &new().set(key, weaker).unwrap());
     }
+    let expiring = new().set("retention.ms", "1000").unwrap();
+    assert_protects_more("cleanup.policy", &new().set("cleanup.policy", "compact").unwrap(), &expiring);
     let compacted = |key, value| new().set_all([("cleanup.policy", "compact"), (key, value)]).unwrap();
     for key in ["delete.retention.ms", "min.compaction.lag.ms"] {
         assert_protects_more(key, &compacted(key, "86400000"), &compacted(key, "1"));

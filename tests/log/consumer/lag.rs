@@ -20,8 +20,8 @@ local_and_remote!(
 );
 
 const DAY: Duration = Duration::from_secs(86_400);
-/// The age of a record that has 6,400 seconds left of a one-day retention period.
-const NEARLY_EXPIRED_AGE_MS: i64 = 80_000_000;
+/// Any record of a topic that keeps one day is within this margin.
+const ALWAYS_NEAR: RetentionMargin = RetentionMargin::Duration(Duration::from_hours(48));
 
 fn produce(log: &Log, count: u64, timestamp: Timestamp) {
     let producer = log.producer().open().unwrap();
@@ -95,10 +95,10 @@ fn monitor_runs_in_background() {
     let log = Log::open(directory.path().join("data")).unwrap();
     log.create_topic("orders", TopicConfig::new().retention(Retention::forever().age(DAY))).unwrap();
     let now = taffrail::clock::SystemClock.wall();
-    produce(&log, 5, Timestamp(now.0 - NEARLY_EXPIRED_AGE_MS));
+    produce(&log, 5, now);
     consume(&log, "billing", 2);
     let (alert_tx, alerts) = mpsc::channel();
-    let monitor = log.lag_monitor().interval(Duration::from_millis(20)).on_alert(move |alert| {
+    let monitor = log.lag_monitor().margin(ALWAYS_NEAR).interval(Duration::from_millis(20)).on_alert(move |alert| {
         // The test may have dropped the receiver.
         let _ = alert_tx.send(alert.clone());
     });
@@ -106,7 +106,7 @@ fn monitor_runs_in_background() {
     let alert = alerts.recv_timeout(Duration::from_secs(30)).unwrap();
     let LagAlert::NearRetentionLimit { group, lag, time_to_deletion, .. } = &alert else { panic!("{alert:?}") };
     assert_eq!((group.as_str(), lag.committed, lag.records), ("billing", Some(Offset(2)), 3));
-    assert!(*time_to_deletion < Duration::from_secs(6_401), "{time_to_deletion:?}");
+    assert!((DAY * 23 / 24..=DAY).contains(time_to_deletion), "{time_to_deletion:?}");
     let mut consume_rate = None;
     wait_until("the monitor has enough samples for a rate", || {
         consume_rate = log.lag("billing").unwrap().partitions.remove(0).consume_rate;
@@ -125,11 +125,11 @@ fn alert_callback_can_close_log() {
     let path = directory.path().join("data");
     let log = Log::open(&path).unwrap();
     log.create_topic("orders", TopicConfig::new().retention(Retention::forever().age(DAY))).unwrap();
-    produce(&log, 5, Timestamp(taffrail::clock::SystemClock.wall().0 - NEARLY_EXPIRED_AGE_MS));
+    produce(&log, 5, taffrail::clock::SystemClock.wall());
     consume(&log, "billing", 2);
     let (closed_tx, closed_rx) = mpsc::channel();
     let mut handle = Some(log.clone());
-    let monitor = log.lag_monitor().interval(Duration::from_millis(20)).on_alert(move |_| {
+    let monitor = log.lag_monitor().margin(ALWAYS_NEAR).interval(Duration::from_millis(20)).on_alert(move |_| {
         if let Some(log) = handle.take() {
             closed_tx.send(log.close()).unwrap();
         }
@@ -151,12 +151,12 @@ fn alert_callback_can_close_log_during_concurrent_close() {
     let directory = tempfile::tempdir().unwrap();
     let log = Log::open(directory.path().join("data")).unwrap();
     log.create_topic("orders", TopicConfig::new().retention(Retention::forever().age(DAY))).unwrap();
-    produce(&log, 5, Timestamp(taffrail::clock::SystemClock.wall().0 - NEARLY_EXPIRED_AGE_MS));
+    produce(&log, 5, taffrail::clock::SystemClock.wall());
     consume(&log, "billing", 2);
     let (alerted_tx, alerted_rx) = mpsc::channel();
     let (closed_tx, closed_rx) = mpsc::channel();
     let mut handle = Some(log.clone());
-    let monitor = log.lag_monitor().interval(Duration::from_millis(20)).on_alert(move |_| {
+    let monitor = log.lag_monitor().margin(ALWAYS_NEAR).interval(Duration::from_millis(20)).on_alert(move |_| {
         if let Some(log) = handle.take() {
             alerted_tx.send(()).unwrap();
             while log.describe_topic("orders").is_ok() {
@@ -177,11 +177,11 @@ fn alert_callback_can_close_log_during_concurrent_close() {
 fn blocked_alert_callback_does_not_delay_lingering_batches() {
     let log = Log::builder("data").storage(MemoryStorage::new(1).shared()).open().unwrap();
     log.create_topic("orders", TopicConfig::new().retention(Retention::forever().age(DAY))).unwrap();
-    produce(&log, 5, Timestamp(taffrail::clock::SystemClock.wall().0 - NEARLY_EXPIRED_AGE_MS));
+    produce(&log, 5, taffrail::clock::SystemClock.wall());
     consume(&log, "billing", 2);
     let (alerted_tx, alerted_rx) = mpsc::channel();
     let (release_tx, release_rx) = mpsc::channel::<()>();
-    let monitor = log.lag_monitor().on_alert(move |_| {
+    let monitor = log.lag_monitor().margin(ALWAYS_NEAR).on_alert(move |_| {
         alerted_tx.send(std::thread::current().name().map(str::to_owned)).unwrap();
         let _ = release_rx.recv();
     });

@@ -125,8 +125,8 @@ fn one_wrong_clock_in_a_cluster_deletes_nothing_and_is_reported() {
             producer.send("t", Record::new("order").partition(partition)).unwrap().wait().unwrap();
         }
         cluster.stop(2);
-        cluster.clock_skew(2).set_wall(shifted(Timestamp(0), error));
         cluster.restart(2);
+        cluster.clock_skew(2).set_wall(shifted(Timestamp(0), error));
         cluster.run_until("node 2 leads", || {
             // The election fails until the node is in sync.
             let _ = cluster.log(0).cluster().unwrap().elect_preferred_leaders();

@@ -125,10 +125,10 @@ impl Place {
 impl Topic {
     pub(super) fn new(partitions: u32, setting: Setting) -> Self {
         let mut settings = Settings {
-            max_age: Some(7 * DAY),
+            max_age: None,
             held_group: None,
             policy: CleanupPolicy::Delete,
-            durability: Durability::Auto,
+            durability: Durability::Sync,
             max_message_bytes: 1_048_588,
         };
         settings.apply(setting);

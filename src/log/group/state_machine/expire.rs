@@ -36,7 +36,7 @@ use super::protocol::GroupState;
 use super::state::{GroupCoordinatorShard, GroupEntry};
 use super::topics::TopicResolver;
 use super::{EXPIRY_CHECK_INTERVAL, Event, MAX_RECORDS_PER_COMMAND};
-use crate::clock::{ClockReading, MonotonicTime};
+use crate::clock::{ClockReading, MonotonicTime, WallBounds};
 use crate::protocol::round_down_to_millis;
 use crate::types::{Timestamp, TopicPartition};
 
@@ -61,7 +61,10 @@ enum Verdict {
 
 /// Decides which offsets have expired at one point in time.
 struct ExpiryCheck {
+    /// The latest time that it can be. It is stored as the time of a use.
     now: Timestamp,
+    /// How much earlier it can be. A period must have ended by then.
+    uncertainty: Duration,
     /// The time since the coordinator was loaded.
     uptime: Duration,
     retention: Duration,
@@ -84,7 +87,7 @@ impl ExpiryCheck {
         }
         let last_use = committed.last_use().max(empty_since.unwrap_or(committed.commit_timestamp));
         let due_at = committed.expire_timestamp.unwrap_or(last_use + self.retention);
-        if self.now < due_at {
+        if self.now - self.uncertainty < due_at {
             return Verdict::Keep;
         }
         // A stored grace does not count if the group was used afterwards, or if the clock was ahead at the time.
@@ -176,7 +179,8 @@ pub(super) fn expire(state: &mut GroupCoordinatorShard, now: ClockReading) -> Ve
         return keep_alive(state, ClockReading { wall, ..now }, &group);
     }
     let as_of = check_time(state, now);
-    let check = ExpiryCheck { now: as_of.wall, uptime: uptime(state, as_of.monotonic), retention };
+    let uncertainty = state.transient.wall_bounds.map(WallBounds::width).unwrap_or_default();
+    let check = ExpiryCheck { now: as_of.wall, uncertainty, uptime: uptime(state, as_of.monotonic), retention };
     let first_group = std::mem::take(&mut state.transient.expiry.next_group);
     // The resolver maps subscriptions to topics. Take it out, because it updates its cache while the loop borrows
     // `state`.

@@ -312,8 +312,7 @@ impl StateMachine for GroupCoordinatorShard {
 
     fn decide(&mut self, now: ClockReading, command: Command) -> Decision<Event, Result<Reply>> {
         self.transient.clock.step(now.monotonic);
-        let bounds = self.transient.wall_bounds.unwrap_or(WallBounds::exactly(now.wall));
-        let wall = if matches!(command, Command::Expire) { bounds.earliest } else { bounds.latest };
+        let wall = self.transient.wall_bounds.map_or(now.wall, |bounds| bounds.latest);
         let now = ClockReading { wall, ..now };
         let producer = match &command {
             Command::CommitOffsets { producer, .. } => *producer,

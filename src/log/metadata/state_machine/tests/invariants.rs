@@ -23,7 +23,13 @@ impl Model {
     fn new(seed: u64) -> Self {
         let mut cluster = Cluster::new(NODES);
         // In this model, a power loss can take committed records.
-        cluster.run(create("t", 1, TopicConfig::new().durability(Durability::Auto).replication_factor(NODES))).unwrap();
+        cluster
+            .run(create(
+                "t",
+                1,
+                TopicConfig::new().durability(crate::config::Durability::Auto).replication_factor(NODES),
+            ))
+            .unwrap();
         Self {
             cluster,
             random: Random::seeded(seed),
