@@ -159,6 +159,13 @@ pub(crate) fn restrict_access(storage: &dyn Storage, copy: &Path, source: &Path)
         .map_err(|error| Error::io("restrict the permissions of", copy, error))
 }
 
+/// Like [`restrict_access`], for a source whose permissions are unknown.
+#[cfg(feature = "tiering")]
+pub(crate) fn restrict_as_private(storage: &dyn Storage, copy: &Path) -> Result<()> {
+    let Some(files) = storage.as_file_storage() else { return Ok(()) };
+    files.restrict(copy, None).map_err(|error| Error::io("restrict the permissions of", copy, error))
+}
+
 /// Denies everyone but the owner access to a directory and its files. Returns whether that changed the directory.
 pub(crate) fn make_private(storage: &dyn Storage, directory: &Path) -> Result<bool> {
     let Some(files) = storage.as_file_storage() else { return Ok(false) };

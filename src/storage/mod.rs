@@ -264,6 +264,9 @@ pub trait Storage: Send + Sync + fmt::Debug + 'static {
     /// Restricts the permissions of the file or directory `copy`, so that users who cannot read `source` have no access
     /// to it. If `source` is a directory, a user must be able to read all of its files to keep access.
     ///
+    /// If `copy` is a [locked](Self::lock) directory, [`FileStorage`] restricts its present and future entries instead,
+    /// and exempts a group for which the directory is meant.
+    ///
     /// The log calls this before it copies data. The default does nothing, which suits a storage without permissions.
     ///
     /// # Errors

@@ -274,8 +274,7 @@ impl BackupDir {
         Ok((dir, previous))
     }
 
-    /// Restricts the permissions of the backup's directory, so that it grants no more read access than `source`, whose
-    /// files are about to be copied.
+    /// Keeps the users who cannot read `source`, whose files are about to be copied, from the backup's files.
     pub(crate) fn restrict_access(&self, source: &Path) -> Result<()> {
         restrict_access(&*self.storage, &self.root, source)
     }

@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::super::platform::{CreationMode, FileExt as _, FileId, Location, Lock, boot_id, file_info};
+use super::super::platform::{Classes, CreationMode, FileExt as _, FileId, Location, Lock, boot_id, file_info};
 use super::super::{LockMode, StorageLock};
 use super::pool::{DescriptorPool, LockSlot};
 use super::range_locks::RangeLocks;
@@ -51,7 +51,7 @@ impl DirectoryLock {
         let directory = Lock::on_directory(Arc::clone(&descriptor), LockMode::Exclusive)?;
         let file = lock_file(&Location::inside(&descriptor, Path::new(name)), mode)?;
         let locked = if directory.is_some() { Some(file_info(&descriptor)?.id) } else { None };
-        let registration = Registration::new(resolver, parent, LockedDirectory::Root(descriptor));
+        let registration = Registration::new(resolver, parent, LockedDirectory::Root(descriptor, Classes::NONE));
         Ok(Self { _registration: Some(registration), _file: Some(file), _directory: directory, _slot: None, locked })
     }
 
@@ -130,7 +130,7 @@ fn lock_file(location: &Location, mode: CreationMode) -> io::Result<Lock> {
 
 /// Opens the lock file, and creates it if necessary.
 fn open_lock_file(location: &Location, mode: CreationMode) -> io::Result<fs::File> {
-    match mode.create_file(location) {
+    match mode.create_file(location, Classes::NONE) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => location.open_or_create(0o666),
         result => result,
     }

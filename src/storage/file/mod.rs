@@ -235,6 +235,25 @@ impl FileStorage {
         platform::make_private(&self.resolver.resolve(directory)?)
     }
 
+    /// Implements [`Storage::restrict_access`]. A source of `None` counts as private.
+    ///
+    /// A locked directory may be one that the user has supplied, so only its entries are restricted.
+    pub(crate) fn restrict(&self, copy: &Path, source: Option<&Path>) -> io::Result<()> {
+        let location = self.resolver.resolve(copy)?;
+        let source = source.map(|source| self.resolver.resolve(source)).transpose()?;
+        if let Some(earlier) = self.resolver.denied_in(copy)
+            && !self.creation_mode.is_exact()
+        {
+            let restrict = || platform::restrict_entries(&location, source.as_ref(), earlier);
+            self.resolver.deny_in(copy, retry_with_eviction(&self.pool, restrict)?);
+            return Ok(());
+        }
+        match source {
+            Some(source) => retry_with_eviction(&self.pool, || platform::restrict(&location, &source)),
+            None => platform::make_private(&location).map(drop),
+        }
+    }
+
     /// Syncs the file system that holds `directory`. Only Linux has a call for that. Elsewhere, this relies on the sync
     /// of the directory to commit the file system's earlier changes to metadata.
     pub(crate) fn sync_file_system(&self, directory: &Path) -> io::Result<()> {
@@ -252,11 +271,12 @@ impl FileStorage {
     /// Sets the permissions of new files, such as `0o640`, regardless of the umask. New directories get the same
     /// permissions, and can be searched by those who can read them. Existing files do not change.
     ///
-    /// By default the umask applies, except that a user who cannot search a log's or a partition's directory gets no
-    /// permissions for new files in it.
+    /// By default, a new log, partition or backup gets a directory that only its owner can use. In a directory that
+    /// exists, the umask applies, except that a user who cannot search the directory gets no permissions.
     ///
-    /// In either case, a copy such as the journal or a backup is never more readable than its source. The owner can
-    /// always read and write, and bits outside `0o666` are ignored.
+    /// With this setting, a copy such as the journal or a backup is never more readable than its source, even if the
+    /// permissions of the copy's directory must be narrowed. The owner can always read and write, and bits outside
+    /// `0o666` are ignored.
     ///
     /// None of this applies to [Windows](Self#windows).
     #[must_use]
@@ -312,14 +332,16 @@ impl Storage for FileStorage {
     fn create(&self, path: &Path, capacity: u64) -> io::Result<Arc<dyn StorageFile>> {
         self.pool.evict_if_full();
         let location = self.resolver.resolve(path)?;
-        let file = retry_with_eviction(&self.pool, || self.creation_mode.create_file(&location))?;
+        let denied = self.resolver.denied_at(path);
+        let file = retry_with_eviction(&self.pool, || self.creation_mode.create_file(&location, denied))?;
         let metadata = file_info(&file)?;
         Ok(self.new_handle(path, capacity, OpenedFile { file, metadata, is_writable: true }))
     }
 
     fn create_directory(&self, path: &Path) -> io::Result<()> {
         let location = self.resolver.resolve(path)?;
-        let Err(error) = self.creation_mode.create_directory(&location) else { return Ok(()) };
+        let denied = self.resolver.denied_at(path);
+        let Err(error) = self.creation_mode.create_directory(&location, denied) else { return Ok(()) };
         if error.kind() == io::ErrorKind::AlreadyExists && location.status().is_ok_and(|status| status.is_directory) {
             return Ok(());
         }
@@ -342,6 +364,7 @@ impl Storage for FileStorage {
 
     fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
         let from = self.resolver.resolve(from)?;
+        platform::check_linkable(&from, self.resolver.denied_at(to))?;
         let to = self.resolver.resolve(to)?;
         from.link(&to)
     }
@@ -390,9 +413,7 @@ impl Storage for FileStorage {
     }
 
     fn restrict_access(&self, copy: &Path, source: &Path) -> io::Result<()> {
-        let copy = self.resolver.resolve(copy)?;
-        let source = self.resolver.resolve(source)?;
-        retry_with_eviction(&self.pool, || platform::restrict(&copy, &source))
+        self.restrict(copy, Some(source))
     }
 
     fn boot_id(&self) -> Option<BootId> {

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::{env, fs, io};
 
-use crate::storage::platform::{Directory, FileId, Location};
+use crate::storage::platform::{Classes, Directory, FileId, Location};
 use crate::util::collections::SortedMap;
 use crate::util::sync::RwLock;
 
@@ -27,8 +27,8 @@ pub(super) struct Resolver {
 
 #[derive(Clone, Debug)]
 pub(super) enum LockedDirectory {
-    /// A directory that was locked with `Storage::lock`.
-    Root(Arc<Directory>),
+    /// A directory that was locked with `Storage::lock`, and the users who get no access to its new entries.
+    Root(Arc<Directory>, Classes),
     /// A directory that was locked with `Storage::lock_subdirectory`.
     Subdirectory(FileId),
 }
@@ -55,7 +55,7 @@ impl Resolver {
             let locked = self.locked.read().get(ancestor).cloned();
             match locked {
                 Some(LockedDirectory::Subdirectory(id)) => subdirectory = Some((ancestor, id)),
-                Some(LockedDirectory::Root(root)) => {
+                Some(LockedDirectory::Root(root, _)) => {
                     if let Some((subdirectory, id)) = subdirectory {
                         check_in_place(&locate_in_root(&root, ancestor, subdirectory), id)?;
                     }
@@ -77,8 +77,28 @@ impl Resolver {
         let path = self.absolute(path);
         let Some(parent) = path.parent() else { return Weak::new() };
         match self.locked.read().get(parent) {
-            Some(LockedDirectory::Root(root)) => Arc::downgrade(root),
+            Some(LockedDirectory::Root(root, _)) => Arc::downgrade(root),
             Some(LockedDirectory::Subdirectory(_)) | None => Weak::new(),
+        }
+    }
+
+    /// Returns the users who get no access to the new entries of `directory`, if that is a [`LockedDirectory::Root`].
+    pub(super) fn denied_in(&self, directory: &Path) -> Option<Classes> {
+        match self.locked.read().get(&self.absolute(directory)) {
+            Some(LockedDirectory::Root(_, denied)) => Some(*denied),
+            Some(LockedDirectory::Subdirectory(_)) | None => None,
+        }
+    }
+
+    /// Returns the users who get no access to a new file or directory at `path`.
+    pub(super) fn denied_at(&self, path: &Path) -> Classes {
+        path.parent().and_then(|parent| self.denied_in(parent)).unwrap_or(Classes::NONE)
+    }
+
+    /// Sets the result of [`Self::denied_in`], for as long as `directory` stays locked.
+    pub(super) fn deny_in(&self, directory: &Path, classes: Classes) {
+        if let Some(LockedDirectory::Root(_, denied)) = self.locked.write().get_mut(&self.absolute(directory)) {
+            *denied = classes;
         }
     }
 

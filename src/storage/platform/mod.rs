@@ -13,7 +13,7 @@ pub(super) use self::os::{
     boot_id, copy_permissions, file_info, id_and_len_at, open_file_limit, restrict, sync_data, write_at,
     write_vectored_at,
 };
-pub(super) use self::os::{is_sparse, make_private};
+pub(super) use self::os::{Classes, check_linkable, is_sparse, make_private, restrict_entries};
 
 /// Identifies a file or directory for as long as it exists or is open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

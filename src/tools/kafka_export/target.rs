@@ -97,8 +97,8 @@ impl<'a> Target<'a> {
             // This fails if the name differs only in case from that of another partition.
             DirectoryNames::read(self.storage, self.directory)?.insert(&name.to_string())?;
         }
+        restrict_access(self.storage, self.directory, source)?;
         self.storage.create_directory(&path).map_err(|error| Error::io("create", &path, error))?;
-        restrict_access(self.storage, &path, source)?;
         let text = partition_metadata::render(topic_id);
         write_atomically(self.storage, &path.join(partition_metadata::NAME), text.as_bytes())?;
         Ok(path)

@@ -219,8 +219,8 @@ impl Import<'_> {
         let source = self.source;
         let from = source.directory.join(name.to_string());
         let to = self.target.dir.path(&name.to_string());
+        restrict_access(storage, &self.options.target, &from)?;
         storage.create_directory(&to).map_err(|error| Error::io("create", &to, error))?;
-        restrict_access(storage, &to, &from)?;
         for file in source.files(name) {
             self.copy_file(&from.join(&file.name), &to.join(&file.name), file.len)?;
         }

@@ -1,4 +1,4 @@
-//! No copy of the records is more readable than its source.
+//! A new directory is private, an existing one keeps its permissions, and no copy is more readable than its source.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -9,7 +9,7 @@ use taffrail::config::{CleanupPolicy, JournalConfig};
 use taffrail::partition::TruncateMode;
 use taffrail::storage::{FileStorage, Storage as _};
 use taffrail::tools::verify::{RepairMode, Verifier};
-use taffrail::tools::{KafkaExport, KafkaImport};
+use taffrail::tools::{BackupOptions, KafkaExport, KafkaImport};
 use taffrail::{Log, Offset, Record, TopicConfig};
 
 use crate::support::kafka::format_broker;
@@ -47,6 +47,87 @@ fn create_log(path: &Path) -> Log {
     log.partition(("t", 0)).unwrap().roll().unwrap();
     send(&log, SECRET).unwrap();
     log
+}
+
+/// Returns the permission bits of those who can both reach and read some copy of the secret in `directory`.
+#[track_caller]
+fn readers(directory: &Path) -> u32 {
+    let mut readers = 0;
+    for (path, contents) in snapshot_directory(directory) {
+        if String::from_utf8_lossy(&contents.unwrap_or_default()).contains(SECRET) {
+            let parents = path.ancestors().skip(1).take_while(|parent| parent.starts_with(directory));
+            readers |= parents.fold(mode(&path) & 0o444, |bits, parent| bits & ((mode(parent) & 0o111) << 2));
+        }
+    }
+    assert_ne!(readers, 0, "{} has no copy", directory.display());
+    readers
+}
+
+/// A name, and a function that puts the secret into its second path. It may use the directory at its first.
+type Writer = (&'static str, fn(&Path, &Path));
+
+const WRITERS: [Writer; 5] = [
+    ("log", |_, target| create_log(target).close().unwrap()),
+    ("partition", |_, target| assert_eq!(wal::append(&open_partition(target).unwrap(), 1, SECRET), Offset(0))),
+    ("backup", |scratch, target| drop(create_log(&scratch.join("data")).backup(target).unwrap())),
+    ("linked backup", |scratch, target| {
+        create_log(&scratch.join("data")).backup_with(target, &BackupOptions::new().hard_links(true)).unwrap();
+    }),
+    ("restore", |scratch, target| {
+        create_log(&scratch.join("data")).backup(scratch.join("backup")).unwrap();
+        Log::open_read_only(scratch.join("backup")).unwrap().restore_backup(target).unwrap();
+    }),
+];
+
+#[test]
+fn new_directories_are_private() {
+    for (name, write) in WRITERS {
+        let root = tempfile::tempdir().unwrap();
+        set_mode(root.path(), 0o755);
+        write(root.path(), &root.path().join("parent/target"));
+        let modes = ["", "parent", "parent/target"].map(|path| format!("{:o}", mode(&root.path().join(path))));
+        assert_eq!(modes, ["755", "700", "700"], "{name}");
+    }
+}
+
+#[test]
+fn supplied_directory_keeps_its_permissions_and_its_group() {
+    for (name, write) in WRITERS {
+        for supplied in [0o700, 0o750, 0o755, 0o2775] {
+            let root = tempfile::tempdir().unwrap();
+            let [scratch, target, ordinary] = ["scratch", "target", "ordinary"].map(|name| root.path().join(name));
+            for (path, bits) in [(&scratch, 0o700), (&target, supplied)] {
+                fs::create_dir(path).unwrap();
+                set_mode(path, bits);
+            }
+            fs::write(&ordinary, "").unwrap();
+            write(&scratch, &target);
+            assert_eq!(mode(&target), supplied & 0o777, "{name} in {supplied:o}");
+            let allowed = match supplied {
+                _ if matches!(name, "log" | "partition") => supplied,
+                // The source of a copy is private, so only a directory that is meant for its group shares it.
+                0o750 | 0o2775 => 0o440,
+                _ => 0o400,
+            };
+            assert_eq!(readers(&target), allowed & mode(&ordinary) & 0o444, "{name} in {supplied:o}");
+        }
+    }
+}
+
+#[test]
+fn update_hides_the_earlier_backup_of_a_log_that_has_become_private() {
+    let root = tempfile::tempdir().unwrap();
+    let [data, backup] = ["data", "backup"].map(|name| root.path().join(name));
+    for path in [&data, &backup] {
+        fs::create_dir(path).unwrap();
+        set_mode(path, 0o755);
+    }
+    let log = create_log(&data);
+    log.backup(&backup).unwrap();
+    assert_eq!(readers(&backup), readers(&data));
+    set_mode(&data, 0o700);
+    log.backup(&backup).unwrap();
+    assert_eq!((mode(&backup), readers(&backup)), (0o755, 0o400));
 }
 
 #[test]

@@ -35,7 +35,7 @@ use crate::log::runtime::environment::mix_seed;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::log::startup::{NodeOptions, validate_cluster_id};
 use crate::partition::Partition;
-use crate::storage::directory::make_private;
+use crate::storage::directory::restrict_as_private;
 use crate::tiering::bucket::{Bucket, RestartPoint};
 use crate::tiering::format::{CATALOG_KEY, Catalog, CatalogTopic, Manifest, PartitionPrefix};
 use crate::tiering::{RestoreMode, RestoreReport, RestoredPartition};
@@ -148,7 +148,7 @@ impl Restore<'_> {
         let target =
             NewLog::begin(storage, clock, directory, RESTORE_MARKER_FILE, LogDirProblem::InvalidRestoreTarget)?;
         // It is unknown who may read the store. A volume with fixed permissions must not prevent a recovery.
-        if let Err(error) = make_private(&**storage, directory) {
+        if let Err(error) = restrict_as_private(&**storage, directory) {
             trace::warn!(directory, error = &error, "other users may be able to read the restored log");
         }
         Ok(target)

@@ -14,7 +14,7 @@ const SET_GROUP_ID: u32 = 0o2000;
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum CreationMode {
     /// The umask applies. Inside a directory that this storage has locked, such as a log directory, a class of users
-    /// that cannot search the parent gets no permissions.
+    /// that cannot search the parent gets no permissions. Any other new directory is private to its owner.
     Inherited,
     /// Files get exactly these permissions. Directories can also be searched by those who can read them.
     Exact(u32),
@@ -31,9 +31,15 @@ impl CreationMode {
         Self::Private
     }
 
-    pub(crate) fn create_file(self, location: &Location) -> io::Result<fs::File> {
+    /// Returns whether the application has named the permissions.
+    pub(crate) const fn is_exact(self) -> bool {
+        matches!(self, Self::Exact(_))
+    }
+
+    /// Creates a file. `denied` is the result of [`restrict_entries`] for its directory.
+    pub(crate) fn create_file(self, location: &Location, denied: Classes) -> io::Result<fs::File> {
         match self {
-            Self::Inherited => location.create(inherited_mode(location) & 0o666),
+            Self::Inherited => location.create(denied.removed_from(inherited_mode(location)) & 0o666),
             Self::Private => location.create(private_mode(location)? & 0o666),
             Self::Exact(mode) => {
                 let file = location.create(mode)?;
@@ -43,9 +49,13 @@ impl CreationMode {
         }
     }
 
-    pub(crate) fn create_directory(self, location: &Location) -> io::Result<()> {
+    /// Like [`Self::create_file`], for a directory.
+    pub(crate) fn create_directory(self, location: &Location, denied: Classes) -> io::Result<()> {
         match self {
-            Self::Inherited => location.create_directory(inherited_mode(location)),
+            Self::Inherited if location.is_inside_open_directory() => {
+                location.create_directory(denied.removed_from(inherited_mode(location)))
+            }
+            Self::Inherited => location.create_directory(0o700),
             Self::Private => location.create_directory(private_mode(location)?),
             Self::Exact(file_mode) => {
                 // Each class's search bit is two bits below its read bit.
@@ -69,11 +79,11 @@ enum Access {
 }
 
 /// A set of classes, stored as all of their permission bits. It never includes the owner.
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct Classes(u32);
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Classes(u32);
 
 impl Classes {
-    const NONE: Self = Self(0);
+    pub(crate) const NONE: Self = Self(0);
     const GROUP: Self = Self(0o070);
     const OTHERS: Self = Self(0o007);
     const GROUP_AND_OTHERS: Self = Self(0o077);
@@ -91,6 +101,10 @@ impl Classes {
 
     const fn insert(&mut self, other: Self) {
         self.0 |= other.0;
+    }
+
+    const fn remove(&mut self, other: Self) {
+        self.0 &= !other.0;
     }
 
     const fn have_permissions_in(self, mode: u32) -> bool {
@@ -143,47 +157,101 @@ pub(crate) fn make_private(directory: &Location) -> io::Result<bool> {
         return Ok(false);
     }
     directory.set_mode(Classes::GROUP_AND_OTHERS.removed_from(mode))?;
+    deny_entries(directory, Classes::GROUP_AND_OTHERS)?;
+    Ok(true)
+}
+
+/// Takes the permissions of `denied` from those entries of `directory` that belong to this user.
+fn deny_entries(directory: &Location, denied: Classes) -> io::Result<()> {
+    let user = rustix::process::geteuid();
     for name in directory.names()? {
-        let file = directory.join(name);
+        let entry = directory.join(name);
         // A link shares its permissions with a file that may belong to someone else.
-        if let Ok(status) = file.status()
-            && status.links == 1
-            && !file.is_symlink()
+        if let Ok(status) = entry.status()
+            && (status.is_directory || status.links == 1)
+            && !entry.is_symlink()
+            && (user.is_root() || status.owner == user.as_raw())
         {
-            file.set_mode(Classes::GROUP_AND_OTHERS.removed_from(status.mode))?;
+            entry.set_mode(denied.removed_from(status.mode))?;
         }
     }
-    Ok(true)
+    Ok(())
+}
+
+/// Keeps the users who cannot read `source` from the entries of `directory`, whose own permissions stay. A source of
+/// `None` counts as private. Returns the classes that new entries must deny, which include `already_denied`.
+///
+/// A directory that is meant for its group keeps that group, because the user who supplied it has asked for that.
+pub(crate) fn restrict_entries(
+    directory: &Location,
+    source: Option<&Location>,
+    already_denied: Classes,
+) -> io::Result<Classes> {
+    let status = directory.status()?;
+    let mut denied = match source {
+        Some(source) => classes_to_deny(directory, &status, source, &source.status()?)?,
+        None => Classes::GROUP_AND_OTHERS,
+    };
+    denied.remove(Classes::lacking(Access::SearchDirectory, status.mode));
+    // A directory that is open to everyone is merely the result of the usual umask.
+    let is_meant_for_group = status.mode & SET_GROUP_ID != 0 || !Classes::OTHERS.have_permissions_in(status.mode);
+    if is_meant_for_group {
+        denied.remove(Classes::GROUP);
+    }
+    denied.insert(already_denied);
+    if denied != already_denied {
+        deny_entries(directory, denied)?;
+    }
+    Ok(denied)
+}
+
+/// Fails if a hard link to `file`, which shares its permissions, would give access to a class in `denied`.
+pub(crate) fn check_linkable(file: &Location, denied: Classes) -> io::Result<()> {
+    if denied != Classes::NONE && denied.have_permissions_in(file.status()?.mode) {
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, "a link would let more users read the file"));
+    }
+    Ok(())
 }
 
 /// Implements [`Storage::restrict_access`](crate::storage::Storage::restrict_access).
 pub(crate) fn restrict(copy: &Location, source: &Location) -> io::Result<()> {
     let source_status = source.status()?;
     let copy_status = copy.status()?;
-    let mut denied = denied_by_source(source, &source_status, &copy_status)?;
-
-    // Also deny the users who cannot search a directory above the source. Skip the directories that are above the copy
-    // too, because they already keep those users from reaching the copy.
-    let are_files = !source_status.is_directory && !copy_status.is_directory;
-    let copy_directory = if are_files { Some(copy.parent().id()?) } else { None };
-    let are_siblings = are_files && copy_directory == Some(source.parent().id()?);
-    let is_above_copy = |id| ancestors(copy, &copy_status, None).iter().any(|ancestor| ancestor.id == id);
-    for ancestor in ancestors(source, &source_status, copy_directory) {
-        let classes = denied_classes(Access::SearchDirectory, &ancestor, &copy_status);
-        if classes.have_permissions_in(copy_status.mode) && !is_above_copy(ancestor.id) {
-            denied.insert(classes);
-        }
-    }
-
+    let denied = classes_to_deny(copy, &copy_status, source, &source_status)?;
     if !denied.have_permissions_in(copy_status.mode) {
         return Ok(());
     }
     copy.set_mode(denied.removed_from(copy_status.mode))?;
     // Under `sudo`, the owner of a file must still be able to read its replacement.
-    if are_siblings && copy_status.owner != source_status.owner && rustix::process::geteuid().is_root() {
+    let are_files = !source_status.is_directory && !copy_status.is_directory;
+    let is_foreign = copy_status.owner != source_status.owner && rustix::process::geteuid().is_root();
+    if are_files && is_foreign && copy.parent().id()? == source.parent().id()? {
         fchown(copy.open_read_only()?, Some(source_status.owner), None)?;
     }
     Ok(())
+}
+
+/// Returns the classes of `copy` in which some user may be unable to reach or read `source`.
+fn classes_to_deny(
+    copy: &Location,
+    copy_status: &Status,
+    source: &Location,
+    source_status: &Status,
+) -> io::Result<Classes> {
+    let mut denied = denied_by_source(source, source_status, copy_status)?;
+
+    // Also deny the users who cannot search a directory above the source. Skip the directories that are above the copy
+    // too, because they already keep those users from reaching the copy.
+    let are_files = !source_status.is_directory && !copy_status.is_directory;
+    let copy_directory = if are_files { Some(copy.parent().id()?) } else { None };
+    let is_above_copy = |id| ancestors(copy, copy_status, None).iter().any(|ancestor| ancestor.id == id);
+    for ancestor in ancestors(source, source_status, copy_directory) {
+        let classes = denied_classes(Access::SearchDirectory, &ancestor, copy_status);
+        if classes.have_permissions_in(copy_status.mode) && !is_above_copy(ancestor.id) {
+            denied.insert(classes);
+        }
+    }
+    Ok(denied)
 }
 
 /// Returns the classes of `copy` in which some user may be unable to read `source`, or one of the files in it.

@@ -16,7 +16,9 @@ use std::time::UNIX_EPOCH;
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
 
-pub(crate) use self::access::{CreationMode, copy_permissions, make_private, restrict};
+pub(crate) use self::access::{
+    Classes, CreationMode, check_linkable, copy_permissions, make_private, restrict, restrict_entries,
+};
 pub(crate) use self::location::{Location, id_and_len_at};
 pub(crate) use self::lock::Lock;
 use super::{FileId, FileInfo};

@@ -44,13 +44,41 @@ impl CreationMode {
         Self::Inherited
     }
 
-    pub(crate) fn create_file(self, location: &Location) -> io::Result<fs::File> {
+    pub(crate) const fn is_exact(self) -> bool {
+        false
+    }
+
+    pub(crate) fn create_file(self, location: &Location, _denied: Classes) -> io::Result<fs::File> {
         location.create()
     }
 
-    pub(crate) fn create_directory(self, location: &Location) -> io::Result<()> {
+    pub(crate) fn create_directory(self, location: &Location, _denied: Classes) -> io::Result<()> {
         location.create_directory()
     }
+}
+
+/// Windows has no classes of users.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Classes;
+
+impl Classes {
+    pub(crate) const NONE: Self = Self;
+}
+
+/// Only checks that the paths exist. The entries keep the access control lists that they inherit.
+pub(crate) fn restrict_entries(
+    directory: &Location,
+    source: Option<&Location>,
+    denied: Classes,
+) -> io::Result<Classes> {
+    source.unwrap_or(directory).status()?;
+    directory.status()?;
+    Ok(denied)
+}
+
+#[expect(clippy::unnecessary_wraps, reason = "this can fail on Unix")]
+pub(crate) const fn check_linkable(_file: &Location, _denied: Classes) -> io::Result<()> {
+    Ok(())
 }
 
 pub(crate) fn copy_permissions(copy: &fs::File, source: &fs::File) -> io::Result<()> {
