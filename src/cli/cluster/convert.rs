@@ -21,9 +21,9 @@ pub(super) struct Arguments {
     /// The id that the node gets
     #[arg(long, value_name = "ID", value_parser = nodes::parse_id)]
     node_id: NodeId,
-    /// The name of the cluster
-    #[arg(long, value_name = "NAME", default_value = "taffrail")]
-    cluster_id: String,
+    /// The name of the cluster [default: the one that the log has, as after a restore, or else taffrail]
+    #[arg(long, value_name = "NAME")]
+    cluster_id: Option<String>,
     /// Convert the log
     #[arg(long)]
     write: bool,
@@ -36,7 +36,8 @@ pub(super) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     if Log::open_read_only(dir)?.is_cluster_node() {
         return Err(format!("{} already belongs to a cluster; start it with `taffrail serve`", dir.display()).into());
     }
-    directory::preview(dir, store)?;
+    let stored_id = directory::preview(dir, store)?.named_cluster_id()?;
+    let cluster_id = cluster_id.as_deref().or(stored_id.as_deref()).unwrap_or("taffrail");
     out.text(format_args!(
         "plan: make {} node {node_id} and the only voter of the cluster {cluster_id}",
         dir.display()

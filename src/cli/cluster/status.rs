@@ -143,10 +143,19 @@ fn problems(cluster: &ClusterDescription) -> Vec<String> {
     if let Some(node) = cluster.slow_node {
         problems.push(format!("the disk of node {node} keeps stalling; check the device, or replace the node"));
     }
+    let awaiting = &cluster.awaiting_replicas;
+    if !awaiting.is_empty() {
+        problems.push(format!(
+            "the restored topics {} lack their original replicas; start the other nodes, or choose fewer replicas with \
+             `taffrail cluster replication-factor`",
+            awaiting.join(", ")
+        ));
+    }
+    let out_of_sync = cluster.under_replicated.iter().filter(|partition| !awaiting.contains(&partition.topic));
     for (count, description) in [
         (cluster.offline.len(), "without a leader; see \"Offline partitions\" in the runbook"),
         (cluster.under_min_isr.len(), "with too few in-sync replicas to commit records; start any node that is down"),
-        (cluster.under_replicated.len(), "with replicas that are not in sync"),
+        (out_of_sync.count(), "with replicas that are not in sync"),
         (cluster.possible_loss.len(), "may have lost records; see `taffrail cluster acknowledge-loss`"),
     ] {
         if count > 0 {

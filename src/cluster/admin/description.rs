@@ -25,7 +25,10 @@ pub struct ClusterDescription {
     ///
     /// A node is not listed if it is client-only or cordoned, or if the other nodes have no replica to spare.
     pub awaiting_rebalance: Vec<NodeId>,
-    /// The partitions that have replicas outside the ISR.
+    /// The topics of a [restored cluster](crate::guide::runbook#restoring-a-cluster) that have fewer replicas than they
+    /// had in the original. They gain those replicas by themselves, once enough nodes have joined.
+    pub awaiting_replicas: Vec<String>,
+    /// The partitions that have replicas outside the ISR, and those of [`awaiting_replicas`](Self::awaiting_replicas).
     pub under_replicated: Vec<TopicPartition>,
     /// The partitions that cannot commit records, because their ISR is smaller than `min_insync_replicas`. This
     /// includes the offline partitions.
@@ -113,10 +116,15 @@ pub(crate) fn describe(node: &Node, member: &ClusterMember) -> ClusterDescriptio
     let mut under_min_isr = Vec::new();
     let mut offline = Vec::new();
     let mut possible_loss = Vec::new();
+    let mut awaiting_replicas = Vec::new();
     for topic in image.topics() {
+        let awaits_replicas = image.awaited_replicas(topic).is_some();
+        if awaits_replicas {
+            awaiting_replicas.push(topic.name.clone());
+        }
         for (index, partition) in (0..).zip(&topic.partitions) {
             let name = || TopicPartition { topic: topic.name.clone(), partition: index };
-            if partition.is_under_replicated() {
+            if awaits_replicas || partition.is_under_replicated() {
                 under_replicated.push(name());
             }
             if topic.is_under_min_isr(partition) {
@@ -139,6 +147,7 @@ pub(crate) fn describe(node: &Node, member: &ClusterMember) -> ClusterDescriptio
         nodes,
         slow_node,
         awaiting_rebalance,
+        awaiting_replicas,
         under_replicated,
         under_min_isr,
         offline,

@@ -184,8 +184,9 @@ impl Reporter<'_> {
         let mut leaders = 0;
         let mut replicas = 0;
         for topic in image.topics() {
+            let awaits_replicas = image.awaited_replicas(topic).is_some();
             for (index, partition) in (0..).zip(&topic.partitions) {
-                under_replicated += usize::from(partition.is_under_replicated());
+                under_replicated += usize::from(awaits_replicas || partition.is_under_replicated());
                 under_min_isr += usize::from(topic.is_under_min_isr(partition));
                 offline += usize::from(partition.state.leader.is_none());
                 possible_loss += usize::from(topic.unacknowledged_loss(index).is_some());

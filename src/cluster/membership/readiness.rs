@@ -30,6 +30,9 @@ pub enum Readiness {
         /// The partition of one of them.
         example: TopicPartition,
     },
+    /// The cluster was [restored](crate::guide::runbook#restoring-a-cluster), and some of its topics have fewer replicas
+    /// than they had in the original.
+    AwaitingReplicas,
 }
 
 impl Readiness {
@@ -44,6 +47,7 @@ impl Readiness {
         }
         match out_of_sync.first() {
             Some(&first) => Self::OutOfSync { count: out_of_sync.len(), example: first.into() },
+            None if image.topics().any(|topic| image.awaited_replicas(topic).is_some()) => Self::AwaitingReplicas,
             None => Self::Ready,
         }
     }
@@ -60,6 +64,7 @@ impl fmt::Display for Readiness {
             Self::AddingVoters => f.write_str("the node is the controller, and is adding voters"),
             Self::OutOfSync { count: 1, example } => write!(f, "the replica of {example} is not in sync"),
             Self::OutOfSync { count, example } => write!(f, "{count} replicas are not in sync, such as {example}"),
+            Self::AwaitingReplicas => f.write_str("the restored topics do not have their replicas back yet"),
         }
     }
 }

@@ -96,8 +96,9 @@ impl TopicAdmin<'_> {
 
     /// Reports too few replicas at once, because a short program may end before maintenance does so.
     fn report_reduced_factor(&self, name: &str) {
-        if let Some(topic) = self.publisher.image().topic(name)
-            && let Err(error) = check_default_factor(name, &topic.config)
+        let image = self.publisher.image();
+        if let Some(topic) = image.topic(name)
+            && let Err(error) = check_default_factor(&image, topic)
         {
             report_error!(self.connection.env(), &error, topic = name, "failed to replicate a topic to three nodes");
         }

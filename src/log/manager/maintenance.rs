@@ -177,8 +177,9 @@ impl Maintenance {
         self.store_time_if_due(now);
         self.start_storing_defaults();
         self.log_manager.report_journal_errors();
-        for topic in self.log_manager.topics().snapshot().values() {
-            if let Err(error) = check_default_factor(&topic.name, &topic.config) {
+        let image = self.metadata.image();
+        for topic in image.topics() {
+            if let Err(error) = check_default_factor(&image, topic) {
                 report_error!(self.env, &error, topic = &topic.name, "failed to replicate a topic to three nodes");
             }
             if let Some(cluster) = self.env.cluster()

@@ -21,7 +21,7 @@ use crate::tools::backup::{BackupOptions, BackupReport, backup};
 use crate::tools::read_only::lag::{StoredLag, StoredProgress};
 use crate::tools::read_only::stored_log::{StoredLog, StoredTopic};
 use crate::tools::restore::restore;
-use crate::types::{Offset, TopicPartition};
+use crate::types::{Offset, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::Mutex;
 
@@ -124,6 +124,20 @@ impl ReadOnlyLog {
     #[must_use]
     pub const fn is_cluster_node(&self) -> bool {
         self.log.is_cluster_node
+    }
+
+    /// Returns the id of the cluster that the directory belongs to or was restored from, or the id that the application
+    /// has given to a standalone log. Returns `None` if the id is a random one that a standalone log has generated.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`list_topics`](Self::list_topics).
+    pub fn named_cluster_id(&self) -> Result<Option<String>> {
+        let image = self.log.image()?;
+        let Some(id) = image.cluster_id() else { return Ok(None) };
+        // A generated id has the form of a topic id, but so can that of a cluster.
+        let is_named = image.is_cluster() || image.original_cluster_id() == Some(id) || id.parse::<TopicId>().is_err();
+        Ok(is_named.then(|| id.to_owned()))
     }
 
     /// Returns `false` if the log is a read replica or a rehearsed restore, which never changes its object store.

@@ -232,7 +232,12 @@ fn compare_with_existing(image: &MetadataImage, topic: &TopicImage, config: Topi
     if topic.config.partitions < config.partitions {
         return Err(invalid_partitions(topic, config.partitions));
     }
-    if let Some(ConfigDifference { setting, existing, requested }) = topic.config.weaker_setting(&config) {
+    // The application of a restored cluster must be able to start, or the topic would never get its replicas.
+    let current = match image.awaited_replicas(topic) {
+        Some(original) => original.applied_to(&topic.config),
+        None => topic.config.clone(),
+    };
+    if let Some(ConfigDifference { setting, existing, requested }) = current.weaker_setting(&config) {
         let [existing, requested] = [existing, requested].map(|value| value.unwrap_or_else(|| "the default".into()));
         let method =
             if setting == "replication.factor" { "Cluster::set_replication_factor" } else { "Log::set_topic_config" };
@@ -243,8 +248,8 @@ fn compare_with_existing(image: &MetadataImage, topic: &TopicImage, config: Topi
         );
         return Err(Error::InvalidConfig { setting, reason });
     }
-    let config = if image.is_cluster() { config.inherit_replica_counts(&topic.config) } else { config };
-    Ok((Vec::new(), Reply::AlreadyExists { id: topic.id, differences: topic.config.differences(&config) }))
+    let config = if image.is_cluster() { config.inherit_replica_counts(&current) } else { config };
+    Ok((Vec::new(), Reply::AlreadyExists { id: topic.id, differences: current.differences(&config) }))
 }
 
 fn add_partitions(image: &MetadataImage, name: &str, total: u32, assignments: Vec<Vec<NodeId>>) -> ControllerResult {

@@ -6,7 +6,7 @@
 
 use std::cmp::Reverse;
 
-use super::replicated_topics::internal_replication_factor;
+use super::replicated_topics::automatic_factor;
 use super::{MetadataImage, PartitionImage, TopicImage, is_internal};
 use crate::error::{Error, Result};
 use crate::types::{NodeId, TopicId, TopicPartition};
@@ -16,10 +16,10 @@ use crate::util::collections::{SortedMap, SortedSet};
 pub(crate) type Targets = SortedMap<TopicPartition, Vec<NodeId>>;
 
 /// Spreads the replicas and preferred leaders over the nodes that are active and not cordoned (excluded from receiving
-/// new replicas). Also grows the internal topics to the default replication factor.
+/// new replicas). Also grows the topics as [`plan_growth`] does.
 pub(crate) fn plan_rebalance(image: &MetadataImage) -> Targets {
     let mut planner = Planner::new(image);
-    planner.grow_internal_topics();
+    planner.grow_topics();
     for partition in 0..planner.partitions.len() {
         planner.spread_over_racks(partition);
     }
@@ -92,10 +92,10 @@ pub(crate) fn plan_replication_factor(image: &MetadataImage, topic: &str, reques
     Ok(planner.finish())
 }
 
-/// Adds replicas to the internal topics, up to the default replication factor.
-pub(super) fn plan_internal_topics(image: &MetadataImage) -> Targets {
+/// Adds replicas to the internal topics, up to the default replication factor, and to the topics of a restored cluster.
+pub(super) fn plan_growth(image: &MetadataImage) -> Targets {
     let mut planner = Planner::new(image);
-    planner.grow_internal_topics();
+    planner.grow_topics();
     planner.finish()
 }
 
@@ -192,11 +192,10 @@ impl<'a> Planner<'a> {
         targets
     }
 
-    fn grow_internal_topics(&mut self) {
-        let count = internal_replication_factor(self.image) as usize;
+    fn grow_topics(&mut self) {
         for partition in 0..self.partitions.len() {
-            if is_internal(&self.partitions[partition].topic.name) {
-                self.grow(partition, count);
+            if let Some(factor) = automatic_factor(self.image, self.partitions[partition].topic) {
+                self.grow(partition, factor as usize);
             }
         }
     }

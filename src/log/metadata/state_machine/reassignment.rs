@@ -9,7 +9,7 @@ use std::num::NonZeroU64;
 
 use super::entry_size::{check_capacity, partition_bytes};
 use super::partition::PartitionChange;
-use super::replicated_topics::internal_replication_factor;
+use super::replicated_topics::{automatic_factor, internal_replication_factor};
 use super::{
     ControllerResult, Event, MetadataImage, NodeImage, PartitionImage, Reply, TopicImage, is_internal, leadership,
     planner,
@@ -110,15 +110,17 @@ fn check_target(
     Ok(())
 }
 
-/// Gives the default replication factor to internal topics that were created with fewer nodes.
-pub(super) fn grow_internal_topics(image: &MetadataImage) -> Vec<Event> {
-    let default = internal_replication_factor(image);
-    let mut topics = image.topics().filter(|topic| topic.replication_factor() < default && is_internal(&topic.name));
-    let lacks_replicas = |partition: &PartitionImage| partition.target_replicas().len() < default as usize;
-    if !topics.any(|topic| topic.partitions.iter().any(lacks_replicas)) {
+/// Adds replicas to the internal topics that were created with fewer nodes, and to the topics of a restored cluster.
+pub(super) fn grow_topics(image: &MetadataImage) -> Vec<Event> {
+    let lacks_replicas = |topic: &TopicImage| {
+        let Some(factor) = automatic_factor(image, topic) else { return false };
+        let mut counts = topic.partitions.iter().map(|partition| partition.target_replicas().len());
+        topic.replication_factor() < factor && counts.any(|count| count < factor as usize)
+    };
+    if !image.topics().any(lacks_replicas) {
         return Vec::new();
     }
-    let plan = planner::plan_internal_topics(image);
+    let plan = planner::plan_growth(image);
     let targets = plan.into_iter().map(|(name, target)| (name, Some(target))).collect();
     match alter(image, &targets, /* throttle */ None) {
         Ok((events, _)) => events,

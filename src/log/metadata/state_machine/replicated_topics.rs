@@ -33,6 +33,9 @@ pub(super) fn enable_cluster(
             }
             other => other,
         })?;
+        if let Some(config) = image.config_awaiting_replicas(topic) {
+            events.push(Event::ConfigChanged { id: topic.id, config });
+        }
         let partitions = (0..topic.config.partitions).map(|index| (index, partition.clone())).collect();
         events.push(Event::PartitionsChanged { id: topic.id, partitions });
     }
@@ -78,12 +81,14 @@ fn choose_replication_factor(image: &MetadataImage, min_isr: u32) -> Result<u32>
     Ok(default_replication_factor(image).max(min_isr))
 }
 
-/// Fails if a topic has fewer than three replicas, although nobody has asked for that.
-pub(crate) fn check_default_factor(name: &str, config: &TopicConfig) -> Result<()> {
-    if !config.has_reduced_default_factor {
+/// Fails if a topic was created with fewer than three replicas, although nobody has asked for that. A restored topic
+/// passes, because it gains its replicas by itself.
+pub(crate) fn check_default_factor(image: &MetadataImage, topic: &TopicImage) -> Result<()> {
+    if !topic.config.has_reduced_default_factor || image.awaited_replicas(topic).is_some() {
         return Ok(());
     }
-    let replicas = config.replication_factor.unwrap_or(1);
+    let name = &topic.name;
+    let replicas = topic.replication_factor();
     let reason = format!(
         "topic {name:?} has a replication factor of only {replicas}, because no more nodes had joined when it was \
          created; raise the factor with `Cluster::set_replication_factor`, or accept it by naming it in \
@@ -164,6 +169,16 @@ pub(crate) fn check_assignments(
         }
     }
     Ok(())
+}
+
+/// Returns the replication factor to which the controller grows `topic` now, if it grows by itself.
+///
+/// A restored topic waits until the cluster can hold all its replicas, because it stops waiting when its factor changes.
+pub(super) fn automatic_factor(image: &MetadataImage, topic: &TopicImage) -> Option<u32> {
+    match image.awaited_replicas(topic) {
+        Some(original) => Some(original.factor).filter(|factor| *factor <= assignable_node_count(image)),
+        None => is_internal(&topic.name).then(|| internal_replication_factor(image)),
+    }
 }
 
 /// Returns the number of replicas that the internal topics should have now.

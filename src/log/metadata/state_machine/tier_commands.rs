@@ -21,6 +21,7 @@ pub(super) fn attach_bucket(image: &MetadataImage, identity: BucketIdentity) -> 
 #[cfg(feature = "tiering")]
 pub(super) fn restore_topic(image: &MetadataImage, topic: CatalogTopic) -> Vec<Event> {
     let CatalogTopic { name, id, tier, mut config } = topic;
+    let original_replicas = super::image::original_cluster::ReplicaCounts::of(&config);
     config.reset_replica_counts();
     let existing = image.topic_by_id(id);
     let mut events = Vec::new();
@@ -32,6 +33,7 @@ pub(super) fn restore_topic(image: &MetadataImage, topic: CatalogTopic) -> Vec<E
         }
     } else {
         events.push(Event::TopicCreated { name, id, config, imported: false });
+        events.extend(original_replicas.and_then(|counts| counts.to_setting(id)).map(Event::SettingChanged));
     }
     let current_tier = existing.and_then(|topic| topic.tier);
     if let Some(tier) = tier

@@ -5,6 +5,7 @@
 
 pub(super) mod capacity;
 pub(super) mod format_1;
+pub(super) mod original_cluster;
 pub(super) mod settings;
 
 use std::collections::VecDeque;
@@ -445,7 +446,7 @@ impl MetadataImage {
             backed_up_epoch: Some(highest_epoch),
             recently_deleted: self.recently_deleted.clone(),
             cluster_id: self.cluster_id.clone(),
-            settings: Arc::clone(&self.settings),
+            settings: self.settings_for_backup(),
             next_producer_id: self.next_producer_id,
             version: self.version,
             ..Self::default()

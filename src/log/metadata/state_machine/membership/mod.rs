@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use super::leadership::change_partitions;
 use super::node::SessionOrigin;
-use super::reassignment::grow_internal_topics;
+use super::reassignment::grow_topics;
 use super::{
     ControllerResult, DiskSpeed, DiskVerdict, Event, Heartbeat, MetadataImage, NodeImage, NodeStatus, PreviousRun,
     Registration, Reply,
@@ -209,9 +209,9 @@ pub(super) fn heartbeat(image: &mut MetadataImage, now: MonotonicTime, heartbeat
     } else if disk == DiskVerdict::Slow && node.is_active() {
         slow_disks::route_around(image, id, heartbeat.disk)
     } else {
-        // Internal topics that were created while the cluster had few nodes need more replicas later. Heartbeats
-        // serve as the periodic trigger for adding those replicas.
-        grow_internal_topics(image)
+        // Some topics need more replicas once more nodes have joined. Heartbeats serve as the periodic trigger for
+        // adding those replicas.
+        grow_topics(image)
     };
     let has_stored_registration = heartbeat.stored_version >= node.epoch.metadata_version();
     if has_stored_registration && node.stored_epoch != node.epoch {
