@@ -445,6 +445,7 @@ const STORED_FILES: &[(&str, Option<&str>)] = &[
     ("aborted", Some("transaction_index_checksums_are_pinned")),
     ("append-times", Some("append_times_are_pinned")),
     ("backup", Some("file_list_is_pinned")),
+    ("backup-gaps", Some("gaps_of_a_backup_are_pinned")),
     ("backup-pending", Some("file_list_is_pinned")),
     ("backup-unfinished", None),
     ("clock", Some("clock_checkpoint_is_pinned")),

@@ -5,11 +5,11 @@ use std::process::ExitCode;
 
 use bytesize::ByteSize;
 use indicatif::ProgressStyle;
-use serde_json::json;
+use serde_json::{Value, json};
 use taffrail::Log;
-use taffrail::tools::BackupOptions;
+use taffrail::tools::{BackupOptions, BackupReport};
 
-use crate::output::{Output, exit_code, note, plural, progress_bar};
+use crate::output::{Output, note, plural, progress_bar};
 use crate::store::{self, Store};
 use crate::{Result, directory};
 
@@ -17,8 +17,7 @@ use crate::{Result, directory};
 ///
 /// An update copies only the changes, and removes the records and topics that the log has deleted. It is
 /// refused if it would remove anything else, as when the log was created again. If it is interrupted, the earlier
-/// backup stays usable. The exit status is 1 if DIR belongs to a cluster node that lacks some partitions, or is out of
-/// sync. The backup of a node ends at its stored high watermarks, and a warning lists the records above them.
+/// backup stays usable. The node of a cluster is refused unless it is healthy and has every partition.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
     /// The log's directory
@@ -31,6 +30,9 @@ pub(crate) struct Arguments {
     /// Leave out the records that are only in the object store, and list their offsets; an update removes them
     #[arg(long)]
     local_only: bool,
+    /// Back up a node even if it has crashed, is cut off or lacks partitions, and list what the backup lacks
+    #[arg(long)]
+    partial: bool,
     #[command(flatten)]
     store: Store,
 }
@@ -39,10 +41,9 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let log = arguments.store.add_to(Log::builder(&arguments.dir))?.open_read_only()?;
     directory::check_owner(&arguments.target)?;
     let options = options_with_progress_bar()?.hard_links(arguments.hard_links).local_only(arguments.local_only);
+    let options = options.allow_partial(arguments.partial);
     let report = log.backup_with(&arguments.target, &options).map_err(store::suggest_local_only)?;
     drop(options);
-    let missing: Vec<_> = report.missing_partitions.iter().map(ToString::to_string).collect();
-    let out_of_sync: Vec<_> = report.out_of_sync_partitions.iter().map(ToString::to_string).collect();
     out.text(format_args!(
         "backed up {} to {}: copied {} of {}",
         plural(report.end_offsets.len(), "partition"),
@@ -50,33 +51,36 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         ByteSize(report.copied_bytes),
         ByteSize(report.size_bytes)
     ))?;
-    store::print_offsets("omitted", &report.omitted_offsets, out)?;
-    out.json(&json!({
+    let summary = json!({
         "partitions": report.end_offsets.len(),
         "size_bytes": report.size_bytes,
         "copied_bytes": report.copied_bytes,
-        "omitted_offsets": store::offsets_to_json(&report.omitted_offsets),
-        "unconfirmed_offsets": store::offsets_to_json(&report.unconfirmed_offsets),
-        "missing_partitions": missing,
-        "out_of_sync_partitions": out_of_sync,
-    }))?;
-    if log.is_cluster_node() {
-        note("note: this is one node of a cluster, so the backup is consistent only if all clients were paused");
-    }
+    });
+    print_with_gaps(summary, &report, out)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Prints what the backup lacks, and `summary` as JSON together with that.
+pub(crate) fn print_with_gaps(mut summary: Value, report: &BackupReport, out: Output) -> Result<()> {
+    let missing: Vec<_> = report.missing_partitions.iter().map(ToString::to_string).collect();
+    let out_of_sync: Vec<_> = report.out_of_sync_partitions.iter().map(ToString::to_string).collect();
+    store::print_offsets("omitted", &report.omitted_offsets, out)?;
+    summary["omitted_offsets"] = store::offsets_to_json(&report.omitted_offsets);
+    summary["unconfirmed_offsets"] = store::offsets_to_json(&report.unconfirmed_offsets);
+    summary["missing_partitions"] = json!(missing);
+    summary["out_of_sync_partitions"] = json!(out_of_sync);
+    out.json(&summary)?;
     directory::warn_of_unconfirmed(&report.unconfirmed_offsets);
     if !out_of_sync.is_empty() {
         note(format_args!(
-            "problem: this node may lack the latest records of {}; back up a node that is in sync",
+            "warning: the backup is partial, and may lack the latest records of {}",
             out_of_sync.join(", ")
         ));
     }
     if !missing.is_empty() {
-        note(format_args!(
-            "problem: this node has no replica of {}; back up a node that has every partition",
-            missing.join(", ")
-        ));
+        note(format_args!("warning: the backup is partial, and lacks all records of {}", missing.join(", ")));
     }
-    Ok(exit_code(missing.is_empty() && out_of_sync.is_empty()))
+    Ok(())
 }
 
 /// Returns options that show a progress bar until they are dropped. The bar counts partitions, because the size of the

@@ -279,8 +279,8 @@ pub enum LogDirProblem {
     InvalidExportTarget,
     /// A node of a cluster was exported, but its metadata is missing or may be outdated.
     #[error(
-        "this node is not a voter, or was not closed cleanly; export the voter that was closed last, or first recover \
-         the cluster if its other nodes are lost"
+        "this node is not a voter, was cut off, or was not closed cleanly; export the voter that was closed last, or \
+         first recover the cluster if its other nodes are lost"
     )]
     NodeNotExportable,
     /// A partition was exported, but the directory may lack some of its committed records.
@@ -302,6 +302,17 @@ pub enum LogDirProblem {
          older state, or is a node that lags or lacks the replica; restore this backup, or back up to another directory"
     )]
     OtherHistory,
+    /// The source of a backup may lack acknowledged records, and `BackupOptions::allow_partial` was not set. The path
+    /// is that of the source, or of the first partition that is affected.
+    #[error(
+        "the backup would be partial, because {reason}; back up a healthy node that has every partition, or set \
+         `BackupOptions::allow_partial`"
+    )]
+    #[non_exhaustive]
+    PartialBackup {
+        /// What is wrong with the source.
+        reason: &'static str,
+    },
     /// The first backup to the directory was interrupted, or is still running.
     #[error("it contains an unfinished backup and no earlier one; run the backup again")]
     UnfinishedBackup,

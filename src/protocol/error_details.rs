@@ -216,6 +216,7 @@ variants! {
         UnfinishedRecovery = 143,
         Superseded = 144,
         OtherHistory = 146,
+        PartialBackup { reason } = 147,
     }
 }
 

@@ -305,7 +305,7 @@ fn variant_codes_are_stable() {
          NodeNotExportable IncompletePartition NotALog NotABackup UnfinishedBackup PendingBackup UnreplayedJournal
          UnfinishedRepair NoPartitions IsLog DanglingLink - BackupInsideLog NoTopicConfigs
          IdsTooHighToExport NoReplica IsBackup NoMetadataLog PartitionOfLog NothingToRestore InvalidRestoreTarget
-         UnfinishedRestore NothingToRecover UnfinishedRecovery Superseded - OtherHistory",
+         UnfinishedRestore NothingToRecover UnfinishedRecovery Superseded - OtherHistory PartialBackup",
     );
     assert_variant_codes(
         MembershipProblem::VARIANT_CODES,

@@ -30,6 +30,7 @@ pub(crate) struct FramedFile {
 pub(crate) const ABORTED: FramedFile = FramedFile::new("aborted.taffrail", 2);
 pub(crate) const APPEND_TIMES: FramedFile = FramedFile::new("append-times.taffrail", 1);
 pub(crate) const BACKUP: FramedFile = FramedFile::new("backup.taffrail", 1);
+pub(crate) const BACKUP_GAPS: FramedFile = FramedFile::new("backup-gaps.taffrail", 1);
 pub(crate) const CLOCK: FramedFile = FramedFile::new("clock.taffrail", 1);
 pub(crate) const FINDINGS: FramedFile = FramedFile::new("findings.taffrail", 1);
 pub(crate) const FLAGS: FramedFile = FramedFile::new("flags.taffrail", 1);
@@ -47,10 +48,11 @@ pub(crate) const USER_METADATA: FramedFile = FramedFile::new("user-metadata.taff
 pub(crate) const VERIFICATION: FramedFile = FramedFile::new("verification.taffrail", 1);
 pub(crate) const VOTER: FramedFile = FramedFile::new("voter.taffrail", 1);
 
-const FRAMED_FILES: [FramedFile; 19] = [
+const FRAMED_FILES: [FramedFile; 20] = [
     ABORTED,
     APPEND_TIMES,
     BACKUP,
+    BACKUP_GAPS,
     CLOCK,
     FINDINGS,
     FLAGS,
@@ -145,9 +147,9 @@ mod tests {
         let describe = |file: FramedFile| format!("{} {}", file.name.trim_end_matches(".taffrail"), file.version);
         assert_eq!(
             FRAMED_FILES.map(describe).join(", "),
-            "aborted 2, append-times 1, backup 1, clock 1, findings 1, flags 1, inventory 1, journal-0 1, journal-1 1, \
-             node 1, backup-pending 1, received-snapshot 0, repair 0, scrub 1, snapshot 0, timestamps 1, \
-             user-metadata 1, verification 1, voter 1"
+            "aborted 2, append-times 1, backup 1, backup-gaps 1, clock 1, findings 1, flags 1, inventory 1, \
+             journal-0 1, journal-1 1, node 1, backup-pending 1, received-snapshot 0, repair 0, scrub 1, snapshot 0, \
+             timestamps 1, user-metadata 1, verification 1, voter 1"
         );
         assert_eq!(framed::frame(0x0102, b"ab"), frame(0x0102, "6162"));
     }

@@ -23,7 +23,7 @@ use crate::record::batches::Batches;
 use crate::record::builder::{BatchBuilder, Record};
 use crate::record::header::set_leader_epoch;
 use crate::storage::checkpoint::{framed, partition_metadata, read_framed};
-use crate::types::{LeaderEpoch, Offset, Timestamp};
+use crate::types::{LeaderEpoch, NodeId, Offset, Timestamp};
 use crate::util::sync;
 
 /// Replays a metadata log that another process may be writing, including any entries that are not committed yet.
@@ -48,6 +48,12 @@ pub(crate) fn read_image(source: &PartitionSource) -> Result<sync::Arc<MetadataI
     }
     feed.append(raft_log.entries()).map_err(|(index, reason)| unreadable_log_error(&path, index, reason))?;
     Ok(feed.image())
+}
+
+/// Returns the latest voters in a metadata log, or `None` if its node has always been the only one.
+pub(crate) fn read_voters(source: &PartitionSource) -> Result<Option<Vec<NodeId>>> {
+    let raft_log = read_raft_log(source)?;
+    Ok(raft_log.voter_set().map(|set| set.voters.iter().map(|voter| voter.node_id).collect()))
 }
 
 fn read_raft_log(source: &PartitionSource) -> Result<RaftLog> {

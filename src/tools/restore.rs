@@ -2,15 +2,16 @@
 
 use std::path::Path;
 
-use super::backup::{BackupOptions, BackupReport, backup};
+use super::backup::{BackupOptions, BackupReport, Gaps, backup};
 use super::read_only::stored_log::StoredLog;
+use crate::clock::Clock;
 use crate::error::{Error, ErrorKind, LogDirProblem, Result};
 use crate::log::log::{Log, LogBuilder};
 use crate::log::manager::backup_dir;
 use crate::log::manager::new_log::TargetListing;
 use crate::storage::DirEntry;
 use crate::storage::directory::{LOCK_FILE_NAME, list};
-use crate::types::Timestamp;
+use crate::util::trace;
 
 impl LogBuilder {
     /// Turns the backup in the builder's directory into a log, and opens it. Retention then applies to its records, and
@@ -18,6 +19,9 @@ impl LogBuilder {
     ///
     /// Use this on a copy of a backup. Unlike [`ReadOnlyLog::restore_backup`](super::ReadOnlyLog::restore_backup), it
     /// needs no further space, and accepts a backup that is corrupt or whose files are not all in place.
+    ///
+    /// If the backup is partial, a warning is logged. To learn what it lacks, call
+    /// [`ReadOnlyLog::backup_report`](super::ReadOnlyLog::backup_report) first.
     ///
     /// # Errors
     ///
@@ -29,13 +33,23 @@ impl LogBuilder {
             if !backup_dir::is_backup(&list(&*options.storage, directory)?) {
                 return Err(Error::InvalidLogDir { path: directory.clone(), reason: LogDirProblem::NothingToRestore });
             }
+            match Gaps::read(&*options.storage, directory) {
+                Ok(gaps) if gaps.is_empty() => {}
+                Ok(gaps) => trace::warn!(directory, "restoring a partial backup, which lacks records of {gaps}"),
+                Err(error) => trace::warn!(directory, error = &error, "restoring a backup that may be partial"),
+            }
             backup_dir::restore(&options.storage, directory)
         })
     }
 }
 
 /// Copies the backup `log` to `target`, and turns the copy into a log.
-pub(super) fn restore(log: &StoredLog, target: &Path, options: &BackupOptions, now: Timestamp) -> Result<BackupReport> {
+pub(super) fn restore(
+    log: &StoredLog,
+    target: &Path,
+    options: &BackupOptions,
+    clock: &dyn Clock,
+) -> Result<BackupReport> {
     let storage = &log.source.storage;
     let source = &log.source.directory;
     if backup_dir::backup_info(&**storage, source)?.is_none() {
@@ -44,7 +58,7 @@ pub(super) fn restore(log: &StoredLog, target: &Path, options: &BackupOptions, n
     let before = TargetListing::read(&**storage, target)?;
     check_unused(target, before.entries())?;
     // The copy is made as another backup, so that a partial one cannot be mistaken for a log.
-    let copied = backup(log, None, target, options, now);
+    let copied = backup(log, None, target, &options.clone().allow_partial(true), clock);
     if copied.as_ref().is_err_and(|error| error.kind() == ErrorKind::Corruption) {
         before.undo_restore(backup_dir::UNFINISHED_FILE);
     }

@@ -7,6 +7,7 @@ use taffrail::Log;
 use taffrail::storage::MemoryStorage;
 use taffrail::tiering::{DirectoryStore, ObjectStore};
 use taffrail::tools::verify::{Problem, RepairMode, Verifier};
+use taffrail::tools::{BackupOptions, ReadOnlyLog};
 use tempfile::TempDir;
 
 use crate::archive::Archive;
@@ -72,7 +73,9 @@ pub(crate) fn back_up(disk: &MemoryStorage, target: &str, bucket: Option<&Bucket
     if let Some(bucket) = bucket {
         builder = builder.object_store(Arc::clone(&bucket.store));
     }
-    if let Err(error) = builder.open_read_only().and_then(|log| log.backup(target)) {
+    // Most of the archived nodes were killed, or were not the last of their cluster to be closed.
+    let options = |log: &ReadOnlyLog| BackupOptions::new().allow_partial(log.is_cluster_node());
+    if let Err(error) = builder.open_read_only().and_then(|log| log.backup_with(target, &options(&log))) {
         panic!("backup fails: {error}");
     }
 }

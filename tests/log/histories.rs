@@ -268,7 +268,11 @@ fn only_a_node_with_the_replicas_updates_the_backup_of_another_node() {
     cluster.log(leader).backup("backup").unwrap();
 
     let machine = share_backup(&cluster.storage(leader), cluster.storage(other));
-    machine.assert_backup_is_refused(&cluster.log(other), "backup");
+    let before = files(&machine.storage, "backup".as_ref());
+    let partial = taffrail::tools::BackupOptions::new().allow_partial(true);
+    let error = cluster.log(other).backup_with("backup", &partial).unwrap_err();
+    assert!(error.to_string().contains("neither has nor has deleted"), "{error}");
+    assert!(files(&machine.storage, "backup".as_ref()) == before);
     share_backup(&cluster.storage(leader), cluster.storage(follower));
     cluster.log(follower).backup("backup").unwrap();
 }

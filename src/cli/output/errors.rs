@@ -101,6 +101,10 @@ fn describe_directory_problem(path: &Path, problem: &LogDirProblem) -> String {
         }
         LogDirProblem::NothingToConvert => "it contains no standalone log to convert; check the path".to_owned(),
         LogDirProblem::NoTopicConfigs => "the topic configs are not available; back up a voter instead".to_owned(),
+        LogDirProblem::PartialBackup { reason, .. } => format!(
+            "the backup would be partial, because {reason}; back up a healthy node that has every partition, or add \
+             --partial"
+        ),
         LogDirProblem::InCluster => {
             "it belongs to a cluster; start it with `taffrail serve`, and its --node-id and --peers".to_owned()
         }

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use taffrail::clock::{Clock as _, ManualClock, SystemClock};
 use taffrail::error::{LogDirProblem, TierProblem};
 use taffrail::tiering::{LoweredOffset, RestoreMode, RestoreReport, RestoredPartition, UnreadableObject};
-use taffrail::tools::ReadOnlyLog;
+use taffrail::tools::{BackupReport, ReadOnlyLog};
 use taffrail::{Error, Log, LogBuilder, Offset};
 
 use crate::directory::{self, PausedLog};
@@ -26,7 +26,8 @@ const IGNORED_ENTRIES: [&str; 3] = [".lock", "lost+found", ".snapshot"];
 /// Make a log from a backup, or from the object store of a tiered log
 ///
 /// With --from, the backup is not changed, and each batch is verified as it is copied. No records are deleted, but
-/// retention applies as soon as the application opens the log.
+/// retention applies as soon as the application opens the log. If the backup is partial, the command lists what the log
+/// lacks, and the exit status is 1.
 ///
 /// With --store, the new log has everything that was uploaded, and old records stay in the store. Choose how the log
 /// uses the store with --take-over, --rehearse or --read-replica. DIR must be empty or not exist.
@@ -74,28 +75,36 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     if arguments.store.is_given() {
         return restore_from_store(arguments, out);
     }
-    let paused = if let Some(source) = &arguments.from {
+    let (paused, report) = if let Some(source) = &arguments.from {
         directory::check_owner(source)?;
-        copy(source, dir)?;
-        PausedLog::open(dir, &arguments.store)?
+        let report = copy(source, dir)?;
+        (PausedLog::open(dir, &arguments.store)?, report)
     } else {
-        match Log::open_read_only(dir) {
-            Ok(log) => check_is_backup(&log, dir)?,
+        let report = match Log::open_read_only(dir) {
+            Ok(log) => {
+                check_is_backup(&log, dir)?;
+                log.backup_report()
+            }
             // The backup is complete, but some files are not in place yet. Restoring it moves them.
-            Err(Error::InvalidLogDir { reason: LogDirProblem::PendingBackup, .. }) => {}
+            Err(error @ Error::InvalidLogDir { reason: LogDirProblem::PendingBackup, .. }) => Err(error),
             Err(error) => return Err(error.into()),
+        };
+        if report.is_err() {
+            note("warning: cannot tell whether this backup is partial, because it is unfinished or corrupt");
         }
-        PausedLog::open_with(dir, &arguments.store, LogBuilder::restore_backup_in_place)?
+        let paused = PausedLog::open_with(dir, &arguments.store, LogBuilder::restore_backup_in_place)?;
+        (paused, report.ok().flatten().unwrap_or_default())
     };
     let topics = paused.log.list_topics()?;
     let corrupt: Vec<_> = paused.log.recovery_problems().iter().map(|(name, _)| name.to_string()).collect();
     paused.close()?;
     out.text(format_args!("restored {} to {}", plural(topics.len(), "topic"), dir.display()))?;
-    out.json(&json!({"topics": topics, "corrupt_partitions": corrupt}))?;
+    backup::print_with_gaps(json!({"topics": topics, "corrupt_partitions": corrupt}), &report, out)?;
     if !corrupt.is_empty() {
         note(format_args!("problem: records are corrupt or missing in {}; run `taffrail repair`", corrupt.join(", ")));
     }
-    Ok(exit_code(corrupt.is_empty()))
+    let is_whole = report.missing_partitions.is_empty() && report.out_of_sync_partitions.is_empty();
+    Ok(exit_code(corrupt.is_empty() && is_whole))
 }
 
 fn restore_from_store(arguments: &Arguments, out: Output) -> Result<ExitCode> {
@@ -244,12 +253,12 @@ fn check_is_backup(log: &ReadOnlyLog, path: &Path) -> Result<()> {
     directory::note_backup(log)
 }
 
-fn copy(source: &Path, target: &Path) -> Result<()> {
+fn copy(source: &Path, target: &Path) -> Result<BackupReport> {
     let log = Log::open_read_only(source)?;
     check_is_backup(&log, source)?;
     let options = backup::options_with_progress_bar()?;
     match log.restore_backup_with(target, &options) {
-        Ok(_) => Ok(()),
+        Ok(report) => Ok(report),
         Err(Error::InvalidLogDir { reason: LogDirProblem::InvalidRestoreTarget, .. }) => Err(not_empty(target).into()),
         Err(error) => Err(error.into()),
     }

@@ -259,6 +259,8 @@ impl ClusterMember {
             pending().await
         };
         let host = Arc::clone(self.service.host());
+        let _confirmation_task =
+            executor.spawn(quorum_host::confirmations::run(Arc::clone(&host), Arc::clone(&self.publisher)));
         let _voter_list_task =
             executor.spawn(voter_changes::list::reconcile(Arc::clone(&self.connection), host, Arc::clone(&feed)));
         let superseded = race(retirement.until_required(), race(notify_lost_nodes, Box::pin(watch_rivals)));

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   backup.taffrail             lists the files of the last complete backup
+//!   backup-gaps.taffrail        lists what a partial backup lacks; counts only if backup.taffrail lists it
 //!   backup-unfinished.taffrail  present from the start of an update until its end
 //!   backup-<n>.staged           a new file, or bytes to append to a segment
 //!   backup-pending.taffrail     lists the files of the new backup while they are moved into place
@@ -58,6 +59,7 @@ use crate::util::field_reader::{FieldReader, put_string};
 
 const COMPLETE_FILE: &str = formats::BACKUP.name;
 const PENDING_FILE: &str = formats::PENDING_BACKUP.name;
+pub(crate) const GAPS_FILE: &str = formats::BACKUP_GAPS.name;
 pub(crate) const UNFINISHED_FILE: &str = "backup-unfinished.taffrail";
 /// The format version of a file that holds a `FileList`.
 const VERSION: u16 = formats::BACKUP.version;
@@ -176,6 +178,16 @@ pub(crate) struct FileList {
 }
 
 impl FileList {
+    /// Reads the list of the backup in `root`, if there is one.
+    #[cfg(feature = "tools")]
+    pub(crate) fn of_backup(storage: &dyn Storage, root: &Path) -> Result<Option<Self>> {
+        Self::read(storage, root.join(COMPLETE_FILE))
+    }
+
+    pub(crate) fn has_gaps(&self) -> bool {
+        self.files.iter().any(|file| file.directory.is_empty() && file.name == GAPS_FILE)
+    }
+
     fn read(storage: &dyn Storage, path: PathBuf) -> Result<Option<Self>> {
         let Some(bytes) = read_framed(storage, &path, VERSION, MAX_LIST_BYTES)? else { return Ok(None) };
         let file_list = Self::decode(&bytes).map_err(|reason| Error::malformed_file(path, reason))?;
@@ -388,6 +400,9 @@ impl BackupDir {
 
         let changed_directories = self.move_staged_files(new)?;
         self.clean_up_directories(new, old, changed_directories)?;
+        if old.is_some_and(FileList::has_gaps) && !new.has_gaps() {
+            remove_if_exists(storage, &self.root.join(GAPS_FILE))?;
+        }
         self.sync()?;
 
         let pending = self.root.join(PENDING_FILE);
@@ -498,12 +513,13 @@ pub(crate) fn is_unfinished(entries: &[DirEntry]) -> bool {
 /// Turns a backup into an ordinary log, which no later backup overwrites.
 pub(crate) fn restore(storage: &Arc<dyn Storage>, root: &Path) -> Result<()> {
     let dir = BackupDir::lock(storage, root)?;
-    let complete = dir.recover()?;
-    if complete.is_none() {
-        return Err(invalid(root, LogDirProblem::UnfinishedBackup));
-    }
+    let Some(complete) = dir.recover()? else { return Err(invalid(root, LogDirProblem::UnfinishedBackup)) };
     dir.remove_durably(UNFINISHED_FILE)?;
-    dir.remove_durably(COMPLETE_FILE)
+    dir.remove_durably(COMPLETE_FILE)?;
+    if complete.has_gaps() {
+        dir.remove_durably(GAPS_FILE)?;
+    }
+    Ok(())
 }
 
 /// Rejects a backup whose files are not all in place, or lead elsewhere.
@@ -524,7 +540,7 @@ pub(crate) fn check_readable(storage: &dyn Storage, root: &Path, entries: &[DirE
 #[cfg(feature = "tools")]
 pub(crate) fn backup_info(storage: &dyn Storage, root: &Path) -> Result<Option<BackupInfo>> {
     let was_interrupted = contains(&list(storage, root)?, UNFINISHED_FILE);
-    let complete = FileList::read(storage, root.join(COMPLETE_FILE))?;
+    let complete = FileList::of_backup(storage, root)?;
     Ok(complete.map(|complete| BackupInfo { created: complete.created, was_interrupted }))
 }
 

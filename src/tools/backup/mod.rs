@@ -32,47 +32,48 @@
 //!
 //! On a node of a cluster, a pass copies each replica up to its high watermark. The replicas lag independently, so the
 //! pass first waits until each high watermark has reached the current end of its log. It then finds everything that has
-//! been acknowledged, as it does in a standalone log. The report lists the replicas that do not catch up.
+//! been acknowledged, as it does in a standalone log, provided that the node is in sync. [`SourceNode`] checks that.
 
 mod cut;
+mod gaps;
 mod history_check;
 mod options;
 mod partition_copy;
 #[cfg(feature = "tiering")]
 mod remote_copy;
 mod segment_copy;
+mod source_node;
 mod staging;
 
-use std::collections::BTreeMap;
 use std::mem;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::read_only::stored_log::StoredLog;
-use crate::clock::{Clock as _, SystemClock};
+use crate::clock::Clock;
 use crate::error::{Error, LogDirProblem, Result};
 use crate::log::group::state_machine::OFFSETS_TOPIC;
 use crate::log::log::Log;
-use crate::log::manager::backup_dir::{BackupDir, BackupFile, FileList, PartitionEnd};
+use crate::log::manager::backup_dir::{BackupDir, BackupFile, FileList, GAPS_FILE, PartitionEnd};
 use crate::log::manager::log_dir::{META_PROPERTIES_FILE, METADATA_DIR, NODE_STATE_FILE};
 use crate::log::metadata::metadata_log::has_credentials;
 use crate::log::metadata::state_machine::{MetadataImage, TopicImage};
 use crate::log::node::Node;
 use crate::log::transaction::state_machine::STATE_TOPIC;
-use crate::partition::{CheckpointKind, LogSource, Partition, PartitionSource, Visibility};
-use crate::storage::checkpoint::{OffsetCheckpoint, line_checksum, properties};
-use crate::storage::directory::{lock_if_log, parent_of};
+use crate::partition::{CheckpointKind, LogSource, PartitionSource, Visibility};
+use crate::storage::checkpoint::{OffsetCheckpoint, line_checksum};
+use crate::storage::directory::parent_of;
 use crate::tools::metadata_files::files_for_image;
-use crate::types::{NodeId, Offset, Timestamp, TopicId, TopicPartition};
-use crate::util::collections::{SortedMap, SortedSet};
-use crate::util::sync::Signal;
+use crate::types::{Offset, Timestamp, TopicId, TopicPartition};
+use crate::util::collections::SortedMap;
 use crate::util::{sync, trace};
 use cut::{Clocks, Cut, SECOND_PASS, Window, find_cut, partitions_with_stale_commits};
 use history_check::{PreviousBackup, backup_point};
 use partition_copy::PartitionCopy;
+use source_node::SourceNode;
 use staging::Staging;
 
+pub(super) use gaps::Gaps;
 pub use options::{BackupOptions, BackupReport};
 
 /// The number of times that a backup tries to make a consistent copy before it fails with `Error::LogChanged`.
@@ -82,10 +83,6 @@ const MAX_DEPENDENCIES: usize = 1 << 20;
 /// An offset commit can follow the commit of a transaction, and both can follow records. Whatever precedes a batch is
 /// found if it is read later than that batch.
 const READ_ORDER: [TopicKind; 3] = [TopicKind::Offsets, TopicKind::Transactions, TopicKind::Records];
-/// The interval at which the backup of a node checks whether the high watermarks have caught up.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The longest wait for another process to store its high watermarks. By default, that takes up to 10 s.
-const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Log {
     /// Copies the log to `directory`, which may be on another file system, without pausing producers or consumers.
@@ -108,10 +105,9 @@ impl Log {
     ///
     /// To restore a backup, use [`ReadOnlyLog::restore_backup`](super::ReadOnlyLog::restore_backup).
     ///
-    /// In a cluster, the backup has only this node's replicas, each up to its high watermark. The call waits for those
-    /// high watermarks, so the guarantees above hold if the node has an in-sync replica of every partition, and that
-    /// wait does not time out. The [`BackupReport`] says what was left out. See the
-    /// [runbook](crate::guide::runbook#backup-and-restore).
+    /// In a cluster, the call copies this node's replicas. It fails unless the node is in contact with the controller and
+    /// has an in-sync replica of every partition, so the same guarantees hold. See the
+    /// [runbook](crate::guide::runbook#backups-in-a-cluster).
     ///
     /// # Errors
     ///
@@ -121,6 +117,8 @@ impl Log {
     ///   it is a backup with another cluster id.
     /// - [`Error::InvalidLogDir`] with [`LogDirProblem::OtherHistory`] if the earlier backup has topics or records that
     ///   the log neither has nor has deleted.
+    /// - [`Error::InvalidLogDir`] with [`LogDirProblem::PartialBackup`] if this node of a cluster may lack acknowledged
+    ///   records. See [`BackupOptions::allow_partial`].
     /// - [`Error::InvalidLogDir`] if it is inside a log, or [`Error::Locked`] if another backup is writing it.
     /// - [`Error::Corrupt`] if a batch of the log is corrupt or missing.
     /// - [`Error::UnacknowledgedLoss`] if a partition has lost data, until that is restored or
@@ -145,7 +143,7 @@ impl Log {
         #[cfg(feature = "tiering")]
         let source = source.with_bucket(node.log_manager().tier().map(|tier| tier.gate().remote.bucket.clone()));
         let files = StoredLog::open(source)?;
-        backup(&files, Some(node), directory.as_ref(), options, node.clock().wall())
+        backup(&files, Some(node), directory.as_ref(), options, &**node.clock())
     }
 }
 
@@ -155,22 +153,29 @@ pub(crate) fn backup(
     node: Option<&Node>,
     target: &Path,
     options: &BackupOptions,
-    now: Timestamp,
+    clock: &dyn Clock,
 ) -> Result<BackupReport> {
     let storage = &log.source.storage;
+    let now = clock.wall();
     check_outside_logs(log, target)?;
-    let first_image = current_image(log, node)?;
-    let node_id = cluster_node_id(log, node)?;
-    let Some(cluster_id) = first_image.cluster_id().map(str::to_owned) else {
+    let Some(cluster_id) = current_image(log, node)?.cluster_id().map(str::to_owned) else {
         return Err(Error::InvalidLogDir { path: log.source.directory.clone(), reason: LogDirProblem::NoTopicConfigs });
     };
+    let inherited_gaps = Gaps::of_backup(log)?;
+    if !options.allow_partial && inherited_gaps.lacks_latest_records() {
+        let reason = LogDirProblem::PartialBackup { reason: "the source is itself a partial backup" };
+        return Err(Error::InvalidLogDir { path: log.source.directory.clone(), reason });
+    }
+    let source_node =
+        if log.is_cluster_node { Some(SourceNode::check(log, node, clock, options.allow_partial)?) } else { None };
+    let first_image = current_image(log, node)?;
     let (dir, previous) = BackupDir::begin(storage, target, &cluster_id)?;
     dir.restrict_access(&log.source.directory.join(META_PROPERTIES_FILE))?;
     dir.restrict_access(&log.source.directory.join(METADATA_DIR))?;
     let previous = previous.map(PreviousBackup::new).unwrap_or_default();
     let staging = Staging::new(&dir, options);
-    let (copies, stalled) = Default::default();
-    let mut backup = Backup { log, node, node_id, first_image, previous, staging, copies, stalled };
+    let copies = SortedMap::new();
+    let mut backup = Backup { log, node, source_node, inherited_gaps, first_image, previous, staging, copies };
     let result = backup.copy_and_commit(cluster_id, now);
     match &result {
         Ok(report) => trace::info!(target, "completed a backup of {} bytes", report.size_bytes),
@@ -178,7 +183,10 @@ pub(crate) fn backup(
             trace::warn!(target, error = &error, "the backup failed");
             // Free the space of the staged files. If that fails too, the next backup or restore does it.
             let _ = match error {
-                Error::InvalidLogDir { reason: LogDirProblem::OtherHistory, .. } => dir.cancel(),
+                Error::InvalidLogDir {
+                    reason: LogDirProblem::OtherHistory | LogDirProblem::PartialBackup { .. },
+                    ..
+                } => dir.cancel(),
                 _ => dir.recover().map(drop),
             };
         }
@@ -206,18 +214,6 @@ fn current_image(log: &StoredLog, node: Option<&Node>) -> Result<sync::Arc<Metad
         Some(node) if log.is_cluster_node => Ok(node.metadata().image()),
         _ => log.image(),
     }
-}
-
-/// Returns `None` for a standalone log, and for a node whose files do not tell its id.
-fn cluster_node_id(log: &StoredLog, node: Option<&Node>) -> Result<Option<NodeId>> {
-    if !log.is_cluster_node {
-        return Ok(None);
-    }
-    if let Some(node) = node {
-        return Ok(Some(node.env().node_id()));
-    }
-    let stored = properties::read_if_intact(&*log.source.storage, &log.source.directory.join(META_PROPERTIES_FILE))?;
-    Ok(stored.map(|stored| stored.node_id))
 }
 
 fn has_partition(image: &MetadataImage, topic_id: TopicId, partition: u32) -> bool {
@@ -271,15 +267,16 @@ struct Snapshot {
 struct Backup<'a> {
     log: &'a StoredLog,
     node: Option<&'a Node>,
-    node_id: Option<NodeId>,
+    /// `None` for a standalone log.
+    source_node: Option<SourceNode<'a>>,
+    /// What the log lacks, if it is itself a backup.
+    inherited_gaps: Gaps,
     /// The metadata when the backup started.
     first_image: sync::Arc<MetadataImage>,
     previous: PreviousBackup,
     /// Writes the new bytes to temporary files, which the commit makes part of the backup.
     staging: Staging<'a>,
     copies: SortedMap<TopicPartition, PartitionCopy>,
-    /// The replicas whose high watermarks have not caught up in time. They are not waited for again.
-    stalled: SortedSet<TopicPartition>,
 }
 
 impl Backup<'_> {
@@ -341,10 +338,14 @@ impl Backup<'_> {
         self.synchronize()?;
         let image = self.select_partitions(|_, _| {})?;
         self.synchronize()?;
+        let image_before_passes = current_image(self.log, self.node)?;
         let snapshot = self.run_passes(image)?;
         let Some(Snapshot { mut cut, image, copies_with_old_records, partitions_with_stale_commits }) = snapshot else {
             return Ok(Attempt::NoCut);
         };
+        if !self.confirm_source(&image_before_passes)? {
+            return Ok(Attempt::NoCut);
+        }
         #[cfg(feature = "tiering")]
         self.update_copies(PartitionCopy::download)?;
 
@@ -373,84 +374,28 @@ impl Backup<'_> {
         })
     }
 
-    /// Waits until the records that have been acknowledged so far are below the high watermarks of a running node's
-    /// in-sync replicas. Such a replica has those records already, but a follower learns of their commit later.
-    ///
-    /// A timeout is no error, because the node may be the last one left. The report lists the unconfirmed offsets.
     fn wait_for_high_watermarks(&mut self, kind: TopicKind) -> Result<()> {
-        if !self.log.is_cluster_node {
-            return Ok(());
+        let Some(source_node) = &mut self.source_node else { return Ok(()) };
+        let copies = self.copies.values().filter(|copy| TopicKind::of(&copy.source.name) == kind);
+        source_node.wait_for_high_watermarks(copies.collect())
+    }
+
+    /// Checks that the passes, which began with the metadata `before`, have missed nothing that a cluster has
+    /// acknowledged. Returns `false` if they must be repeated.
+    fn confirm_source(&mut self, before: &MetadataImage) -> Result<bool> {
+        let Some(source_node) = &mut self.source_node else { return Ok(true) };
+        if !source_node.confirm(before)? {
+            return Ok(false);
         }
+        // The node may have created the replica of a recent topic only after the passes.
         let image = current_image(self.log, self.node)?;
-        let mut replicas = Vec::new();
         for (topic, name) in all_partitions(&image) {
-            let is_in_sync = self.is_in_sync(&image, topic.id, name.partition);
-            if TopicKind::of(&name) == kind && is_in_sync && !self.stalled.contains(&name) {
-                replicas.push((topic.id, name));
+            let is_left_out = has_partition(before, topic.id, name.partition) && !self.copies.contains_key(&name);
+            if is_left_out && self.belongs_in_backup(&image, topic.id, &name)? {
+                return Ok(false);
             }
         }
-        let stalled = match self.node {
-            Some(node) => self.wait_for_open_replicas(node, replicas)?,
-            None => self.wait_for_checkpoints(replicas)?,
-        };
-        self.stalled.extend(stalled);
-        Ok(())
-    }
-
-    /// Returns the replicas whose high watermarks have not caught up in time.
-    fn wait_for_open_replicas(
-        &self,
-        node: &Node,
-        replicas: Vec<(TopicId, TopicPartition)>,
-    ) -> Result<Vec<TopicPartition>> {
-        let mut lagging = Vec::new();
-        for (topic_id, name) in replicas {
-            if let Some(replica) = self.open_replica(topic_id, name.partition) {
-                lagging.push((replica.log_end_offset(), replica));
-            }
-        }
-        let scheduler = node.scheduler();
-        let deadline = node.env().api_deadline();
-        loop {
-            // A truncation lowers the log end offset.
-            lagging.retain(|(end, replica)| replica.high_watermark() < replica.log_end_offset().min(*end));
-            if lagging.is_empty() || scheduler.executor().now() >= deadline {
-                return Ok(lagging.iter().map(|(_, replica)| replica.name().clone()).collect());
-            }
-            scheduler.block_on(scheduler.executor().sleep(POLL_INTERVAL))?;
-        }
-    }
-
-    /// Like [`Self::wait_for_open_replicas`], for a node that may be running in another process. Such a node stores its
-    /// high watermarks every few seconds, and not all of them at the same time.
-    fn wait_for_checkpoints(&self, replicas: Vec<(TopicId, TopicPartition)>) -> Result<Vec<TopicPartition>> {
-        let mut lagging = Vec::new();
-        for (_, name) in replicas {
-            let Some(copy) = self.copies.get(&name) else { continue };
-            // The pass that follows reports an error, unless the partition has been deleted or moved away.
-            let Ok(end) = copy.source_end() else { continue };
-            if copy.end().offset < end {
-                lagging.push((name, copy, end));
-            }
-        }
-        let is_running = !lagging.is_empty() && self.is_source_open();
-        let deadline = SystemClock.monotonic().after(if is_running { CHECKPOINT_TIMEOUT } else { Duration::ZERO });
-        let mut stalled = Vec::new();
-        for (name, copy, end) in lagging {
-            while copy.source.checkpointed_high_watermark()? < Some(end) {
-                if SystemClock.monotonic() >= deadline {
-                    stalled.push(name);
-                    break;
-                }
-                Signal::default().wait(POLL_INTERVAL);
-            }
-        }
-        Ok(stalled)
-    }
-
-    fn is_source_open(&self) -> bool {
-        let source = &self.log.source;
-        matches!(lock_if_log(&*source.storage, &source.directory), Err(Error::Locked { .. }))
+        Ok(true)
     }
 
     /// Makes the three passes over the copies, which were synchronized with `image`. Returns `None` if they have no
@@ -463,7 +408,11 @@ impl Backup<'_> {
         }
         for pass in 0..3 {
             for kind in READ_ORDER {
-                self.wait_for_high_watermarks(kind)?;
+                if self.source_node.is_some() {
+                    // The wait must include the partitions that are new.
+                    self.select_partitions(PartitionCopy::start_empty)?;
+                    self.wait_for_high_watermarks(kind)?;
+                }
                 let latest = self.select_partitions(PartitionCopy::start_empty)?;
                 if pass == SECOND_PASS {
                     image = latest;
@@ -479,11 +428,11 @@ impl Backup<'_> {
             windows.insert(name.clone(), mem::take(&mut copy.window));
         }
         let mut clocks = Clocks::One;
-        if self.log.is_cluster_node {
+        if let Some(source_node) = &self.source_node {
             clocks = Clocks::OnePerNode;
             for ((name, copy), window) in self.copies.iter().zip(windows.values_mut()) {
-                // The batches of a replica that is out of sync may arrive too late for any cut. The report lists it.
-                if !self.is_in_sync(&image, copy.topic_id, name.partition) {
+                // The batches of a replica that is out of sync may arrive too late for any cut. The backup is partial.
+                if !source_node.is_in_sync(&image, copy.topic_id, name.partition) {
                     window.batches.clear();
                 }
             }
@@ -571,65 +520,57 @@ impl Backup<'_> {
         if !has_partition(image, topic_id, name.partition) {
             return Ok(false);
         }
-        if !self.log.is_cluster_node {
-            return Ok(true);
-        }
+        let Some(source_node) = &self.source_node else { return Ok(true) };
         // The directory of a replica that has moved away keeps its topic id while its segments are removed.
-        if let Some(node_id) = self.node_id
-            && let Some(partition) = image.partition(topic_id, name.partition)
-            && !partition.state.replicas.contains(&node_id)
-        {
+        if !source_node.may_have_replica(image, topic_id, name.partition) {
             return Ok(false);
         }
         Ok(self.log.source.topic_id(name)? == Some(topic_id))
     }
 
     fn visibility(&self, topic_id: TopicId, partition: u32) -> Visibility {
-        if self.log.is_cluster_node {
-            let high_watermark = self.open_replica(topic_id, partition).map(|replica| replica.high_watermark());
+        if let Some(source_node) = &self.source_node {
+            let high_watermark = source_node.open_replica(topic_id, partition).map(|replica| replica.high_watermark());
             Visibility::Replicated(high_watermark.unwrap_or_default())
         } else {
             Visibility::Written
         }
     }
 
-    /// Returns the node's replica of a partition, if the node is running and has opened it.
-    fn open_replica(&self, topic_id: TopicId, partition: u32) -> Option<Partition> {
-        let topic = self.node?.local_topics().get_by_id(topic_id).ok()?;
-        topic.partition(partition).ok().cloned()
-    }
-
-    /// Returns the partitions of `image` that existed when the backup started. A node may not have created its replicas
-    /// of the others yet.
-    fn old_partitions(&self, image: &MetadataImage) -> impl Iterator<Item = (TopicId, TopicPartition)> {
-        let partitions = all_partitions(image).map(|(topic, name)| (topic.id, name));
-        partitions.filter(|(topic_id, name)| has_partition(&self.first_image, *topic_id, name.partition))
-    }
-
-    /// Returns whether `image` shows that this node has all committed records of a partition.
-    fn is_in_sync(&self, image: &MetadataImage, topic_id: TopicId, partition: u32) -> bool {
-        // A partition that is not replicated has no state.
-        let Some(partition) = image.partition(topic_id, partition) else { return true };
-        self.node_id.is_some_and(|node_id| partition.state.is_trusted(node_id))
+    /// Returns what a backup with these partitions lacks.
+    fn find_gaps(&mut self, image: &MetadataImage, cut: &Cut) -> Result<Gaps> {
+        let mut gaps = self.inherited_gaps.clone();
+        if let Some(source_node) = &mut self.source_node {
+            for (topic, name) in all_partitions(image) {
+                // An in-sync node that has yet to create the replica of a new partition has missed no committed record.
+                if has_partition(&self.first_image, topic.id, name.partition) && !cut.contains_key(&name) {
+                    source_node.note_missing(name)?;
+                }
+            }
+            source_node.add_gaps(image, |name| cut.contains_key(name), &mut gaps);
+        }
+        for (name, copy) in &self.copies {
+            if !copy.omitted.is_empty() {
+                gaps.omitted.insert(name.clone(), copy.omitted.clone());
+            }
+            // In a replica that is in sync, these records have arrived during the backup.
+            if gaps.out_of_sync.contains(name) && !copy.unconfirmed_offsets().is_empty() {
+                gaps.unconfirmed.insert(name.clone(), copy.unconfirmed_offsets());
+            }
+        }
+        Ok(gaps)
     }
 
     /// Stages the metadata, and returns all files of the backup.
     fn finish_staging(&mut self, image: &MetadataImage, cut: &Cut) -> Result<(Vec<BackupFile>, BackupReport)> {
+        let gaps = self.find_gaps(image, cut)?;
         let mut files = Vec::new();
         let mut start_offsets = SortedMap::new();
         let mut end_offsets = SortedMap::new();
-        let mut omitted_offsets = BTreeMap::new();
-        let mut unconfirmed_offsets = BTreeMap::new();
         for (copy, (name, end)) in self.copies.values().zip(cut) {
             files.extend(copy.files(*end, &mut self.staging)?);
             start_offsets.insert(name.clone(), copy.log_start.min(end.offset));
             end_offsets.insert(name.clone(), end.offset);
-            if !copy.omitted.is_empty() {
-                omitted_offsets.insert(name.clone(), copy.omitted.clone());
-            }
-            if !copy.unconfirmed_offsets().is_empty() {
-                unconfirmed_offsets.insert(name.clone(), copy.unconfirmed_offsets());
-            }
         }
         let highest_epoch = self.copies.values().filter_map(PartitionCopy::latest_epoch).max().unwrap_or_default();
         let point = backup_point(image.version(), cut.values().map(|end| end.offset));
@@ -645,25 +586,15 @@ impl Backup<'_> {
             let bytes = line_checksum::add(&OffsetCheckpoint::render(offsets));
             files.push(self.staging.add_file("", kind.file_name(), &bytes)?);
         }
-        self.staging.flush()?;
-        let mut missing_partitions = Vec::new();
-        let mut out_of_sync_partitions = Vec::new();
-        for (topic_id, name) in self.old_partitions(image) {
-            let is_in_sync = |image| self.is_in_sync(image, topic_id, name.partition);
-            if !cut.contains_key(&name) {
-                missing_partitions.push(name);
-            } else if !is_in_sync(&self.first_image) || !is_in_sync(image) {
-                out_of_sync_partitions.push(name);
-            }
+        if !gaps.is_empty() {
+            files.push(self.staging.add_file("", GAPS_FILE, &gaps.to_file())?);
         }
+        self.staging.flush()?;
         let report = BackupReport {
             end_offsets: end_offsets.into_iter().collect(),
-            missing_partitions,
-            out_of_sync_partitions,
-            unconfirmed_offsets,
-            omitted_offsets,
             size_bytes: files.iter().map(|file| file.copy.len).sum(),
             copied_bytes: self.staging.copied_bytes(),
+            ..gaps.into_report()
         };
         Ok((files, report))
     }

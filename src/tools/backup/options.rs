@@ -13,6 +13,7 @@ use crate::types::{Offset, TopicPartition};
 #[derive(Clone, Default)]
 #[must_use]
 pub struct BackupOptions {
+    pub(super) allow_partial: bool,
     pub(super) hard_links: bool,
     pub(super) local_only: bool,
     pub(super) on_progress: Option<Arc<dyn Fn(Progress) + Send + Sync>>,
@@ -24,10 +25,21 @@ impl BackupOptions {
         Self::default()
     }
 
+    /// Sets whether a node of a cluster is backed up even if it may lack acknowledged records, because it has crashed,
+    /// is cut off, or has no in-sync replica of some partition. Default: `false`.
+    ///
+    /// **Such a backup can have a part of a transaction, or a commit without the records that preceded it.** Its
+    /// [`BackupReport`] lists the partitions that are affected, and so does the report of its restore. A restore ignores
+    /// this option.
+    pub const fn allow_partial(mut self, enabled: bool) -> Self {
+        self.allow_partial = enabled;
+        self
+    }
+
     /// Sets whether new sealed segments are hard-linked instead of copied. Default: `false`.
     ///
     /// Links take no space, but corruption of a linked segment affects both the log and the backup. A segment that
-    /// cannot be linked, for example across file systems, is copied.
+    /// cannot be linked, for example across file systems, is copied. A link has the permissions of its segment.
     pub const fn hard_links(mut self, enabled: bool) -> Self {
         self.hard_links = enabled;
         self
@@ -52,6 +64,7 @@ impl BackupOptions {
 impl fmt::Debug for BackupOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("BackupOptions")
+            .field("allow_partial", &self.allow_partial)
             .field("hard_links", &self.hard_links)
             .field("local_only", &self.local_only)
             .finish_non_exhaustive()
@@ -60,17 +73,20 @@ impl fmt::Debug for BackupOptions {
 
 /// The result of [`Log::backup`](crate::Log::backup) or
 /// [`ReadOnlyLog::restore_backup`](crate::tools::ReadOnlyLog::restore_backup).
+///
+/// The lists of what the backup lacks are empty, unless it was made with [`BackupOptions::allow_partial`] or
+/// `local_only`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BackupReport {
     /// The log end offset of each partition in the backup, including those of internal topics.
     pub end_offsets: BTreeMap<TopicPartition, Offset>,
-    /// The partitions of a cluster that have no replica on this node. They are empty after a restore.
+    /// The partitions of a cluster that had no replica on the node. They are empty after a restore.
     pub missing_partitions: Vec<TopicPartition>,
-    /// The partitions of a cluster whose replica on this node is not known to be in sync. The backup may lack any
+    /// The partitions of a cluster whose replica on the node was not known to be in sync. The backup may lack any
     /// number of their latest records.
     pub out_of_sync_partitions: Vec<TopicPartition>,
-    /// The offsets that a node of a cluster has above its high watermark, which the backup has left out.
+    /// The offsets that such a replica had above its high watermark, which the backup has left out.
     ///
     /// The node has not learned that these records are committed, but **they may have been acknowledged**. If the other
     /// nodes are lost, keep this node's directory. Recover the cluster from it with `LogBuilder::plan_recovery` or

@@ -29,6 +29,7 @@ use self::options::ExportOptions;
 pub use self::options::ExportReport;
 use self::partition::{Maxima, ScannedPartition};
 use self::target::{Target, encode_batches};
+use super::backup::Gaps;
 use super::read_only::stored_log::StoredLog;
 use crate::clock::{Clock, ClockReading, SystemClock};
 use crate::error::{Error, LogDirProblem, Result};
@@ -38,7 +39,7 @@ use crate::log::state_machine::CoordinatorRecord;
 use crate::log::transaction::state_machine::STATE_TOPIC;
 use crate::partition::{CheckpointKind, LogSource, PartitionSource, Visibility};
 use crate::record::{EndTxnMarker, Record, TransactionResult};
-use crate::storage::checkpoint::{OffsetCheckpoint, clean_shutdown_file, properties};
+use crate::storage::checkpoint::{OffsetCheckpoint, properties};
 use crate::storage::directory::{LOCK_FILE_NAME, acquire_lock, file_exists, restrict_access};
 use crate::storage::{FileStorage, LockMode, Storage};
 #[cfg(feature = "tiering")]
@@ -219,6 +220,8 @@ struct Source<'a> {
     log: &'a StoredLog,
     image: &'a MetadataImage,
     kind: SourceKind,
+    /// What the log lacks, if it is a partial backup.
+    gaps: Gaps,
 }
 
 #[derive(Clone, Copy)]
@@ -239,13 +242,14 @@ impl<'a> Source<'a> {
         // checkpoint, but an export that did so would let Kafka serve deleted records.
         OffsetCheckpoint::read(storage, &directory.join(CheckpointKind::LogStart.file_name()))?;
         if !log.is_cluster_node {
-            return Ok(Self { log, image, kind: SourceKind::Standalone });
+            let gaps = Gaps::of_backup(log)?;
+            return Ok(Self { log, image, kind: SourceKind::Standalone, gaps });
         }
-        // A node that crashed may have lost records, and does not know whether it has left the ISR since.
-        let was_clean = file_exists(storage, &directory.join(clean_shutdown_file::NAME))?;
+        // A node that crashed may have lost records. Like one that was cut off, it does not know whether it has left the
+        // ISR.
         match properties::read(storage, &directory.join(META_PROPERTIES_FILE))? {
-            Some(meta) if was_clean && image.is_cluster() => {
-                Ok(Self { log, image, kind: SourceKind::ClusterNode(meta.node_id) })
+            Some(meta) if image.is_cluster() && log.was_closed_with_latest_metadata(meta.node_id)? => {
+                Ok(Self { log, image, kind: SourceKind::ClusterNode(meta.node_id), gaps: Gaps::default() })
             }
             _ => Err(invalid(LogDirProblem::NodeNotExportable)),
         }
@@ -264,7 +268,10 @@ impl<'a> Source<'a> {
         let topic_id = log.topic_id(&name)?;
         let source = PartitionSource { log, name, topic_id, visibility: Visibility::Written };
         let is_other_topic = topic_id.is_some_and(|id| id != topic.id);
-        if !is_other_topic && self.has_committed_records(topic, &source)? {
+        if !is_other_topic
+            && !self.gaps.may_lack_latest_records(&source.name)
+            && self.has_committed_records(topic, &source)?
+        {
             Ok(source)
         } else {
             Err(Error::InvalidLogDir { path: source.directory(), reason: LogDirProblem::IncompletePartition })

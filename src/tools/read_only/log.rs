@@ -11,13 +11,13 @@ use crate::lag::GroupLag;
 use crate::log::admin::groups::{GroupDescription, GroupListing, GroupOffset, group_description, group_offset};
 use crate::log::group::state_machine::{AssignableTopic, Command, OFFSETS_TOPIC, TopicsSnapshot};
 use crate::log::log::{Log, LogBuilder};
-use crate::log::manager::backup_dir::{BackupInfo, backup_info};
+use crate::log::manager::backup_dir::{BackupInfo, FileList, backup_info};
 use crate::log::manager::local_topics::TopicNames;
 use crate::log::state_machine::partition_for::partition_for;
 use crate::partition::{LogSource, ReadOnlyPartition};
 #[cfg(feature = "tiering")]
 use crate::tiering::bucket::Bucket;
-use crate::tools::backup::{BackupOptions, BackupReport, backup};
+use crate::tools::backup::{BackupOptions, BackupReport, Gaps, backup};
 use crate::tools::read_only::lag::{StoredLag, StoredProgress};
 use crate::tools::read_only::stored_log::{StoredLog, StoredTopic};
 use crate::tools::restore::restore;
@@ -244,7 +244,8 @@ impl ReadOnlyLog {
     }
 
     /// Backs up the log like [`Log::backup`], even while another process writes it. For a running node of a cluster,
-    /// the call waits until that node has stored its high watermarks, which can add a minute or two.
+    /// the call waits until that node has stored its high watermarks and has shown that it is in contact with its
+    /// cluster, which can add a minute or two. A node that is not running must have been closed last.
     ///
     /// # Errors
     ///
@@ -260,10 +261,12 @@ impl ReadOnlyLog {
     ///
     /// Fails like [`backup`](Self::backup).
     pub fn backup_with(&self, directory: impl AsRef<Path>, options: &BackupOptions) -> Result<BackupReport> {
-        backup(&self.log, None, directory.as_ref(), options, self.clock.wall())
+        backup(&self.log, None, directory.as_ref(), options, &*self.clock)
     }
 
     /// Creates a log in `directory` from this backup, which stays unchanged. Each batch is verified as it is copied.
+    ///
+    /// If the backup is [partial](BackupOptions::allow_partial), the report says what the new log lacks.
     ///
     /// The new log is left closed. No records are deleted, but retention applies as soon as it is opened. See the
     /// [runbook](crate::guide::runbook#restoring).
@@ -297,7 +300,7 @@ impl ReadOnlyLog {
     ///
     /// Fails like [`Self::restore_backup`].
     pub fn restore_backup_with(&self, directory: impl AsRef<Path>, options: &BackupOptions) -> Result<BackupReport> {
-        restore(&self.log, directory.as_ref(), options, self.clock.wall())
+        restore(&self.log, directory.as_ref(), options, &*self.clock)
     }
 
     /// Describes the backup in this directory, or returns `None` if it is not a backup.
@@ -307,6 +310,21 @@ impl ReadOnlyLog {
     /// Returns [`Error::Io`] or [`Error::CorruptFile`] if `backup.taffrail` cannot be read.
     pub fn backup_info(&self) -> Result<Option<BackupInfo>> {
         backup_info(&*self.log.source.storage, &self.log.source.directory)
+    }
+
+    /// Returns what the backup in this directory has and lacks, or `None` if it is not a backup. `copied_bytes` is zero.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`backup_info`](Self::backup_info).
+    pub fn backup_report(&self) -> Result<Option<BackupReport>> {
+        let source = &self.log.source;
+        let Some(list) = FileList::of_backup(&*source.storage, &source.directory)? else { return Ok(None) };
+        Ok(Some(BackupReport {
+            size_bytes: list.files.iter().map(|file| file.copy.len).fold(0, u64::saturating_add),
+            end_offsets: list.partitions.into_iter().map(|end| (end.name, end.offset)).collect(),
+            ..Gaps::of_backup(&self.log)?.into_report()
+        }))
     }
 
     /// Returns the committed offsets of each group that is among the [`held_groups`] of `partitions`.

@@ -20,9 +20,10 @@ use crate::log::metadata::format_check::check_formats;
 use crate::log::metadata::state_machine::{MetadataImage, TopicImage, check_allowed_topic_name, is_internal};
 use crate::log::state_machine::StateMachine;
 use crate::partition::{LogSource, PartitionSource, ReadOnlyPartition, ReadOptions, Visibility};
-use crate::storage::directory::list;
-use crate::tools::metadata_files::read_image;
-use crate::types::{IsolationLevel, Offset, TopicId, TopicPartition};
+use crate::storage::checkpoint::clean_shutdown_file;
+use crate::storage::directory::{file_exists, list};
+use crate::tools::metadata_files::{read_image, read_voters};
+use crate::types::{IsolationLevel, NodeId, Offset, TopicId, TopicPartition};
 use crate::util::collections::{Entry, SortedMap};
 use crate::util::sync::{self, Mutex};
 
@@ -111,6 +112,29 @@ impl StoredLog {
             cached.end = end;
         }
         Ok(sync::Arc::clone(&cached.image))
+    }
+
+    /// Returns the voters according to the metadata log of `node`, which owns the directory.
+    pub(crate) fn voters(&self, node: NodeId) -> Result<Vec<NodeId>> {
+        Ok(read_voters(&metadata_source(&self.source)?)?.unwrap_or_else(|| vec![node]))
+    }
+
+    /// Returns whether `node`, which owns the directory, was closed cleanly, and had the cluster's latest metadata then.
+    ///
+    /// It had if it has learned of its own shutdown, or if too few voters were left to commit anything without it.
+    /// Otherwise it was cut off, and the others may have removed it from every ISR.
+    pub(crate) fn was_closed_with_latest_metadata(&self, node: NodeId) -> Result<bool> {
+        if !self.was_closed_cleanly()? {
+            return Ok(false);
+        }
+        let image = self.image()?;
+        let voters = self.voters(node)?;
+        let remaining = voters.iter().filter(|voter| **voter != node && image.active_node_epoch(**voter).is_some());
+        Ok(image.has_shut_down(node) || remaining.count() <= voters.len() / 2)
+    }
+
+    pub(crate) fn was_closed_cleanly(&self) -> Result<bool> {
+        file_exists(&*self.source.storage, &self.source.directory.join(clean_shutdown_file::NAME))
     }
 
     /// Returns the topics by name. If `only` is given, omits all others.

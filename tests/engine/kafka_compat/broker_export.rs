@@ -509,3 +509,27 @@ fn only_a_closed_node_with_all_records_is_accepted() {
     assert!(partition_states(&storage)[0].3 > epoch.0);
     assert_eq!(values_below(&open_exported(&storage), "t", 0, Offset::MAX), numbers(0..10));
 }
+
+#[test]
+fn node_that_was_cut_off_before_it_was_closed_is_rejected() {
+    let cluster = TestCluster::builder(3).voters([1, 2, 3]).start();
+    cluster.create_topic("t", TopicConfig::new());
+    let node = 1 + cluster.controller() % 3;
+    cluster.isolate(node);
+    append_numbers(&cluster.log(0), "t", 0..5);
+    cluster.stop(node);
+    let storage = cluster.storage(node).snapshot();
+    format_broker(&storage);
+    assert_eq!(log_dir_problem(&storage), LogDirProblem::NodeNotExportable);
+}
+
+#[test]
+fn partial_backup_is_rejected() {
+    let cluster = TestCluster::new(2);
+    cluster.create_topic("t", TopicConfig::new().partitions(2).replication_factor(1));
+    cluster.log(1).backup_with("/backup", &taffrail::tools::BackupOptions::new().allow_partial(true)).unwrap();
+    let storage = cluster.storage(1).snapshot();
+    format_broker(&storage);
+    let result = KafkaExport::new("/backup", BROKER).storage(storage.shared()).run();
+    assert!(matches!(result, Err(Error::InvalidLogDir { reason: LogDirProblem::IncompletePartition, .. })));
+}

@@ -11,6 +11,7 @@
 //! and start an election. To prevent that, the task keeps resending the latest message that it sent to each of them.
 //! This is safe, because the network can duplicate messages too, and the quorum's protocol already allows for that.
 
+pub(super) mod confirmations;
 mod known_history;
 
 use std::pin::pin;
@@ -43,7 +44,7 @@ use crate::protocol::{
     FindControllerRequest, FindControllerResponse, QuorumMessageRequest, QuorumMessageResponse, QuorumPosition,
     QuorumReplica, QuorumState,
 };
-use crate::types::{LeaderEpoch, NodeId};
+use crate::types::{LeaderEpoch, NodeId, Offset};
 use crate::util::collections::SortedMap;
 use crate::util::sync::{Mutex, Notify};
 use crate::util::trace;
@@ -84,6 +85,8 @@ struct HostState {
     directory_id: Option<DirectoryId>,
     /// `None` if the quorum is not running.
     epoch: Option<LeaderEpoch>,
+    /// The index after the last entry of the local log that is known to be committed.
+    committed_end: Offset,
     /// Set while this node is the active controller.
     leadership: Option<QuorumState>,
     /// The messages to resend while a round waits for the disk, by recipient. A leader keeps its latest message to each
@@ -559,6 +562,7 @@ impl QuorumHost {
         };
         let mut state = self.state.lock();
         state.epoch = if status.error.is_none() { Some(status.epoch) } else { None };
+        state.committed_end = controller.committed_end();
         state.leadership.clone_from(&leadership);
         drop(state);
         let locator = self.connection.locator();

@@ -218,6 +218,11 @@ impl QuorumController {
         self.feed.image()
     }
 
+    #[cfg(feature = "cluster")]
+    pub(crate) const fn committed_end(&self) -> Offset {
+        self.committed_end
+    }
+
     pub(crate) const fn is_leader(&self) -> bool {
         self.leadership.is_some()
     }

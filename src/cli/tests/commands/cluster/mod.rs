@@ -1,5 +1,6 @@
 //! Tests of `taffrail cluster`, with a `taffrail serve` process for each node.
 
+mod backups;
 mod connections;
 mod load;
 mod monitoring;
@@ -232,14 +233,15 @@ fn backup_and_consume_name_the_records_above_the_high_watermark_of_a_node() {
     let workspace = Workspace::with_orders(2);
     workspace.ok("cluster convert data --node-id 1 --write");
     std::fs::write(workspace.path("data/replication-offset-checkpoint"), "0\n1\norders 0 1\n").unwrap();
-    for command in ["backup data copy", "consume data orders"] {
+    workspace.fails("backup data copy", "the backup would be partial");
+    for command in ["backup data copy --partial", "consume data orders"] {
         let run = workspace.run(command).success();
         assert!(
             run.stderr.contains("offsets 1..2 of orders-0") && run.stderr.contains("`taffrail recover`"),
             "{run:?}"
         );
     }
-    let report = workspace.run("backup data copy --json").success().json();
+    let report = workspace.run("backup data copy --partial --json").success().json();
     assert_eq!(report["unconfirmed_offsets"], json!({"orders-0": {"start": 1, "end": 2}}));
 }
 

@@ -23,24 +23,33 @@ pub(super) struct Nodes {
     /// The node to which commands connect, and through which new nodes join.
     pub(super) contact: usize,
     pub(super) cluster_id: &'static str,
+    /// If this is set, every node lists the nodes up to this id as its peers, and the first three as the voters.
+    pub(super) deployed_nodes: Option<usize>,
 }
 
 impl Nodes {
     /// Creates a standalone log with `topics`, and starts it as node 1 of a cluster.
     pub(super) fn convert(topics: &[&str]) -> Self {
-        let mut nodes = Self {
+        let mut nodes = Self::with_standalone_log(topics);
+        nodes.workspace.ok("cluster convert data-1 --node-id 1 --write");
+        nodes.start(1);
+        nodes
+    }
+
+    /// Creates a standalone log with `topics` in the directory of node 1.
+    pub(super) fn with_standalone_log(topics: &[&str]) -> Self {
+        let nodes = Self {
             running: BTreeMap::new(),
             workspace: Workspace::new(),
             client_addresses: std::array::from_fn(|_| free_address()),
             peer_addresses: std::array::from_fn(|_| free_address()),
             contact: 1,
             cluster_id: "taffrail",
+            deployed_nodes: None,
         };
         for topic in topics {
             nodes.workspace.ok(&format!("create-topic data-1 {topic} --create-log"));
         }
-        nodes.workspace.ok("cluster convert data-1 --node-id 1 --write");
-        nodes.start(1);
         nodes
     }
 
@@ -55,10 +64,13 @@ impl Nodes {
     /// Starts a node, and waits until it has joined.
     pub(super) fn start(&mut self, node: usize) {
         let Self { contact, cluster_id, .. } = *self;
-        let ids = BTreeSet::from([contact, node]);
+        let (ids, voters) = match self.deployed_nodes {
+            Some(count) => ((1..=count).collect(), "1,2,3".to_owned()),
+            None => (BTreeSet::from([contact, node]), contact.to_string()),
+        };
         let peers: Vec<_> = ids.iter().map(|id| format!("{id}={}", self.peer_addresses[id - 1])).collect();
         let mut command = self.workspace.command(&format!(
-            "serve data-{node} --listen {} --node-id {node} --peers {} --voters {contact} --cluster-id {cluster_id}",
+            "serve data-{node} --listen {} --node-id {node} --peers {} --voters {voters} --cluster-id {cluster_id}",
             self.address(node),
             peers.join(",")
         ));

@@ -1,5 +1,10 @@
 //! Tests creating, repeating, verifying and restoring backups.
 
+#[cfg(all(feature = "slow-tests", feature = "raft"))]
+mod nodes;
+#[cfg(all(feature = "slow-tests", feature = "raft"))]
+mod restored_cluster;
+
 #[cfg(unix)]
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -502,6 +507,10 @@ fn backup_uses_hard_links_only_on_request() {
     }
 }
 
+fn partial() -> BackupOptions {
+    BackupOptions::new().allow_partial(true)
+}
+
 #[test]
 fn backup_of_a_cluster_node_opens_as_a_standalone_log() {
     let cluster = TestCluster::new(3);
@@ -510,7 +519,7 @@ fn backup_of_a_cluster_node_opens_as_a_standalone_log() {
     append_numbers(&cluster.log(0), "t", 0..5);
     cluster.run_for(Duration::from_secs(1));
     let node = cluster.followers("t", 0)[0];
-    assert_eq!(cluster.log(node).backup("backup").unwrap().missing_partitions.len(), 2);
+    assert_eq!(cluster.log(node).backup_with("backup", &partial()).unwrap().missing_partitions.len(), 2);
     let restored = restore(&cluster.storage(node)).unwrap();
     append_numbers(&restored, "t", 5..6);
     assert_eq!(contents(&restored)[1].2, numbers(0..6));
@@ -525,7 +534,7 @@ fn backup_of_a_node_leaves_out_a_replica_that_is_moved_away_meanwhile() {
     append_numbers(&cluster.log(0), "t", 0..5);
     let node = cluster.leader("t", 0);
     let admin = Arc::clone(&cluster);
-    let options = BackupOptions::new().on_progress(move |_| {
+    let options = partial().on_progress(move |_| {
         let plan = ReassignmentPlan::new().assign(("t", 0), [NodeId(3 - node)]);
         admin.log(0).cluster().unwrap().reassign(&plan).unwrap();
         admin.run_for(Duration::from_secs(2));
@@ -546,11 +555,12 @@ fn backup_of_a_survivor_reports_the_records_above_its_high_watermark() {
     append_numbers(&cluster.log(0), "t", 5..8);
     cluster.kill(1);
 
-    let report = builder(&cluster.storage(1), DIRECTORY).open_read_only().unwrap().backup("backup").unwrap();
+    let files = builder(&cluster.storage(1), DIRECTORY).open_read_only().unwrap();
+    let report = files.backup_with("backup", &partial()).unwrap();
     let partition = TopicPartition::from(("t", 0));
     assert_eq!(report.end_offsets[&partition], Offset(5));
-    assert_eq!(report.unconfirmed_offsets, [(partition, Offset(5)..Offset(8))].into());
-    assert_eq!(report.out_of_sync_partitions, []);
+    assert_eq!(report.unconfirmed_offsets, [(partition.clone(), Offset(5)..Offset(8))].into());
+    assert_eq!(report.out_of_sync_partitions, [partition]);
 }
 
 #[test]
@@ -562,5 +572,6 @@ fn backup_of_a_node_reports_its_replicas_that_are_out_of_sync() {
     cluster.run_until("the replica has left the ISR", || !cluster.isr("t", 0).contains(&node));
     append_numbers(&cluster.log(0), "t", 0..5);
     cluster.run_for(Duration::from_secs(1));
-    assert_eq!(cluster.log(node).backup("backup").unwrap().out_of_sync_partitions, [("t", 0).into()]);
+    cluster.log(node).backup("backup").unwrap_err();
+    assert_eq!(cluster.log(node).backup_with("backup", &partial()).unwrap().out_of_sync_partitions, [("t", 0).into()]);
 }
