@@ -40,6 +40,8 @@ fn assert_private(directory: &Path) {
 fn credentials_are_private_in_a_log_and_its_copies() {
     let root = tempfile::tempdir().unwrap();
     let [data, backup, restored] = ["data", "backup", "restored"].map(|name| root.path().join(name));
+    fs::create_dir(&data).unwrap();
+    fs::set_permissions(&data, fs::Permissions::from_mode(0o755)).unwrap();
     let log = Log::builder(&data).advertised_address("broker", 9092).open().unwrap();
     log.backup(&backup).unwrap();
     let mut opened_earlier = File::open(data.join("__taffrail_metadata-0").join(FIRST_SEGMENT)).unwrap();

@@ -30,8 +30,8 @@ pub enum Readiness {
         /// The partition of one of them.
         example: TopicPartition,
     },
-    /// The cluster was [restored](crate::guide::runbook#restoring-a-cluster), and some of its topics have fewer replicas
-    /// than they had in the original.
+    /// The cluster was [restored](crate::guide::runbook#restoring-a-cluster), and some of its topics have fewer
+    /// replicas than they had in the original.
     AwaitingReplicas,
 }
 

@@ -1,7 +1,8 @@
 //! What a partial backup lacks. The backup stores this, so that its restore can report it.
 //!
 //! Version 1 of `backup-gaps.taffrail` has four lists, in the order of the fields of [`Gaps`]. Each list is a count (8)
-//! followed by its partitions (string). In the last two lists, a start and an end offset (8 each) follow each partition.
+//! followed by its partitions (string). In the last two lists, a start and an end offset (8 each) follow each
+//! partition.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -29,8 +29,8 @@ impl BackupOptions {
     /// is cut off, or has no in-sync replica of some partition. Default: `false`.
     ///
     /// **Such a backup can have a part of a transaction, or a commit without the records that preceded it.** Its
-    /// [`BackupReport`] lists the partitions that are affected, and so does the report of its restore. A restore ignores
-    /// this option.
+    /// [`BackupReport`] lists the partitions that are affected, and so does the report of its restore. A restore
+    /// ignores this option.
     pub const fn allow_partial(mut self, enabled: bool) -> Self {
         self.allow_partial = enabled;
         self

@@ -120,8 +120,8 @@ impl<'a> SourceNode<'a> {
         Ok(())
     }
 
-    /// Checks the node after passes that began with the metadata `before`. Returns `false` if a replica may have been out
-    /// of sync in between, so that the passes must be repeated.
+    /// Checks the node after passes that began with the metadata `before`. Returns `false` if a replica may have been
+    /// out of sync in between, so that the passes must be repeated.
     pub(super) fn confirm(&mut self, before: &MetadataImage) -> Result<bool> {
         self.update_metadata()?;
         let image = current_image(self.log, self.node)?;

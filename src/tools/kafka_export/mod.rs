@@ -245,8 +245,8 @@ impl<'a> Source<'a> {
             let gaps = Gaps::of_backup(log)?;
             return Ok(Self { log, image, kind: SourceKind::Standalone, gaps });
         }
-        // A node that crashed may have lost records. Like one that was cut off, it does not know whether it has left the
-        // ISR.
+        // A node that crashed may have lost records. Like one that was cut off, it does not know whether it has left
+        // the ISR.
         match properties::read(storage, &directory.join(META_PROPERTIES_FILE))? {
             Some(meta) if image.is_cluster() && log.was_closed_with_latest_metadata(meta.node_id)? => {
                 Ok(Self { log, image, kind: SourceKind::ClusterNode(meta.node_id), gaps: Gaps::default() })

@@ -312,7 +312,8 @@ impl ReadOnlyLog {
         backup_info(&*self.log.source.storage, &self.log.source.directory)
     }
 
-    /// Returns what the backup in this directory has and lacks, or `None` if it is not a backup. `copied_bytes` is zero.
+    /// Returns what the backup in this directory has and lacks, or `None` if it is not a backup. `copied_bytes` is
+    /// zero.
     ///
     /// # Errors
     ///

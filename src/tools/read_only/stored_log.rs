@@ -119,7 +119,8 @@ impl StoredLog {
         Ok(read_voters(&metadata_source(&self.source)?)?.unwrap_or_else(|| vec![node]))
     }
 
-    /// Returns whether `node`, which owns the directory, was closed cleanly, and had the cluster's latest metadata then.
+    /// Returns whether `node`, which owns the directory, was closed cleanly, and had the cluster's latest metadata
+    /// then.
     ///
     /// It had if it has learned of its own shutdown, or if too few voters were left to commit anything without it.
     /// Otherwise it was cut off, and the others may have removed it from every ISR.

@@ -5,8 +5,8 @@
 //! log. When its own log has reached that end, it *confirms* so by changing the modification time of `meta.properties`.
 //! That needs no space and no sync.
 //!
-//! Each request follows the previous confirmation. After a process has seen two confirmations, the metadata log thus has
-//! everything that was committed when that process began to watch.
+//! Each request follows the previous confirmation. After a process has seen two confirmations, the metadata log thus
+//! has everything that was committed when that process began to watch.
 
 use std::sync::Arc;
 use std::time::Duration;

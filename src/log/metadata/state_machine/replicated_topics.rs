@@ -173,7 +173,8 @@ pub(crate) fn check_assignments(
 
 /// Returns the replication factor to which the controller grows `topic` now, if it grows by itself.
 ///
-/// A restored topic waits until the cluster can hold all its replicas, because it stops waiting when its factor changes.
+/// A restored topic waits until the cluster can hold all its replicas, because it stops waiting when its factor
+/// changes.
 pub(super) fn automatic_factor(image: &MetadataImage, topic: &TopicImage) -> Option<u32> {
     match image.awaited_replicas(topic) {
         Some(original) => Some(original.factor).filter(|factor| *factor <= assignable_node_count(image)),
