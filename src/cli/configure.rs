@@ -75,6 +75,9 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         "freed_bytes": freed_bytes,
     }))?;
     out.text(format_args!("retention {summary}"))?;
+    if new.get_cleanup_policy().compacts() && !old.get_cleanup_policy().compacts() {
+        out.text("compaction also deletes each record whose key occurs again later; it keeps records without a key")?;
+    }
     if !*write {
         note_dry_run();
     }

@@ -134,7 +134,7 @@ impl Model {
     ) -> Vec<(u64, KnownRecord)> {
         let Some(partition) = self.partitions.get(&partition_id) else { return records };
         let is_last = |(offset, record): &(u64, KnownRecord)| {
-            let Some(key) = self.key(record.serial) else { return false };
+            let Some(key) = self.key(record.serial) else { return !self.is_aborted(record.serial) };
             let has_same_key = |other: &KnownRecord| self.key(other.serial) == Some(key);
             let is_live = !self.is_aborted(record.serial) && !self.is_tombstone(record.serial);
             let is_superseded = partition.records.range(offset + 1..).any(|(_, record)| has_same_key(record));
@@ -186,10 +186,15 @@ impl Model {
                 removed.offsets.push(*offset);
             }
             let is_live = *offset < snapshot.last_stable_offset && !self.is_aborted(record.serial);
-            let Some(key) = self.key(record.serial) else { continue };
             if !is_live {
                 continue;
             }
+            let Some(key) = self.key(record.serial) else {
+                let may_be_aborted =
+                    !self.is_decided(record.serial) || self.may_have_lost_marker(partition_id, record.serial);
+                assert!(is_present || may_be_aborted, "{partition_id:?} lost {record:?} without a key at {offset}");
+                continue;
+            };
             if is_present {
                 latest.entry(key).or_insert(*offset);
             } else if latest.contains_key(key) {
@@ -277,13 +282,12 @@ impl Model {
     ) {
         let mut seen_keys: BTreeSet<&str> = BTreeSet::new();
         for (offset, serial) in snapshot.records().filter(|(offset, _)| *offset < cleaned_offset) {
-            let key =
-                self.key(serial).unwrap_or_else(|| panic!("{partition_id:?} has a record without a key at {offset}"));
+            assert!(!self.is_aborted(serial), "{partition_id:?} still has aborted record {serial} at {offset}");
+            let Some(key) = self.key(serial) else { continue };
             assert!(
                 seen_keys.insert(key),
                 "{partition_id:?} has {key} twice below {cleaned_offset}, also at {offset}: {snapshot:?}"
             );
-            assert!(!self.is_aborted(serial), "{partition_id:?} still has aborted record {serial} at {offset}");
             let may_remain = !tombstones_expired || !self.is_tombstone(serial);
             assert!(may_remain, "{partition_id:?} still has an expired tombstone for {key} at {offset}");
         }

@@ -7,7 +7,8 @@
 //! - A transaction marker is retained if this pass saw data from its transaction. Otherwise its batch gets a *delete
 //!   horizon*, the time after which a later pass removes the marker (KIP-534).
 //! - Empty control batches are removed. Other control records are retained.
-//! - Aborted records, records without a key, and records whose key occurs again at a later offset are removed.
+//! - Aborted records, and records whose key occurs again at a later offset, are removed.
+//! - Records without a key are retained, unlike in Kafka. They were appended before compaction was turned on.
 //! - A tombstone is retained until its batch's delete horizon, which is set by the first pass that retains it.
 //!   It gets none if the topic keeps its tombstones, and stays for as long as a hold protects it.
 //! - A round with [`EarlyRemoval`] does not wait for the delete horizon. It still never removes a marker in the same
@@ -305,12 +306,13 @@ impl RecordFilter<'_> {
         self.map.prefetch(hashes.iter().filter_map(|hash| *hash));
         let mut retained = Vec::with_capacity(hashes.len());
         for (record, hash) in batch.records().zip(&hashes) {
-            let is_expired_tombstone = is_past_horizon && record.value().is_none();
+            let is_tombstone = record.key().is_some() && record.value().is_none();
+            let is_expired_tombstone = is_past_horizon && is_tombstone;
             let retain = record.offset() >= self.map_end || (self.is_latest(&record, *hash) && !is_expired_tombstone);
             retained.push(retain);
             if retain {
                 retained_count += 1;
-                if record.value().is_none() {
+                if is_tombstone {
                     tombstone_count += 1;
                 }
             }
@@ -331,9 +333,9 @@ impl RecordFilter<'_> {
         BatchRetention::Rewrite { retained, delete_horizon }
     }
 
-    /// Returns whether the record has a key that does not occur at a later offset.
+    /// Returns whether no record at a later offset has the same key. Nothing supersedes a record without a key.
     fn is_latest(&self, record: &RecordView<'_>, key: Option<KeyHash>) -> bool {
-        let Some(key) = key else { return false };
+        let Some(key) = key else { return true };
         self.map.get(key).is_none_or(|latest| latest <= record.offset())
     }
 

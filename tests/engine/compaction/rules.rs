@@ -118,14 +118,15 @@ fn latest_value_per_key_is_retained() {
 }
 
 #[test]
-fn records_without_key_are_removed() {
+fn records_without_key_are_retained() {
     let (partition, ..) = new_partition(config().cleanup_policy(CleanupPolicy::Delete));
-    put(&partition, &[(None, Some("x"), 1), (Some(""), Some("empty"), 1), (None, Some("y"), 1)]);
+    put(&partition, &[(None, Some("x"), 1), (Some(""), Some("old"), 1), (None, Some("y"), 1)]);
+    put(&partition, &[(Some(""), Some("empty"), 1)]);
     partition.roll().unwrap();
     assert!(matches!(partition.compact_all_at(at_millis(1)), Err(Error::CleanupPolicyMismatch { .. })));
     partition.set_config(config()).unwrap();
     compact(&partition, 1000);
-    assert_eq!(record_lines(&partition), ["1  empty"], "an empty key is not a null key");
+    assert_eq!(record_lines(&partition), ["0 - x", "2 - y", "3  empty"], "an empty key is not a null key");
 }
 
 /// Aborted records are removed in the first round. Their marker gets a delete horizon only in a round that finds no

@@ -140,6 +140,8 @@ fn top_samples_a_running_log_and_survives_topic_deletion() {
 fn changing_the_cleanup_policy_keeps_the_retention() {
     let workspace = Workspace::with_orders(1);
     workspace.ok("create-topic data state --retention 365d");
+    let dry_run = workspace.ok("configure data state --set cleanup.policy=compact");
+    assert!(dry_run.contains("compaction also deletes each record whose key occurs again"), "{dry_run}");
     for policy in ["compact", "compact,delete"] {
         workspace.ok(&format!("configure data state --set cleanup.policy={policy} --write"));
         let state = workspace.run("topics data state --json").json();
