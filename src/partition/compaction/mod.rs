@@ -123,6 +123,9 @@ pub(super) struct CleanerState {
     last_started_round: u64,
     /// Id of the last round that compacted its whole cleanable range.
     last_completed_round: u64,
+    /// Whether the last finished round stopped before the end of its range. The next one then ignores the dirty ratio,
+    /// which that round has lowered.
+    has_unfinished_range: bool,
     /// The bytes in the clean segments that a later round can remove, as counted by the last finished round. `None`
     /// until a round has covered all clean segments.
     deferred: Option<DeferredBytes>,
@@ -191,8 +194,16 @@ impl CleanerState {
             retry_at: None,
             last_started_round: 0,
             last_completed_round: 0,
+            has_unfinished_range: false,
             deferred: None,
         }
+    }
+
+    /// Returns the cleanable range, or `None` if the cleanup policy does not compact.
+    fn select(&self, planner: &Planner, ages: RecordAges<'_>) -> Option<CleanableRange> {
+        let mut selection = planner.select(ages, self.deferred.as_ref())?;
+        selection.needs_compaction |= self.has_unfinished_range && selection.dirty_bytes > 0;
+        Some(selection)
     }
 
     /// Returns whether the backoff after a failure is still running.
@@ -450,7 +461,7 @@ impl Cleaner {
         if state.is_backing_off(now) {
             return None;
         }
-        self.planner().select(self.ages(now), state.deferred.as_ref())
+        state.select(&self.planner(), self.ages(now))
     }
 
     fn ages(&self, now: ClockReading) -> RecordAges<'_> {
@@ -595,7 +606,7 @@ impl Cleaner {
         };
         let planner = self.planner();
         let ages = self.ages(now);
-        let Some(selection) = planner.select(ages, state.deferred.as_ref()) else { return Ok(None) };
+        let Some(selection) = state.select(&planner, ages) else { return Ok(None) };
         if !selection.needs_compaction && !is_forced {
             return Ok(None);
         }
@@ -628,6 +639,7 @@ impl Cleaner {
         if matches!(stop_reason, CompactionStopReason::Complete | CompactionStopReason::MapFull) {
             *self.failure.lock() = None;
             state.deferred = round.deferred_bytes();
+            state.has_unfinished_range = stop_reason == CompactionStopReason::MapFull;
         }
         self.report_finished(CompactionReport { stop_reason, ..round.report })
     }

@@ -61,7 +61,7 @@ pub(super) struct CleanableRange {
     pub(super) clean_bytes: u64,
     /// Size of the cleanable dirty segments. As in Kafka, a partly dirty segment also counts towards `clean_bytes`.
     pub(super) dirty_bytes: u64,
-    /// Whether the minimum dirty ratio or the maximum compaction lag is exceeded.
+    /// Whether the minimum dirty ratio or the maximum compaction lag is exceeded, or a round has left work undone.
     pub(super) needs_compaction: bool,
 }
 
@@ -114,7 +114,11 @@ pub(super) fn select(
     };
     if first_uncleanable > first_dirty {
         let (dirty_bytes, total_bytes) = selection.dirty_ratio();
-        selection.needs_compaction = policy.min_dirty_ratio.is_exceeded_by(dirty_bytes, total_bytes)
+        // Only a round whose offset map filled up leaves the checkpoint inside a segment.
+        let is_partly_compacted =
+            first_dirty > state.log_start && dirty.first().is_some_and(|segment| segment.base < first_dirty);
+        selection.needs_compaction = is_partly_compacted
+            || policy.min_dirty_ratio.is_exceeded_by(dirty_bytes, total_bytes)
             || age_below(first_dirty.plus(1)) >= policy.max_lag;
     }
     selection
@@ -233,7 +237,7 @@ mod tests {
 
     #[test]
     fn partial_compaction_resumes_mid_segment() {
-        assert_eq!(select_at(state(Some(25), 50), POLICY, 0), (25, 40, 300, 200, false));
+        assert_eq!(select_at(state(Some(25), 50), POLICY, 0), (25, 40, 300, 200, true));
         assert_eq!(
             select_at(state(Some(35), 50), CompactionPolicy { min_dirty_ratio: Ratio::new(0.1), ..POLICY }, 0),
             (35, 40, 400, 100, true)

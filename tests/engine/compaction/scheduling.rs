@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use taffrail::clock::ManualClock;
 use taffrail::config::{CleanerConfig, CleanupPolicy};
-use taffrail::partition::CompactionStopReason;
+use taffrail::partition::{CompactionStatus, CompactionStopReason};
 use taffrail::storage::MemoryStorage;
 use taffrail::testkit::LogTestExt as _;
 use taffrail::testkit::PartitionTestExt as _;
@@ -18,7 +18,7 @@ use taffrail::{
     TopicConfig,
 };
 
-use crate::support::compacted::{at_millis, batch_layout, headers, read, record_lines};
+use crate::support::compacted::{at_millis, batch_layout, headers, put, read, record_lines};
 use crate::support::kafka::{check_content, copy_fixture};
 use crate::support::wait_until;
 
@@ -95,6 +95,36 @@ fn dirtiest_partition_is_compacted_first() {
     log.close().unwrap();
     let log = fixture.builder().open().unwrap();
     assert_eq!(record_count(&log.raw_partition("a", 1).unwrap()), 5);
+}
+
+/// The map holds 90 keys. It fills up inside a segment, or at the start of one.
+#[test]
+fn cleaner_continues_after_its_map_is_full() {
+    for (segments, records_per_segment) in [(1, 360), (12, 30)] {
+        for restarts in [false, true] {
+            let fixture = Fixture::new();
+            let open = || fixture.builder().cleaner(CleanerConfig::new().dedupe_buffer_size(2400)).open().unwrap();
+            let mut log = open();
+            log.create_topic("a", compacted_topic(1).segment_bytes(1 << 20)).unwrap();
+            let partition = log.raw_partition("a", 0).unwrap();
+            for n in 0..segments * records_per_segment {
+                put(&partition, &[(Some(&format!("key-{}", n % 120)), Some("value"), 1)]);
+                if (n + 1) % records_per_segment == 0 {
+                    partition.roll().unwrap();
+                }
+            }
+            if restarts && segments == 1 {
+                while !matches!(partition.compact(1).unwrap(), CompactionStatus::Finished(_)) {}
+                log.close().unwrap();
+                log = open();
+            }
+            for _ in 0..40 {
+                fixture.clock.advance(SECOND);
+                log.tick();
+            }
+            assert_eq!(record_count(&log.raw_partition("a", 0).unwrap()), 120, "{segments} segments");
+        }
+    }
 }
 
 #[test]
