@@ -49,7 +49,8 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     if new.get_partitions() != old.get_partitions() || new.get_replication_factor() != old.get_replication_factor() {
         return Err(
             "this command cannot change the partition count or the replication factor; on a running server, use \
-                    `kafka-topics.sh --alter` or `taffrail cluster replication-factor`"
+                    `kafka-topics.sh --alter` or `taffrail cluster replication-factor`; a compacted topic cannot \
+                    grow, and must be copied to a new one"
                 .into(),
         );
     }

@@ -674,7 +674,8 @@ pub enum Error {
     /// The requested partition count conflicts with the topic's current count, which can only increase.
     #[error(
         "cannot set the partition count of topic {topic:?} to {requested}: it is {partitions}, and can only grow, \
-         through `Log::increase_partitions_to`; to keep it, name the current count"
+         through `Log::increase_partitions_to`; a compacted topic must be copied to a new one instead; to keep the \
+         count, name the current one"
     )]
     #[non_exhaustive]
     InvalidPartitions {

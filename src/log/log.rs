@@ -598,7 +598,11 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::UnknownTopic`] if the topic does not exist. See [`Log::create_topic`] for the other errors.
+    /// - [`Error::UnknownTopic`] if the topic does not exist.
+    /// - [`Error::InvalidConfig`] if the topic is compacted, even if it is empty. A key's new records and tombstones
+    ///   would not replace its value in the old partition. Create a larger topic, and copy the records to it by key.
+    ///
+    /// See [`Log::create_topic`] for the other errors.
     #[doc(alias = "add_partitions", alias = "createPartitions")]
     pub fn increase_partitions_to(&self, name: &str, total: u32) -> Result<PartitionsAdded> {
         let command = Command::AddPartitions { name: name.to_owned(), total, assignments: Vec::new() };

@@ -130,6 +130,11 @@ impl World {
             {
                 return;
             }
+            Err(Error::InvalidConfig { setting: "partitions", .. }) => {
+                let is_valid = current.get_cleanup_policy().compacts() || self.errors_allowed;
+                assert!(is_valid, "the growth of {name} was refused with {current:?}");
+                return;
+            }
             Err(ref error) => self.assert_error_allowed(error, "failed to add partitions"),
         }
         // Earlier failed calls can leave several configs possible. Any of them may now have the new partition count.

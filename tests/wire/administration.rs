@@ -50,6 +50,11 @@ fn topics_are_created_grown_and_deleted() {
         let error = topic_error(client.call(&create_topic_request(name, partitions, setting, validate_only)));
         assert_eq!(error, expected, "{name} with {partitions} partitions and {setting:?}");
     }
+    assert_eq!(topic_error(client.call(&create_topic_request("table", 1, ("cleanup.policy", "compact"), false))), 0);
+    for validate_only in [0, 1] {
+        let grow_table = Request::new(37, 0).i32(1).string("table").i32(2).i32(-1).i32(0).i8(validate_only);
+        assert_eq!(topic_error(client.call(&grow_table)), 40, "a compacted topic cannot grow");
+    }
     let grow = |count| Request::new(37, 0).i32(1).string("new").i32(count).i32(-1).i32(0).i8(0);
     assert_eq!([3, 3].map(|count| topic_error(client.call(&grow(count)))), [0, 37]);
     let config = broker.log.describe_topic("new").unwrap().config;

@@ -224,14 +224,8 @@ impl StandaloneController {
             trace::warn!(self.env, topic = &name, "partitions {absent:?} of {name} are absent and start empty");
             self.absent_partitions.lock().extend(absent.into_iter().map(|index| TopicPartition::from((&*name, index))));
         }
-        let exists = self.metadata.image().topic(&name).is_some();
         let id = id.unwrap_or_else(|| self.env.new_topic_id());
-        let command = if exists {
-            Command::AddPartitions { name, total: partitions, assignments: Vec::new() }
-        } else {
-            Command::ImportTopic { name, id, partitions }
-        };
-        self.call(command)?;
+        self.call(Command::ImportTopic { name, id, partitions })?;
         Ok(())
     }
 

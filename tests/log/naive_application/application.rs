@@ -204,6 +204,10 @@ impl<D: Deployment> Application<D> {
                 self.topic(topic).settings.apply(setting);
                 self.check_settings(log, topic)?;
             }
+            Step::AddPartition if self.topic(topic).settings.policy == CleanupPolicy::Compact => {
+                let result = log.increase_partitions_to(topic, self.topic(topic).partition_count() + 1);
+                assert!(result.is_err(), "a compacted topic has grown");
+            }
             Step::AddPartition => {
                 self.topic(topic).add_partition();
                 log.increase_partitions_to(topic, self.topic(topic).partition_count())?;

@@ -214,11 +214,20 @@ fn check_single_replica(config: &TopicConfig) -> Result<()> {
 
 /// Adds a topic that was found on disk but is missing from the metadata. Unlike `create_topic`, this accepts colliding
 /// names such as `a.b` and `a_b`, because Kafka also tolerates them for existing topics.
+///
+/// If the metadata has the topic with fewer partitions, adds the others. They have records already, so this also applies
+/// to a compacted topic.
 fn import_topic(image: &MetadataImage, name: String, id: TopicId, partitions: u32) -> ControllerResult {
     if image.is_cluster() {
         // A cluster does not add topics that it finds on disk, because such a topic may have been deleted while the
         // node was down.
         return Err(Error::UnknownTopic { name });
+    }
+    if let Some(topic) = image.topic(&name)
+        && topic.config.partitions < partitions
+    {
+        reject_internal(&topic.name)?;
+        return extend_topic(image, topic, partitions, Vec::new());
     }
     check_name_and_id(image, &name, id)?;
     let config = TopicConfig::new().partitions(partitions);
@@ -258,6 +267,23 @@ fn add_partitions(image: &MetadataImage, name: &str, total: u32, assignments: Ve
     if total <= topic.config.partitions {
         return Err(invalid_partitions(topic, total));
     }
+    if topic.config.partition.cleanup_policy.compacts() {
+        let reason = format!(
+            "topic {name:?} is compacted, and cannot grow: keys would move to other partitions, where new records and \
+             tombstones do not replace their old values; create a new topic with {total} partitions, and copy the \
+             records to it by key"
+        );
+        return Err(Error::InvalidConfig { setting: "partitions", reason });
+    }
+    extend_topic(image, topic, total, assignments)
+}
+
+fn extend_topic(
+    image: &MetadataImage,
+    topic: &TopicImage,
+    total: u32,
+    assignments: Vec<Vec<NodeId>>,
+) -> ControllerResult {
     topic.config.clone().partitions(total).validate()?;
     let previous_count = topic.config.partitions;
     let mut events = vec![Event::PartitionsAdded { id: topic.id, total }];
