@@ -127,10 +127,19 @@ fn add_readers(log: &ReadOnlyLog, sources: &[Source], from: Position, readers: &
 fn print_to_end(reader: &mut ReadOnlyPartition, printer: &mut Printer<'_>) -> Result<Range<Offset>> {
     // Stop at the current end, so that a fast writer cannot keep the command running.
     let status = reader.status()?;
+    let mut end = status.high_watermark;
+    let mut has_skipped_offsets = false;
     loop {
-        let has_advanced = printer.print_next(reader)?;
+        let progress = printer.print_next(reader)?;
+        has_skipped_offsets |= progress == Progress::SkippedOffsets;
         let position = reader.position().unwrap_or_default();
-        if !has_advanced || position >= status.high_watermark {
+        if position >= end && has_skipped_offsets {
+            // A running log may have compacted those offsets since the start. The records that replace them are in the
+            // sealed segments.
+            end = reader.segments()?.last().map_or(end, |active| active.base_offset);
+            has_skipped_offsets = false;
+        }
+        if progress == Progress::None || position >= end {
             return Ok(position.max(status.high_watermark)..status.log_end_offset);
         }
     }
@@ -141,8 +150,8 @@ fn follow(log: &ReadOnlyLog, mut readers: Readers, printer: &mut Printer<'_>) ->
     while printer.remaining > 0 {
         let mut is_idle = true;
         for reader in readers.values_mut() {
-            let has_advanced = printer.print_next(reader)?;
-            if has_advanced {
+            let progress = printer.print_next(reader)?;
+            if progress != Progress::None {
                 is_idle = false;
             }
         }
@@ -157,6 +166,15 @@ fn follow(log: &ReadOnlyLog, mut readers: Readers, printer: &mut Printer<'_>) ->
     Ok(())
 }
 
+/// How one read has moved a reader's position.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    None,
+    Advanced,
+    /// The read has passed offsets whose records were removed.
+    SkippedOffsets,
+}
+
 struct Printer<'a> {
     arguments: &'a Arguments,
     json: bool,
@@ -166,10 +184,10 @@ struct Printer<'a> {
 }
 
 impl Printer<'_> {
-    /// Reads once and prints the records. Returns `true` if the reader's position changed.
-    fn print_next(&mut self, reader: &mut ReadOnlyPartition) -> Result<bool> {
+    /// Reads once and prints the records.
+    fn print_next(&mut self, reader: &mut ReadOnlyPartition) -> Result<Progress> {
         if self.remaining == 0 {
-            return Ok(false);
+            return Ok(Progress::None);
         }
         let isolation =
             if self.arguments.uncommitted { IsolationLevel::ReadUncommitted } else { IsolationLevel::ReadCommitted };
@@ -181,7 +199,13 @@ impl Printer<'_> {
             self.remaining -= 1;
         }
         self.stdout.flush()?;
-        Ok(reader.position() != position)
+        if reader.position() == position {
+            return Ok(Progress::None);
+        }
+        let start = position.unwrap_or(fetched.log_start_offset());
+        let stored_records: u64 = fetched.batches().iter().map(|batch| u64::from(batch.header().record_count())).sum();
+        let has_all_offsets = start.0 + stored_records >= fetched.next_offset().0;
+        Ok(if has_all_offsets { Progress::Advanced } else { Progress::SkippedOffsets })
     }
 
     fn print(&mut self, partition: &TopicPartition, record: &RecordView<'_>) -> io::Result<()> {

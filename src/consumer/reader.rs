@@ -253,6 +253,8 @@ impl Reader {
     /// Unlike a loop that waits for the record at `end - 1`, this also finishes if that offset has no visible record,
     /// such as a transaction marker. The records are empty only if the [waker](Self::waker) interrupted the wait.
     ///
+    /// In a compacted topic, a key's only record can be beyond `end`. To load a table, use [`Reader::poll_to_end`].
+    ///
     /// ```
     /// use std::time::Duration;
     /// # let directory = tempfile::tempdir()?;
@@ -295,6 +297,9 @@ impl Reader {
     /// The first call looks up the ends, like [`Log::high_watermark`](crate::Log::high_watermark), so the loop returns
     /// every record that was acknowledged before it began. It waits for the outcome of transactions that were open
     /// then. Later records are left to later polls, so the loop finishes even while producers keep writing.
+    ///
+    /// If compaction replaces a record before the loop has read it, the loop continues to the end of the compacted part
+    /// of that partition, which has the key's newer record. The loop therefore returns every key of a compacted topic.
     ///
     /// Paused partitions are left out. After `None`, or after an ordinary poll, the next call looks up new ends. The
     /// records are empty only if the [waker](Self::waker) interrupted the wait.

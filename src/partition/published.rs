@@ -38,6 +38,8 @@ pub(crate) struct LogSegments {
     pub(super) epochs: Vec<(LeaderEpoch, Offset)>,
     /// Whether the log is known to have no offset gaps between batches.
     pub(super) contiguous: bool,
+    /// If compaction has removed a record from the segments, the record that superseded it is below this offset.
+    pub(super) compacted_end: Offset,
 }
 
 impl LogSegments {

@@ -30,14 +30,18 @@ impl EndOffsets {
         self.max.remove(&id);
     }
 
-    /// Checks that no record is beyond its partition's end.
+    /// Checks that no record is beyond its partition's end, unless compaction may have moved that end.
     pub(crate) fn check_records(&mut self, world: &World, records: &ConsumerRecords) {
         let model = world.model.lock();
         for partition in records.partitions() {
             let id = partition_of(partition);
             let end = *self.max.entry(id).or_insert(model.partitions[&id].log.end());
             let last = partition.iter().last().unwrap().offset();
-            assert!(last < end, "poll_to_end returned offset {last} of {id:?}, which ended at or before {end}");
+            let may_move = world.plan.is_compacted(id.0);
+            assert!(
+                last < end || may_move,
+                "poll_to_end returned offset {last} of {id:?}, which ended at or before {end}"
+            );
         }
     }
 

@@ -1,4 +1,5 @@
-//! Checks that a `poll_to_end` loop reads each partition up to the end that it had at the start, and no further.
+//! Checks that a `poll_to_end` loop reads each partition up to the end that it had at the start, and no further
+//! unless the topic is compacted.
 
 use std::collections::BTreeMap;
 
@@ -30,6 +31,8 @@ struct EndLimits {
 pub(super) struct PollToEnd {
     pub(super) ends_before: VisibleEnds,
     pub(super) ends_after: VisibleEnds,
+    /// The topics whose ends compaction may move.
+    pub(super) compacted_topics: Vec<String>,
     /// The partitions that are assigned and not paused after the call, with their positions if known.
     pub(super) positions: Vec<(TopicPartition, Option<Offset>)>,
     pub(super) result: Result<Option<ConsumerRecords>>,
@@ -70,7 +73,11 @@ impl EndOffsets {
                     let returned = partitions.find(|records| *name == (records.topic(), records.partition()).into());
                     let last = returned.and_then(|records| records.iter().last()).map(|record| record.offset().0);
                     let is_beyond_end = last.zip(limits.max).is_some_and(|(last, end)| last >= end);
-                    assert!(!is_beyond_end, "poll_to_end returned {last:?} of {name}, beyond the end {limits:?}");
+                    let may_move = call.compacted_topics.contains(&name.topic);
+                    assert!(
+                        !is_beyond_end || may_move,
+                        "poll_to_end returned {last:?} of {name}, beyond the end {limits:?}"
+                    );
                 }
                 Err(_) => {}
             }
@@ -107,6 +114,12 @@ impl World {
             }
         }
         ends
+    }
+
+    pub(super) fn compacted_topics(&self) -> Vec<String> {
+        let is_compacted =
+            |name: &&&str| self.describe_topic(name).is_some_and(|topic| self.model.is_compacted(topic.id));
+        self.topic_names().iter().filter(is_compacted).map(|name| (*name).to_owned()).collect()
     }
 
     /// Traces a call, and counts it if it has ended its loop.

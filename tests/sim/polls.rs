@@ -247,7 +247,13 @@ impl World {
             let position = if matches!(result, Ok(None)) { consumer.position(&name).ok() } else { None };
             positions.push((name, position.map(|position| position.offset)));
         }
-        let call = PollToEnd { ends_before, ends_after: self.visible_ends(), positions, result };
+        let call = PollToEnd {
+            ends_before,
+            ends_after: self.visible_ends(),
+            compacted_topics: self.compacted_topics(),
+            positions,
+            result,
+        };
         self.trace_poll_to_end(&client, &call);
         self.groups[group_index].members[member_index].end_offsets.check(call)
     }

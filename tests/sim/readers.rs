@@ -319,7 +319,13 @@ impl World {
             let position = reader.position(&name).ok();
             positions.push((name, position.map(|position| position.offset)));
         }
-        let call = PollToEnd { ends_before, ends_after: self.visible_ends(), positions, result };
+        let call = PollToEnd {
+            ends_before,
+            ends_after: self.visible_ends(),
+            compacted_topics: self.compacted_topics(),
+            positions,
+            result,
+        };
         self.trace_poll_to_end(&format!("reader {index}"), &call);
         self.readers[index].end_offsets.check(call)
     }

@@ -232,6 +232,7 @@ fn raw_fetch(data: FetchPartitionData) -> Option<RawFetch> {
         high_watermark: data.high_watermark?,
         last_stable_offset: data.last_stable_offset?,
         log_start_offset: data.log_start_offset?,
+        compacted_end: data.compacted_end.unwrap_or_default(),
         aborted,
     })
 }

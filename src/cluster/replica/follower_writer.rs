@@ -191,6 +191,10 @@ impl FollowerWriter {
             partition.replication().raise_tombstone_horizon(horizon)?;
         }
         if !response.records.is_empty() {
+            let leader = &response.summary;
+            if partition.log_end_offset() < leader.high_watermark {
+                partition.replication().record_copied_history(leader.log_end_offset)?;
+            }
             match partition.append_from_leader(&response.records, self.epoch) {
                 Ok(_) => {}
                 // Recovery cannot count the records in an unreadable tail, so the log can end inside a batch.

@@ -236,6 +236,7 @@ fn partition_data(partition_index: u32, result: Result<RawFetch>) -> FetchPartit
             records: fetched.records,
             next_offset: Some(fetched.next_offset),
             last_fetched_epoch: fetched.leader_epoch,
+            compacted_end: Some(fetched.compacted_end).filter(|end| *end > Offset::ZERO),
             ..empty
         },
         Err(error) => FetchPartitionData { error: Some(error), ..empty },

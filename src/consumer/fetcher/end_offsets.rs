@@ -2,6 +2,10 @@
 //!
 //! Each end is the high watermark, whatever the isolation level. The last stable offset can be below acknowledged
 //! records, because a transaction's commit returns before its markers are written (KAFKA-10167).
+//!
+//! Compaction can move an end. Suppose that the end is 100, and that a record at offset 120 supersedes the one at 50
+//! before the loop has read it. The fetch that skips offset 50 tells how far the log has been compacted, and the loop
+//! continues to that offset. It finishes as soon as it has read the compacted part, however fast producers write.
 
 use std::sync::Arc;
 use std::task::{Poll, Waker};

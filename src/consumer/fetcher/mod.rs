@@ -169,7 +169,7 @@ pub(super) enum FetchBound {
     /// Only one partition is read.
     OnePartition { partition: TopicPartition, end: Offset },
     /// Each partition that is not paused is read up to the end that it had when a fetch with this bound first saw it.
-    /// The ends are kept until all are reached, or an unbounded poll begins.
+    /// Only compaction moves an end. The ends are kept until all are reached, or an unbounded poll begins.
     EndOffsets,
 }
 
@@ -789,6 +789,22 @@ impl Fetcher {
         ends.get(&self.assignment.states()[index].partition_id()).copied()
     }
 
+    /// Moves a partition's end in the current `poll_to_end` loop up to `compacted_end`. See `end_offsets`.
+    fn extend_end(&mut self, index: usize, compacted_end: Offset) {
+        let state = self.assignment.state_mut(index);
+        let EndOffset::Known(end) = state.end_offset else { return };
+        if compacted_end <= end {
+            return;
+        }
+        state.end_offset = EndOffset::Known(compacted_end);
+        if let Some(ends) = &mut self.bounded_partitions
+            && let Some(bound) = ends.get_mut(&state.partition_id())
+            && *bound == end
+        {
+            *bound = compacted_end;
+        }
+    }
+
     fn is_outside_bound(&self, index: usize) -> bool {
         self.bounded_partitions.is_some() && self.bound_end(index).is_none()
     }
@@ -1101,6 +1117,7 @@ impl Fetcher {
     }
 
     fn handle_nonempty_fetch(&mut self, index: usize, fetched: FetchData, collector: &FetchCollector) -> TurnOutcome {
+        self.extend_end(index, fetched.compacted_end());
         let is_within_bound = self.bound_end(index).is_none_or(|end| fetched.next_offset() <= end);
         let limit = collector.turn_limit();
         let batches = fetched.batches();

@@ -667,7 +667,7 @@ impl Cleaner {
             },
             Phase::Copy(copy_pass) => match copy_pass.step(&self.dir, plan, io_buffer_size)? {
                 CopyStatus::InProgress { bytes } => Ok(StepResult::InProgress { bytes }),
-                CopyStatus::GroupReady(group) => self.swap_group(plan, &group, report),
+                CopyStatus::GroupReady(group) => self.swap_group(plan, &group, copy_pass.map_end, report),
                 CopyStatus::Complete => self.checkpoint_cleaned_offset(plan, copy_pass.map_end, report),
             },
         }
@@ -678,6 +678,7 @@ impl Cleaner {
         &self,
         plan: &CompactionPlan,
         group: &CleanedGroup<'_>,
+        map_end: Offset,
         report: &mut CompactionReport,
     ) -> Result<StepResult> {
         let CleanedGroup { old, end, .. } = *group;
@@ -703,6 +704,7 @@ impl Cleaner {
         if plan.early_removal != EarlyRemoval::Nothing {
             self.early_removal_count.fetch_add(1, Ordering::Relaxed);
         }
+        writer.raise_compacted_end(map_end);
         writer.swap_segments(old, &group.new, &group.removed_markers)?;
         drop(writer);
         group.add_to(report);

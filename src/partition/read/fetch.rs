@@ -121,6 +121,8 @@ pub struct FetchData {
     log_start_offset: Offset,
     /// The offset up to which the read could have continued without a limit on its size.
     max_offset: Offset,
+    /// See [`Self::compacted_end`].
+    compacted_end: Offset,
     batches: Batches,
     /// For each batch, whether it belongs to an aborted transaction. May be empty if none does.
     aborted: Vec<bool>,
@@ -154,7 +156,7 @@ impl FetchData {
         max_decompressed_bytes: usize,
     ) -> Result<Self> {
         let (batches, next_offset) = raw.decode(fetch_offset, isolation_level, max_decompressed_bytes)?;
-        let RawFetch { high_watermark, log_start_offset, .. } = raw;
+        let RawFetch { high_watermark, log_start_offset, compacted_end, .. } = raw;
         let max_offset = raw.max_offset(isolation_level);
         let mut fetched = Self {
             fetch_offset,
@@ -162,6 +164,7 @@ impl FetchData {
             high_watermark,
             log_start_offset,
             max_offset,
+            compacted_end,
             batches,
             ..Self::default()
         };
@@ -209,6 +212,12 @@ impl FetchData {
             count += batch.header().record_count() as usize;
         }
         count
+    }
+
+    /// Returns an offset, at most the high watermark, below which the log has a newer record for every key that
+    /// compaction has removed from this result.
+    pub(crate) fn compacted_end(&self) -> Offset {
+        self.compacted_end
     }
 
     /// Returns the offset that was requested.
@@ -838,6 +847,7 @@ fn read_view_raw(
         records: fetched.batches.into_bytes(),
         next_offset: fetched.next_offset,
         leader_epoch: fetched.leader_epoch,
+        compacted_end: fetched.compacted_end,
         high_watermark: offsets.high_watermark,
         last_stable_offset: offsets.last_stable,
         log_start_offset: view.log_start(),
@@ -920,6 +930,7 @@ fn read_segments(
         high_watermark: offsets.high_watermark,
         log_start_offset: view.log_start(),
         max_offset,
+        compacted_end: view.compacted_end.min(offsets.high_watermark),
         ..FetchData::default()
     };
     let mut index = view.segment_index(offset);

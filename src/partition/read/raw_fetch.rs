@@ -22,6 +22,8 @@ pub(crate) struct RawFetch {
     pub(crate) high_watermark: Offset,
     pub(crate) last_stable_offset: Offset,
     pub(crate) log_start_offset: Offset,
+    /// See `FetchData::compacted_end`.
+    pub(crate) compacted_end: Offset,
     /// The aborted transactions that overlap the batches. Empty under `ReadUncommitted`.
     pub(crate) aborted: Vec<AbortedRange>,
 }

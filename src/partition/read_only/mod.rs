@@ -409,6 +409,7 @@ impl ReadOnlyPartition {
             last_stable_offset: limit,
             log_start_offset: files.log_start(),
             aborted,
+            ..RawFetch::default()
         };
         let fetched = FetchData::from_raw(raw, offset, options.isolation_level, self.max_decompressed_bytes)?;
         if fetched.next_offset() > offset {

@@ -111,7 +111,7 @@ impl LogLoader<'_> {
         mutants::inject!(REUSED_OFFSET if planner.needs_sync(), applier.log.discard_verified()?);
         let plan = planner.plan_end(&applier.log.describe())?;
         let (log, report) = applier.apply_end(plan)?;
-        LoadedLog::new(log, report)
+        LoadedLog::new(log, config, report)
     }
 }
 
@@ -164,7 +164,7 @@ fn end_scan(planner: &mut Planner<'_>, applier: &mut Applier<'_>, tail: Option<I
 }
 
 impl LoadedLog {
-    fn new(log: RecoveringLog<'_>, report: RecoveryReport) -> Result<Self> {
+    fn new(log: RecoveringLog<'_>, config: &PartitionConfig, report: RecoveryReport) -> Result<Self> {
         log.check_invariants();
         mark_incomplete_segments(&log);
         let readers = log.readers();
@@ -173,12 +173,15 @@ impl LoadedLog {
         let active = segments.pop().ok_or(Error::Internal { reason: "recovery left no active segment" })?;
         let high_watermark = log.high_watermark.min(log_end);
         let last_stable = producers.update_last_stable(high_watermark).max(log_start);
+        // The cleaner checkpoint is no bound: it follows the swaps, and does not cover what a follower has copied.
+        let may_be_compacted = config.cleanup_policy.compacts() || log.cleaned_offset.is_some();
         let view = LogSegments {
             segments: readers,
             local_log_start: log_start,
             tier_start: dir.tier.log_start(),
             epochs: epochs.entries().to_vec(),
             contiguous: log.contiguous,
+            compacted_end: if may_be_compacted { log_end } else { Offset::ZERO },
         };
         let epoch = epochs.latest().max(flags.highest_epoch).unwrap_or_default();
         if !report.clean_shutdown && log_start < log_end {

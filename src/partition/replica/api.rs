@@ -162,6 +162,14 @@ impl PartitionReplication<'_> {
         }
     }
 
+    /// Records that a follower has copied committed records, which the leader may have compacted up to `end`.
+    pub(crate) fn record_copied_history(&self, end: Offset) -> Result<()> {
+        if self.inner.settings.is_compacted() {
+            self.inner.lock_writer()?.raise_compacted_end(end);
+        }
+        Ok(())
+    }
+
     /// Sets the offset below which every assigned replica, in sync or not, has synced the log. It starts at zero.
     ///
     /// Compaction keeps all tombstones and transaction markers at or after this offset. Otherwise a lagging replica

@@ -396,6 +396,7 @@ impl<'w> Truncation<'w> {
             tier_start: writer.dir.tier.log_start(),
             epochs,
             contiguous: view.contiguous,
+            compacted_end: Offset::ZERO,
         };
         writer.published.restart_at(view, start);
         writer.producers.record_txn_index_checksum(writer.metadata.flags());

@@ -746,6 +746,13 @@ impl Writer {
         self.producers.copy_first_snapshot(old_base.min(log_start), new_base)
     }
 
+    /// Announces to readers that records below `end` may have superseded removed ones. This must precede the removal.
+    pub(crate) fn raise_compacted_end(&mut self, end: Offset) {
+        if self.published.view().compacted_end < end {
+            self.published.update_view(|view| view.compacted_end = end);
+        }
+    }
+
     /// Durably makes compaction treat the segment at `base` and all later ones as not yet compacted.
     pub(crate) fn mark_dirty_from(&mut self, base: Offset) -> Result<()> {
         self.metadata.truncate_cleaner_checkpoint(&self.published.view(), base)

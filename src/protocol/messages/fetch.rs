@@ -180,6 +180,8 @@ structs! {
         next_offset: Option<Offset> [tag 10000],
         /// The leader epoch of the offset before `next_offset`.
         last_fetched_epoch: Option<LeaderEpoch> [tag 10001],
+        /// If compaction has removed a record from this response, a newer one with its key is below this offset.
+        compacted_end: Option<Offset> [tag 10002],
         log_end_offset: Option<Offset> [tag 10010],
         /// Every assigned replica, in the ISR or not, has fsynced the records below this offset.
         fully_replicated_offset: Option<Offset> [tag 10011],
