@@ -32,6 +32,8 @@ pub(super) struct AtomicSettings {
     are_syncs_forced: AtomicBool,
     /// The offset below which every replica has synced the log.
     fully_replicated_offset: AtomicU64,
+    /// Lets the tombstone horizon exceed `fully_replicated_offset`.
+    horizon_limit: AtomicU64,
     flags: AtomicU32,
     max_batch_bytes: AtomicU64,
     max_decompressed_bytes: AtomicU64,
@@ -50,6 +52,7 @@ impl AtomicSettings {
             is_sole_replica: AtomicBool::new(!is_replicated),
             are_syncs_forced: AtomicBool::new(false),
             fully_replicated_offset: AtomicU64::new(if is_replicated { 0 } else { Offset::MAX.0 }),
+            horizon_limit: AtomicU64::new(0),
             flags: AtomicU32::new(0),
             max_batch_bytes: AtomicU64::new(0),
             max_decompressed_bytes: AtomicU64::new(0),
@@ -146,6 +149,14 @@ impl AtomicSettings {
 
     pub(super) fn set_fully_replicated_offset(&self, offset: Offset) {
         self.fully_replicated_offset.store(offset.0, Ordering::Release);
+    }
+
+    pub(super) fn horizon_limit(&self) -> Offset {
+        Offset(self.horizon_limit.load(Ordering::Acquire))
+    }
+
+    pub(super) fn set_horizon_limit(&self, offset: Offset) {
+        self.horizon_limit.store(offset.0, Ordering::Release);
     }
 
     /// Returns whether the cleanup policy includes compaction.

@@ -374,9 +374,9 @@ fn remove_unreadable_tail(partition: &Partition, start: Offset) -> Result<()> {
 
 /// Discards a log that ends below the leader's tombstone horizon, so that it is copied again, and adopts the horizon.
 ///
-/// The leader raises the horizon only to an offset up to which every replica has synced its log. A log that ends
-/// earlier has therefore lost data, for example because it was restored from an old copy. It cannot be kept, because it
-/// may have records whose tombstones or transaction markers the leader no longer has.
+/// Such a log has lost data, for example because it was restored from an old copy, or it belongs to an internal topic
+/// whose leader did not wait for this follower. It cannot be kept, because it may have records whose tombstones or
+/// transaction markers the leader no longer has.
 fn discard_outdated_log(partition: &Partition, end: Offset, horizon: Offset) -> Result<()> {
     trace::warn!(
         partition,

@@ -9,6 +9,18 @@
 //! If the controller has to compare logs to elect a leader, it ranks them by the latest epoch in which each has caught
 //! up. That is usually the epoch of the log's last record. A replica that has caught up in a later epoch stores a
 //! [`CatchUpPoint`] on disk, which holds that epoch and the offset that the log must reach.
+//!
+//! # Absent followers
+//!
+//! Compaction keeps tombstones and transaction markers until every replica has synced them. An internal topic gains a
+//! marker with each transaction, and is small, so it does not wait for a follower that is *absent*: one that cannot be
+//! elected, and has stopped fetching. The leader gives up that follower's log in two steps:
+//!
+//! 1. Compaction raises the tombstone horizon to an offset that the other replicas have synced.
+//! 2. Once the horizon is higher than any that the follower has received, the follower stops counting towards the fully
+//!    replicated offset. Only a higher horizon makes it discard its log, which it may have been copying already.
+//!
+//! The follower counts again from its first fetch, so the horizon stands still while it copies the log.
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -26,7 +38,7 @@ use crate::clock::MonotonicTime;
 use crate::cluster::replication::{Fetch, FetchDecision, FetchResponse, IsrChange, IsrOutcome, LeaderOutput};
 use crate::error::{Error, OtherError, Result};
 use crate::ids::{NodeEpoch, PartitionId};
-use crate::log::metadata::state_machine::PendingRemoval;
+use crate::log::metadata::state_machine::{PendingRemoval, is_internal};
 use crate::log::runtime::job_queue::{Job, JobQueue};
 use crate::log::runtime::next_deadline::earlier;
 use crate::partition::{CatchUpPoint, LogState, Partition};
@@ -41,6 +53,8 @@ use crate::util::trace;
 const CATCH_UP_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// The time for which the high watermark may stay below the log end offset before that is logged.
 const SLOW_COMMIT: Duration = Duration::from_secs(1);
+/// The time without a fetch after which a follower that cannot be elected is absent.
+const ABSENCE: Duration = Duration::from_secs(5);
 
 /// The leader's state within one leader epoch.
 #[derive(Debug, Default)]
@@ -56,8 +70,10 @@ pub(super) struct LeaderReplica {
     catch_up_retry: Option<CatchUpRetry>,
     /// The latest high watermark passed to the partition, which publishes it once the records below it are durable.
     high_watermark: Offset,
-    /// Every assigned replica has synced the records below this offset.
+    /// Every replica that keeps its log has synced the records below this offset.
     fully_replicated_offset: Offset,
+    /// The tombstone horizon when this epoch began. Any follower may have received it from an earlier leader.
+    initial_horizon: Offset,
     followers: SortedMap<NodeId, RemoteReplica>,
     /// The members of all ISRs proposed in this partition epoch.
     proposed_members: SortedSet<NodeId>,
@@ -99,12 +115,12 @@ impl LeaderReplica {
         // No election compares the log of the only replica with another.
         let is_only_replica = assignment.state.replicas.len() == 1;
         if is_only_replica || !changes_what_is_committed {
-            return Ok(Self::new(start, caught_up_epoch));
+            return Ok(Self::new(partition, start, caught_up_epoch));
         }
         // This leader will either commit records of earlier epochs or continue after a data loss. Both change which
         // records count as committed, even if it never appends a record. Store a catch-up point, so that an election
         // prefers this log to an outdated copy of another replica.
-        let mut leader = Self::new(start, Some(epoch));
+        let mut leader = Self::new(partition, start, Some(epoch));
         match partition.replication().record_catch_up_as_leader(CatchUpPoint { epoch, offset: start }) {
             Ok(()) => {}
             Err(error) if lacked_space(&error) || error.is_shortage() => {
@@ -140,8 +156,9 @@ impl LeaderReplica {
         }
     }
 
-    fn new(epoch_start_offset: Offset, caught_up_epoch: Option<LeaderEpoch>) -> Self {
-        Self { min_isr: 1, epoch_start_offset, caught_up_epoch, ..Self::default() }
+    fn new(partition: &Partition, epoch_start_offset: Offset, caught_up_epoch: Option<LeaderEpoch>) -> Self {
+        let initial_horizon = partition.replication().tombstone_horizon();
+        Self { min_isr: 1, epoch_start_offset, caught_up_epoch, initial_horizon, ..Self::default() }
     }
 
     pub(super) const fn epoch(&self) -> LeaderEpoch {
@@ -357,7 +374,7 @@ impl LeaderReplica {
                 None => None,
             }
         };
-        self.update_fully_replicated_offset(&log.partition, offsets.high_watermark);
+        self.update_fully_replicated_offset(&log.partition, offsets.high_watermark, now);
         self.wake_outdated_sessions(log, &offsets);
         if let Some(rejected) = rejected_change {
             // The outcome changes the protocol's state, so ask to be polled again at once.
@@ -436,15 +453,29 @@ impl LeaderReplica {
         None
     }
 
-    fn update_fully_replicated_offset(&mut self, partition: &Partition, high_watermark: Offset) {
+    fn update_fully_replicated_offset(&mut self, partition: &Partition, high_watermark: Offset, now: MonotonicTime) {
         // Compaction may remove tombstones below the fully replicated offset, so only synced records count towards it.
         // A replica that loses an unsynced tombstone in a power failure must be able to fetch it again.
         let mut offset = high_watermark.min(partition.synced_offset());
-        for follower in self.followers.values() {
-            offset = offset.min(follower.replicated_offset);
+        let mut horizon_limit = offset;
+        for (&node, follower) in &self.followers {
+            let is_absent = !self.is_electable(node) && follower.is_silent(now) && is_internal(&partition.name().topic);
+            if !is_absent {
+                horizon_limit = horizon_limit.min(follower.replicated_offset);
+            }
+            let received_horizon = follower.sent_horizon.max(self.initial_horizon);
+            let is_given_up = is_absent && received_horizon < partition.replication().tombstone_horizon();
+            if !is_given_up {
+                offset = offset.min(follower.replicated_offset);
+            }
         }
         self.fully_replicated_offset = offset;
+        partition.replication().set_horizon_limit(horizon_limit);
         partition.replication().set_fully_replicated_offset(offset);
+    }
+
+    fn is_electable(&self, node: NodeId) -> bool {
+        self.candidates.contains(&node) || self.proposed_members.contains(&node)
     }
 
     /// Wakes the fetch sessions whose followers lack records or the latest offsets.
@@ -499,6 +530,7 @@ impl LeaderReplica {
             follower.replicated_offset = Offset::ZERO;
             follower.fetch_offset = Offset::ZERO;
         }
+        follower.fetched_at = Some(now);
         follower.log_start = fetch.log_start;
         receive_fault(&log.partition, follower.tier_fault, fetch.tier_fault);
         follower.tier_fault = fetch.tier_fault;
@@ -606,8 +638,10 @@ impl LeaderReplica {
         // The horizon is the offset below which compaction may have removed tombstones. Read it after the records, so
         // that it covers every tombstone that is missing from them.
         response.tombstone_horizon = partition.replication().tombstone_horizon();
+        let Some(follower) = self.followers.get_mut(&follower) else { return response };
+        follower.sent_horizon = response.tombstone_horizon;
         if response.changes_position()
-            && let Some(entry) = self.followers.get_mut(&follower).and_then(|follower| follower.entry.as_mut())
+            && let Some(entry) = &mut follower.entry
         {
             entry.state = FetchState::Served;
         }
@@ -712,6 +746,10 @@ struct RemoteReplica {
     log_start: Offset,
     /// The offset below which the follower has synced all records, or zero if its log does not match the leader's.
     replicated_offset: Offset,
+    /// When the follower last reported its position.
+    fetched_at: Option<MonotonicTime>,
+    /// The tombstone horizon in the latest response.
+    sent_horizon: Offset,
     /// The fault in the bucket that the follower announced in its latest fetch.
     tier_fault: Option<Fault>,
     /// The value of [`Self::confirmed_at`] when the partition's entry was last replaced or removed.
@@ -720,6 +758,11 @@ struct RemoteReplica {
 }
 
 impl RemoteReplica {
+    /// Returns whether the node has not fetched for [`ABSENCE`], or never in this epoch.
+    fn is_silent(&self, now: MonotonicTime) -> bool {
+        self.fetched_at.max(self.confirmed_at()).is_none_or(|time| now.since(time) >= ABSENCE)
+    }
+
     /// Returns the latest time at which the node is known to have followed this leader.
     fn confirmed_at(&self) -> Option<MonotonicTime> {
         let Some(entry) = &self.entry else { return self.last_confirmed_at };

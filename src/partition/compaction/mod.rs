@@ -618,10 +618,9 @@ impl Cleaner {
         if plan.is_replicated {
             // Record the offset below which this round may remove tombstones. A replica that is later restored from an
             // old copy of its directory learns from that offset that it may have missed some.
-            let horizon = plan.fully_replicated_offset.min(plan.selection.first_uncleanable);
             let mut writer = self.writer.lock();
             self.health.check_writable()?;
-            writer.raise_tombstone_horizon(horizon)?;
+            writer.raise_tombstone_horizon(plan.tombstone_horizon)?;
         }
         let phase = Phase::Map(Box::new(MapPass::new(&plan, &state.config, &mut state.random, now.monotonic)?));
         state.last_started_round += 1;

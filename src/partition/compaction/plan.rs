@@ -52,6 +52,8 @@ pub(super) struct CompactionPlan {
     pub(super) producer_expiry: Timestamp,
     /// The offset below which every replica has synced the log. Tombstones and markers expire only below it.
     pub(super) fully_replicated_offset: Offset,
+    /// A replica whose log ends below this offset copies the whole log again. See `ReplicaHistory`.
+    pub(super) tombstone_horizon: Offset,
     pub(super) is_replicated: bool,
     pub(super) aborted: AbortedTransactions,
     /// The last record of each active producer.
@@ -66,6 +68,8 @@ pub(super) struct Planner {
     config: PartitionConfig,
     first_held_offset: Offset,
     fully_replicated_offset: Offset,
+    stored_horizon: Offset,
+    horizon_limit: Offset,
     is_replicated: bool,
     rewind_count: u64,
 }
@@ -83,13 +87,16 @@ impl Planner {
         };
         let config = writer.config().clone();
         let settings = writer.settings();
+        let fully_replicated_offset = settings.fully_replicated_offset();
         Self {
             view,
             offsets,
             state,
             config,
             first_held_offset: writer.first_held_offset(),
-            fully_replicated_offset: settings.fully_replicated_offset(),
+            fully_replicated_offset,
+            stored_horizon: published.replica_history().tombstone_horizon,
+            horizon_limit: settings.horizon_limit().max(fully_replicated_offset),
             is_replicated: settings.is_replicated(),
             rewind_count: writer.rewind_count(),
         }
@@ -189,6 +196,7 @@ impl Planner {
             early_removal,
             producer_expiry: producer_expiry(now.latest, self.config.producer_id_expiration),
             fully_replicated_offset: self.fully_replicated_offset,
+            tombstone_horizon: self.horizon_limit.min(selection.first_uncleanable).max(self.stored_horizon),
             is_replicated: self.is_replicated,
             aborted,
             producers: producers.lock().last_records(),

@@ -13,7 +13,8 @@
 //!   It gets none if the topic keeps its tombstones, and stays for as long as a hold protects it.
 //! - A round with [`EarlyRemoval`] does not wait for the delete horizon. It still never removes a marker in the same
 //!   pass as its transaction's data, or a tombstone in the same pass as the records that it deletes.
-//! - In a cluster, markers and tombstones are also retained until every replica has synced them.
+//! - In a cluster, markers and tombstones are also retained until every replica has synced them. An internal topic
+//!   does not wait for an absent replica, which then copies the log again.
 //! - All other records are retained.
 //!
 //! A batch with no remaining records is removed, but its header is kept if:

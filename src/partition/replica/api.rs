@@ -170,7 +170,13 @@ impl PartitionReplication<'_> {
         Ok(())
     }
 
-    /// Sets the offset below which every assigned replica, in sync or not, has synced the log. It starts at zero.
+    /// Lets compaction raise the tombstone horizon up to `offset`, even past the end of a replica's log. That replica
+    /// must then copy the whole log again.
+    pub(crate) fn set_horizon_limit(&self, offset: Offset) {
+        self.inner.settings.set_horizon_limit(offset);
+    }
+
+    /// Sets the offset below which every replica that keeps its log, in sync or not, has synced it. It starts at zero.
     ///
     /// Compaction keeps all tombstones and transaction markers at or after this offset. Otherwise a lagging replica
     /// could miss one, and would keep the deleted key, or never end the transaction.

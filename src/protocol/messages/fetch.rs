@@ -183,7 +183,7 @@ structs! {
         /// If compaction has removed a record from this response, a newer one with its key is below this offset.
         compacted_end: Option<Offset> [tag 10002],
         log_end_offset: Option<Offset> [tag 10010],
-        /// Every assigned replica, in the ISR or not, has fsynced the records below this offset.
+        /// Every replica that keeps its log, in the ISR or not, has fsynced the records below this offset.
         fully_replicated_offset: Option<Offset> [tag 10011],
         /// Whether a follower's position is outside the leader's log. This is not an error code, because the follower
         /// still needs the offsets in this response.
