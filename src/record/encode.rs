@@ -14,6 +14,7 @@
 //! The next push overwrites the excess bytes. Neither buffer shrinks, so each byte is zeroed only once.
 
 use std::fmt;
+use std::ops::Range;
 
 use crate::error::{Error, Result};
 use crate::record::compression::Compressor;
@@ -273,11 +274,12 @@ impl fmt::Debug for BatchEncoder {
     }
 }
 
-/// Returns a batch at `offset` that has no records, like those that compaction leaves.
-pub(crate) fn empty_batch(offset: Offset, leader_epoch: Option<LeaderEpoch>) -> Vec<u8> {
+/// Returns a batch without records that spans `offsets`. There must be between 1 and 2^31 of them.
+pub(crate) fn gap_filler(offsets: Range<Offset>, leader_epoch: Option<LeaderEpoch>) -> (BatchHeader, Vec<u8>) {
+    let header = BatchHeader::EMPTY.with_offset_and_epoch(offsets.start, leader_epoch).with_next_offset(offsets.end);
     let mut batch = vec![0; HEADER_BYTES];
-    write_header(&mut batch, BatchHeader::EMPTY.with_offset_and_epoch(offset, leader_epoch));
-    batch
+    let header = write_header(&mut batch, header);
+    (header, batch)
 }
 
 /// Fills in the length and checksum, and writes the header at the start of `batch`.

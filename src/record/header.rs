@@ -285,12 +285,17 @@ impl BatchHeader {
         self.record_count
     }
 
+    /// Returns whether the batch only stands for offsets that compaction has removed: it has no records or producer.
+    pub(crate) const fn is_gap_filler(&self) -> bool {
+        self.record_count == 0 && self.producer_id < 0
+    }
+
     /// Returns whether the batch has a log append time or a delete horizon, which only the log may set.
     pub(crate) const fn has_log_attributes(&self) -> bool {
         self.attributes & (LOG_APPEND_TIME | DELETE_HORIZON) != 0
     }
 
-    /// Returns the header with its last offset lowered to `end - 1`, which must be one of the batch's offsets.
+    /// Returns the header with `end - 1` as its last offset, which must not be below its base offset.
     pub(crate) fn with_next_offset(mut self, end: Offset) -> Self {
         self.last_offset_delta = u32::try_from(end.0 - 1 - self.base_offset).unwrap_or(self.last_offset_delta);
         self

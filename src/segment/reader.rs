@@ -115,6 +115,13 @@ impl SegmentReader {
         decoding: Decoding,
     ) -> Result<SegmentBatches> {
         let mut read = self.search().read(from, max_bytes, bounds, decoding)?;
+        // Each replica has its own gap fillers, so a copy of the log can end inside one. It continues as after a gap.
+        if let Some(first) = read.batches.get(0).map(|batch| *batch.header())
+            && first.is_gap_filler()
+            && first.base_offset() < from
+        {
+            read = self.search().read(first.next_offset(), max_bytes, bounds, decoding)?;
+        }
         if read.end_of_segment && self.is_incomplete() {
             if let Some(last_batch) = read.batches.iter().next_back() {
                 // Stop after this batch, so that the next read reports the missing offsets.

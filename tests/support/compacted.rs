@@ -121,11 +121,17 @@ pub fn batches(partition: &Partition) -> Vec<Bytes> {
     batches
 }
 
-pub fn headers(partition: &Partition) -> Vec<BatchHeader> {
+pub fn stored_headers(partition: &Partition) -> Vec<BatchHeader> {
     batches(partition).iter().map(|bytes| BatchHeader::parse(bytes).unwrap()).collect()
 }
 
-/// Returns the base offset, last offset and record count of each batch.
+/// Returns the headers of the appended batches that remain, without the empty batches that close the gaps between them.
+pub fn headers(partition: &Partition) -> Vec<BatchHeader> {
+    let is_appended = |header: &BatchHeader| header.record_count() > 0 || header.max_timestamp().is_some();
+    stored_headers(partition).into_iter().filter(is_appended).collect()
+}
+
+/// Returns the base offset, last offset and record count of each of the [`headers`].
 pub fn batch_layout(partition: &Partition) -> Vec<(u64, u64, u32)> {
     headers(partition).iter().map(|h| (h.base_offset().0, h.last_offset().0, h.record_count())).collect()
 }

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use super::super::metadata::partition_dir::PartitionDir;
 use super::super::producers::snapshot_files::RemovedMarker;
 use super::deferred::DeferredBytes;
+use super::gap_fillers;
 use super::grouping::{GroupCandidate, first_group_len};
 use super::live_counts::LiveRecordCounts;
 use super::offset_map::OffsetMap;
@@ -228,6 +229,11 @@ impl CopyPass {
                 group.removed_markers.push(marker);
             }
             let records = data_record_count(batch.header());
+            let base_offset = batch.header().base_offset();
+            if decision.retention != BatchRetention::Delete && run.next_offset(&group.output) < base_offset {
+                run.write(&mut group.output)?;
+                group.close_gap(plan, base_offset);
+            }
             // Collect unchanged batches to write them together. An abort marker also needs its index entry, so it
             // cannot join the run.
             if decision.retention == BatchRetention::Retain && decision.aborted.is_none() {
@@ -366,12 +372,27 @@ impl SegmentGroup {
         Ok(header.size())
     }
 
+    fn base_offset(&self, plan: &CompactionPlan) -> Offset {
+        plan.sources[self.sources.start].base_offset()
+    }
+
+    /// Closes the gap between the output so far and `end`.
+    fn close_gap(&mut self, plan: &CompactionPlan, end: Offset) {
+        let base = self.base_offset(plan);
+        gap_fillers::close_gap(&mut self.output, plan, base, end);
+    }
+
     /// Seals and syncs the output.
-    fn finish(self, plan: &CompactionPlan) -> Result<CleanedGroup<'_>> {
+    fn finish(mut self, plan: &CompactionPlan) -> Result<CleanedGroup<'_>> {
+        let end = plan.end_offsets[self.sources.end - 1];
+        // An empty output has no batch to protect, and must stay empty so that any later group can absorb it.
+        if self.output.next_offset() > self.base_offset(plan) {
+            self.close_gap(plan, end);
+        }
         Ok(CleanedGroup {
             old: &plan.sources[self.sources.clone()],
             new: self.output.finish(&plan.sources[self.last_non_empty])?,
-            end: plan.end_offsets[self.sources.end - 1],
+            end,
             removed_markers: self.removed_markers,
             records_kept: self.records_kept,
             records_dropped: self.records_dropped,

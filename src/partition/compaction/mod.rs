@@ -2,8 +2,8 @@
 //!
 //! Records that have not been compacted yet are *dirty*. A round of compaction selects the cleanable range (`select`),
 //! captures its inputs (`plan`) and makes two passes. `map_pass` finds the latest offset of each dirty key. `copy_pass`
-//! rewrites the log up to the end of that map, applying `record_filter`, and replaces the old segments
-//! (`segment_swap`).
+//! rewrites the log up to the end of that map, applying `record_filter` and `gap_fillers`, and replaces the old
+//! segments (`segment_swap`).
 //!
 //! The work is split into bounded steps, and the caller can stop after any of them. Appends are only blocked during a
 //! swap: the writer lock is not held while segment data is read, written or synced. Readers see either the old segments
@@ -23,6 +23,7 @@
 mod close_budget;
 mod copy_pass;
 mod deferred;
+mod gap_fillers;
 mod grouping;
 mod live_counts;
 mod map_pass;

@@ -37,7 +37,7 @@ pub(super) struct CompactionPlan {
     min_lag: Duration,
     delete_retention: Duration,
     /// Start offset of each leader epoch.
-    epochs: Vec<(LeaderEpoch, Offset)>,
+    pub(super) epochs: Vec<(LeaderEpoch, Offset)>,
     pub(super) segment_config: SegmentConfig,
     pub(super) now: Timestamp,
     /// The delete horizon for markers that get one in this round: the time at which they expire.

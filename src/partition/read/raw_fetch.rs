@@ -7,6 +7,7 @@ use bytes::Bytes;
 use crate::error::{Corruption, Error, Result};
 use crate::record::BatchError;
 use crate::record::batches::Batches;
+use crate::record::encode::gap_filler;
 use crate::record::header::BatchHeader;
 use crate::segment::AbortedRange;
 use crate::types::{IsolationLevel, LeaderEpoch, Offset};
@@ -42,7 +43,8 @@ impl RawFetch {
     pub(crate) fn fill_gap(&mut self, offsets: Range<Offset>) {
         let gap_end = self.next_offset.min(offsets.end);
         if self.records.is_empty() && gap_end > offsets.start {
-            self.records = crate::record::encode::empty_batch(Offset(gap_end.0 - 1), self.leader_epoch).into();
+            let (_, filler) = gap_filler(Offset(gap_end.0 - 1)..gap_end, self.leader_epoch);
+            self.records = filler.into();
         }
     }
 

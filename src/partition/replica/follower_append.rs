@@ -10,6 +10,7 @@ use crate::partition::write::append::AppendInfo;
 use crate::partition::write::roll::{Roll, RollOutcome};
 use crate::partition::write::writer::{OFFSET_OVERFLOW, Writer};
 use crate::partition::{Components, Partition};
+use crate::record::encode::gap_filler;
 use crate::record::header::{self, BatchHeader, HEADER_BYTES};
 use crate::types::{LeaderEpoch, Offset};
 
@@ -43,7 +44,9 @@ impl Partition {
     /// Implements [`Self::append_as_follower`]. A replicated partition must be a follower.
     pub(crate) fn append_from_leader(&self, batches: &[u8], epoch: LeaderEpoch) -> Result<AppendInfo<'_>> {
         self.inner.ensure_writable()?;
-        let headers = parse_fetched_batches(batches, epoch)?;
+        let mut headers = parse_fetched_batches(batches, epoch)?;
+        let trimmed = trim_leading_filler(batches, &mut headers, self.inner.published.log_end());
+        let batches = trimmed.as_deref().unwrap_or(batches);
         let mut append = FollowerAppend { partition: &self.inner, bytes: batches, headers: &headers };
         // The writer lock is released for each sync before a roll. To detect a change by another thread during that
         // time, `progress` holds the log end offset and the number of truncations after the last appended chunk.
@@ -157,7 +160,7 @@ impl FollowerAppend<'_> {
         let mut flags = writer.metadata.flags();
         let mut next_offset = self.partition.published.log_end();
         for header in chunk {
-            flags.has_gaps |= header.base_offset() > next_offset;
+            flags.has_gaps |= header.base_offset() > next_offset || header.is_gap_filler();
             flags.has_transactions |= header.is_transactional();
             next_offset = header.next_offset();
         }
@@ -178,6 +181,20 @@ impl FollowerAppend<'_> {
         self.headers = &self.headers[chunk.len()..];
         Ok(())
     }
+}
+
+/// If the log ends inside the first batch, and that batch is a gap filler, makes it start at `log_end`. Updates `headers`
+/// and returns the new bytes. An object store or the previous release can supply such a batch.
+fn trim_leading_filler(bytes: &[u8], headers: &mut [BatchHeader], log_end: Offset) -> Option<Vec<u8>> {
+    let first = headers.first_mut()?;
+    if !first.is_gap_filler() || log_end <= first.base_offset() || log_end >= first.next_offset() {
+        return None;
+    }
+    let rest = bytes.get(usize::try_from(first.size()).ok()?..)?;
+    let (header, mut trimmed) = gap_filler(log_end..first.next_offset(), first.leader_epoch());
+    trimmed.extend_from_slice(rest);
+    *first = header;
+    Some(trimmed)
 }
 
 /// Returns the leading batches that fit in one segment. The first batch is always included.

@@ -63,9 +63,10 @@ fn are_different<T: Copy + PartialEq>(local: Option<T>, uploaded: Option<T>) -> 
     local.is_some() && uploaded.is_some() && local != uploaded
 }
 
+/// Returns `None` for a gap filler, whose offsets and epoch say nothing about the batches that it replaces.
 fn first_header_from(view: &LogSegments, log_end: Offset, offset: Offset) -> Result<Option<BatchHeader>> {
     let read = read_batches(view, log_end, offset..log_end, 1)?;
-    Ok(read.batches.get(0).map(|batch| *batch.header()))
+    Ok(read.batches.get(0).map(|batch| *batch.header()).filter(|header| !header.is_gap_filler()))
 }
 
 impl LogState {

@@ -39,12 +39,12 @@ pub(crate) struct BatchSplit {
 
 impl BatchSplit {
     /// Returns whether truncating at `offset` would split a valid batch, that is, one that starts below `offset` and
-    /// contains it.
+    /// contains it. A gap filler has no records to keep, and is removed whole.
     pub(crate) fn is_needed(view: &LogSegments, offset: Offset, bounds: &ReadBounds<'_>) -> Result<bool> {
         let index = view.segment_index(offset);
         let Some(segment) = view.segments.get(index) else { return Ok(false) };
         match segment.header_for_offset(offset, bounds) {
-            Ok(header) => Ok(header.is_some_and(|header| header.base_offset() < offset)),
+            Ok(header) => Ok(header.is_some_and(|header| header.base_offset() < offset && !header.is_gap_filler())),
             Err(Error::Corrupt { path, position, offsets, reason }) => {
                 let valid_end = segment.truncation_point_at(position, offset)?.max(view.local_log_start);
                 if valid_end < offset {

@@ -1,8 +1,10 @@
 //! Log compaction.
 
 mod crash;
+mod gaps;
 mod model;
 mod producer_snapshots;
 mod rounds;
 mod rules;
 mod scheduling;
+mod tables;

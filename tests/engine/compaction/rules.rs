@@ -382,8 +382,8 @@ fn delete_horizon_is_set_once_the_whole_batch_is_cleaned() {
         rounds.push((report.cleaned_offset.0, header.record_count(), header.delete_horizon().map(|horizon| horizon.0)));
     }
     // Each entry has the cleaned offset, record count and delete horizon after one round.
-    assert_eq!(rounds, [(3, 5, None), (5, 4, Some(2100))]);
-    assert_eq!(record_lines(&partition), ["0 a -", "1 b v", "2 c v", "3 d -"]);
+    assert_eq!(rounds, [(3, 5, None), (5, 5, Some(2100))]);
+    assert_eq!(record_lines(&partition), ["0 a -", "1 b v", "2 c v", "3 d -", "4 - no key"]);
 }
 
 /// Lowering the segment size forces the cleaner to roll its output.

@@ -336,7 +336,9 @@ fn range_compacted_by_kafka_is_preserved() {
     // The previous round removed the tombstones below offset 167.
     latest.retain(|_, (_, is_removed)| !*is_removed);
     let latest: BTreeMap<_, _> = latest.into_iter().map(|(key, (offset, _))| (key, offset)).collect();
-    let expected: Vec<u64> = latest.values().copied().collect::<std::collections::BTreeSet<_>>().into_iter().collect();
+    let without_key = before.iter().filter(|(offset, key, _)| *offset < 346 && key.is_none()).map(|record| record.0);
+    let mut expected: Vec<u64> = latest.into_values().chain(without_key).collect();
+    expected.sort_unstable();
     assert_eq!(remaining.iter().map(|record| record.0).collect::<Vec<_>>(), expected);
     assert!(!record_lines(&partition).is_empty());
 }

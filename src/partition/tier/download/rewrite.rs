@@ -157,6 +157,10 @@ impl<'a> Rewrite<'a> {
         let mut bytes = Vec::new();
         // Both copies return the batch in which the uploaded log starts.
         for (header, batch) in batches.iter().filter(|(header, _)| header.next_offset() > output.next_offset()) {
+            // The two copies have different gap fillers, which may overlap. The next compaction writes new ones.
+            if header.is_gap_filler() {
+                continue;
+            }
             if header.base_offset() < next_offset || header.next_offset() > self.offsets.end {
                 return Err(Error::LogEndOffsetMismatch { expected: header.base_offset(), actual: next_offset });
             }
