@@ -20,6 +20,8 @@ mod client_only;
 #[cfg(all(feature = "slow-tests", feature = "raft"))]
 mod closing;
 #[cfg(feature = "slow-tests")]
+mod compaction;
+#[cfg(feature = "slow-tests")]
 mod conversion;
 #[cfg(feature = "slow-tests")]
 mod default_replicas;
