@@ -129,11 +129,17 @@ fn offsets_topic_stays_bounded_while_a_follower_is_down() {
     let [absent, present] = cluster.followers(OFFSETS_TOPIC, 0)[..] else { panic!("there must be two followers") };
     cluster.stop(absent);
     log.delete_group("deleted").unwrap();
-    for _ in 0..19 { process(210); eprintln!("DEBUG {:?} {:?} {:?}", cluster.now(), cluster.state(OFFSETS_TOPIC,0), [leader,present].map(|n| cluster.log(n).raw_partition(OFFSETS_TOPIC, 0).unwrap().stats().bytes)); }
-    for node in [leader, present] {
-        let bytes = cluster.log(node).raw_partition(OFFSETS_TOPIC, 0).unwrap().stats().bytes;
-        assert!(bytes < 300_000, "node {node} has {bytes} bytes of offsets");
+    process(2490);
+    // Each compaction should bring a replica back to the same size. The markers alone have 195 kB by now.
+    let mut smallest = [u64::MAX; 2];
+    for _ in 0..15 {
+        process(100);
+        for (node, smallest) in [leader, present].into_iter().zip(&mut smallest) {
+            let bytes = cluster.log(node).raw_partition(OFFSETS_TOPIC, 0).unwrap().stats().bytes;
+            *smallest = bytes.min(*smallest);
+        }
     }
+    assert!(smallest.iter().all(|bytes| *bytes < 150_000), "the replicas never had fewer than {smallest:?} bytes");
     consumer.close().unwrap();
 
     cluster.restart(absent);

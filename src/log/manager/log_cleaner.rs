@@ -37,6 +37,9 @@ const STEPS_PER_SECOND: u64 = 20;
 const MIN_STEP_BYTES: u64 = 64 << 10;
 /// The first backoff of a node in a cluster.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+/// How long after rolling an internal topic the cleaner looks for work again. The sealed segment often ends with an open
+/// transaction, which finishes in a moment.
+const RECHECK_DELAY: Duration = Duration::from_millis(100);
 /// The minimum of [`internal_roll_bytes`].
 const MIN_INTERNAL_ROLL_BYTES: u64 = 128 << 10;
 /// What each local partition adds to [`internal_roll_bytes`].
@@ -52,6 +55,8 @@ pub(crate) struct LogCleaner {
     in_progress: Mutex<Option<PartitionId>>,
     /// Has a lock of its own, so that `Log::next_tick` does not wait for a step.
     next_run: Mutex<NextRun>,
+    /// A backoff that starts before this time ends at it. See [`RECHECK_DELAY`].
+    recheck_at: Mutex<MonotonicTime>,
     /// The bytes that the coordinators have appended since the cleaner last looked for work.
     internal_bytes: AtomicU64,
     signal: Arc<Signal>,
@@ -77,6 +82,7 @@ impl LogCleaner {
             started_at: now,
             in_progress: Mutex::new(None),
             next_run: Mutex::new(NextRun::At(now)),
+            recheck_at: Mutex::new(now),
             internal_bytes: AtomicU64::new(0),
             signal: Arc::new(Signal::default()),
         }
@@ -105,7 +111,8 @@ impl LogCleaner {
                 continue;
             }
             match partition.roll() {
-                Ok(()) | Err(Error::Closed { .. }) => {}
+                Ok(()) => *self.recheck_at.lock() = now.monotonic.after(RECHECK_DELAY),
+                Err(Error::Closed { .. }) => {}
                 Err(error) => report_error!(
                     self.env,
                     &error,
@@ -154,6 +161,10 @@ impl LogCleaner {
 
     /// A node of a cluster opens its partitions after the cleaner has started, so its backoff grows with its uptime.
     fn backoff(&self, now: MonotonicTime) -> Duration {
+        let recheck_at = *self.recheck_at.lock();
+        if now < recheck_at {
+            return recheck_at.since(now).min(self.config.backoff);
+        }
         if !self.env.has_failover() {
             return self.config.backoff;
         }
