@@ -25,7 +25,7 @@ const MAX_SEGMENT_OFFSETS: u64 = 1 << 31;
 
 /// Adds fillers from the end of `output` to `end`, unless that gap must stay open. The output starts at `base`.
 pub(super) fn close_gap(output: &mut CleanedSegmentWriter, plan: &CompactionPlan, base: Offset, end: Offset) {
-    if end > plan.tombstone_horizon || end.0 - base.0 > MAX_SEGMENT_OFFSETS {
+    if end > plan.replica_horizon || end.0 - base.0 > MAX_SEGMENT_OFFSETS {
         return;
     }
     while output.next_offset() < end {
@@ -37,7 +37,10 @@ pub(super) fn close_gap(output: &mut CleanedSegmentWriter, plan: &CompactionPlan
 
 /// Returns the leading part of `offsets` that has one leader epoch, and that epoch. A reader takes the epoch of its
 /// position from the last batch that it has read, so a filler must not reach into the next epoch.
-fn within_first_epoch(offsets: Range<Offset>, epochs: &[(LeaderEpoch, Offset)]) -> (Range<Offset>, Option<LeaderEpoch>) {
+fn within_first_epoch(
+    offsets: Range<Offset>,
+    epochs: &[(LeaderEpoch, Offset)],
+) -> (Range<Offset>, Option<LeaderEpoch>) {
     let (started, later) = epochs.split_at(epochs.partition_point(|(_, start)| *start <= offsets.start));
     let end = later.first().map_or(offsets.end, |(_, start)| offsets.end.min(*start));
     (offsets.start..end, started.last().map(|(epoch, _)| *epoch))

@@ -621,7 +621,7 @@ impl Cleaner {
             // old copy of its directory learns from that offset that it may have missed some.
             let mut writer = self.writer.lock();
             self.health.check_writable()?;
-            writer.raise_tombstone_horizon(plan.tombstone_horizon)?;
+            writer.raise_tombstone_horizon(plan.replica_horizon)?;
         }
         let phase = Phase::Map(Box::new(MapPass::new(&plan, &state.config, &mut state.random, now.monotonic)?));
         state.last_started_round += 1;

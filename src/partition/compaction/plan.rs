@@ -52,8 +52,8 @@ pub(super) struct CompactionPlan {
     pub(super) producer_expiry: Timestamp,
     /// The offset below which every replica has synced the log. Tombstones and markers expire only below it.
     pub(super) fully_replicated_offset: Offset,
-    /// A replica whose log ends below this offset copies the whole log again. See `ReplicaHistory`.
-    pub(super) tombstone_horizon: Offset,
+    /// The round's `ReplicaHistory::tombstone_horizon`. A replica whose log ends below it copies the whole log again.
+    pub(super) replica_horizon: Offset,
     pub(super) is_replicated: bool,
     pub(super) aborted: AbortedTransactions,
     /// The last record of each active producer.
@@ -196,7 +196,7 @@ impl Planner {
             early_removal,
             producer_expiry: producer_expiry(now.latest, self.config.producer_id_expiration),
             fully_replicated_offset: self.fully_replicated_offset,
-            tombstone_horizon: self.horizon_limit.min(selection.first_uncleanable).max(self.stored_horizon),
+            replica_horizon: self.horizon_limit.min(selection.first_uncleanable).max(self.stored_horizon),
             is_replicated: self.is_replicated,
             aborted,
             producers: producers.lock().last_records(),
