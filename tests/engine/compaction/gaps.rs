@@ -1,11 +1,17 @@
 //! Tests of the empty batches with which compaction closes its gaps.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use bytes::Bytes;
+use taffrail::clock::ManualClock;
+use taffrail::config::CleanupPolicy;
 use taffrail::record::BatchHeader;
-use taffrail::testkit::PartitionTestExt as _;
+use taffrail::storage::MemoryStorage;
+use taffrail::testkit::{LogTestExt as _, PartitionTestExt as _};
 use taffrail::tools::verify::Verifier;
 use taffrail::types::{IsolationLevel, LeaderEpoch};
-use taffrail::{BatchBuilder, Error, Offset, Partition, ReadOptions};
+use taffrail::{BatchBuilder, Error, ErrorKind, Log, Offset, Partition, ReadOptions, TopicConfig};
 
 use crate::support::compacted::*;
 
@@ -65,6 +71,28 @@ fn flipped_base_offset_in_a_compacted_segment_is_reported() {
         }
         position += header.size();
     }
+}
+
+#[test]
+fn scrubbing_reports_a_batch_that_has_moved_into_a_gap() {
+    let storage = MemoryStorage::new(1);
+    let clock = Arc::new(ManualClock::default());
+    let builder = Log::builder("data").storage(storage.shared()).clock(Arc::clone(&clock) as Arc<_>);
+    let log = builder.background_threads(false).open().unwrap();
+    log.create_topic("kept", TopicConfig::new().cleanup_policy(CleanupPolicy::Compact)).unwrap();
+    let partition = log.raw_partition("kept", 0).unwrap();
+    append_with_survivors(&partition, 31, &[10, 16]);
+    roll_and_compact(&partition);
+    let earlier = stored_headers(&partition).into_iter().filter(|header| header.base_offset() < Offset(16));
+    let position: u64 = earlier.map(|header| header.size()).sum();
+    // Offset 16 becomes 20.
+    storage.flip_bit(SEGMENT, position + 7, 2).unwrap();
+    for _ in 0..120 {
+        clock.advance(Duration::from_secs(1));
+        log.tick();
+    }
+    let errors = log.background_errors();
+    assert!(errors.iter().any(|error| error.kind() == ErrorKind::Corruption), "{errors:?}");
 }
 
 #[test]

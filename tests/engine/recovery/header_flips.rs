@@ -23,7 +23,7 @@ use crate::support::fault_stride;
 use crate::support::kafka::FORMATTED_BROKER;
 
 const NOW: Timestamp = Timestamp(1_000_000);
-/// All batches have this size, so that a flipped length can lead exactly to a later batch.
+/// All batches with records have this size, so that a flipped length can lead exactly to a later batch.
 const BATCH_BYTES: u64 = 128;
 
 /// The byte and bit of each flip within a batch header.
@@ -55,7 +55,7 @@ fn append(partition: &Partition, keys: Range<u64>) {
 }
 
 /// Returns a log whose topic `t` has two sealed segments and an active one. If the topic is compacted, the first
-/// segment has offset gaps.
+/// segment has empty batches in place of the removed ones.
 fn filled_log(config: TopicConfig, policy: CleanupPolicy) -> (MemoryStorage, Log) {
     let storage = MemoryStorage::new(1);
     let log = builder(&storage, "data").open().unwrap();
@@ -101,7 +101,7 @@ fn stored_batches(storage: &MemoryStorage, directory: &str) -> Vec<StoredBatch> 
         let bytes = storage.contents(&path).unwrap();
         let mut position = 0;
         while let Ok(header) = BatchHeader::parse(&bytes[usize::try_from(position).unwrap()..]) {
-            assert_eq!(header.size(), BATCH_BYTES);
+            assert!(header.size() == BATCH_BYTES || header.record_count() == 0);
             let offsets = header.base_offset().0..header.next_offset().0;
             batches.push(StoredBatch { path: path.clone(), position, offsets });
             position += header.size();
@@ -204,9 +204,8 @@ impl Case<'_> {
         self.check_read("a compacted log", 0, read_live(&partition, 0));
     }
 
-    /// Checks that a repair keeps the other records at their offsets. If the flipped batch overlaps a neighbor, it can
-    /// be impossible to tell which of the two is corrupt.
-    fn check_repair(&mut self, may_lose_neighbor: bool) {
+    /// Checks that a repair keeps the other records at their offsets.
+    fn check_repair(&mut self) {
         let storage = self.storage.snapshot();
         if self.directory == "backup" {
             // A backup is repaired only as a log.
@@ -215,9 +214,8 @@ impl Case<'_> {
         let report = Verifier::new(self.directory).storage(storage.shared()).repair(RepairMode::Write).unwrap();
         let log = builder(&storage, self.directory).open().unwrap();
         let (records, error) = read_live(&log.raw_partition("t", 0).unwrap(), 0);
-        let max_lost = if may_lose_neighbor { 4 } else { 2 };
-        let is_correct = records.iter().all(|record| self.original.contains(record))
-            && records.len() + max_lost >= self.original.len();
+        let is_correct =
+            records.iter().all(|record| self.original.contains(record)) && records.len() + 2 >= self.original.len();
         if !is_correct || error.is_some() || !report.remaining.is_empty() {
             let offsets: Vec<_> = records.iter().map(|(offset, _)| offset).collect();
             self.failures.push(format!("a repair left {offsets:?}, {error:?} and {:?}", report.remaining));
@@ -230,25 +228,17 @@ fn check_all_flips(intact: &MemoryStorage, directory: &str, is_selected: impl Fn
     let (original, error) = read_only(intact, directory, 0);
     assert!(error.is_none(), "{error:?}");
     let batches = stored_batches(intact, directory);
-    assert_eq!(original.len(), batches.len() * 2);
     let flips = [&BASE_OFFSET_FLIPS[..], &LENGTH_FLIPS, &EPOCH_AND_MAGIC_FLIPS, &[LAST_OFFSET_FLIP]].concat();
     let mut failures = Vec::new();
     for (index, batch) in batches.iter().enumerate().filter(|(_, batch)| is_selected(batch)) {
-        let previous_end = batches[..index].last().map_or(0, |previous| previous.offsets.end);
-        let next_start = batches.get(index + 1).map_or(batch.offsets.end, |next| next.offsets.start);
-        let borders_gap = (previous_end..next_start) != batch.offsets;
         for &(byte, bit) in flips.iter().skip(index % fault_stride()).step_by(fault_stride()) {
-            // Kafka's format cannot reveal that a batch has moved within the gap that compaction left around it.
-            if byte == 7 && (previous_end..=next_start - 2).contains(&(batch.offsets.start ^ (1 << bit))) {
-                continue;
-            }
             let storage = intact.snapshot();
             storage.flip_bit(&batch.path, batch.position + byte, bit).unwrap();
             let flipped = batch.offsets.clone();
             let mut case = Case { storage, directory, original: &original, flipped, failures: Vec::new() };
             case.check_closed_log();
             case.check_open_log();
-            case.check_repair(byte == 7 && borders_gap);
+            case.check_repair();
             for failure in case.failures {
                 failures.push(format!("offsets {:?}, byte {byte}, bit {bit}: {failure}", batch.offsets));
             }
@@ -294,9 +284,10 @@ fn flip_in_an_interrupted_compaction_deletes_no_other_segment() {
     let intact = closed_log(CleanupPolicy::Compact);
     let (original, _) = read_only(&intact, "data", 12);
     let segment = Path::new("data/t-0/00000000000000000000.log");
+    let last_batch = stored_batches(&intact, "data").into_iter().rfind(|batch| batch.path == segment).unwrap();
     for (byte, bit) in [(7, 2), (7, 4), (5, 0)] {
         let storage = intact.snapshot();
-        storage.flip_bit(segment, 3 * BATCH_BYTES + byte, bit).unwrap();
+        storage.flip_bit(segment, last_batch.position + byte, bit).unwrap();
         storage.rename(segment, &segment.with_extension("log.swap")).unwrap();
         storage.remove(&segment.with_extension("index")).unwrap();
         assert_eq!(read_only(&storage, "data", 12).0, original, "byte {byte}, bit {bit}");

@@ -1,8 +1,8 @@
 //! `consume`: start positions, transactions and following a running log.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use taffrail::config::Retention;
+use taffrail::config::{CleanupPolicy, Retention};
 use taffrail::testkit::LogTestExt as _;
 use taffrail::{Log, Offset, Record, Timestamp, TopicConfig};
 
@@ -123,6 +123,30 @@ fn aborted_and_open_transactions_are_hidden_by_default() {
     transaction.send("orders", Record::new("open")).unwrap().wait().unwrap();
     assert_eq!(workspace.ok("consume data orders --values"), "committed\n");
     assert_eq!(workspace.ok("consume data orders --values --uncommitted"), "aborted\ncommitted\nopen\n");
+}
+
+/// The command blocks on its output, long before it has read the last keys.
+#[test]
+fn prints_keys_that_are_rewritten_and_compacted_meanwhile() {
+    let workspace = Workspace::new();
+    let log = workspace.open();
+    log.create_topic("table", TopicConfig::new().cleanup_policy(CleanupPolicy::Compact)).unwrap();
+    let write = |keys: std::ops::Range<u32>| {
+        let producer = log.producer().open().unwrap();
+        for key in keys {
+            let _ = producer.send("table", Record::new(&[b'v'; 1000]).key(&key.to_string())).unwrap();
+        }
+        producer.close().unwrap();
+    };
+    write(0..3000);
+    let mut child = Running(workspace.command("consume data table").spawn().unwrap());
+    let mut lines = child.lines().peekable();
+    lines.peek().unwrap();
+    write(2000..3000);
+    log.partition(("table", 0)).unwrap().roll().unwrap();
+    log.compact(("table", 0)).unwrap();
+    let keys: BTreeSet<_> = lines.map(|line| line.split('\t').nth(4).unwrap().to_owned()).collect();
+    assert_eq!(keys.len(), 3000);
 }
 
 #[test]
