@@ -101,7 +101,8 @@ pub enum CleanupPolicy {
     /// Deletes the oldest segments according to [`Retention`].
     #[default]
     Delete,
-    /// Keeps the latest record for each key. Every record must have a key, and offsets never change.
+    /// Keeps the latest record for each key, and offsets never change. Every new record must have a key. Records
+    /// without a key that were appended under another policy stay.
     ///
     /// A tombstone (a record without a value) stays, so that consumers observe the deletion, unless
     /// [`PartitionConfig::delete_retention`] limits its life.
