@@ -115,8 +115,8 @@ impl TopicConfig {
 
     /// Sets the number of partitions, up to 100,000 (Kafka: `num.partitions`). Default: 1.
     ///
-    /// The count can later be increased with [`Log::increase_partitions_to`](crate::Log::increase_partitions_to), unless
-    /// the topic is compacted. It can never be decreased.
+    /// The count can later be increased with [`Log::increase_partitions_to`](crate::Log::increase_partitions_to),
+    /// unless the topic is compacted. It can never be decreased.
     #[doc(alias = "num.partitions")]
     pub fn partitions(mut self, count: u32) -> Self {
         self.partitions = count;

@@ -397,8 +397,8 @@ impl BatchCollector<'_> {
     }
 
     /// Handles a first batch that extends past `up_to`. The batch is verified first, so that a corrupt header is not
-    /// mistaken for the read limit. If the batch starts at or after `up_to`, or is a gap filler, no records remain below
-    /// that limit, so the next offset becomes `up_to`.
+    /// mistaken for the read limit. If the batch starts at or after `up_to`, or is a gap filler, no records remain
+    /// below that limit, so the next offset becomes `up_to`.
     #[cold]
     fn stop_at_limit(&mut self, header: &BatchHeader) -> std::result::Result<(), Corruption> {
         let size = usize::try_from(header.size()).unwrap_or(usize::MAX);

@@ -37,8 +37,8 @@ const STEPS_PER_SECOND: u64 = 20;
 const MIN_STEP_BYTES: u64 = 64 << 10;
 /// The first backoff of a node in a cluster.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
-/// How long after rolling an internal topic the cleaner looks for work again. The sealed segment often ends with an open
-/// transaction, which finishes in a moment.
+/// How long after rolling an internal topic the cleaner looks for work again. The sealed segment often ends with an
+/// open transaction, which finishes in a moment.
 const RECHECK_DELAY: Duration = Duration::from_millis(100);
 /// The minimum of [`internal_roll_bytes`].
 const MIN_INTERNAL_ROLL_BYTES: u64 = 128 << 10;

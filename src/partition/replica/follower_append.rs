@@ -183,8 +183,8 @@ impl FollowerAppend<'_> {
     }
 }
 
-/// If the log ends inside the first batch, and that batch is a gap filler, makes it start at `log_end`. Updates `headers`
-/// and returns the new bytes. An object store or the previous release can supply such a batch.
+/// If the log ends inside the first batch, and that batch is a gap filler, makes it start at `log_end`. Updates
+/// `headers` and returns the new bytes. An object store or the previous release can supply such a batch.
 fn trim_leading_filler(bytes: &[u8], headers: &mut [BatchHeader], log_end: Offset) -> Option<Vec<u8>> {
     let first = headers.first_mut()?;
     if !first.is_gap_filler() || log_end <= first.base_offset() || log_end >= first.next_offset() {

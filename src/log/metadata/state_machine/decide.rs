@@ -215,8 +215,8 @@ fn check_single_replica(config: &TopicConfig) -> Result<()> {
 /// Adds a topic that was found on disk but is missing from the metadata. Unlike `create_topic`, this accepts colliding
 /// names such as `a.b` and `a_b`, because Kafka also tolerates them for existing topics.
 ///
-/// If the metadata has the topic with fewer partitions, adds the others. They have records already, so this also applies
-/// to a compacted topic.
+/// If the metadata has the topic with fewer partitions, adds the others. They have records already, so this also
+/// applies to a compacted topic.
 fn import_topic(image: &MetadataImage, name: String, id: TopicId, partitions: u32) -> ControllerResult {
     if image.is_cluster() {
         // A cluster does not add topics that it finds on disk, because such a topic may have been deleted while the
