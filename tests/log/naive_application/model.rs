@@ -46,7 +46,7 @@ impl Setting {
 pub(super) struct Settings {
     max_age: Option<Duration>,
     held_group: Option<String>,
-    policy: CleanupPolicy,
+    pub(super) policy: CleanupPolicy,
     durability: Durability,
     max_message_bytes: u32,
 }
