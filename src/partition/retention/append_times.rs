@@ -25,6 +25,7 @@ use std::time::Duration;
 use bytes::{Buf, BufMut};
 
 use super::clock_monitor::ClockMonitor;
+use super::period_behind::{PeriodBehind, UNKNOWN};
 use crate::clock::{Clock, ClockReading, JUMP_CONFIRMATION, MAX_DRIFT_MS, MonotonicTime, WallBounds};
 use crate::partition::metadata::leader_epochs::end_offset_for;
 use crate::partition::metadata::partition_dir::PartitionDir;
@@ -266,11 +267,15 @@ impl AppendTimes {
         let wall = self.clock_monitor.observe(now);
         let (view, offsets) = self.published.load();
         let stored = self.read(&view, offsets.log_end);
-        let stored_end = stored.last().map_or(Offset::ZERO, |(end, _)| *end);
-        let mut times = add_modification_times(stored, &view);
+        let behind = self.clock_monitor.period_behind();
+        let corrected: Vec<_> = stored.iter().map(|&(end, time)| (end, behind.correct_append_time(time))).collect();
+        // Corrected times must be stored again, because the monitor remembers only its latest period.
+        let stored_end = stored.last().filter(|_| corrected == stored).map_or(Offset::ZERO, |(end, _)| *end);
+        let mut times = add_modification_times(corrected, &view, behind);
         if self.clock_monitor.knows_previous_run() {
             // A time in the future comes from a clock that has since been corrected.
-            for (_, time) in times.iter_mut().filter(|(_, time)| *time > wall.latest + JUMP_CONFIRMATION) {
+            let is_in_future = |time| time > wall.latest + JUMP_CONFIRMATION && time != UNKNOWN;
+            for (_, time) in times.iter_mut().filter(|(_, time)| is_in_future(*time)) {
                 *time = wall.latest;
             }
         }
@@ -281,7 +286,7 @@ impl AppendTimes {
         for (end, time) in times {
             let end = end.min(unloaded_end);
             if samples.last().is_none_or(|last| last.end < end) {
-                samples.push(Sample { end, monotonic: self.opened_at, wall: Some(time) });
+                samples.push(Sample { end, monotonic: self.opened_at, wall: (time != UNKNOWN).then_some(time) });
             }
         }
         let loaded_end = samples.last().map(|last| last.end);
@@ -376,7 +381,11 @@ fn origin(now: Now) -> Timestamp {
 }
 
 /// Adds a time for each sealed segment that ends before the first of the `stored` samples, or after the last.
-fn add_modification_times(stored: Vec<(Offset, Timestamp)>, view: &LogSegments) -> Vec<(Offset, Timestamp)> {
+fn add_modification_times(
+    stored: Vec<(Offset, Timestamp)>,
+    view: &LogSegments,
+    behind: PeriodBehind,
+) -> Vec<(Offset, Timestamp)> {
     let first = stored.first().copied();
     let last_end = stored.last().map(|(end, _)| *end);
     let mut times = stored;
@@ -388,7 +397,7 @@ fn add_modification_times(stored: Vec<(Offset, Timestamp)>, view: &LogSegments) 
             _ => continue,
         };
         if let Some(time) = last_write(segment) {
-            times.push((end, time.min(upper_bound)));
+            times.push((end, behind.correct_file_time(time).min(upper_bound)));
         }
     }
     times.sort_by_key(|(end, _)| *end);

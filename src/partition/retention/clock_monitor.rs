@@ -9,9 +9,11 @@
 //! `storage::checkpoint::framed`):
 //!
 //! ```text
-//!  0              8                                 16                            24
-//!  | trusted time | unconfirmed jump in ms, or zero | time when that jump was seen |
+//!  0              8                                 16                             24      32    40
+//!  | trusted time | unconfirmed jump in ms, or zero | time when that jump was seen | start | end |
 //! ```
+//!
+//! The last two fields are the [`PeriodBehind`].
 //!
 //! Without the file, nothing is known about the time that has passed before this run, until its own clock has lasted.
 
@@ -20,9 +22,10 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut};
 
+use super::period_behind::{PeriodBehind, UNKNOWN};
 use crate::clock::{ClockCheckpoint, ClockReading, JumpDetector, MAX_DRIFT_MS, MonotonicTime, WallBounds};
 use crate::error::Result;
-use crate::storage::checkpoint::{framed, skip_if_disk_full, write_and_rename};
+use crate::storage::checkpoint::{framed, skip_if_disk_full, write_and_rename, write_atomically};
 use crate::storage::{Storage, formats};
 use crate::types::Timestamp;
 use crate::util::sync::Mutex;
@@ -58,8 +61,9 @@ struct State {
     previous_run: PreviousRun,
     /// `None` before the first reading of the source.
     detector: Option<JumpDetector>,
+    behind: PeriodBehind,
     /// What this run has last written to the file, and when.
-    stored: Option<(ClockCheckpoint, MonotonicTime)>,
+    stored: Option<(ClockCheckpoint, PeriodBehind, MonotonicTime)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,7 +77,8 @@ enum PreviousRun {
 impl ClockMonitor {
     pub(crate) fn new(directory: &Path, source: TimeSource, now: ClockReading) -> Self {
         let previous_run = PreviousRun::Unknown;
-        let state = State { source, opened_at: now.monotonic, previous_run, detector: None, stored: None };
+        let behind = PeriodBehind::default();
+        let state = State { source, opened_at: now.monotonic, previous_run, detector: None, behind, stored: None };
         Self { directory: directory.to_path_buf(), state: Mutex::new(state), latest: AtomicI64::new(now.wall.0) }
     }
 
@@ -83,16 +88,29 @@ impl ClockMonitor {
         if let Err(error) = &content {
             trace::warn!(self.directory, error = error, "ignoring {FILE_NAME}");
         }
-        let previous_run = match content.unwrap_or_default().as_deref().and_then(decode) {
-            Some(checkpoint) => PreviousRun::Known(checkpoint),
+        let stored = content.unwrap_or_default().as_deref().and_then(decode);
+        let previous_run = match stored {
+            Some((checkpoint, _)) => PreviousRun::Known(checkpoint),
             None if is_empty() => PreviousRun::None,
             None => PreviousRun::Unknown,
         };
         let mut state = self.state.lock();
         state.previous_run = previous_run;
         state.detector = None;
+        let stored_behind = stored.map(|(_, behind)| behind).unwrap_or_default();
+        state.behind = stored_behind;
         drop(state);
         self.observe(now);
+        // The next run must learn that the clock was behind, however soon this one ends.
+        let has_fallen_behind = self.period_behind().is_ongoing() && !stored_behind.is_ongoing();
+        if has_fallen_behind && let Err(error) = self.store(storage, now) {
+            trace::warn!(self.directory, error = &error, "failed to write {FILE_NAME}");
+            self.state.lock().stored = None;
+        }
+    }
+
+    pub(super) fn period_behind(&self) -> PeriodBehind {
+        self.state.lock().behind
     }
 
     /// Returns whether [`WallBounds::latest`] takes the time of the previous run into account.
@@ -136,8 +154,9 @@ impl ClockMonitor {
         self.observe(now);
         let state = self.state.lock();
         let Some(current) = state.checkpoint(now.monotonic) else { return false };
-        let Some((stored, stored_at)) = state.stored else { return true };
-        stored.jump_ms.abs_diff(current.jump_ms) > MAX_DRIFT_MS || now.monotonic.since(stored_at) >= STORE_INTERVAL
+        let Some((stored, behind, stored_at)) = state.stored else { return true };
+        let has_jumped = stored.jump_ms.abs_diff(current.jump_ms) > MAX_DRIFT_MS || behind != state.behind;
+        has_jumped || now.monotonic.since(stored_at) >= STORE_INTERVAL
     }
 
     /// Writes the file, unless the disk is full. The caller must keep the directory locked.
@@ -145,9 +164,12 @@ impl ClockMonitor {
         self.observe(now);
         let mut state = self.state.lock();
         let Some(checkpoint) = state.checkpoint(now.monotonic) else { return Ok(()) };
-        state.stored = Some((checkpoint, now.monotonic));
+        let behind = state.behind;
+        state.stored = Some((checkpoint, behind, now.monotonic));
         drop(state);
-        skip_if_disk_full(write_and_rename(storage, &self.directory.join(FILE_NAME), &encode(checkpoint)))?;
+        // Otherwise, a power loss that restores the previous file only makes records younger.
+        let write = if behind.is_ongoing() { write_atomically } else { write_and_rename };
+        skip_if_disk_full(write(storage, &self.directory.join(FILE_NAME), &encode(checkpoint, behind)))?;
         Ok(())
     }
 }
@@ -166,6 +188,7 @@ impl State {
                 return WallBounds { earliest, latest: earliest.max(now.wall) };
             }
         };
+        let own_time = now.wall;
         let now = ClockReading { wall: reading.earliest, ..now };
         let resumed = match self.previous_run {
             PreviousRun::None => JumpDetector::trusting(now),
@@ -174,7 +197,22 @@ impl State {
             }
         };
         let bounds = self.detector.get_or_insert(resumed).observe(now);
+        match self.source {
+            TimeSource::OwnClock => self.track_period_behind(own_time, bounds.latest, bounds.latest),
+            // Append times follow the cluster's time, so the node's own clock affects only its files.
+            TimeSource::Cluster(_) => self.track_period_behind(own_time, reading.earliest, UNKNOWN),
+        }
         WallBounds { latest: bounds.latest.max(reading.latest), ..bounds }
+    }
+
+    /// Begins a period at `start` if the clock has fallen behind `expected`, and ends it once the clock has caught up.
+    fn track_period_behind(&mut self, own_time: Timestamp, expected: Timestamp, start: Timestamp) {
+        let is_behind = own_time < expected && own_time.0.abs_diff(expected.0) > MAX_DRIFT_MS;
+        match (self.behind.is_ongoing(), is_behind) {
+            (false, true) => self.behind = PeriodBehind { start, end: UNKNOWN },
+            (true, false) => self.behind.end = expected,
+            _ => {}
+        }
     }
 
     fn previous_checkpoint(&self) -> ClockCheckpoint {
@@ -189,19 +227,23 @@ impl State {
     }
 }
 
-fn encode(checkpoint: ClockCheckpoint) -> Vec<u8> {
+fn encode(checkpoint: ClockCheckpoint, behind: PeriodBehind) -> Vec<u8> {
     let mut content = Vec::new();
     content.put_i64(checkpoint.trusted.0);
     content.put_i64(checkpoint.jump_ms);
     content.put_i64(checkpoint.jump_seen_at.0);
+    content.put_i64(behind.start.0);
+    content.put_i64(behind.end.0);
     framed::frame(VERSION, &content)
 }
 
-fn decode(mut content: &[u8]) -> Option<ClockCheckpoint> {
+fn decode(mut content: &[u8]) -> Option<(ClockCheckpoint, PeriodBehind)> {
     let trusted = Timestamp(content.try_get_i64().ok()?);
     let jump_ms = content.try_get_i64().ok()?;
     let jump_seen_at = Timestamp(content.try_get_i64().ok()?);
-    Some(ClockCheckpoint { trusted, jump_ms, jump_seen_at })
+    let start = Timestamp(content.try_get_i64().ok()?);
+    let end = Timestamp(content.try_get_i64().ok()?);
+    Some((ClockCheckpoint { trusted, jump_ms, jump_seen_at }, PeriodBehind { start, end }))
 }
 
 #[cfg(test)]
@@ -211,9 +253,10 @@ mod tests {
 
     #[test]
     fn clock_checkpoint_is_pinned() {
-        let content = "0000000000000001 0000000000000002 0000000000000003";
+        let content = "0000000000000001 0000000000000002 0000000000000003 0000000000000004 0000000000000005";
         let checkpoint = ClockCheckpoint { trusted: Timestamp(1), jump_ms: 2, jump_seen_at: Timestamp(3) };
-        assert_eq!(encode(checkpoint), frame(1, content));
-        assert_eq!(decode(&hex(content)), Some(checkpoint));
+        let behind = PeriodBehind { start: Timestamp(4), end: Timestamp(5) };
+        assert_eq!(encode(checkpoint, behind), frame(1, content));
+        assert_eq!(decode(&hex(content)), Some((checkpoint, behind)));
     }
 }
