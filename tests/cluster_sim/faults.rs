@@ -23,6 +23,7 @@ use crate::protection;
 use crate::rng::Rng;
 use crate::rollback::DiskCopies;
 use crate::support::cluster::{DIRECTORY, Faults, active_nodes};
+use crate::time_faults;
 use crate::world::{Actor, World};
 
 #[derive(Clone, Copy, Debug)]
@@ -231,6 +232,8 @@ impl FaultInjector {
                 self.repairs.insert(node, (end, Repair::Resume));
                 self.pause_others(world, end);
             }
+            // Only one clock is ever wrong.
+            Kind::ClockJump if let Some(time) = world.plan.time => time.correct_clock(world),
             Kind::ClockJump => {
                 world.count("clock jumps");
                 // Keep the monotonic jump small, because session timeouts assume that the monotonic clocks of all nodes
@@ -447,7 +450,7 @@ pub(crate) fn start(world: &World, node: u32) {
     if config.get_voters() == [NodeId(node)] {
         config = config.voters(world.model.lock().metadata.voters().into_iter().map(NodeId));
     }
-    match cluster.try_restart(node, config) {
+    match time_faults::start_node(world, node, config) {
         Ok(()) => {
             world.model.lock().processes.insert(node, Process { node, log: cluster.log(node), storage });
         }

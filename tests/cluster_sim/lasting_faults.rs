@@ -61,6 +61,7 @@ pub(crate) fn plan(seed: u64) -> Plan {
         min_isr: 2,
         max_replica_lag,
         lasting_fault: Some(LastingFault { node, kind }),
+        time: None,
         ..base
     }
 }

@@ -52,6 +52,7 @@ pub(crate) fn plan(seed: u64) -> Plan {
         max_replica_lag: Duration::from_secs(60),
         duration: Duration::from_secs(10),
         commit_bound: Some(BOUND),
+        time: None,
         // The usual clients would need too long to read so many tiny objects.
         #[cfg(feature = "tiering")]
         tier: None,

@@ -4,6 +4,8 @@
 //! faults. When the faults stop, the cluster and all of its clients must recover within a bounded time. A step is one
 //! millisecond. The same seed reproduces the run exactly.
 //!
+//! Over half of the seeds rely on the default `settings`.
+//!
 //! With the feature `raft`, the cluster has several voters. Without it, node 0 is the only one.
 //!
 //! - `TEST_SEED=17 TEST_SEED_COUNT=2000` runs that many seeds, starting at 17. A count of 1 repeats one seed.
@@ -21,10 +23,12 @@
 //! - Faults: `faults`, `corruption` and `rollback`. `protection` keeps them from destroying the last copy of a
 //!   record. `scenarios` adds directed faults, also beyond that limit. `outage` restarts only a majority at the end.
 //!   `stray` runs a node of an older cluster with the same id.
+//!   `time_faults` makes timestamps and the clock of one node wrong.
 //! - Checks: `observer` and `replicas` build one `committed_log` per partition and compare all replicas with it.
 //!   `history` compares the committed logs with the clients' results, like Jepsen's Kafka workload. `quorum_observer`
 //!   and `metadata` check the metadata quorum. `model` holds all this state. `group_model` checks committed offsets,
-//!   `handlers` checks pending records, and `end_offsets` checks `poll_to_end`.
+//!   `handlers` checks pending records, and `end_offsets` checks `poll_to_end`. `expiry` checks the ages of
+//!   the records that disappear, and of those that stay.
 //!
 //! `lasting_faults` replaces the random faults with one disk that stays broken, for a quarter as many seeds.
 //!
@@ -58,6 +62,7 @@ mod corruption;
 mod deploys;
 mod end_offsets;
 mod episodes;
+mod expiry;
 mod faults;
 mod group_model;
 mod groups;
@@ -94,17 +99,22 @@ mod rng;
 mod rollback;
 mod scale;
 mod scenarios;
+#[path = "../sim/settings.rs"]
+mod settings;
 mod simulation;
 mod stray;
 #[path = "../support/mod.rs"]
 mod support;
 #[cfg(feature = "tiering")]
 mod tier;
+mod time_faults;
 #[path = "../sim/trace.rs"]
 mod trace;
 mod transactions;
 mod voters;
 mod world;
+#[path = "../sim/wrong_time.rs"]
+mod wrong_time;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
@@ -161,6 +171,11 @@ const COMMON_EVENTS: &[&str] = &[
 /// Events that must occur if at least 500 seeds run.
 const RARE_EVENTS: &[&str] = &[
     "idle periods",
+    "starts with a clock ahead",
+    "starts with a clock behind",
+    "reported clocks",
+    "records that expired during the faults",
+    "topics that expired",
     "lost disks",
     "lost writes without a reboot",
     "rollbacks",
@@ -286,6 +301,11 @@ fn run_seeds(count: u64, plan: fn(u64) -> Plan, required: &[(u64, &[&str])]) {
     println!("{count} seeds in {:.1} s\n{counters}", start.elapsed().as_secs_f64());
     assert!(failures.is_empty(), "{} seeds failed:\n{}", failures.len(), failures.join("\n"));
     counters.assert_coverage(count, required);
+}
+
+#[test]
+fn half_of_the_seeds_use_the_defaults() {
+    settings::assert_half_use_defaults(|seed| Plan::new(seed).settings);
 }
 
 #[test]

@@ -14,6 +14,7 @@ use taffrail::types::{IsolationLevel, NodeId};
 use taffrail::{Log, Offset};
 
 use crate::committed_log::record_id;
+use crate::expiry::AgeModel;
 use crate::history::History;
 use crate::metadata::MetadataModel;
 use crate::plan::{PartitionId, Plan, USER_PARTITIONS};
@@ -56,6 +57,7 @@ pub(crate) enum Damage {
 pub(crate) struct Model {
     pub(crate) trace: Trace,
     pub(crate) history: History,
+    pub(crate) ages: AgeModel,
     pub(crate) metadata: MetadataModel,
     pub(crate) partitions: BTreeMap<PartitionId, PartitionModel>,
     pub(crate) processes: BTreeMap<u32, Process>,
@@ -169,6 +171,7 @@ impl SharedModel {
         Self(Arc::new(Mutex::new(Model {
             trace: Trace::new(),
             history,
+            ages: AgeModel::default(),
             metadata,
             partitions,
             processes,

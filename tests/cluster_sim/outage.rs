@@ -9,8 +9,7 @@ use crate::world::World;
 /// `min.insync.replicas` of its replicas are running. All nodes must have been killed while every replica was in sync.
 pub(crate) fn restart_majority(world: &World) {
     // The final checks of the tier skip a day, during which the sessions expire.
-    #[cfg(feature = "tiering")]
-    if world.plan.tier.is_some() {
+    if world.plan.is_tiered() {
         return;
     }
     let mut rng = Rng::seeded(!world.plan.seed);

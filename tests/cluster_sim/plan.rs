@@ -9,11 +9,13 @@ use taffrail::config::{
 use taffrail::{LogBuilder, TopicConfig};
 
 use crate::rng::{Rng, has_appenders};
+use crate::settings::Settings;
 use crate::support::broken_disk::BrokenDisk;
 #[cfg(feature = "tiering")]
 use crate::tier::plan::TierPlan;
+use crate::time_faults::TimePlan;
 
-/// The topic that keeps all of its records.
+/// The topic that keeps all of its records during a run.
 pub(crate) const EVENTS: &str = "events";
 /// The topic with compaction or retention.
 pub(crate) const CLEANED: &str = "cleaned";
@@ -66,6 +68,11 @@ impl AppenderPlan {
 /// The session timeout of the group members. The nodes allow up to the default of 45 seconds.
 pub(crate) const MEMBER_SESSION_TIMEOUT: Duration = Duration::from_millis(700);
 
+/// The detection of mutants depends on the exact runs of the seeds below this one.
+const FIRST_FREE_SEED: u64 = 300;
+/// The seeds in `MUTANT_HINTS` of `.ci/run`.
+const HINTED_SEEDS: [u64; 11] = [1, 8, 15, 24, 35, 36, 44, 45, 58, 146, 177];
+
 /// The optional background work of the nodes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Upkeep {
@@ -92,7 +99,10 @@ pub(crate) struct Plan {
     pub(crate) snapshot_interval: u64,
     pub(crate) replication_factor: u32,
     pub(crate) min_isr: u32,
+    pub(crate) settings: Settings,
+    /// The durability that the model expects. The run names it unless it relies on the defaults.
     pub(crate) durability: Durability,
+    pub(crate) time: Option<TimePlan>,
     /// The cleanup policy of the [`CLEANED`] topic.
     pub(crate) cleanup_policy: CleanupPolicy,
     /// The partition count of each of the [`INTERNAL_TOPICS`].
@@ -121,6 +131,29 @@ pub(crate) struct Plan {
 
 impl Plan {
     pub(crate) fn new(seed: u64) -> Self {
+        let mut plan = Self::with_named_settings(seed);
+        if HINTED_SEEDS.contains(&seed) {
+            return plan;
+        }
+        let mut rng = Rng::seeded(seed.rotate_left(8));
+        let is_free = seed >= FIRST_FREE_SEED;
+        let percent_with_defaults = match plan.durability {
+            Durability::Os if is_free => 30,
+            Durability::Os => 0,
+            Durability::Auto if is_free => 35,
+            _ => 90,
+        };
+        if rng.below(100) < percent_with_defaults {
+            plan.settings = Settings::Defaults;
+            plan.durability = Durability::Sync;
+        }
+        if (is_free || plan.settings == Settings::Defaults) && rng.one_in(2) {
+            plan.time = Some(TimePlan::new(&plan, &mut rng));
+        }
+        plan
+    }
+
+    fn with_named_settings(seed: u64) -> Self {
         let mut rng = Rng::seeded(seed);
         let data_node_count = rng.pick(&[3, 3, 4, 4, 5]);
         let (replication_factor, min_isr) = rng.weighted(&[
@@ -146,6 +179,8 @@ impl Plan {
             replication_factor,
             min_isr,
             durability: rng.weighted(&[(2, Durability::Os), (1, Durability::Auto), (2, Durability::Sync)]),
+            settings: Settings::Named,
+            time: None,
             cleanup_policy: rng.pick(&[CleanupPolicy::Compact, CleanupPolicy::Delete]),
             internal_partitions: rng.pick(&[1, 1, 2]),
             segment_bytes: rng.pick(&[800, 2_000, 8_000]),
@@ -173,6 +208,14 @@ impl Plan {
     /// Returns whether the cluster has one initial voter, and its nodes sometimes restart with a list of three.
     pub(crate) const fn grows_by_list(&self) -> bool {
         self.initial_voters == 1 && self.changes_voters && self.seed.is_multiple_of(2)
+    }
+
+    #[cfg_attr(not(feature = "tiering"), expect(clippy::unused_self, reason = "no run is tiered"))]
+    pub(crate) const fn is_tiered(&self) -> bool {
+        #[cfg(feature = "tiering")]
+        return self.tier.is_some();
+        #[cfg(not(feature = "tiering"))]
+        false
     }
 
     pub(crate) fn runs_clients(&self, node: u32) -> bool {
@@ -212,11 +255,14 @@ impl Plan {
 
     /// In some runs, returns a limit so low that a node needs several rounds to create the replicas of a topic.
     pub(crate) fn max_new_replicas_per_round(&self) -> Option<usize> {
-        // The detection of mutants depends on the exact runs of the first 300 seeds.
-        (self.seed >= 300 && self.seed % 13 < 3).then_some(1)
+        (self.seed >= FIRST_FREE_SEED && self.seed % 13 < 3).then_some(1)
     }
 
     pub(crate) fn configure_cluster(&self, config: ClusterConfig) -> ClusterConfig {
+        let config = match self.settings {
+            Settings::Defaults => config,
+            Settings::Named => config.internal_topic_durability(self.durability),
+        };
         config
             .heartbeat_interval(self.session_timeout / 4)
             .session_timeout(self.session_timeout)
@@ -233,7 +279,6 @@ impl Plan {
             .shutdown_timeout(millis(200))
             .offsets_topic_partitions(self.internal_partitions)
             .transaction_topic_partitions(self.internal_partitions)
-            .internal_topic_durability(self.durability)
     }
 
     pub(crate) fn configure_node(&self, node: u32, builder: LogBuilder) -> LogBuilder {
@@ -249,15 +294,40 @@ impl Plan {
             .cleaner(CleanerConfig::new().backoff(millis(600)))
     }
 
+    /// Returns a configuration with the run's durability, unless the run relies on the defaults.
+    pub(crate) fn new_topic_config(&self) -> TopicConfig {
+        match self.settings {
+            Settings::Defaults => TopicConfig::new(),
+            Settings::Named => TopicConfig::new().durability(self.durability),
+        }
+    }
+
+    /// Returns the age that a topic names.
+    fn age_of(&self, topic: &str) -> Option<Duration> {
+        match topic {
+            EVENTS => self.time?.events_age,
+            CLEANED => self.time?.cleaned_age,
+            _ => None,
+        }
+    }
+
     pub(crate) fn topic_config(&self, topic: &str) -> TopicConfig {
         self.topic_settings(topic).replication_factor(self.replication_factor)
     }
 
     /// Returns a topic's configuration without the replication factor, which a reassignment can change.
     pub(crate) fn topic_settings(&self, topic: &str) -> TopicConfig {
-        let config = TopicConfig::new().min_insync_replicas(self.min_isr).durability(self.durability);
+        let mut config = self.new_topic_config().min_insync_replicas(self.min_isr);
+        if self.time.is_some() {
+            config = config.max_timestamp_after(None);
+        }
+        let age = self.age_of(topic);
+        if let Some(age) = age {
+            config = config.retention(Retention::forever().age(age));
+        }
         let config = self.with_small_segments(match topic {
             CLEANED if self.is_compacted(topic) => config.cleanup_policy(CleanupPolicy::Compact),
+            CLEANED if age.is_some() => config,
             CLEANED => config.retention(Retention::forever().bytes(1_000)),
             EVENTS => config.partitions(EVENT_PARTITIONS.len() as u32),
             _ if self.appenders == Some(AppenderPlan::Expiring) => config.producer_id_expiration(millis(1)),
@@ -273,10 +343,13 @@ impl Plan {
     pub(crate) fn with_small_segments(&self, config: TopicConfig) -> TopicConfig {
         // Only a dense index lets such small segments get index checkpoints. The medium size keeps a sparse one.
         let index_interval_bytes = if self.segment_bytes == 2_000 { 200 } else { 1 };
-        config
+        let config = config
             .segment_bytes(self.segment_bytes)
             .index_interval_bytes(index_interval_bytes)
-            .min_cleanable_dirty_ratio(Ratio::new(0.1))
-            .delete_retention(millis(300))
+            .min_cleanable_dirty_ratio(Ratio::new(0.1));
+        match self.settings {
+            Settings::Defaults => config,
+            Settings::Named => config.delete_retention(millis(300)),
+        }
     }
 }

@@ -43,7 +43,7 @@ pub(crate) fn run(plan: Plan, model: &SharedModel) {
         .config(|config| plan.configure_cluster(config).leader_balance_interval(None))
         .start();
     let durability = rng.pick(&[Durability::Os, Durability::Auto, Durability::Sync]);
-    cluster.create_topic(EVENTS, TopicConfig::new().durability(durability).segment_bytes(plan.segment_bytes));
+    cluster.create_topic(EVENTS, Plan { durability, ..plan }.new_topic_config().segment_bytes(plan.segment_bytes));
     scenario(&cluster, &mut rng);
 }
 

@@ -14,6 +14,7 @@ use taffrail::clock::MonotonicTime;
 
 use crate::admin::Admin;
 use crate::appenders::AppenderActor;
+use crate::expiry::{self, AgeChecker};
 use crate::faults::FaultInjector;
 use crate::groups::{Member, SharedGroup};
 use crate::hints::HintInjector;
@@ -109,6 +110,7 @@ pub(crate) fn run(plan: Plan, model: &SharedModel) {
     }
     drop(actors);
     outage::restart_majority(&world);
+    expiry::run_quietly(&world);
     scenarios::run(plan, model);
     #[cfg(feature = "raft")]
     crate::growth::run(plan, model);
@@ -234,6 +236,9 @@ fn create_actors(world: &World, group: &SharedGroup) -> Vec<Mutex<Scheduled>> {
     }
     if let Some(node) = plan.stray_node {
         actors.push(("the stray node", Box::new(StrayNode::new(world, node))));
+    }
+    if let Some(age) = plan.time.and_then(|time| time.cleaned_age) {
+        actors.push(("the checker of ages", Box::new(AgeChecker::new(age))));
     }
     let schedule =
         |(name, actor)| Scheduled { name, actor, rng: Rng::seeded(rng.next_seed()), next_step: MonotonicTime(0) };

@@ -12,6 +12,7 @@ use crate::model::{Process, SharedModel};
 use crate::plan::{PartitionId, Plan, USER_PARTITIONS};
 use crate::rng::Rng;
 use crate::support::cluster::TestCluster;
+use crate::time_faults;
 
 /// A client of the cluster, or the source of faults.
 pub(crate) trait Actor: Send {
@@ -102,11 +103,15 @@ impl World {
         send: &dyn Fn(&str, Record<'_>) -> Result<Delivery>,
     ) -> (usize, Result<Delivery>) {
         let id = self.model.lock().history.send(partition, producer, transaction);
+        self.model.lock().ages.on_send(id, self.cluster.now());
         let key = [rng.below(8) as u8];
         let value = vec![id as u8; rng.index(30)];
         let header = id.to_be_bytes();
         let record = if rng.one_in(6) { Record::tombstone(&key) } else { Record::new(&value).key(&key) };
-        let record = record.header("id", &header).partition(partition.1);
+        let mut record = record.header("id", &header).partition(partition.1);
+        if let Some(timestamp) = time_faults::timestamp(self, id) {
+            record = record.timestamp(timestamp);
+        }
         let result = send(partition.0, record);
         (id, result)
     }

@@ -9,6 +9,7 @@ impl World {
     pub(super) fn step_admin(&mut self) {
         let name = self.random_topic_name();
         let config = random_topic_config(&mut self.rng, &self.plan);
+        let config = self.with_time_faults(config);
         let config = self.with_tiering(name, config);
         let current = self.observe_topic(name).map(|topic| topic.config);
         match (self.rng.below(10), current) {

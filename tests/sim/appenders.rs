@@ -6,12 +6,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use taffrail::config::{Durability, Retention};
+use taffrail::config::Durability;
 use taffrail::consumer::Position;
 use taffrail::producer::{Appender, Delivery};
 use taffrail::{Error, Log, Offset, Record, Result, TopicConfig};
 
-use super::plan::random_compression;
+use super::plan::{Plan, new_topic_config, random_compression};
+use super::promises::Promises;
 use super::rng::Rng;
 use super::trace::Trace;
 use super::world::World;
@@ -84,13 +85,15 @@ impl World {
 }
 
 impl Appenders {
-    pub(super) fn new(seed: u64) -> Self {
+    pub(super) fn new(seed: u64, plan: &Plan) -> Self {
         let mut rng = Rng::seeded(seed.rotate_left(32));
-        let config = TopicConfig::new()
-            .durability(rng.pick(&[Durability::Sync, Durability::Sync, Durability::Os]))
+        let durability = rng.pick(&[Durability::Sync, Durability::Sync, Durability::Os]);
+        let mut config = new_topic_config(plan.settings, durability)
             .segment_bytes(rng.pick(&[400, 4_000]))
-            .compression(random_compression(&mut rng))
-            .retention(Retention::forever());
+            .compression(random_compression(&mut rng));
+        if plan.has_time_faults {
+            config = config.max_timestamp_after(None);
+        }
         let (sessions, records, snapshot, deleted_below) = Default::default();
         Self { rng, config, sessions, records, snapshot, deleted_below }
     }
@@ -179,7 +182,7 @@ impl Appenders {
             assert_eq!(delivery.wait()?.offset, self.records[ids[ids.len() - 1]].offset);
             trace.count("conditional appends");
             // Without syncs, faults can lose acknowledged batches.
-            if self.config.get_durability() != Durability::Os {
+            if Promises::of(&self.config).syncs {
                 self.set_outcome(&ids, Outcome::Acknowledged);
             }
         }

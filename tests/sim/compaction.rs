@@ -13,6 +13,7 @@ use taffrail::{Error, Partition};
 
 use super::model::{KnownRecord, Model, PartitionId, PartitionModel};
 use super::plan::MAX_DELETE_RETENTION;
+use super::promises::Promises;
 use super::record::SentRecord;
 use super::scan::PartitionSnapshot;
 use super::world::World;
@@ -60,7 +61,7 @@ impl World {
     }
 
     /// Fully compacts all compacted topics after faults stop. Afterwards, each key must have at most its latest record,
-    /// and all tombstones must be gone.
+    /// and all tombstones must be gone if the topic names a limit for them.
     pub(super) fn run_final_compaction(&mut self) {
         let topics: Vec<_> = self.topic_names().iter().filter_map(|name| self.describe_topic(name)).collect();
         let compacted: Vec<_> =
@@ -82,7 +83,8 @@ impl World {
         }
     }
 
-    /// Runs one round of the final compaction. Round 0 rolls the partition first, and round 2 must leave no tombstones.
+    /// Runs one round of the final compaction. Round 0 rolls the partition first, and round 2 must leave no tombstones
+    /// that can expire.
     fn compact_fully(&mut self, name: &str, partition_id: PartitionId, round: u32) {
         let Some(partition) = self.partition(name, partition_id.0, partition_id.1) else { return };
         let is_corrupt = self.model.partition(partition_id).may_be_corrupt();
@@ -104,7 +106,9 @@ impl World {
         );
         let Some(snapshot) = self.read_and_check(partition_id, &partition) else { return };
         let cleaned_offset = report.cleaned_offset.0;
-        self.model.check_compacted(partition_id, &snapshot, cleaned_offset, round >= 2);
+        let has_limit = |config| Promises::of(config).tombstone_limit.is_some();
+        let tombstones_expired = round >= 2 && self.model.configs(partition_id.0).iter().all(has_limit);
+        self.model.check_compacted(partition_id, &snapshot, cleaned_offset, tombstones_expired);
     }
 }
 
@@ -238,7 +242,7 @@ impl Model {
         }
     }
 
-    fn sent_at(&self, serial: u64) -> MonotonicTime {
+    pub(super) fn sent_at(&self, serial: u64) -> MonotonicTime {
         self.sent[usize::try_from(serial).unwrap()].sent_at
     }
 

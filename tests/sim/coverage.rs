@@ -62,6 +62,9 @@ const RARE_EVENTS: &[&str] = &[
 
 const COMMON_EVENTS: &[&str] = &[
     "idle periods",
+    "starts with a clock ahead",
+    "starts with a clock behind",
+    "topics that expired",
     "conditional appends",
     "append conflicts",
     "power losses",

@@ -77,7 +77,11 @@ impl GroupActor {
 /// Returns the config shared by all groups of a run.
 pub(super) fn group_config(plan: &Plan) -> GroupConfig {
     let config = GroupConfig::new().session_timeout(plan.session_timeout).heartbeat_interval(plan.session_timeout / 4);
-    config.max_members(plan.max_members).offsets_retention(plan.offsets_retention)
+    let config = config.max_members(plan.max_members);
+    match plan.offsets_retention {
+        Some(retention) => config.offsets_retention(retention),
+        None => config,
+    }
 }
 
 impl World {
@@ -314,7 +318,8 @@ impl World {
     /// Returns the retention period of committed offsets, less a safety margin for clock rewinds and unnoticed member
     /// removals.
     fn min_offsets_retention_ms(&self) -> i64 {
-        self.plan.offsets_retention.saturating_sub(Duration::from_secs(120)).as_millis() as i64
+        let Some(retention) = self.plan.offsets_retention else { return i64::MAX };
+        retention.saturating_sub(Duration::from_secs(120)).as_millis() as i64
     }
 
     /// Treats a missing committed offset as expired, unless the model already allows the partition to have no committed
@@ -333,7 +338,8 @@ impl World {
     /// Records which groups have an active member, which keeps their offsets from expiring.
     pub(super) fn track_group_activity(&mut self) {
         let now = self.clock.monotonic();
-        let latest = self.max_wall_time.max(self.clock.wall());
+        let wall_time = self.true_wall_time();
+        let latest = self.max_wall_time.max(wall_time);
         let retention_ms = self.min_offsets_retention_ms();
         self.max_wall_time = latest;
         for (group, model) in self.groups.iter().zip(&mut self.model.groups) {
@@ -344,7 +350,7 @@ impl World {
                 model.expiry_cutoff = Timestamp(latest.0 - retention_ms);
             }
             if is_active {
-                model.last_active = self.clock.wall().max(model.last_active);
+                model.last_active = wall_time.max(model.last_active);
             }
         }
     }

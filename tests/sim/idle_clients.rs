@@ -86,10 +86,10 @@ struct Member {
 
 pub(crate) fn run(host: &mut dyn Host, rng: &mut Rng, trace: &mut Trace) {
     let log = host.log();
-    // By default, retention empties the partition after a week.
-    let wal = if rng.one_in(2) { TopicConfig::new() } else { TopicConfig::new().retention(Retention::forever()) };
+    let week = Retention::forever().age(7 * DAY);
+    let wal = if rng.one_in(2) { TopicConfig::new().retention(week) } else { TopicConfig::new() };
     log.create_topic(WAL.0, wal).unwrap();
-    log.create_topic(EVENTS.0, TopicConfig::new().retention(Retention::forever())).unwrap();
+    log.create_topic(EVENTS.0, TopicConfig::new()).unwrap();
     let mut clients = Clients {
         appender: log.appender(WAL).open().unwrap(),
         has_rival: false,

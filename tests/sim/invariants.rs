@@ -7,6 +7,7 @@ use taffrail::clock::Clock;
 use taffrail::partition::PartitionStats;
 
 use super::model::{KnownRecord, PartitionId};
+use super::promises::Promises;
 use super::world::World;
 
 impl World {
@@ -148,14 +149,15 @@ impl World {
         start: u64,
         stats: &PartitionStats,
     ) {
-        let now = self.clock.wall().0;
+        let now = self.clock.monotonic();
         let bytes = stats.bytes + self.remote_bytes(partition_id);
         let may_have_shrunk =
             self.model.partition(partition_id).may_be_truncated || self.model.is_compacted(partition_id.0);
         let allows_deletion = |config: &TopicConfig| {
-            let retention = config.get_retention();
-            let age = retention.get_age().map(|age| i64::try_from(age.as_millis()).unwrap_or(i64::MAX));
-            let is_old = |record: &KnownRecord| age.is_some_and(|age| record.timestamp.0 < now.saturating_sub(age));
+            let promises = Promises::of(config);
+            // A record is appended no earlier than it is sent.
+            let age_of = |record: &KnownRecord| now.since(self.model.sent_at(record.serial));
+            let is_old = |record: &KnownRecord| promises.age.is_some_and(|age| age_of(record) >= age);
             let expired_count = deleted.iter().rev().take_while(|(_, record)| is_old(record)).count();
             // A log that is now below its size limit may still have exceeded it. Size-based retention runs first, and
             // time-based retention can then shrink the log further, possibly by deleting records that the model has not
@@ -163,13 +165,13 @@ impl World {
             let has_unseen = deleted.last().is_some_and(|(offset, _)| offset + 1 < start);
             let exceeded_size_limit =
                 |retention_bytes| expired_count > 0 || has_unseen || bytes >= retention_bytes || may_have_shrunk;
-            expired_count == deleted.len() || retention.get_bytes().is_some_and(exceeded_size_limit)
+            expired_count == deleted.len() || promises.bytes.is_some_and(exceeded_size_limit)
         };
         let configs = self.model.configs(partition_id.0);
         let earlier_configs = self.model.earlier_configs(partition_id);
         assert!(
             configs.iter().chain(earlier_configs).any(allows_deletion),
-            "{partition_id:?} starts at {start}: retention deleted {deleted:?} too early, at time {now}, \
+            "{partition_id:?} starts at {start}: retention deleted {deleted:?} too early, at {now:?}, \
                  {stats:?}, {configs:?}"
         );
     }

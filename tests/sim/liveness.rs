@@ -22,6 +22,7 @@ impl World {
         self.storage.set_capacity(None);
         self.faults_active = false;
         self.scheduled_crash = None;
+        self.correct_clock();
         self.await_recovery();
         self.stop_store_faults();
         // Requests sent during faults may still fail, so drain them before errors are disallowed.
@@ -46,6 +47,7 @@ impl World {
         self.scan_all();
         self.check_clean_shutdown();
         self.check_full_disk_recovery();
+        self.check_expiry();
         self.run_final_tier_phase();
     }
 
@@ -95,6 +97,7 @@ impl World {
     fn ensure_all_topics(&mut self) {
         for name in self.topic_names() {
             let config = random_topic_config(&mut self.rng, &self.plan);
+            let config = self.with_time_faults(config);
             let config = self.with_tiering(name, config);
             match self.describe_topic(name) {
                 Some(topic) => self.ensure_topic(name, &topic.config),

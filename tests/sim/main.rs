@@ -13,16 +13,17 @@
 //!   detect.
 //!
 //! [`World`] runs the main loop. At each step it picks an actor, which calls the real log and checks the result against
-//! a model of the allowed outcomes.
+//! a model of the allowed outcomes. Over half of the seeds rely on the default `settings`, and `promises` says what the
+//! model expects of a topic.
 //!
 //! - Actors: `producers`, `transactions`, `readers`, `groups`, `admin`, `retention` and `compaction`.
 //!   Two of every seven seeds also run `appenders`, as do all from 10,000,000,000 on.
 //! - Group members: `members`, `polls`, `pending`, `commits`, `consumer_txns`, `assignment` and `listener`.
-//! - Faults: `faults` and `restart`.
+//! - Faults: `faults`, `restart` and `time_faults`.
 //! - Days and months without any calls: `idle` and `idle_clients`.
 //! - Models: `model`, `topic_model`, `txn_model`, `group_model`, `progress`, `handlers` and `end_offsets`.
 //! - Checks: `invariants` after every step, `scan` on whole partitions, and `liveness` and `group_liveness` after
-//!   faults stop. `disk_full` then fills the disk and recovers from that.
+//!   faults stop. `disk_full` then fills the disk and recovers from that, and `expiry` lets the records reach their age.
 //! - Tiered storage has its own steps, faults and checks in `tiering`.
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
@@ -39,6 +40,7 @@ mod counts;
 mod coverage;
 mod disk_full;
 mod end_offsets;
+mod expiry;
 mod faults;
 mod group_liveness;
 mod group_model;
@@ -56,20 +58,24 @@ mod plan;
 mod polls;
 mod producers;
 mod progress;
+mod promises;
 mod readers;
 mod record;
 mod restart;
 mod retention;
 mod rng;
 mod scan;
+mod settings;
 #[cfg_attr(not(feature = "slow-tests"), path = "no_tiering.rs")]
 mod tiering;
+mod time_faults;
 mod topic_model;
 mod trace;
 mod transactions;
 mod txn_driver;
 mod txn_model;
 mod world;
+mod wrong_time;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
@@ -131,6 +137,11 @@ fn invariants_hold_under_faults() {
     if cfg!(feature = "slow-tests") && counts::env_number("SIM_TIERED") != Some(0) {
         counters.assert_coverage(count, REQUIRED_TIER_EVENTS);
     }
+}
+
+#[test]
+fn half_of_the_seeds_use_the_defaults() {
+    settings::assert_half_use_defaults(|seed| plan::Plan::new(seed, &mut rng::Rng::seeded(seed)).settings);
 }
 
 #[test]

@@ -43,6 +43,7 @@ pub(super) struct Model {
     pub(super) corrupt_group_batches: Vec<BatchLocation>,
     /// Whether the power has failed since the log last opened successfully.
     pub(super) power_lost_since_open: bool,
+    /// The time that a correct wall clock shows.
     pub(super) wall_time: Timestamp,
     /// The id of the latest offset commit, across all groups.
     pub(super) last_commit_id: u64,

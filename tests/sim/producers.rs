@@ -144,6 +144,7 @@ impl World {
         let partition = if self.rng.one_in(8) { Some(u32::try_from(self.rng.below(3)).unwrap_or(0)) } else { None };
         let timestamp =
             if self.rng.one_in(6) { Some(self.clock.wall().0 - self.rng.below(90_000) as i64) } else { None };
+        let timestamp = self.wrong_timestamp().map(|wrong| wrong.0).or(timestamp);
         let now = self.clock.wall();
         let timestamp_or_now = timestamp.map_or(now, Timestamp);
         // `topic`, `partition` and `rejected` are placeholders until a producer accepts the record.

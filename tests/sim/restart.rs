@@ -121,6 +121,7 @@ impl World {
         if let Some(appenders) = &mut self.appenders {
             appenders.on_restart();
         }
+        self.change_clock_before_start();
         let mut attempt = 0;
         // A restart ends all injected faults. The exception is the final phase, which tests restarts on a full disk and
         // therefore keeps the capacity limit.

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use taffrail::TopicConfig;
 use taffrail::admin::TopicDescription;
-use taffrail::config::Durability;
 use taffrail::types::TopicId;
+
+use super::promises::Promises;
 
 /// The possible states of the topic with a given name.
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
@@ -23,6 +24,8 @@ pub(super) struct TopicModel {
     pub(super) may_be_new: bool,
     /// Every config that may be in effect.
     pub(super) configs: Vec<TopicConfig>,
+    /// Whether one of those configs does not sync.
+    may_skip_syncs: bool,
     /// The ids of deleted topics that had this name.
     deleted_ids: BTreeSet<TopicId>,
     /// Whether `LogAppendTime` may ever have been in effect.
@@ -51,15 +54,16 @@ impl TopicModel {
     }
 
     /// Returns whether every possible config fsyncs records before acknowledging or exposing them.
-    pub(super) fn syncs_before_ack(&self) -> bool {
-        self.configs.iter().all(|config| config.get_durability() != Durability::Os)
+    pub(super) const fn syncs_before_ack(&self) -> bool {
+        !self.may_skip_syncs
     }
 
     /// Adds the config of an operation whose outcome is unknown.
     pub(super) fn add_possible_config(&mut self, config: &TopicConfig) {
         self.may_use_append_time |= uses_append_time(config);
         self.is_compacted |= is_compacted(config);
-        self.min_delete_retention = self.min_delete_retention.min(config.partition_config().get_delete_retention());
+        self.may_skip_syncs |= !Promises::of(config).syncs;
+        self.min_delete_retention = self.min_delete_retention.min(delete_retention(config));
         if !self.configs.contains(config) {
             self.configs.push(config.clone());
         }
@@ -67,7 +71,7 @@ impl TopicModel {
 
     /// Makes `config` the only possible config.
     pub(super) fn set_config(&mut self, config: &TopicConfig) {
-        self.configs.clear();
+        self.clear_configs();
         self.add_possible_config(config);
     }
 
@@ -85,7 +89,7 @@ impl TopicModel {
         self.may_be_new = false;
         self.may_use_append_time = self.configs.iter().any(uses_append_time);
         self.is_compacted = self.configs.iter().any(is_compacted);
-        let min_retention = self.configs.iter().map(|config| config.partition_config().get_delete_retention()).min();
+        let min_retention = self.configs.iter().map(delete_retention).min();
         self.min_delete_retention = min_retention.unwrap_or_default();
     }
 
@@ -95,7 +99,12 @@ impl TopicModel {
         }
         self.may_be_absent = true;
         self.may_be_new = false;
+        self.clear_configs();
+    }
+
+    fn clear_configs(&mut self) {
         self.configs.clear();
+        self.may_skip_syncs = false;
     }
 
     /// Asserts that a `describe_topic` result matches one of the possible states.
@@ -124,6 +133,10 @@ impl TopicModel {
             None => self.mark_deleted(),
         }
     }
+}
+
+fn delete_retention(config: &TopicConfig) -> Duration {
+    Promises::of(config).tombstone_limit.unwrap_or(Duration::MAX)
 }
 
 fn is_compacted(config: &TopicConfig) -> bool {

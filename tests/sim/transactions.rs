@@ -17,6 +17,7 @@ use super::plan::random_compression;
 use super::producers::LogState;
 use super::record::OutgoingRecord;
 use super::rng::Rng;
+use super::settings::Settings;
 use super::txn_driver::{Request, Response, TxnDriver};
 use super::txn_model::{TransactionModel, TxnState};
 use super::world::World;
@@ -162,7 +163,10 @@ impl World {
             .clone()
             .segment_bytes(segment_bytes)
             .min_cleanable_dirty_ratio(taffrail::config::Ratio::new(0.1));
-        let config = config.delete_retention(Duration::from_secs(1));
+        let config = match self.plan.settings {
+            Settings::Defaults => config,
+            Settings::Named => config.delete_retention(Duration::from_secs(1)),
+        };
         if config.to_description() != description.config {
             let result = self.log().set_topic_config(topic, config);
             self.trace.log(format_args!("reduces the segment size of {topic}: {result:?}"));

@@ -22,6 +22,7 @@ use super::producers::ProducerActor;
 use super::readers::ReaderActor;
 use super::retention::ActivePin;
 use super::rng::{Rng, has_appenders};
+use super::time_faults::TimeFaults;
 use super::trace::Trace;
 use super::transactions::TxnProducerActor;
 
@@ -43,6 +44,7 @@ pub(super) struct World {
     pub(super) appenders: Option<Appenders>,
     /// `None` unless the seed has idle periods.
     pub(super) idle_rng: Option<Rng>,
+    pub(super) time_faults: Option<TimeFaults>,
     /// Chooses the consumers' settings for concurrent handlers.
     pub(super) handler_rng: Rng,
     pub(super) readers: Vec<ReaderActor>,
@@ -51,7 +53,7 @@ pub(super) struct World {
     pub(super) consumer_count: u64,
     /// The total number of polls by group consumers.
     pub(super) poll_count: u64,
-    /// The highest wall-clock time so far. The wall clock can go backwards.
+    /// The highest true wall-clock time so far. Even a correct clock can go backwards by a few seconds.
     pub(super) max_wall_time: Timestamp,
     pub(super) pins: Vec<ActivePin>,
     pub(super) scheduled_crash: Option<ScheduledCrash>,
@@ -85,7 +87,7 @@ enum Action {
 impl World {
     pub(super) fn new(seed: u64) -> Self {
         let mut rng = Rng::seeded(seed);
-        let plan = Plan::new(&mut rng);
+        let plan = Plan::new(seed, &mut rng);
         let producers = (0..plan.producers).map(|index| ProducerActor::new(index, &mut rng)).collect();
         let txn_producers = (0..plan.txn_producers).map(|index| TxnProducerActor::new(index, &mut rng)).collect();
         let readers = (0..plan.readers).map(|_| ReaderActor::new(&mut rng)).collect();
@@ -109,8 +111,9 @@ impl World {
             log: None,
             producers,
             txn_producers,
-            appenders: has_appenders(seed).then(|| Appenders::new(seed)),
+            appenders: has_appenders(seed).then(|| Appenders::new(seed, &plan)),
             idle_rng: super::idle::rng_for_seed(seed),
+            time_faults: plan.has_time_faults.then(|| TimeFaults::new(seed)),
             handler_rng: Rng::seeded(!seed),
             readers,
             groups,
@@ -194,7 +197,7 @@ impl World {
         if self.rng.one_in(40) {
             let rewind_ms = i64::try_from(self.rng.below(5_000)).unwrap_or(0);
             self.clock.set_wall(Timestamp(self.clock.wall().0 - rewind_ms));
-            self.model.wall_time = self.clock.wall();
+            self.model.wall_time = self.true_wall_time();
         }
         self.trace.log(format_args!("clock advances {millis} ms, tick"));
         self.log().tick();
@@ -202,8 +205,9 @@ impl World {
 
     pub(super) fn advance_clock(&mut self, duration: Duration) {
         self.track_group_activity();
+        self.correct_clock_before(duration);
         self.clock.advance(duration);
-        self.model.wall_time = self.clock.wall();
+        self.model.wall_time = self.true_wall_time();
         self.max_wall_time = self.max_wall_time.max(self.model.wall_time);
         self.storage.set_time(self.clock.wall());
     }

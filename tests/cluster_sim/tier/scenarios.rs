@@ -14,7 +14,7 @@ use taffrail::producer::Delivery;
 use taffrail::testkit::LogTestExt as _;
 use taffrail::tiering::StoreFault;
 use taffrail::types::NodeId;
-use taffrail::{Offset, Partition, Record, Result, TopicConfig};
+use taffrail::{Offset, Partition, Record, Result};
 
 use super::actors::change_faults;
 use super::ending::{DAY, restore};
@@ -217,7 +217,7 @@ impl Scenario {
             .customize(move |node, builder| shared.lock().connect(node, builder))
             .start();
         let policy = rng.weighted(&[(4, CleanupPolicy::Delete), (1, CleanupPolicy::Compact)]);
-        let config = TopicConfig::new().min_insync_replicas(1).durability(plan.durability).cleanup_policy(policy);
+        let config = plan.new_topic_config().min_insync_replicas(1).cleanup_policy(policy);
         let upload_interval = millis(rng.pick(&[300, 60_000]));
         cluster.create_topic(
             EVENTS,
