@@ -27,7 +27,7 @@ state            2        0    0 B          -               -  compact
         "retention_size_bytes": 10 << 20, "cleanup_policy": "delete"});
     assert_eq!(workspace.run("topics data --json").json_lines()[0], clicks);
     let orders = workspace.run("topics data orders --json").json();
-    assert_eq!(orders["settings"], json!({"retention.ms": "-1"}));
+    assert_eq!(orders["settings"], json!({}));
     let partition = json!({"partition": 0, "log_start_offset": 0, "last_stable_offset": 10, "log_end_offset": 10,
         "segments": 2, "size_bytes": 750});
     assert_eq!(orders["partitions"], json!([partition]));

@@ -80,7 +80,7 @@ fn configure_delete_records_and_delete_topic_free_space() {
     let workspace = Workspace::with_orders(10);
     let report = workspace.run("configure data orders --retention-size 300 --write --json").json();
     assert_eq!(report["freed_bytes"], 5 * BATCH_BYTES);
-    assert_eq!(report["new_settings"], json!({"retention.ms": "-1", "retention.bytes": "300"}));
+    assert_eq!(report["new_settings"], json!({"retention.bytes": "300"}));
     assert!(!workspace.path(FIRST_SEGMENT).exists());
     assert_eq!(workspace.run("delete-records data orders --before 8 --write --json").json()["freed_bytes"], 0);
     assert_eq!(workspace.offsets("data"), [8, 9]);
