@@ -5,10 +5,10 @@ use std::path::Path;
 use std::process::Command;
 
 use taffrail::config::Durability;
-use taffrail::storage::{FileStorage, Storage as _};
+use taffrail::storage::Storage as _;
 use taffrail::{Log, TopicConfig};
 
-use crate::kept_bytes::is_mapped;
+use crate::kept_bytes::{is_mapped, mapped};
 use crate::mapped_writes;
 use crate::support::child;
 use crate::support::on_disk::{assert_locked, names, open_partition, open_with_topic, send, values};
@@ -127,7 +127,7 @@ fn mapped_bytes_outlive_their_handle_on_an_overlay() {
         run(Command::new("mount").args(["-t", "overlay", "-o", options, "overlay", "merged"]).current_dir(root));
         let path = root.join("merged/file");
         fs::write(&path, "old").unwrap();
-        let storage = FileStorage::new();
+        let storage = mapped();
         let kept = storage.open(&path, 1 << 20).unwrap().read(0..3).unwrap();
         assert!(is_mapped(&kept));
         storage.open(&path, 0).unwrap().write_hint(0, b"new").unwrap();

@@ -45,7 +45,7 @@ struct Actor {
 
 impl Actor {
     fn storage(&mut self) -> Arc<dyn Storage> {
-        let storage = FileStorage::new().mapped_writes(self.random.bool());
+        let storage = FileStorage::new().read_mode(ReadMode::Mapped).mapped_writes(self.random.bool());
         Arc::new(match self.random.u8(..5) {
             0 => storage.read_mode(ReadMode::Buffered),
             1 => storage.max_open_files(1),

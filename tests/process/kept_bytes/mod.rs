@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use taffrail::partition::TruncateMode;
-use taffrail::storage::{FileStorage, LockMode, Storage, StorageFile};
-use taffrail::{Offset, Partition, PartitionConfig, ReadOptions, Segment};
+use taffrail::storage::{FileStorage, LockMode, ReadMode, Storage, StorageFile};
+use taffrail::{Offset, Partition, ReadOptions, Segment};
 use tempfile::TempDir;
 
 use crate::support::child::{self, in_fork, isolated};
@@ -35,12 +35,16 @@ fn file_with(content: &str) -> (TempDir, PathBuf) {
     (directory, path)
 }
 
+pub(crate) fn mapped() -> FileStorage {
+    FileStorage::new().read_mode(ReadMode::Mapped)
+}
+
 fn open(path: &Path) -> Arc<dyn StorageFile> {
-    FileStorage::new().open(path, CAPACITY).unwrap()
+    mapped().open(path, CAPACITY).unwrap()
 }
 
 fn open_partition(path: impl AsRef<Path>) -> Partition {
-    Partition::open(path, PartitionConfig::new()).unwrap()
+    Partition::builder(path.as_ref()).storage(Arc::new(mapped())).open().unwrap()
 }
 
 fn replace_second_record(partition: &Partition) {
@@ -70,7 +74,7 @@ fn record_outlives_a_truncation_by_another_process() {
 #[test]
 fn record_outlives_an_append_by_another_segment() {
     let directory = tempfile::tempdir().unwrap();
-    let builder = || Segment::builder(&directory, Offset(0)).storage(Arc::new(FileStorage::new()));
+    let builder = || Segment::builder(&directory, Offset(0)).storage(Arc::new(mapped()));
     let mut first = builder().create().unwrap();
     let mut second = builder().open().unwrap();
     first.append(&mut wal::batch(1, "old")).unwrap();
@@ -85,7 +89,7 @@ fn segment_reader_outlives_a_truncation_by_a_partition() {
     isolated(|| {
         let directory = tempfile::tempdir().unwrap();
         let mut segment =
-            Segment::builder(&directory, Offset(0)).storage(Arc::new(FileStorage::new())).create().unwrap();
+            Segment::builder(&directory, Offset(0)).storage(Arc::new(mapped())).create().unwrap();
         for value in ["first", "old"] {
             segment.append(&mut wal::batch(1, value)).unwrap();
         }
@@ -121,7 +125,7 @@ fn zeros_outlive_an_append_to_preallocated_space() {
 fn bytes_outlive_a_hint() {
     let (_directory, path) = file_with("old");
     let kept = open(&path).read(0..3).unwrap();
-    FileStorage::new().open(&path, 0).unwrap().write_hint(0, b"new").unwrap();
+    mapped().open(&path, 0).unwrap().write_hint(0, b"new").unwrap();
     assert_eq!(kept, "old");
 }
 
@@ -129,7 +133,7 @@ fn bytes_outlive_a_hint() {
 fn bytes_outlive_the_use_of_their_file_as_a_lock() {
     let (_directory, path) = file_with("old");
     let kept = open(&path).read(0..3).unwrap();
-    let _lock = FileStorage::new().lock(&path, LockMode::Exclusive).unwrap();
+    let _lock = mapped().lock(&path, LockMode::Exclusive).unwrap();
     assert_eq!(kept, "old");
 }
 
@@ -158,7 +162,7 @@ fn read_ends_where_another_handle_has_truncated() {
 fn mapped_append_survives_a_truncation_by_another_handle() {
     isolated(|| {
         let (_directory, path) = file_with("");
-        let writer = FileStorage::new().mapped_writes(true).open(&path, CAPACITY).unwrap();
+        let writer = mapped().mapped_writes(true).open(&path, CAPACITY).unwrap();
         writer.prepare_append(0..3);
         open(&path).truncate(0).unwrap();
         // The write may notice that the file was replaced, but must not raise `SIGBUS`.
