@@ -23,7 +23,7 @@
 //! - Days and months without any calls: `idle` and `idle_clients`.
 //! - Models: `model`, `topic_model`, `txn_model`, `group_model`, `progress`, `handlers` and `end_offsets`.
 //! - Checks: `invariants` after every step, `scan` on whole partitions, and `liveness` and `group_liveness` after
-//!   faults stop. `disk_full` then fills the disk and recovers from that, and `expiry` lets the records reach their age.
+//!   faults stop. `disk_full` then fills the disk and recovers from that. `expiry` lets the records reach their age.
 //! - Tiered storage has its own steps, faults and checks in `tiering`.
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]

@@ -1,8 +1,8 @@
 //! Corrects the times that a log noted while its wall clock was behind.
 //!
 //! Suppose that a log is closed on Monday, and runs on Friday with a clock that shows last year. Its files get last
-//! year's date, and the log itself takes the day for Monday. If the clock is right on Saturday, both would make Friday's
-//! records too old. They count from Saturday instead.
+//! year's date, and the log itself takes the day for Monday. If the clock is right on Saturday, both would make
+//! Friday's records too old. They count from Saturday instead.
 
 use crate::types::Timestamp;
 
