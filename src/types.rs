@@ -574,7 +574,7 @@ pub(crate) struct OffsetLocation {
     pub(crate) segment_bytes: u64,
     /// Largest indexed timestamp of that segment, or its modification time if no record has a timestamp.
     pub(crate) segment_max_timestamp: Option<Timestamp>,
-    /// The time from which the age of that segment counts. Only a running log knows it.
+    /// The time from which the age of that segment counts. A read-only log takes it from the modification time.
     pub(crate) segment_append_time: Option<Timestamp>,
     /// Timestamp of the next unread record. `Self::find` reads no records, and leaves this to its caller.
     pub(crate) next_timestamp: Option<Timestamp>,

@@ -164,7 +164,8 @@ fn first_remote_offset_kept(
     Some(Offset(status.log_end_offset.0.saturating_sub(limit / record_bytes.max(1))))
 }
 
-/// Returns the offset of the first record that is not older than `age`.
+/// Returns the offset of the first record whose timestamp is not older than `age`. Retention counts from the append,
+/// so it can keep earlier records too.
 fn first_unexpired_offset(partition: &mut ReadOnlyPartition, status: &PartitionStatus, age: Duration) -> Offset {
     let age_millis = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
     let cutoff = Timestamp(SystemClock.wall().0.saturating_sub(age_millis));

@@ -35,7 +35,7 @@ define_metrics! {
     TOPIC_BYTES = Gauge "taffrail_topic_bytes" ["topic"] "log size in bytes";
     TOPIC_SEGMENTS = Gauge "taffrail_topic_segments" ["topic"] "number of segments";
     TOPIC_STALLED_PARTITIONS = Gauge "taffrail_topic_stalled_partitions" ["topic"]
-        "partitions whose retention or compaction cannot make progress";
+        "partitions whose compaction cannot make progress";
     PARTITION_LOG_END_OFFSET = Gauge "taffrail_partition_log_end_offset" ["topic", "partition"] "log end offset";
     PARTITION_HIGH_WATERMARK = Gauge "taffrail_partition_high_watermark" ["topic", "partition"] "high watermark";
     RECORDS_IN = Counter "taffrail_records_in_total" ["topic"] "records appended";

@@ -57,7 +57,9 @@ impl ExpectedPartition {
                 records.push(record_row(&record));
             }
             for batch in data.batches() {
-                if batch.header().base_offset() < self.batches_end {
+                // Compaction replaces a batch whose records are all outdated with an empty one that has no producer.
+                let fills_gap = batch.header().record_count() == 0 && batch.header().producer_id().is_none();
+                if batch.header().base_offset() < self.batches_end && !(self.is_compacted && fills_gap) {
                     batches.push(batch_row(&batch));
                 }
             }

@@ -102,7 +102,7 @@ fn controller_refuses_to_grow_a_compacted_topic() {
 /// The follower misses thousands of transaction markers, and the tombstone of one group's offset.
 #[test]
 fn offsets_topic_stays_bounded_while_a_follower_is_down() {
-    const TRANSACTIONS: u64 = 4000;
+    const TRANSACTIONS: u64 = 12_010;
     let builder = TestCluster::builder(3);
     let cluster = builder.config(|config| config.transaction_topic_partitions(1).offsets_topic_partitions(1)).start();
     cluster.create_topic("in", TopicConfig::new().replication_factor(3));
@@ -129,17 +129,23 @@ fn offsets_topic_stays_bounded_while_a_follower_is_down() {
     let [absent, present] = cluster.followers(OFFSETS_TOPIC, 0)[..] else { panic!("there must be two followers") };
     cluster.stop(absent);
     log.delete_group("deleted").unwrap();
-    process(2490);
-    // Each compaction should bring a replica back to the same size. The markers alone have 195 kB by now.
-    let mut smallest = [u64::MAX; 2];
-    for _ in 0..15 {
-        process(100);
-        for (node, smallest) in [leader, present].into_iter().zip(&mut smallest) {
-            let bytes = cluster.log(node).raw_partition(OFFSETS_TOPIC, 0).unwrap().stats().bytes;
-            *smallest = bytes.min(*smallest);
+    // A replica grows between compactions, so this returns the smallest sizes during 4,000 transactions.
+    let mut smallest_sizes = || {
+        let mut smallest = [u64::MAX; 2];
+        for _ in 0..40 {
+            process(100);
+            for (node, smallest) in [leader, present].into_iter().zip(&mut smallest) {
+                let bytes = cluster.log(node).raw_partition(OFFSETS_TOPIC, 0).unwrap().stats().bytes;
+                *smallest = bytes.min(*smallest);
+            }
         }
-    }
-    assert!(smallest.iter().all(|bytes| *bytes < 150_000), "the replicas never had fewer than {smallest:?} bytes");
+        smallest
+    };
+    smallest_sizes();
+    let (earlier, later) = (smallest_sizes(), smallest_sizes());
+    // Markers that stayed would add 312 kB from one period to the next.
+    let is_bounded = earlier.iter().zip(later).all(|(earlier, later)| later < earlier + 30_000);
+    assert!(is_bounded, "the replicas grew from {earlier:?} to {later:?} bytes");
     consumer.close().unwrap();
 
     cluster.restart(absent);

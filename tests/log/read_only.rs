@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use taffrail::clock::Clock;
 use taffrail::config::{CleanupPolicy, Durability, Retention};
 use taffrail::error::LogDirProblem;
 use taffrail::partition::{ReadOnlyPartition, TruncateMode};
@@ -25,6 +26,7 @@ use crate::support::sample;
 /// Returns a log whose topic `t` has three sealed segments of ten records, and an empty active segment.
 fn writer(config: TopicConfig) -> ClientFixture {
     let fixture = ClientFixture::standalone(MemoryStorage::new(1));
+    fixture.storage.set_time(fixture.clock.wall());
     fixture.log.create_topic("t", config).unwrap();
     for start in [0, 10, 20] {
         append_numbers(&fixture.log, "t", start..start + 10);

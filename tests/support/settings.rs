@@ -22,7 +22,7 @@ pub const CHANGES: &[(&str, &str)] = &[
     ("min.insync.replicas", "1"),
     ("producer.id.expiration.ms", "1010"),
     ("retention.bytes", "1011"),
-    ("retention.ms", "-1"),
+    ("retention.ms", "604800000"),
     ("retention.ms", "31536000000"),
     ("segment.bytes", "2001012"),
     ("segment.index.bytes", "1013"),

@@ -123,7 +123,7 @@ fn settings_read_back_exactly() {
     for text in [
         "remote.storage.enable=true local.retention.ms=0 local.retention.bytes=5 remote.upload.interval.ms=7",
         "remote.storage.enable=true local.retention.ms=-1 local.retention.bytes=-1",
-        "remote.storage.enable=true local.retention.ms=604800000 remote.log.copy.disable=true",
+        "remote.storage.enable=true local.retention.ms=-1 remote.log.copy.disable=true",
         "local.retention.ms=9223372036854775807 remote.log.delete.on.disable=true",
     ] {
         let config = with_settings(TopicConfig::new(), text).unwrap();

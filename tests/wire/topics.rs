@@ -7,7 +7,7 @@ use taffrail::clock::ManualClock;
 use taffrail::record::Batches;
 use taffrail::storage::MemoryStorage;
 use taffrail::types::NodeId;
-use taffrail::{BatchBuilder, Compression, Log, Record, Timestamp, TopicConfig};
+use taffrail::{BatchBuilder, Compression, Log, Record, TopicConfig};
 
 use super::client::{Request, Response};
 use super::{

@@ -50,7 +50,7 @@ impl TopicConfig {
 
     /// Returns this topic's configuration with the settings that `changes` names. The result is not validated.
     pub(crate) fn with_changes(&self, changes: &Self) -> Result<Self> {
-        if changes.named.is_empty() && changes != self {
+        if changes.named.is_empty() && changes.in_effect() != self.in_effect() {
             let reason = "it names no setting, so nothing would change; call the setter of each setting to change, \
                           or `TopicConfig::reset`";
             return Err(invalid_setting("config", reason));

@@ -63,6 +63,12 @@ impl TopicConfig {
                 config = config.set(key, former_default)?;
             }
         }
+        Ok(config.in_effect())
+    }
+
+    /// Returns the description of this topic, which does not depend on the release that created it.
+    pub(crate) fn in_effect(&self) -> Self {
+        let mut config = self.to_description();
         for setting in self.unstored_defaults.iter().filter_map(|key| table::find(key)) {
             // What was an override in the earlier release may be the default now.
             if config.overrides.get(setting.key) == Some(&config.default_value(setting)) {
@@ -70,7 +76,7 @@ impl TopicConfig {
             }
         }
         config.unstored_defaults.clear();
-        Ok(config.to_description())
+        config
     }
 
     /// Returns the weakest durability that a node of any release applies to this topic.

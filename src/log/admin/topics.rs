@@ -129,7 +129,7 @@ pub(crate) fn describe_topic(node: &Node, name: &str) -> Result<TopicDescription
     Ok(TopicDescription {
         name: metadata.name.clone(),
         id: metadata.id,
-        config: metadata.config.clone(),
+        config: metadata.config.in_effect(),
         imported: metadata.imported,
         assignments,
         partitions,

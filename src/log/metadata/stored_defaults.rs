@@ -19,28 +19,34 @@ pub(crate) fn outdated_topics(image: &MetadataImage) -> impl Iterator<Item = &To
     image.topics().filter(move |topic| topic.config.has_unstored_defaults() && !topic.imported && !is_read_replica)
 }
 
-/// Stores the defaults of all outdated topics.
+/// Stores the defaults of all outdated topics. After a failure it tries the other topics, and returns the first error.
 pub(crate) async fn store_all(
     controller: &ControllerClient,
     image: &MetadataImage,
     deadline: MonotonicTime,
 ) -> Result<()> {
+    let mut result = Ok(());
     for topic in outdated_topics(image) {
-        let requested = if is_internal(&topic.name) {
-            internal_topic_config(&topic.name, controller.env().cluster())
-        } else {
-            TopicConfig::new()
-        };
-        let command = update_command(topic, &requested)?;
-        controller.execute_for_topic(&topic.name, command, deadline).await?;
-        let had_age_limit = topic.config.former_defaults().any(|(key, _)| key == "retention.ms");
-        if had_age_limit && topic.config.get_cleanup_policy().deletes() {
-            trace::warn!(
-                controller.env(),
-                topic = &topic.name,
-                "the topic no longer deletes records after seven days; to limit their age, set its retention"
-            );
-        }
+        result = result.and(store(controller, topic, deadline).await);
+    }
+    result
+}
+
+async fn store(controller: &ControllerClient, topic: &TopicImage, deadline: MonotonicTime) -> Result<()> {
+    let requested = if is_internal(&topic.name) {
+        internal_topic_config(&topic.name, controller.env().cluster())
+    } else {
+        TopicConfig::new()
+    };
+    let command = update_command(topic, &requested)?;
+    controller.execute_for_topic(&topic.name, command, deadline).await?;
+    let had_age_limit = topic.config.former_defaults().any(|(key, _)| key == "retention.ms");
+    if had_age_limit && topic.config.get_cleanup_policy().deletes() {
+        trace::warn!(
+            controller.env(),
+            topic = &topic.name,
+            "the topic no longer deletes records after seven days; to limit their age, set its retention"
+        );
     }
     Ok(())
 }
@@ -68,12 +74,16 @@ mod tests {
         builder.background_threads(false).open().unwrap()
     }
 
+    fn stored_config(log: &Log) -> StoredTopicConfig {
+        log.node().metadata().image().topic("t").unwrap().config.to_stored()
+    }
+
     /// Returns a log whose topic `t` is stored as an earlier release would have stored it.
     fn log_with_outdated_topic(storage: &MemoryStorage, clock: &Arc<ManualClock>) -> Log {
         let log = open(storage, clock);
         let stored = StoredTopicConfig { partitions: 1, ..StoredTopicConfig::default() };
         log.create_topic("t", TopicConfig::from_stored(stored.clone()).unwrap()).unwrap();
-        assert_eq!(log.describe_topic("t").unwrap().config.to_stored(), stored);
+        assert_eq!(stored_config(&log), stored);
         log
     }
 
@@ -91,7 +101,7 @@ mod tests {
                 clock.advance(Duration::from_secs(61));
                 log.tick();
             }
-            assert_eq!(log.describe_topic("t").unwrap().config.to_stored().defaults.len(), 3);
+            assert_eq!(stored_config(&log).defaults.len(), 3);
         }
     }
 

@@ -272,7 +272,7 @@ fn record_filter<'a>(
         map_end,
         now: plan.now,
         marker_horizon: plan.marker_horizon,
-        tombstone_horizon: plan.tombstone_horizon,
+        tombstone_expiry: plan.tombstone_expiry,
         removable_tombstones_end: plan.removable_tombstones_end,
         early_removal: plan.early_removal,
         producer_expiry: plan.producer_expiry,

@@ -43,7 +43,7 @@ pub(super) struct CompactionPlan {
     /// The delete horizon for markers that get one in this round: the time at which they expire.
     pub(super) marker_horizon: Timestamp,
     /// The same for tombstones, or `None` if they do not expire.
-    pub(super) tombstone_horizon: Option<Timestamp>,
+    pub(super) tombstone_expiry: Option<Timestamp>,
     /// The offset below which tombstones may expire.
     pub(super) removable_tombstones_end: Offset,
     /// Selects the records that this round removes without waiting for `delete.retention.ms`.
@@ -191,7 +191,7 @@ impl Planner {
             // After a jump of the clock, the time is uncertain. Use whichever bound keeps records longer.
             now: now.earliest,
             marker_horizon: now.latest + self.config.marker_retention(),
-            tombstone_horizon: self.config.tombstone_retention().map(|retention| now.latest + retention),
+            tombstone_expiry: self.config.tombstone_retention().map(|retention| now.latest + retention),
             removable_tombstones_end: self.removable_tombstones_end(),
             early_removal,
             producer_expiry: producer_expiry(now.latest, self.config.producer_id_expiration),

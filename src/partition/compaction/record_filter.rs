@@ -178,7 +178,7 @@ pub(super) struct RecordFilter<'a> {
     /// The delete horizon for markers that get one in this pass.
     pub(super) marker_horizon: Timestamp,
     /// The same for tombstones, or `None` if they do not expire.
-    pub(super) tombstone_horizon: Option<Timestamp>,
+    pub(super) tombstone_expiry: Option<Timestamp>,
     /// The offset below which tombstones may expire.
     pub(super) removable_tombstones_end: Offset,
     pub(super) early_removal: EarlyRemoval,
@@ -320,7 +320,7 @@ impl RecordFilter<'_> {
         }
         // A batch that extends past `map_end` is still partly dirty, so its tombstones must not start to expire yet.
         let has_clean_tombstones = tombstone_count > 0 && header.last_offset() < self.map_end;
-        let horizon = self.tombstone_horizon.filter(|_| has_clean_tombstones);
+        let horizon = self.tombstone_expiry.filter(|_| has_clean_tombstones);
         if let Some(horizon) = horizon {
             deferred.add_tombstones(header, tombstone_count, header.delete_horizon().unwrap_or(horizon));
         }

@@ -142,6 +142,7 @@ struct UnreadRecords {
     first: NextRecord,
     segment_bytes: u64,
     segment_max_timestamp: Option<Timestamp>,
+    segment_modified: Option<Timestamp>,
     bytes_after_segment: u64,
 }
 
@@ -321,7 +322,7 @@ impl ReadOnlyPartition {
                 bytes_after_segment: unread.bytes_after_segment,
                 segment_bytes: unread.segment_bytes,
                 segment_max_timestamp: unread.segment_max_timestamp,
-                segment_append_time: None,
+                segment_append_time: unread.segment_modified,
                 next_timestamp: unread.first.timestamp,
             })
         })
@@ -339,6 +340,7 @@ impl ReadOnlyPartition {
             first,
             segment_bytes: bytes_from_segment(files, tail, index) - bytes_after_segment,
             segment_max_timestamp: max_timestamp(files, tail, index)?.max(first.timestamp),
+            segment_modified: modification_time(files, index),
             bytes_after_segment,
         })
     }
@@ -513,4 +515,10 @@ fn max_timestamp(files: &PartitionFiles, tail: &Tail, index: usize) -> Result<Op
         })?;
     }
     Ok(max)
+}
+
+/// Returns when a segment was last written, if its file shows that. Another process may have deleted it meanwhile.
+fn modification_time(files: &PartitionFiles, index: usize) -> Option<Timestamp> {
+    let modified = files.storage.modified(&files.segments.get(index)?.path).ok()?;
+    (modified > Timestamp(0)).then_some(modified)
 }

@@ -91,6 +91,7 @@ impl ReadOnlyPartition {
             first: NextRecord { bytes_to_log_end, timestamp },
             segment_bytes: found.object.bytes,
             segment_max_timestamp: Some(found.object.max_timestamp),
+            segment_modified: None,
             bytes_after_segment,
         })
     }

@@ -48,7 +48,11 @@ pub struct StoredTopic {
 impl StoredTopic {
     /// Describes a topic in the metadata, without any partitions yet.
     fn from_image(topic: &TopicImage) -> Self {
-        Self { config: topic.config.clone(), imported: topic.imported, ..Self::without_settings(&topic.name, topic.id) }
+        Self {
+            config: topic.config.in_effect(),
+            imported: topic.imported,
+            ..Self::without_settings(&topic.name, topic.id)
+        }
     }
 
     /// Describes a topic that is known only from its directories, without any partitions yet.

@@ -12,7 +12,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use taffrail::clock::{Clock, ClockReading, ManualClock};
+use taffrail::clock::ManualClock;
 use taffrail::config::{CleanerConfig, CleanupPolicy, Durability, Ratio, Retention};
 use taffrail::partition::{CompactionStatus, CompactionStopReason, TruncateMode};
 use taffrail::record::TransactionResult;

@@ -234,7 +234,6 @@ const PROTECTIONS: &[(&str, &str, &str)] = &[
     ("taffrail.durability", "sync", "auto"),
     ("taffrail.durability", "auto", "os"),
     ("flush.messages", "1", "9223372036854775807"),
-    ("flush.ms", "100", "9223372036854775807"),
     ("unclean.leader.election.enable", "false", "true"),
     ("producer.id.expiration.ms", "86400000", "1000"),
 ];
@@ -272,6 +271,8 @@ fn ensure_topic_rejects_a_topic_that_keeps_less_than_was_named() {
     for (key, stronger, weaker) in PROTECTIONS {
         assert_protects_more(key, &new().set(key, stronger).unwrap(), &new().set(key, weaker).unwrap());
     }
+    let unsynced = new().set("taffrail.durability", "auto").unwrap();
+    assert_protects_more("flush.ms", &new().set("flush.ms", "100").unwrap(), &unsynced);
     let expiring = new().set("retention.ms", "1000").unwrap();
     assert_protects_more("cleanup.policy", &new().set("cleanup.policy", "compact").unwrap(), &expiring);
     let compacted = |key, value| new().set_all([("cleanup.policy", "compact"), (key, value)]).unwrap();

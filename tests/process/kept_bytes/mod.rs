@@ -88,8 +88,7 @@ fn record_outlives_an_append_by_another_segment() {
 fn segment_reader_outlives_a_truncation_by_a_partition() {
     isolated(|| {
         let directory = tempfile::tempdir().unwrap();
-        let mut segment =
-            Segment::builder(&directory, Offset(0)).storage(Arc::new(mapped())).create().unwrap();
+        let mut segment = Segment::builder(&directory, Offset(0)).storage(Arc::new(mapped())).create().unwrap();
         for value in ["first", "old"] {
             segment.append(&mut wal::batch(1, value)).unwrap();
         }
