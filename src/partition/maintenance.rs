@@ -352,9 +352,10 @@ impl PartitionMaintenance<'_> {
         }
 
         report.deleted_segments = inner.retention.apply_retention(ages, progress, age_limit)?;
-        // Deletions must be reported, so the roll then waits for the next call.
+        let rolled = skip_if_disk_full(self.roll_if_old(ages.unconfirmed()));
+        // Deletions must be reported, so an error then waits for the next call.
         if report.deleted_segments.is_empty() {
-            skip_if_disk_full(self.roll_if_old(ages))?;
+            rolled?;
         }
         report.compaction = inner.cleaner.compact_unmanaged(now);
         Ok(report)

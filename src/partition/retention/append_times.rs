@@ -76,7 +76,7 @@ struct Sample {
     end: Offset,
     /// For a sample from an earlier run, this is the time at which the partition was opened.
     monotonic: MonotonicTime,
-    /// `None` for the first hour. If the clock is corrected in that hour, the sample gets the corrected time.
+    /// `None` for the first hour, and while the clock is behind. The sample then follows a correction of the clock.
     wall: Option<Timestamp>,
 }
 
@@ -131,6 +131,12 @@ impl RecordAges<'_> {
         let state = self.times.state.lock();
         let old_samples = state.samples.iter().take_while(|sample| sample.age(self.now) >= age);
         old_samples.last().map(|sample| sample.end)
+    }
+
+    /// Returns the ages that the records have if a jump of the clock turns out to last. Nothing may expire by them.
+    pub(crate) const fn unconfirmed(mut self) -> Self {
+        self.now.wall.earliest = self.now.wall.latest;
+        self
     }
 
     pub(crate) const fn wall(&self) -> WallBounds {
@@ -209,8 +215,15 @@ impl AppendTimes {
     /// Takes a sample if one is due. Returns whether [`Self::store`] is due too. The caller must hold the writer lock.
     pub(crate) fn sample_if_due(&self, now: ClockReading) -> bool {
         let now = self.observe(now);
+        let is_behind = self.clock_monitor.period_behind().is_ongoing();
+        let is_confirmed = self.clock_monitor.is_confirmed(now.monotonic);
         let mut state = self.state.lock();
-        state.settle(now);
+        if !is_behind {
+            state.settle(now);
+        }
+        if is_confirmed {
+            state.correct_future_times(now);
+        }
         if state.has_outdated_times(now) {
             return true;
         }
@@ -271,14 +284,7 @@ impl AppendTimes {
         let corrected: Vec<_> = stored.iter().map(|&(end, time)| (end, behind.correct_append_time(time))).collect();
         // Corrected times must be stored again, because the monitor remembers only its latest period.
         let stored_end = stored.last().filter(|_| corrected == stored).map_or(Offset::ZERO, |(end, _)| *end);
-        let mut times = add_modification_times(corrected, &view, behind);
-        if self.clock_monitor.knows_previous_run() {
-            // A time in the future comes from a clock that has since been corrected.
-            let is_in_future = |time| time > wall.latest + JUMP_CONFIRMATION && time != UNKNOWN;
-            for (_, time) in times.iter_mut().filter(|(_, time)| is_in_future(*time)) {
-                *time = wall.latest;
-            }
-        }
+        let times = add_modification_times(corrected, &view, behind);
 
         let mut state = self.state.lock();
         let Some(unloaded_end) = state.unloaded_end.take() else { return };
@@ -350,6 +356,16 @@ impl State {
             if now.monotonic.since(sample.monotonic) >= JUMP_CONFIRMATION {
                 sample.wall = Some(sample.time(now));
             }
+        }
+    }
+
+    /// Replaces the times that a clock has given which was ahead, and has since been corrected.
+    fn correct_future_times(&mut self, now: Now) {
+        let limit = now.wall.latest + JUMP_CONFIRMATION;
+        for sample in self.samples.iter_mut().filter(|sample| sample.wall > Some(limit)) {
+            sample.wall = Some(now.wall.latest - now.monotonic.since(sample.monotonic));
+            self.stored_end = Offset::ZERO;
+            self.next_sample = now.monotonic;
         }
     }
 

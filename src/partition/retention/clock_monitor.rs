@@ -16,6 +16,7 @@
 //! The last two fields are the [`PeriodBehind`].
 //!
 //! Without the file, nothing is known about the time that has passed before this run, until its own clock has lasted.
+//! Only a clock that is behind shows at once, in the modification times of the directory's files.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -92,7 +93,12 @@ impl ClockMonitor {
         let previous_run = match stored {
             Some((checkpoint, _)) => PreviousRun::Known(checkpoint),
             None if is_empty() => PreviousRun::None,
-            None => PreviousRun::Unknown,
+            None => match last_modification(storage, &self.directory) {
+                Some(trusted) if is_behind(now.wall, trusted) => {
+                    PreviousRun::Known(ClockCheckpoint { trusted, ..ClockCheckpoint::default() })
+                }
+                _ => PreviousRun::Unknown,
+            },
         };
         let mut state = self.state.lock();
         state.previous_run = previous_run;
@@ -113,9 +119,12 @@ impl ClockMonitor {
         self.state.lock().behind
     }
 
-    /// Returns whether [`WallBounds::latest`] takes the time of the previous run into account.
-    pub(crate) fn knows_previous_run(&self) -> bool {
-        self.state.lock().previous_run != PreviousRun::Unknown
+    /// Returns whether this run's clock has lasted, or has continued from that of the previous run.
+    pub(super) fn is_confirmed(&self, now: MonotonicTime) -> bool {
+        let state = self.state.lock();
+        let Some(current) = state.checkpoint(now) else { return false };
+        let resumed = state.previous_checkpoint().trusted + now.since(state.opened_at);
+        current.jump_ms == 0 || is_behind(resumed, current.trusted)
     }
 
     /// Sets the time on which the nodes of the cluster agree at `now`.
@@ -207,8 +216,7 @@ impl State {
 
     /// Begins a period at `start` if the clock has fallen behind `expected`, and ends it once the clock has caught up.
     fn track_period_behind(&mut self, own_time: Timestamp, expected: Timestamp, start: Timestamp) {
-        let is_behind = own_time < expected && own_time.0.abs_diff(expected.0) > MAX_DRIFT_MS;
-        match (self.behind.is_ongoing(), is_behind) {
+        match (self.behind.is_ongoing(), is_behind(own_time, expected)) {
             (false, true) => self.behind = PeriodBehind { start, end: UNKNOWN },
             (true, false) => self.behind.end = expected,
             _ => {}
@@ -225,6 +233,17 @@ impl State {
     fn checkpoint(&self, now: MonotonicTime) -> Option<ClockCheckpoint> {
         self.detector.as_ref().map(|detector| detector.checkpoint(now))
     }
+}
+
+/// Returns whether `time` is earlier than `expected` by more than a drift.
+fn is_behind(time: Timestamp, expected: Timestamp) -> bool {
+    time < expected && time.0.abs_diff(expected.0) > MAX_DRIFT_MS
+}
+
+/// Returns the latest modification time of the files in `directory`. Whatever needs a file reports its errors.
+fn last_modification(storage: &dyn Storage, directory: &Path) -> Option<Timestamp> {
+    let files = storage.list(directory).ok()?.into_iter().filter(|entry| !entry.is_directory);
+    files.filter_map(|file| storage.modified(&directory.join(file.name)).ok()).max()
 }
 
 fn encode(checkpoint: ClockCheckpoint, behind: PeriodBehind) -> Vec<u8> {

@@ -1,5 +1,6 @@
 //! One reading of one clock deletes nothing.
 
+use std::path::Path;
 use std::time::Duration;
 
 use taffrail::{Record, Timestamp};
@@ -75,6 +76,57 @@ fn clock_that_is_behind_for_a_day_shortens_no_life() {
     let machine = machine.restart_at(START + DAY);
     machine.run_for(5 * DAY);
     assert!(machine.has("before") && machine.has("during"));
+}
+
+#[test]
+fn clock_that_is_behind_after_a_downtime_shortens_no_life() {
+    let machine = Machine::new(with_age(3 * DAY));
+    machine.send(Record::new("before"));
+    let machine = machine.restart_at(shifted(START, -365));
+    machine.send(Record::new("during"));
+    machine.run_for(3 * HOUR);
+    machine.clock.set_wall(START + 4 * DAY);
+    machine.run_for(2 * DAY);
+    assert!(machine.has("during"));
+}
+
+#[test]
+fn clock_that_is_behind_at_the_first_start_after_an_upgrade_shortens_no_life() {
+    let machine = Machine::new(with_age(3 * DAY));
+    machine.storage.set_time(START);
+    machine.send(Record::new("order"));
+    machine.log.close().unwrap();
+    for file in ["data/clock.taffrail", "data/t-0/append-times.taffrail"] {
+        machine.storage.shared().remove(Path::new(file)).unwrap();
+    }
+    let machine = Machine::open(machine.storage, shifted(START, -8));
+    machine.run_for(5 * SECOND);
+    let machine = machine.restart_at(START + MINUTE);
+    machine.run_for(2 * DAY);
+    assert!(machine.has("order"));
+    machine.run_for(2 * DAY);
+    assert!(!machine.has("order"));
+}
+
+#[test]
+fn short_run_with_a_clock_ahead_prolongs_no_life() {
+    let mut machine = Machine::new(with_age(HOUR)).restart_at(shifted(START, 365));
+    machine.send(Record::new("order"));
+    for day in 1..=5 {
+        machine = machine.restart_at(shifted(START, day));
+        machine.run_for(MINUTE);
+    }
+    assert!(!machine.has("order"));
+}
+
+#[test]
+fn program_that_only_appends_once_a_day_keeps_no_record_for_four() {
+    let mut machine = Machine::new(with_age(DAY));
+    for day in 0..10 {
+        machine.send(Record::new(&day.to_string()));
+        machine = machine.restart_after(DAY + MINUTE);
+        assert!(!machine.has(&(day - 3).to_string()), "on day {day}");
+    }
 }
 
 #[test]
