@@ -246,6 +246,12 @@ impl BatchHeader {
         if self.attributes & DELETE_HORIZON == 0 { None } else { Timestamp::from_i64(self.base_timestamp) }
     }
 
+    /// Returns the delete horizon, unless it is unlimited. `c2674e2a` sets such a horizon in a topic that keeps its
+    /// tombstones, and a limit that the topic names later must replace it.
+    pub(crate) fn limited_delete_horizon(&self) -> Option<Timestamp> {
+        self.delete_horizon().filter(|horizon| horizon.0 < i64::MAX)
+    }
+
     /// Returns the producer id, if an idempotent or transactional producer wrote the batch.
     #[inline]
     #[must_use]

@@ -270,7 +270,7 @@ impl RecordFilter<'_> {
         if self.is_last_of_producer(header) {
             deferred.add_producer_state(header.size(), self.producer_expiry);
         } else {
-            deferred.add_marker(header, header.delete_horizon().unwrap_or(self.marker_horizon));
+            deferred.add_marker(header, header.limited_delete_horizon().unwrap_or(self.marker_horizon));
         }
     }
 
@@ -278,7 +278,7 @@ impl RecordFilter<'_> {
         if self.can_remove_marker(header) {
             return BatchRetention::Delete;
         }
-        if header.delete_horizon().is_some() {
+        if header.limited_delete_horizon().is_some() {
             return BatchRetention::Retain;
         }
         BatchRetention::Rewrite { retained: retain_all(header), delete_horizon: Some(self.marker_horizon) }
@@ -322,9 +322,9 @@ impl RecordFilter<'_> {
         let has_clean_tombstones = tombstone_count > 0 && header.last_offset() < self.map_end;
         let horizon = self.tombstone_expiry.filter(|_| has_clean_tombstones);
         if let Some(horizon) = horizon {
-            deferred.add_tombstones(header, tombstone_count, header.delete_horizon().unwrap_or(horizon));
+            deferred.add_tombstones(header, tombstone_count, header.limited_delete_horizon().unwrap_or(horizon));
         }
-        let delete_horizon = horizon.filter(|_| header.delete_horizon().is_none());
+        let delete_horizon = horizon.filter(|_| header.limited_delete_horizon().is_none());
         if retained_count == 0 {
             return BatchRetention::Delete;
         }
@@ -350,12 +350,12 @@ impl RecordFilter<'_> {
     /// Returns whether the batch's tombstones can be removed.
     fn can_remove_tombstones(&self, header: &BatchHeader) -> bool {
         // The delete horizon shows that an earlier pass has removed the records that the tombstones delete.
-        let is_removed_early = self.early_removal.includes_tombstones() && header.delete_horizon().is_some();
+        let is_removed_early = self.early_removal.includes_tombstones() && header.limited_delete_horizon().is_some();
         (is_removed_early || self.has_expired(header)) && header.next_offset() <= self.removable_tombstones_end
     }
 
     fn has_expired(&self, header: &BatchHeader) -> bool {
-        header.delete_horizon().is_some_and(|horizon| horizon <= self.now)
+        header.limited_delete_horizon().is_some_and(|horizon| horizon <= self.now)
     }
 
     fn is_fully_replicated(&self, header: &BatchHeader) -> bool {

@@ -35,11 +35,11 @@ pub(crate) struct RewrittenBatch<'a> {
 }
 
 impl BatchRewriter {
-    /// Starts an empty batch based on `original`. Ignores `delete_horizon` if the batch already has one.
+    /// Starts an empty batch based on `original`. Ignores `delete_horizon` if the batch already has a limited one.
     pub(crate) fn begin(&mut self, original: &BatchHeader, delete_horizon: Option<Timestamp>) -> RewrittenBatch<'_> {
         let mut header = *original;
         header.record_count = 0;
-        match original.delete_horizon().or(delete_horizon) {
+        match original.limited_delete_horizon().or(delete_horizon).or(original.delete_horizon()) {
             Some(horizon) => header.set_delete_horizon(horizon),
             None => header.base_timestamp = -1,
         }

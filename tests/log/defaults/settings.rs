@@ -1,5 +1,7 @@
 //! Nothing is lost or deleted unless a setting names it.
 
+use std::time::Duration;
+
 use taffrail::config::CleanupPolicy;
 use taffrail::{Log, Offset, Record, Retention, TopicConfig};
 
@@ -50,6 +52,21 @@ fn tombstones_stay_unless_the_topic_names_a_limit() {
     delete_key_and_wait(&machine);
     assert!(machine.values().contains(&None));
 
+    machine.log.set_topic_config("t", TopicConfig::new().delete_retention(DAY)).unwrap();
+    for _ in 0..2 {
+        machine.log.compact(("t", 0)).unwrap();
+        machine.run_for(2 * DAY);
+    }
+    assert!(!machine.values().contains(&None));
+}
+
+/// The previous release gives the tombstones of a topic without a limit the largest possible horizon.
+#[test]
+fn named_limit_replaces_an_unlimited_horizon() {
+    let almost_unlimited = Duration::from_millis(i64::MAX.unsigned_abs() - 1);
+    let machine =
+        Machine::new(TopicConfig::new().cleanup_policy(CleanupPolicy::Compact).delete_retention(almost_unlimited));
+    delete_key_and_wait(&machine);
     machine.log.set_topic_config("t", TopicConfig::new().delete_retention(DAY)).unwrap();
     for _ in 0..2 {
         machine.log.compact(("t", 0)).unwrap();
