@@ -16,7 +16,6 @@ use crate::lag::{GroupLag, LagMonitorBuilder, MonitorRegistry, group_lag};
 use crate::log::manager::disk_reserve::DEFAULT_RESERVE_BYTES;
 use crate::log::manager::scrubber::ScrubOptions;
 use crate::log::metadata::state_machine::{Command, Reply, is_internal};
-use crate::log::metadata::stored_defaults;
 use crate::log::node::Node;
 use crate::log::startup::NodeOptions;
 use crate::panic_guard::PanicGuard;
@@ -524,9 +523,9 @@ impl Log {
         let admin = self.node().admin();
         let ensure = || admin.execute(name, Command::EnsureTopic { name: name.to_owned(), id, config: config.clone() });
         let mut reply = ensure()?;
-        let image = self.node().metadata().image();
-        if let Some(topic) = stored_defaults::outdated_topics(&image).find(|topic| topic.name == name) {
-            admin.execute(name, stored_defaults::update_command(topic, &config)?)?;
+        let former_configs = self.node().former_configs();
+        while let Some(update) = former_configs.next_update(&self.node().metadata().image(), name, &config)? {
+            admin.execute(name, update)?;
             reply = ensure()?;
         }
         match reply {

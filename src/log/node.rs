@@ -88,6 +88,7 @@ use super::metadata::cache::MetadataCache;
 use super::metadata::controller_client::{ControllerClient, ControllerMode};
 use super::metadata::producer_ids::ProducerIdManager;
 use super::metadata::standalone_controller::StandaloneController;
+use super::metadata::stored_defaults::FormerConfigs;
 use super::peers::Peers;
 use super::produce::{BatchSender, SenderOptions, UnseenFailures};
 use super::runtime::environment::Environment;
@@ -175,6 +176,7 @@ impl Node {
             return Err(error);
         }
         node.scheduler.fail_on_application_panic(&options.panics);
+        node.maintenance.start_storing_defaults();
         Ok(Arc::new(node))
     }
 
@@ -549,6 +551,10 @@ impl Node {
 
     pub(crate) fn scrubber(&self) -> &Scrubber {
         self.maintenance.scrubber()
+    }
+
+    pub(crate) fn former_configs(&self) -> &FormerConfigs {
+        self.maintenance.former_configs()
     }
 
     pub(crate) fn retention(&self) -> &RetentionManager {

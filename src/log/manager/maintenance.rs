@@ -18,8 +18,9 @@ use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
 use crate::log::metadata::cache::MetadataCache;
 use crate::log::metadata::controller_client::ControllerClient;
+use crate::log::metadata::internal_topics;
 use crate::log::metadata::state_machine::{check_default_factor, is_internal};
-use crate::log::metadata::{internal_topics, stored_defaults};
+use crate::log::metadata::stored_defaults::{self, FormerConfigs};
 use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::{Scheduler, Worker};
@@ -36,6 +37,8 @@ const METRICS_INTERVAL: Duration = Duration::from_secs(10);
 const CATCH_UP_DELAY: Duration = Duration::from_millis(250);
 /// A longer run has had time to join its cluster and to apply retention, whatever the check interval is.
 const SHORT_RUN: Duration = Duration::from_secs(60);
+/// The time between attempts to store defaults. During a deploy, a node of an earlier release can still create topics.
+const DEFAULTS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs each periodic job at its own interval.
 pub(crate) struct Maintenance {
@@ -50,6 +53,7 @@ pub(crate) struct Maintenance {
     opened_at: MonotonicTime,
     catch_up_at: Mutex<Option<MonotonicTime>>,
     next_defaults_attempt: Mutex<MonotonicTime>,
+    former_configs: FormerConfigs,
 }
 
 struct Timers {
@@ -104,12 +108,17 @@ impl Maintenance {
             timers,
             opened_at: now,
             catch_up_at: Mutex::new(None),
-            next_defaults_attempt: Mutex::new(now.after(SHORT_RUN)),
+            next_defaults_attempt: Mutex::new(now),
+            former_configs: FormerConfigs::new(),
         }
     }
 
     pub(crate) const fn scrubber(&self) -> &Scrubber {
         &self.scrubber
+    }
+
+    pub(crate) const fn former_configs(&self) -> &FormerConfigs {
+        &self.former_configs
     }
 
     pub(crate) const fn retention(&self) -> &RetentionManager {
@@ -208,8 +217,8 @@ impl Maintenance {
         }
     }
 
-    /// Makes the topics of an earlier release store their defaults, without waiting for the controller.
-    fn start_storing_defaults(&self) {
+    /// Makes the topics of an earlier release store their defaults. In a cluster, this does not wait for it.
+    pub(crate) fn start_storing_defaults(&self) {
         let image = self.metadata.image();
         let mut next_attempt = self.next_defaults_attempt.lock();
         let now = self.env.clock().monotonic();
@@ -217,8 +226,9 @@ impl Maintenance {
             return;
         }
         let deadline = now.after(SHORT_RUN);
-        *next_attempt = deadline;
+        *next_attempt = now.after(DEFAULTS_INTERVAL);
         drop(next_attempt);
+        self.former_configs.remember(&image);
         let controller = Arc::clone(&self.controller);
         let store = async move {
             if let Err(error) = stored_defaults::store_all(&controller, &image, deadline).await {

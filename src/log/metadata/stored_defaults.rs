@@ -1,8 +1,10 @@
 //! Makes the topics of earlier releases store their defaults, so that those releases apply them too.
 //!
+//! A log does that as soon as it opens, because a release that crashes early is the one that gets rolled back.
+//!
 //! An earlier release did not store a named value that equalled its default, such as an age of seven days. The log
-//! therefore gives `Log::ensure_topic` the first minute to name such a value again. After that minute, or when the log
-//! closes, it updates the remaining topics by itself.
+//! therefore remembers each topic's former configuration while it runs, and `Log::ensure_topic` can name such a value
+//! again.
 
 use super::controller_client::ControllerClient;
 use super::internal_topics::internal_topic_config;
@@ -10,6 +12,9 @@ use super::state_machine::{Command, MetadataImage, TopicImage, is_internal};
 use crate::clock::MonotonicTime;
 use crate::config::{BucketAccess, TopicConfig};
 use crate::error::Result;
+use crate::types::TopicId;
+use crate::util::collections::SortedMap;
+use crate::util::sync::Mutex;
 use crate::util::trace;
 
 /// Returns the topics that do not store their defaults yet.
@@ -38,23 +43,59 @@ async fn store(controller: &ControllerClient, topic: &TopicImage, deadline: Mono
     } else {
         TopicConfig::new()
     };
-    let command = update_command(topic, &requested)?;
-    controller.execute_for_topic(&topic.name, command, deadline).await?;
+    let config = topic.config.with_stored_defaults(&requested)?;
+    controller.execute_for_topic(&topic.name, update_command(topic, config), deadline).await?;
     let had_age_limit = topic.config.former_defaults().any(|(key, _)| key == "retention.ms");
     if had_age_limit && topic.config.get_cleanup_policy().deletes() {
         trace::warn!(
             controller.env(),
             topic = &topic.name,
-            "the topic no longer deletes records after seven days; to limit their age, set its retention"
+            "the topic no longer has a default age limit of seven days; to limit its records' age, name a retention"
         );
     }
     Ok(())
 }
 
-/// Returns the command that makes `topic` store its defaults, unless its configuration has changed meanwhile.
-pub(crate) fn update_command(topic: &TopicImage, requested: &TopicConfig) -> Result<Command> {
-    let config = topic.config.with_stored_defaults(requested)?;
-    Ok(Command::UpdateTopicConfig { name: topic.name.clone(), fingerprint: topic.config.fingerprint(), config })
+/// Returns the command that gives `topic` the `config`, unless its configuration has changed meanwhile.
+fn update_command(topic: &TopicImage, config: TopicConfig) -> Command {
+    Command::UpdateTopicConfig { name: topic.name.clone(), fingerprint: topic.config.fingerprint(), config }
+}
+
+/// The configurations that topics had before they stored their defaults.
+#[derive(Debug)]
+pub(crate) struct FormerConfigs(Mutex<SortedMap<TopicId, TopicConfig>>);
+
+impl FormerConfigs {
+    pub(crate) fn new() -> Self {
+        Self(Mutex::new(SortedMap::new()))
+    }
+
+    pub(crate) fn remember(&self, image: &MetadataImage) {
+        let mut configs = self.0.lock();
+        for topic in outdated_topics(image) {
+            configs.insert(topic.id, topic.config.clone());
+        }
+    }
+
+    /// Returns the command that gives the topic `name` back the former defaults which `requested` names. Once there is
+    /// nothing to give back, or the application has changed the topic, this forgets the topic and returns `None`.
+    pub(crate) fn next_update(
+        &self,
+        image: &MetadataImage,
+        name: &str,
+        requested: &TopicConfig,
+    ) -> Result<Option<Command>> {
+        self.remember(image);
+        let Some(topic) = image.topic(name) else { return Ok(None) };
+        let mut configs = self.0.lock();
+        let Some(former) = configs.get(&topic.id) else { return Ok(None) };
+        let config = former.with_stored_defaults(requested)?;
+        if former.in_effect() == topic.config.in_effect() && config != topic.config.to_description() {
+            return Ok(Some(update_command(topic, config)));
+        }
+        configs.remove(&topic.id);
+        Ok(None)
+    }
 }
 
 #[cfg(test)]
@@ -69,8 +110,8 @@ mod tests {
 
     const WEEK: Duration = Duration::from_hours(7 * 24);
 
-    fn open(storage: &MemoryStorage, clock: &Arc<ManualClock>) -> Log {
-        let builder = Log::builder("data").storage(storage.shared()).clock(clock.clone());
+    fn open(storage: &MemoryStorage) -> Log {
+        let builder = Log::builder("data").storage(storage.shared()).clock(Arc::new(ManualClock::default()));
         builder.background_threads(false).open().unwrap()
     }
 
@@ -78,42 +119,33 @@ mod tests {
         log.node().metadata().image().topic("t").unwrap().config.to_stored()
     }
 
-    /// Returns a log whose topic `t` is stored as an earlier release would have stored it.
-    fn log_with_outdated_topic(storage: &MemoryStorage, clock: &Arc<ManualClock>) -> Log {
-        let log = open(storage, clock);
+    /// Returns a disk whose topic `t` is stored as an earlier release would have stored it.
+    fn disk_with_outdated_topic() -> MemoryStorage {
+        let storage = MemoryStorage::new(1);
+        let log = open(&storage);
         let stored = StoredTopicConfig { partitions: 1, ..StoredTopicConfig::default() };
         log.create_topic("t", TopicConfig::from_stored(stored.clone()).unwrap()).unwrap();
         assert_eq!(stored_config(&log), stored);
-        log
+        storage.crash(1)
     }
 
     #[test]
-    fn outdated_topic_gets_and_stores_the_new_defaults() {
-        for closes in [false, true] {
-            let (storage, clock) = (MemoryStorage::new(1), Arc::default());
-            let mut log = log_with_outdated_topic(&storage, &clock);
-            let config = log.describe_topic("t").unwrap().config;
-            assert_eq!((config.get_retention().get_age(), config.get_durability()), (None, Durability::Sync));
-            if closes {
-                log.close().unwrap();
-                log = open(&storage, &clock);
-            } else {
-                clock.advance(Duration::from_secs(61));
-                log.tick();
-            }
-            assert_eq!(stored_config(&log).defaults.len(), 3);
-        }
+    fn outdated_topic_stores_the_new_defaults_when_the_log_opens() {
+        let log = open(&disk_with_outdated_topic());
+        let config = log.describe_topic("t").unwrap().config;
+        assert_eq!((config.get_retention().get_age(), config.get_durability()), (None, Durability::Sync));
+        assert_eq!(stored_config(&log).defaults.len(), 3);
     }
 
     #[test]
     fn first_ensure_topic_restores_a_named_value_that_was_the_default() {
-        let (storage, clock) = (MemoryStorage::new(1), Arc::default());
-        let log = log_with_outdated_topic(&storage, &clock);
+        let log = open(&disk_with_outdated_topic());
         let named = TopicConfig::new().retention(Retention::forever().age(WEEK)).durability(Durability::Auto);
         assert_eq!(log.ensure_topic("t", named.clone()).unwrap().differences, []);
         assert_eq!(log.describe_topic("t").unwrap().config, named.to_description());
 
-        log.set_topic_config("t", TopicConfig::new().retention(Retention::forever())).unwrap();
+        let defaults = TopicConfig::new().retention(Retention::forever()).durability(Durability::Sync);
+        log.set_topic_config("t", defaults).unwrap();
         log.ensure_topic("t", named).unwrap();
         assert_eq!(log.describe_topic("t").unwrap().config.get_retention().get_age(), None);
     }

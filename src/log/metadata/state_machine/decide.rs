@@ -271,7 +271,7 @@ fn add_partitions(image: &MetadataImage, name: &str, total: u32, assignments: Ve
         let reason = format!(
             "topic {name:?} is compacted, and cannot grow: keys would move to other partitions, where new records and \
              tombstones do not replace their old values; create a new topic with {total} partitions, and copy the \
-             records to it by key"
+             records to it by key, without their partition numbers"
         );
         return Err(Error::InvalidConfig { setting: "partitions", reason });
     }
