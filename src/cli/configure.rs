@@ -1,7 +1,7 @@
 //! `taffrail configure`: changes the settings of a topic, and applies its retention.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -22,6 +22,9 @@ use crate::store::Store;
 /// Change the retention or other settings of a topic
 ///
 /// Other settings keep their values. With --write, the topic's retention is applied at once, and deletes whole segments.
+///
+/// An age counts from the append, and the time since the log was closed does not count yet. The dry run can therefore
+/// list more records than --write deletes. To free space now, use delete-records.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
     /// The log's directory
@@ -54,7 +57,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
                 .into(),
         );
     }
-    let (deletions, estimated_bytes) = estimate_retention(&log, topic, &new)?;
+    let (deletions, estimated_bytes) = estimate_retention(&log, dir, topic, &new)?;
     deletion::warn_about_unread_records(&log, &deletions);
     let (freed_bytes, summary) = if *write {
         let deleted = apply(arguments, &new)?;
@@ -107,7 +110,7 @@ fn apply(arguments: &Arguments, config: &TopicConfig) -> Result<Vec<DeletedSegme
 
 /// Returns the offsets and the bytes that the retention of `config` would delete now. The estimate ignores
 /// `Retention::hold_for_groups`, which can keep records that a group has not read.
-fn estimate_retention(log: &ReadOnlyLog, topic: &str, config: &TopicConfig) -> Result<(Deletions, u64)> {
+fn estimate_retention(log: &ReadOnlyLog, dir: &Path, topic: &str, config: &TopicConfig) -> Result<(Deletions, u64)> {
     let mut deletions = Deletions::new();
     let mut freed_bytes = 0;
     if !config.get_cleanup_policy().deletes() {
@@ -133,7 +136,9 @@ fn estimate_retention(log: &ReadOnlyLog, topic: &str, config: &TopicConfig) -> R
         }
         for segment in segments {
             remaining_bytes = remaining_bytes.saturating_sub(segment.bytes);
-            let is_expired = segment.end_offset <= first_unexpired;
+            let file = dir.join(partition.name().to_string()).join(format!("{:020}.log", segment.base_offset.0));
+            let is_expired = segment.end_offset <= first_unexpired
+                || retention.get_age().is_some_and(|age| is_unchanged_for(&file, age));
             let is_beyond_size_limit = retention.get_bytes().is_some_and(|limit| remaining_bytes >= limit);
             if !is_expired && !is_beyond_size_limit {
                 break;
@@ -164,8 +169,13 @@ fn first_remote_offset_kept(
     Some(Offset(status.log_end_offset.0.saturating_sub(limit / record_bytes.max(1))))
 }
 
-/// Returns the offset of the first record whose timestamp is not older than `age`. Retention counts from the append,
-/// so it can keep earlier records too.
+/// Returns whether `file` was last written at least `age` ago. Its records are then that old, whatever their timestamps.
+fn is_unchanged_for(file: &Path, age: Duration) -> bool {
+    let modified = file.metadata().and_then(|metadata| metadata.modified());
+    modified.is_ok_and(|time| time.elapsed().is_ok_and(|elapsed| elapsed >= age))
+}
+
+/// Returns the offset of the first record whose timestamp is not older than `age`.
 fn first_unexpired_offset(partition: &mut ReadOnlyPartition, status: &PartitionStatus, age: Duration) -> Offset {
     let age_millis = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
     let cutoff = Timestamp(SystemClock.wall().0.saturating_sub(age_millis));

@@ -50,7 +50,8 @@ pub(crate) fn warn_of_unconfirmed(offsets: &BTreeMap<TopicPartition, Range<Offse
     if !offsets.is_empty() {
         note(
             "warning: those records may have been acknowledged, but are above this node's stored high watermark; if \
-             the other nodes are lost, keep this directory, and run `taffrail recover` on it to get them back",
+             the other nodes are lost, keep the directory of the node that was backed up, and run `taffrail recover` \
+             on it to get them back",
         );
     }
 }

@@ -26,8 +26,8 @@ const IGNORED_ENTRIES: [&str; 3] = [".lock", "lost+found", ".snapshot"];
 /// Make a log from a backup, or from the object store of a tiered log
 ///
 /// With --from, the backup is not changed, and each batch is verified as it is copied. No records are deleted, but
-/// retention applies as soon as the application opens the log. If the backup is partial, the command lists what the log
-/// lacks, and the exit status is 1.
+/// the topics keep their retention. If the backup is partial, the command lists what the log lacks, and the exit status
+/// is 1.
 ///
 /// With --store, the new log has everything that was uploaded, and old records stay in the store. Choose how the log
 /// uses the store with --take-over, --rehearse or --read-replica. DIR must be empty or not exist.
