@@ -211,10 +211,12 @@ fn leadership_reaches_the_only_replica_with_room() {
 #[test]
 fn leadership_settles_and_reads_and_retention_work_when_every_replica_is_full() {
     for min_isr in sample(1..=3) {
-        // Without a reserve, a new leader cannot even store its leader epoch.
-        for reserve in sample([0, 256 << 10]) {
+        // Without a reserve, a new leader cannot even store its leader epoch. It cannot commit either, and with `Sync`
+        // it takes over before it has learned of the last commit.
+        let cases = [(0, Durability::Auto), (256 << 10, Durability::Auto), (256 << 10, Durability::Sync)];
+        for (reserve, durability) in sample(cases) {
             let builder = builder().customize(move |_, builder| builder.disk_reserve_bytes(reserve));
-            let config = topic().min_insync_replicas(min_isr);
+            let config = topic().min_insync_replicas(min_isr).durability(durability);
             let mut fixture = Fixture::with(builder, config.clone());
             fixture.assert_writes_continue(12);
             for node in 1..=3 {

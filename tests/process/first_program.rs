@@ -1,9 +1,10 @@
 use std::time::Duration;
-use taffrail::{Log, Record, TopicConfig};
+use taffrail::{Log, Record, Retention, TopicConfig};
 
 fn run() -> taffrail::Result<()> {
     let log = Log::open("./data")?;
-    log.ensure_topic("orders", TopicConfig::new().partitions(4))?;
+    let one_week = Retention::forever().age(Duration::from_hours(7 * 24)); // Without a limit, records stay.
+    log.ensure_topic("orders", TopicConfig::new().partitions(4).retention(one_week))?;
     let producer = log.producer().open()?;
     producer.send("orders", Record::new("placed").key("customer-7"))?.wait()?;
 
