@@ -517,6 +517,7 @@ impl Log {
     /// - [`Error::InvalidConfig`] if it exists and keeps or protects less than `config` asks for. Change it with
     ///   [`Log::set_topic_config`], or accept it by passing its value.
     /// - The other errors of [`Log::create_topic`].
+    #[expect(clippy::needless_pass_by_value, reason = "takes the same arguments as `create_topic`")]
     pub fn ensure_topic(&self, name: &str, config: TopicConfig) -> Result<EnsureTopicResult> {
         config.check_no_zero_limit()?;
         let id = self.node().env().new_topic_id();

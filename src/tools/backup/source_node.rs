@@ -62,12 +62,11 @@ impl<'a> SourceNode<'a> {
         clock: &'a dyn Clock,
         allows_gaps: bool,
     ) -> Result<Self> {
-        let id = match node {
-            Some(node) => Some(node.env().node_id()),
-            None => {
-                let path = log.source.directory.join(META_PROPERTIES_FILE);
-                properties::read_if_intact(&*log.source.storage, &path)?.map(|stored| stored.node_id)
-            }
+        let id = if let Some(node) = node {
+            Some(node.env().node_id())
+        } else {
+            let path = log.source.directory.join(META_PROPERTIES_FILE);
+            properties::read_if_intact(&*log.source.storage, &path)?.map(|stored| stored.node_id)
         };
         let (missing, out_of_sync) = Default::default();
         let mut source = Self { log, node, clock, id, allows_gaps, may_be_outdated: false, missing, out_of_sync };

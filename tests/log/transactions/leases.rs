@@ -168,7 +168,7 @@ fn transactional_ids_expire_although_the_log_keeps_restarting(mode: Mode) {
         fixture.advance(uptime);
     }
     let remaining: Vec<_> = (0..deploys).filter(|day| acquire(&fixture, *day) == producer_ids[*day]).collect();
-    // The last downtime does not count yet, because the run that follows it is shorter than an hour.
-    assert!((7..=9).contains(&remaining.len()), "{} ids remain", remaining.len());
-    assert_eq!(remaining[0], deploys - remaining.len());
+    assert!((deploys - 7..deploys).all(|day| remaining.contains(&day)), "{remaining:?} remain");
+    // A downtime counts only from the next run, and a coordinator can look for expired ids before it knows the time.
+    assert!(remaining[0] >= deploys - 10, "{remaining:?} remain");
 }
