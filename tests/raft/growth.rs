@@ -240,7 +240,9 @@ fn stray_node_stops_no_cluster_whichever_nodes_are_cut_off_or_stopped() {
             cluster.run_for(10 * SECOND);
             cluster.heal();
             if is_stopped {
-                affected.iter().for_each(|&node| start(&cluster, node, &[2, 3, 4]).unwrap());
+                for &node in affected.iter() {
+                    start(&cluster, node, &[2, 3, 4]).unwrap();
+                }
             }
             cluster.run_for(5 * SECOND);
             for node in 2..=4 {

@@ -73,7 +73,7 @@ fn back_up_whole(cluster: &Arc<TestCluster>, node: u32, interface: Interface) ->
 }
 
 #[track_caller]
-fn assert_refused(result: Result<BackupReport>) {
+fn assert_refused(result: &Result<BackupReport>) {
     let is_partial = matches!(result, Err(Error::InvalidLogDir { reason: LogDirProblem::PartialBackup { .. }, .. }));
     assert!(is_partial, "{result:?}");
 }
@@ -149,7 +149,7 @@ fn node_that_is_cut_off_during_its_backup_is_refused() {
         let cluster = start();
         let running = Arc::clone(&cluster);
         let options = BackupOptions::new().on_progress(move |_| running.isolate(node));
-        assert_refused(cluster.log(node).backup_with("backup", &options));
+        assert_refused(&cluster.log(node).backup_with("backup", &options));
     }
 }
 
@@ -193,7 +193,7 @@ fn restore_of_a_partial_backup_says_what_it_lacks() {
 
         let storage = cluster.storage(1).snapshot();
         let backup = builder(&storage, "backup").open_read_only().unwrap();
-        assert_refused(backup.backup("second"));
+        assert_refused(&backup.backup("second"));
         for report in [backup.restore_backup("restored").unwrap(), backup.backup_report().unwrap().unwrap()] {
             assert_eq!(report.missing_partitions, made.missing_partitions);
             assert_eq!(report.out_of_sync_partitions, made.out_of_sync_partitions);

@@ -18,7 +18,7 @@ fn timestamp_neither_shortens_nor_prolongs_a_life() {
             let mut machine = Machine::new(with_age(WEEK).max_timestamp_after(None));
             machine.send(Record::new("order").timestamp(timestamp));
             for _ in 0..7 {
-                machine.run_for(DAY - MINUTE);
+                machine.run_for(DAY.saturating_sub(MINUTE));
                 machine = if restarts { machine.restart_after(SECOND) } else { machine };
             }
             assert!(machine.has("order"), "{timestamp}");

@@ -42,7 +42,7 @@ fn wrong_clock_at_a_start_neither_shortens_nor_prolongs_a_life() {
             };
             machine.run_for(3 * DAY);
             let machine = machine.restart_after(SECOND);
-            machine.run_for(4 * DAY - HOUR);
+            machine.run_for(3 * DAY + 23 * HOUR);
             assert!(machine.has("before") && machine.has("during"), "{error} days, {correction:?}");
             machine.run_for(WEEK);
             assert_eq!(machine.values(), [], "{error} days, {correction:?}");
@@ -153,7 +153,7 @@ fn program_that_runs_for_a_minute_a_day_expires_its_records() {
     for day in 0..10 {
         machine.run_for(MINUTE);
         assert!(machine.has("order") || day >= 7, "deleted on day {day}");
-        machine = machine.restart_after(DAY - MINUTE);
+        machine = machine.restart_after(DAY.saturating_sub(MINUTE));
     }
     assert!(!machine.has("order"));
 }

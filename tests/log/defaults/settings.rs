@@ -114,7 +114,7 @@ fn value_that_was_read_belongs_to_the_application() {
 
     let segment = directory.path().join("t-0/00000000000000000000.log");
     let mut file = std::fs::OpenOptions::new().write(true).open(&segment).unwrap();
-    std::io::Write::write_all(&mut file, &[0; 100_000]).unwrap();
+    std::io::Write::write_all(&mut file, &vec![0; 100_000]).unwrap();
     drop(file);
     assert!(kept == value, "another program changed the value");
 

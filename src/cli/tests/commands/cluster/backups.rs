@@ -15,7 +15,7 @@ fn five_nodes_are_backed_up_and_restored() {
     nodes.workspace.ok("groups data-1 billing --reset 0 --topic a --write");
     nodes.workspace.ok("cluster convert data-1 --node-id 1 --cluster-id shop --write");
     nodes.cluster_id = "shop";
-    nodes.deployed_nodes = Some(5);
+    nodes.last_deployed = Some(5);
     (1..=5).for_each(|node| nodes.start(node));
     for topic in TOPICS {
         nodes.ok(&format!("replication-factor {topic} 3 --write"));

@@ -24,7 +24,7 @@ pub(super) struct Nodes {
     pub(super) contact: usize,
     pub(super) cluster_id: &'static str,
     /// If this is set, every node lists the nodes up to this id as its peers, and the first three as the voters.
-    pub(super) deployed_nodes: Option<usize>,
+    pub(super) last_deployed: Option<usize>,
 }
 
 impl Nodes {
@@ -45,7 +45,7 @@ impl Nodes {
             peer_addresses: std::array::from_fn(|_| free_address()),
             contact: 1,
             cluster_id: "taffrail",
-            deployed_nodes: None,
+            last_deployed: None,
         };
         for topic in topics {
             nodes.workspace.ok(&format!("create-topic data-1 {topic} --create-log"));
@@ -64,7 +64,7 @@ impl Nodes {
     /// Starts a node, and waits until it has joined.
     pub(super) fn start(&mut self, node: usize) {
         let Self { contact, cluster_id, .. } = *self;
-        let (ids, voters) = match self.deployed_nodes {
+        let (ids, voters) = match self.last_deployed {
             Some(count) => ((1..=count).collect(), "1,2,3".to_owned()),
             None => (BTreeSet::from([contact, node]), contact.to_string()),
         };
