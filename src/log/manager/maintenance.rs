@@ -311,7 +311,9 @@ impl Worker for Maintenance {
         if catch_up.is_some() {
             let group_offsets = self.prepare_catch_up();
             self.retention.catch_up(&group_offsets, self.log_manager.reclaimer());
-            self.store_time_if_due(now);
+            if let Err(error) = self.run_if_open(|| self.env.clock_monitor().store_durably(self.env.storage(), now)) {
+                report_error!(self.env, &error, "failed to store the time");
+            }
         }
         let mut timers = self.timers.lock();
         let is_maintenance_due = timers.maintenance.restart_if_due(now.monotonic);

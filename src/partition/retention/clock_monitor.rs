@@ -170,6 +170,15 @@ impl ClockMonitor {
 
     /// Writes the file, unless the disk is full. The caller must keep the directory locked.
     pub(crate) fn store(&self, storage: &dyn Storage, now: ClockReading) -> Result<()> {
+        self.write(storage, now, /* is_durable */ false)
+    }
+
+    /// Like [`Self::store`], for a log whose runs may all end in a power loss. No time would pass for it otherwise.
+    pub(crate) fn store_durably(&self, storage: &dyn Storage, now: ClockReading) -> Result<()> {
+        self.write(storage, now, /* is_durable */ true)
+    }
+
+    fn write(&self, storage: &dyn Storage, now: ClockReading, is_durable: bool) -> Result<()> {
         self.observe(now);
         let mut state = self.state.lock();
         let Some(checkpoint) = state.checkpoint(now.monotonic) else { return Ok(()) };
@@ -177,7 +186,7 @@ impl ClockMonitor {
         state.stored = Some((checkpoint, behind, now.monotonic));
         drop(state);
         // Otherwise, a power loss that restores the previous file only makes records younger.
-        let write = if behind.is_ongoing() { write_atomically } else { write_and_rename };
+        let write = if is_durable || behind.is_ongoing() { write_atomically } else { write_and_rename };
         skip_if_disk_full(write(storage, &self.directory.join(FILE_NAME), &encode(checkpoint, behind)))?;
         Ok(())
     }
