@@ -1,6 +1,7 @@
 //! Checks that a record stays for the age that its topic names, and that it then leaves all replicas and their files.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use taffrail::clock::MonotonicTime;
@@ -166,7 +167,11 @@ fn check_is_gone(world: &World, partitions: &[PartitionId]) {
     }
     for node in world.plan.nodes() {
         let storage = world.cluster.storage(node);
-        for path in storage.paths() {
+        // In a torn write of another partition, zeros can turn the id of a record into that of any other.
+        let is_own =
+            |path: &PathBuf| partitions.iter().any(|(topic, index)| path.starts_with(format!("/log/{topic}-{index}")));
+        for path in storage.paths().into_iter().filter(|path| is_own(path) || !path.to_string_lossy().contains(".cut-"))
+        {
             let bytes = storage.contents(&path).unwrap_or_default();
             let mut candidates = bytes.windows(HEADER_BYTES).filter(|window| window[0] == HEADER_PREFIX[0]);
             let has_record = candidates.any(|window| headers.contains(window));

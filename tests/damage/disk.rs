@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use fastrand::Rng;
+use taffrail::Timestamp;
 use taffrail::storage::{MemoryStorage, Storage};
 
 /// The contents of files, by their paths within a directory.
@@ -33,6 +34,9 @@ pub(crate) trait Disk {
 
     /// Returns the unit in which half of the seeds preallocate segments, if the storage never does so by itself.
     fn preallocation(&self) -> Option<u64>;
+
+    /// Sets the modification time of later writes, unless the disk has a clock of its own.
+    fn set_time(&self, _time: Timestamp) {}
 
     /// Loses any of the unsynced changes. No file may be open.
     fn lose_power(&mut self, rng: &mut Rng);
@@ -116,6 +120,10 @@ impl SimulatedDisk {
 }
 
 impl Disk for SimulatedDisk {
+    fn set_time(&self, time: Timestamp) {
+        self.0.set_time(time);
+    }
+
     fn root(&self) -> &Path {
         Path::new("/")
     }

@@ -11,6 +11,7 @@ use taffrail::config::CorruptionPolicy;
 use taffrail::error::LogDirProblem;
 use taffrail::partition::FetchData;
 use taffrail::record::{Batches, RecordView};
+use taffrail::tools::BackupOptions;
 use taffrail::tools::verify::{Problem, ProblemKind, RepairMode, RepairReport, Verifier};
 use taffrail::tools::{KafkaExport, ReadOnlyLog};
 use taffrail::{Error, IsolationLevel, Log, Offset, ReadOptions, Result, TopicConfig, TopicPartition};
@@ -282,7 +283,9 @@ impl Observers<'_> {
 
     /// Creates or updates the backup in `target`, and reads it.
     pub(crate) fn back_up(self, target: &Path) -> View {
-        if let Err(error) = self.open_read_only().and_then(|log| log.backup(target)) {
+        // The backup of a node that has crashed needs this option, and must still have the right records.
+        let options = BackupOptions::new().allow_partial(true);
+        if let Err(error) = self.open_read_only().and_then(|log| log.backup_with(target, &options)) {
             return View::of_failure(Observer::Backup, &error);
         }
         let backup = Observers { directory: target, ..self };

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use fastrand::Rng;
+use taffrail::clock::Clock as _;
 use taffrail::config::{DiskQuota, QuotaPolicy};
 use taffrail::{CleanupPolicy, Log, Record, Retention, TopicConfig};
 
@@ -23,6 +24,8 @@ const RETAINED_BYTES: u64 = RETAINED_DAYS as u64 * DAILY_BYTES;
 pub(crate) fn check_short_runs(machine: &mut Machine, directory: &Path, limit: Limit, rng: &mut Rng) {
     let usual_stop = weighted(rng, &[(2, Stop::Clean), (1, Stop::Kill), (1, Stop::PowerLoss)]);
     for _ in 0..5 * RETAINED_DAYS {
+        // If a power loss takes the append times, ages count from the modification times.
+        machine.disk.set_time(machine.clock.wall());
         let mut builder = machine.builder(directory);
         let mut config = TopicConfig::new().retention(Retention::forever());
         match limit {
