@@ -240,7 +240,7 @@ fn stray_node_stops_no_cluster_whichever_nodes_are_cut_off_or_stopped() {
             cluster.run_for(10 * SECOND);
             cluster.heal();
             if is_stopped {
-                for &node in affected.iter() {
+                for &node in affected {
                     start(&cluster, node, &[2, 3, 4]).unwrap();
                 }
             }
