@@ -71,6 +71,6 @@ fn restore(nodes: &mut Nodes) {
     }
     nodes.start(5);
     nodes.wait_until_healthy();
+    wait_until("the listed voters are added", || nodes.status()["voters"] == json!([1, 2, 3]));
     nodes.ok("rebalance --write");
-    assert_eq!(nodes.status()["voters"], json!([1, 2, 3]));
 }
