@@ -122,7 +122,7 @@ fn replica_behind_a_link_can_be_deleted_and_recreated() {
         log.create_topic("t", TopicConfig::new().replication_factor(1)).unwrap();
         send(&log, "old").unwrap();
         if is_dangling {
-            fs::remove_dir_all(&target).unwrap();
+            fs::rename(&target, root.path().join("unmounted")).unwrap();
         }
         log.delete_topic("t").unwrap();
         wait_until("the replica is deleted", || {

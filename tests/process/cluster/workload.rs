@@ -40,10 +40,11 @@ pub(super) fn rebalance_leaders(log: &Log) {
     log.cluster().unwrap().elect_preferred_leaders().unwrap();
 }
 
+/// A client-only node is forgotten soon after it is fenced, so it need not be listed.
 pub(super) fn wait_until_fenced(log: &Log, id: NodeId) {
-    let is_fenced =
-        || log.cluster().unwrap().describe().unwrap().nodes.iter().any(|node| node.id == id && !node.is_active);
-    wait_until("the node is fenced", is_fenced);
+    let is_active =
+        || log.cluster().unwrap().describe().unwrap().nodes.iter().any(|node| node.id == id && node.is_active);
+    wait_until("the node is fenced", || !is_active());
 }
 
 /// Threads that each write the values `"{writer} 0"`, `"{writer} 1"` and so on to every partition.
