@@ -143,6 +143,9 @@ fn problems(cluster: &ClusterDescription) -> Vec<String> {
     if let Some(node) = cluster.slow_node {
         problems.push(format!("the disk of node {node} keeps stalling; check the device, or replace the node"));
     }
+    for node in &cluster.awaiting_voters {
+        problems.push(format!("node {node} is listed as a voter, but is not one yet; start all of the listed voters"));
+    }
     let awaiting = &cluster.awaiting_replicas;
     if !awaiting.is_empty() {
         problems.push(format!(

@@ -28,6 +28,9 @@ pub struct ClusterDescription {
     /// The topics of a [restored cluster](crate::guide::runbook#restoring-a-cluster) that have fewer replicas than they
     /// had in the original. They gain those replicas by themselves, once enough nodes have joined.
     pub awaiting_replicas: Vec<String>,
+    /// The nodes that this node's configuration lists as voters, but that are not voters yet, as in a restored cluster.
+    /// The controller adds them once all of them are running.
+    pub awaiting_voters: Vec<NodeId>,
     /// The partitions that have replicas outside the ISR, and those of [`awaiting_replicas`](Self::awaiting_replicas).
     pub under_replicated: Vec<TopicPartition>,
     /// The partitions that cannot commit records, because their ISR is smaller than `min_insync_replicas`. This
@@ -148,6 +151,7 @@ pub(crate) fn describe(node: &Node, member: &ClusterMember) -> ClusterDescriptio
         slow_node,
         awaiting_rebalance,
         awaiting_replicas,
+        awaiting_voters: member.awaited_voters(),
         under_replicated,
         under_min_isr,
         offline,

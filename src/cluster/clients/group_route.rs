@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::{groups, reachability};
 use crate::clock::MonotonicTime;
+use crate::cluster::membership::ClusterMember;
 use crate::cluster::process::LocalProcess;
 use crate::cluster::rpc::router::Router;
 use crate::config::ClusterConfig;
@@ -146,6 +147,9 @@ impl ClusterRoute {
         contact: Contact,
         deadline: MonotonicTime,
     ) -> Result<Reply> {
+        if matches!(heartbeat.intent, HeartbeatIntent::Join | HeartbeatIntent::KeepAlive(_)) {
+            self.wait_for_disk(deadline).await?;
+        }
         if heartbeat.intent == HeartbeatIntent::Join {
             // A join must not overtake this node's background leave requests for the same group.
             self.leaves.leave_finished.until_true(|| !self.leaves.is_leaving(&heartbeat.group)).await;
@@ -159,6 +163,14 @@ impl ClusterRoute {
             response.heartbeat_interval = response.heartbeat_interval.min(MAX_HEARTBEAT_INTERVAL);
         }
         Ok(reply)
+    }
+
+    /// Waits while a stalled disk keeps this node from learning the new leaders. Its members could not read from them,
+    /// so they must not keep their partitions.
+    async fn wait_for_disk(&self, deadline: MonotonicTime) -> Result<()> {
+        let Some(member) = ClusterMember::of(&self.controller) else { return Ok(()) };
+        let waited = self.scheduler.executor().timeout_at(deadline, member.until_metadata_is_not_stalled()).await;
+        waited.ok_or_else(|| Error::wait_timed_out("this node's disk, which has stalled; check the device".to_owned()))
     }
 
     /// Fails if the new member could not read all subscribed partitions, and would take them from other members.

@@ -308,6 +308,20 @@ impl ClusterMember {
         self.is_stalled() || self.disk.has_new_hang()
     }
 
+    /// Waits while the disk keeps this node from applying metadata, so that it would not learn of new leaders.
+    pub(crate) async fn until_metadata_is_not_stalled(&self) {
+        self.publisher.changed().until_true(|| !self.is_stalled() || self.publisher.has_applied_latest_image()).await;
+    }
+
+    /// Returns the nodes that this node lists as voters, and that have yet to become voters.
+    pub(crate) fn awaited_voters(&self) -> Vec<NodeId> {
+        let quorum = self.quorum();
+        if !quorum.is_active {
+            return Vec::new();
+        }
+        voter_changes::list::awaited_voters(&self.connection.config().voters, &quorum)
+    }
+
     pub(crate) fn slow_node(&self) -> Option<NodeId> {
         self.lifecycle.slow_node()
     }

@@ -98,6 +98,10 @@ impl MetadataPublisher {
         self.applied_version.load(Ordering::Acquire) > 0
     }
 
+    pub(super) fn has_applied_latest_image(&self) -> bool {
+        self.applied_version.load(Ordering::Acquire) >= self.feed.image().version()
+    }
+
     /// Returns the latest applied version at which the controller knew about all failed replicas. Heartbeats carry this
     /// version, so that the controller does not let a starting node lead or join an ISR before it has those reports.
     pub(super) fn ready_version(&self) -> u64 {

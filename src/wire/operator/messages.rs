@@ -119,7 +119,7 @@ structs! {
 layout!(Range<Offset>: start, end);
 layout!(ClusterDescription:
     controller, quorum, nodes, under_replicated, under_min_isr, offline, possible_loss, slow_node [tag 10000],
-    awaiting_rebalance [tag 10001], awaiting_replicas [tag 10002]);
+    awaiting_rebalance [tag 10001], awaiting_replicas [tag 10002], awaiting_voters [tag 10003]);
 layout!(NodeDescription: id, rack, client_only, is_cordoned, is_active);
 layout!(QuorumDescription: leader, epoch, high_watermark, voters, learners);
 layout!(QuorumMember: id, lag);

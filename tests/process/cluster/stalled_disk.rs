@@ -1,17 +1,18 @@
-//! A node whose disk stalls while it appends a batch that a producer on another node sent.
+//! A node whose disk stalls, while it appends for another node or while its consumers hold partitions.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crossbeam_channel::unbounded;
 use taffrail::cluster::transport::InProcessNetwork;
+use taffrail::config::GroupConfig;
 use taffrail::storage::MemoryStorage;
 use taffrail::types::NodeId;
-use taffrail::{Log, Record, TopicConfig};
+use taffrail::{Consumer, Log, LogBuilder, Record, TopicConfig};
 
-use super::workload::{VOTER, cluster_config, wait_until_fenced};
-use crate::support::WATCHDOG;
+use super::workload::{PARTITIONS, VOTER, cluster_config, topic_config, wait_until_fenced};
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
+use crate::support::{WATCHDOG, wait_until};
 
 fn open_client(network: &InProcessNetwork, id: NodeId) -> Log {
     let builder = Log::builder("/log").storage(MemoryStorage::new(1).shared()).client_only(true);
@@ -79,4 +80,44 @@ fn controller_and_heartbeats_continue_during_a_stalled_append() {
 #[test]
 fn node_is_fenced_if_its_disk_stalls_for_longer_than_max_replica_lag() {
     with_stalled_voter(Extent::Disk, Duration::from_millis(600), |_, client| wait_until_fenced(client, VOTER));
+}
+
+#[test]
+fn group_takes_the_partitions_of_a_member_whose_disk_hangs() {
+    const FAULTY: NodeId = NodeId(2);
+    let network = InProcessNetwork::new();
+    let disk = HookedStorage::new(MemoryStorage::new(2).shared());
+    let config = cluster_config().max_replica_lag(Duration::from_millis(1500));
+    let open = |id, builder: LogBuilder| {
+        let groups = GroupConfig::new().heartbeat_interval(Duration::from_millis(100));
+        builder.groups(groups).cluster(id, config.clone(), network.join(id)).open().unwrap()
+    };
+    let storage = MemoryStorage::new(1);
+    let builder = || Log::builder("/log").storage(storage.shared());
+    builder().format(VOTER, &config).unwrap();
+    let healthy = open(VOTER, builder());
+    let faulty = open(FAULTY, Log::builder("/log").storage(disk.shared()));
+    let _third = open(NodeId(3), Log::builder("/log").storage(MemoryStorage::new(3).shared()));
+    healthy.cluster().unwrap().wait_for_nodes(3, WATCHDOG).unwrap();
+    healthy.create_topic("t", topic_config()).unwrap();
+
+    // A member would lose its session anyway if the faulty node coordinates its group, so there are several groups.
+    let join =
+        |log: &Log, group| log.consumer(group).subscribe(["t"]).session_timeout(Duration::from_secs(2)).open().unwrap();
+    let groups = ["a", "b", "c"];
+    let mut stranded = groups.map(|group| join(&faulty, group));
+    let mut survivors = groups.map(|group| join(&healthy, group));
+    let poll = |consumer: &mut Consumer| {
+        // A member that has lost its partitions or its coordinator may fail.
+        let _ = consumer.try_poll();
+        consumer.assignment().len()
+    };
+    wait_until("all members have partitions", || {
+        stranded.iter_mut().chain(&mut survivors).map(poll).filter(|count| *count > 0).count() == 2 * groups.len()
+    });
+
+    let _frozen = disk.freeze();
+    wait_until("the other members have all partitions", || {
+        survivors.iter_mut().map(poll).sum::<usize>() == groups.len() * PARTITIONS as usize
+    });
 }

@@ -72,15 +72,21 @@ pub(in crate::cluster::membership) fn voters_to_add(
     image: &MetadataImage,
 ) -> Vec<NodeId> {
     let Ok(quorum) = host.leadership() else { return Vec::new() };
-    let mut nodes = connection.config().voters.clone();
-    // A list that lacks a voter is outdated, or only names a node through which to find the cluster.
-    if !quorum.voters.iter().all(|voter| nodes.contains(&voter.node_id)) {
-        return Vec::new();
-    }
-    nodes.retain(|node| quorum.voters.iter().all(|voter| voter.node_id != *node));
-    nodes.retain(|node| !quorum.removed_voters.contains(node));
+    let nodes = awaited_voters(&connection.config().voters, &quorum);
     // Wait for all of them, because two voters fail more often than one.
     if nodes.iter().all(|node| image.active_node_epoch(*node).is_some()) { nodes } else { Vec::new() }
+}
+
+/// Returns the `listed` nodes that the controller adds to the voters once they are running.
+pub(in crate::cluster::membership) fn awaited_voters(listed: &[NodeId], quorum: &QuorumState) -> Vec<NodeId> {
+    // A list that lacks a voter is outdated, or only names a node through which to find the cluster.
+    if !quorum.voters.iter().all(|voter| listed.contains(&voter.node_id)) {
+        return Vec::new();
+    }
+    let mut nodes = listed.to_vec();
+    nodes.retain(|node| quorum.voters.iter().all(|voter| voter.node_id != *node));
+    nodes.retain(|node| !quorum.removed_voters.contains(node));
+    nodes
 }
 
 /// Fails if this node has joined a cluster whose voters are not the `listed` ones. Without a controller, nothing can

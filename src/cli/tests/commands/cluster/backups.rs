@@ -68,9 +68,10 @@ fn restore(nodes: &mut Nodes) {
         nodes.start(node);
         let status = nodes.run("status");
         assert!(status.code == Some(1) && status.stdout.contains("lack their original replicas"), "{status:?}");
+        assert!(node > 2 || status.stdout.contains("node 3 is listed as a voter, but is not one yet"), "{status:?}");
     }
     nodes.start(5);
     nodes.wait_until_healthy();
-    wait_until("the listed voters are added", || nodes.status()["voters"] == json!([1, 2, 3]));
+    assert_eq!(nodes.status()["voters"], json!([1, 2, 3]));
     nodes.ok("rebalance --write");
 }
