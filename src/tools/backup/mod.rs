@@ -106,7 +106,8 @@ impl Log {
     /// To restore a backup, use [`ReadOnlyLog::restore_backup`](super::ReadOnlyLog::restore_backup).
     ///
     /// In a cluster, the call copies this node's replicas. It fails unless the node is in contact with the controller
-    /// and has an in-sync replica of every partition, so the same guarantees hold. See the
+    /// and has an in-sync replica of every partition, so the same guarantees hold. A replica that is catching up, as
+    /// after a start, gets [`ClusterConfig::api_timeout`](crate::ClusterConfig::api_timeout) to do so. See the
     /// [runbook](crate::guide::runbook#backups-in-a-cluster).
     ///
     /// # Errors

@@ -74,6 +74,7 @@ impl<'a> SourceNode<'a> {
         if node.is_some() || !source.is_running()? {
             source.update_metadata()?;
         }
+        source.wait_until_in_sync()?;
         source.check_replicas(&*current_image(log, node)?)?;
         Ok(source)
     }
@@ -123,6 +124,7 @@ impl<'a> SourceNode<'a> {
     /// out of sync in between, so that the passes must be repeated.
     pub(super) fn confirm(&mut self, before: &MetadataImage) -> Result<bool> {
         self.update_metadata()?;
+        self.wait_until_in_sync()?;
         let image = current_image(self.log, self.node)?;
         self.check_replicas(&image)?;
         if self.may_be_outdated {
@@ -156,6 +158,23 @@ impl<'a> SourceNode<'a> {
                 list.insert(name);
             }
         }
+    }
+
+    /// Gives a node in this process the time of one call to catch up, which it needs after a start.
+    fn wait_until_in_sync(&self) -> Result<()> {
+        let Some(node) = self.node.filter(|_| !self.allows_gaps) else { return Ok(()) };
+        let is_catching_up = || {
+            let image = node.metadata().image();
+            all_partitions(&image).any(|(topic, TopicPartition { partition, .. })| {
+                self.may_have_replica(&image, topic.id, partition) && !self.is_in_sync(&image, topic.id, partition)
+            })
+        };
+        let scheduler = node.scheduler();
+        let deadline = node.env().api_deadline();
+        while is_catching_up() && scheduler.executor().now() < deadline {
+            scheduler.block_on(scheduler.executor().sleep(POLL_INTERVAL))?;
+        }
+        Ok(())
     }
 
     fn check_replicas(&mut self, image: &MetadataImage) -> Result<()> {
