@@ -243,12 +243,20 @@ impl Node {
         Ok(())
     }
 
-    /// Lists the committed records of the batch at each offset.
+    /// Lists the committed records of the first batch that has any, from each offset. Empty batches are not compared,
+    /// because compaction ends one at each leader epoch, and damage can make an open start another epoch.
     fn read_from_each_offset(&self) -> Result<String> {
         let partition = self.partition();
         let mut text = String::new();
-        for offset in partition.log_start_offset().0..partition.last_stable_offset().0 {
-            let fetched = partition.read(Offset(offset), ReadOptions::new().max_bytes(1))?;
+        let end = partition.last_stable_offset();
+        let read = |offset| partition.read(offset, ReadOptions::new().max_bytes(1));
+        for offset in partition.log_start_offset().0..end.0 {
+            let mut fetched = read(Offset(offset))?;
+            while fetched.records().next().is_none() && fetched.next_offset() < end {
+                let position = fetched.next_offset();
+                fetched = read(position)?;
+                assert!(fetched.next_offset() > position, "a read from {position} has not advanced");
+            }
             let offsets: Vec<_> = fetched.records().map(|record| record.offset().0).collect();
             writeln!(text, "from {offset}: {offsets:?}, then {}", fetched.next_offset()).unwrap();
         }

@@ -89,7 +89,7 @@ impl ProducerVerifier {
             self.latest.clear();
         }
         // An offset gap may have contained markers, so the transactions are no longer known to be open.
-        let fills_gap = header.record_count() == 0 && header.producer_id().is_none();
+        let fills_gap = header.is_gap_filler();
         if is_full || fills_gap || header.base_offset() != self.end {
             self.open = ProducerState::default();
             self.complete_from = if fills_gap { header.next_offset() } else { header.base_offset() };
