@@ -634,7 +634,7 @@ impl Log {
     /// let one_day = Retention::forever().age(Duration::from_secs(86_400));
     /// log.set_topic_config("orders", TopicConfig::new().retention(one_day))?;
     /// log.set_topic_config("orders", TopicConfig::new().max_message_bytes(5000))?; // Still one day.
-    /// log.set_topic_config("orders", TopicConfig::new().reset("retention.ms")?)?; // Seven days again.
+    /// log.set_topic_config("orders", TopicConfig::new().reset("retention.ms")?)?; // No limit again.
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
@@ -642,6 +642,7 @@ impl Log {
     ///
     /// - [`Error::UnknownTopic`] if the topic does not exist.
     /// - [`Error::InvalidConfig`] if a setting is invalid, or `config` names another replication factor.
+    /// - [`Error::InvalidConfig`] if `config` turns compaction on, but the topic has gained partitions.
     /// - [`Error::InvalidConfig`] if `config` differs from the topic's configuration, but names no setting.
     /// - [`Error::InvalidPartitions`] if `config` names a different partition count.
     /// - [`Error::Closed`] if the log is closed.

@@ -112,6 +112,26 @@ fn compacted_topic_cannot_grow() {
     assert!(log.set_topic_config("t", table_config().partitions(6)).is_err());
 }
 
+#[test]
+fn topic_that_has_grown_cannot_become_compacted() {
+    let storage = MemoryStorage::new(1);
+    let log = open(&storage);
+    log.create_topic("t", TopicConfig::new().partitions(4)).unwrap();
+    log.increase_partitions_to("t", 6).unwrap();
+    log.close().unwrap();
+
+    let log = open(&storage);
+    for policy in ["compact", "compact,delete"] {
+        let error = log.set_topic_config("t", TopicConfig::new().set("cleanup.policy", policy).unwrap()).unwrap_err();
+        assert!(matches!(error, Error::InvalidConfig { setting: "cleanup.policy", .. }), "{error}");
+        assert!(error.to_string().contains("from 4 to 6 partitions"), "{error}");
+    }
+    log.set_topic_config("t", TopicConfig::new().max_message_bytes(5000)).unwrap();
+    log.delete_topic("t").unwrap();
+    log.create_topic("t", TopicConfig::new().partitions(6)).unwrap();
+    log.set_topic_config("t", TopicConfig::new().set("cleanup.policy", "compact").unwrap()).unwrap();
+}
+
 /// The directory has records, so the log must not refuse it as it does a growth.
 #[test]
 fn partition_that_the_metadata_lacks_is_imported_into_a_compacted_topic() {

@@ -199,6 +199,10 @@ impl<D: Deployment> Application<D> {
                 check_poll(model, &mut model.beginning(), polled, partition)?;
                 self.watchers.insert(node, consumer);
             }
+            Step::Configure(setting @ Setting::Policy(CleanupPolicy::Compact)) if self.topic(topic).has_grown => {
+                let result = log.set_topic_config(topic, setting.to_config());
+                assert!(result.is_err(), "a topic that has grown has become compacted");
+            }
             Step::Configure(setting) => {
                 log.set_topic_config(topic, setting.to_config())?;
                 self.topic(topic).settings.apply(setting);

@@ -86,6 +86,7 @@ pub(super) struct Topic {
     pub(super) groups: BTreeMap<&'static str, Vec<Place>>,
     /// Whether recovery has skipped offsets. A consumer before them gets an error once retention has passed them.
     pub(super) has_unused_offsets: bool,
+    pub(super) has_grown: bool,
 }
 
 #[derive(Clone)]
@@ -137,6 +138,7 @@ impl Topic {
             partitions: vec![Vec::new(); partitions as usize],
             groups: BTreeMap::new(),
             has_unused_offsets: false,
+            has_grown: false,
         }
     }
 
@@ -146,6 +148,7 @@ impl Topic {
 
     /// A group that reads the topic expects all records of the new partition.
     pub(super) fn add_partition(&mut self) {
+        self.has_grown = true;
         self.partitions.push(Vec::new());
         for places in self.groups.values_mut() {
             places.push(Place::Beginning);

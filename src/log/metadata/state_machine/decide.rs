@@ -50,9 +50,9 @@ pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Com
             Some(topic) => Ok((Vec::new(), Reply::AlreadyExists { id: topic.id, differences: Vec::new() })),
             None => create_topic(image, name, id, config, Vec::new()),
         },
-        Command::DeleteTopic { name } => delete_topic(existing_topic(image, &name)?),
+        Command::DeleteTopic { name } => delete_topic(image, existing_topic(image, &name)?),
         Command::DeleteTopicById { id } | Command::UnfollowTopic { id } => match image.topic_by_id(id) {
-            Some(topic) => delete_topic(topic),
+            Some(topic) => delete_topic(image, topic),
             None => Ok((Vec::new(), Reply::Conflict)),
         },
         Command::AddPartitions { name, total, assignments } => add_partitions(image, &name, total, assignments),
@@ -183,9 +183,11 @@ fn restore_topic(image: &MetadataImage, topic: crate::tiering::format::CatalogTo
     Ok((tier_commands::restore_topic(image, topic), Reply::Done))
 }
 
-fn delete_topic(topic: &TopicImage) -> ControllerResult {
+fn delete_topic(image: &MetadataImage, topic: &TopicImage) -> ControllerResult {
     reject_internal(&topic.name)?;
-    Ok((vec![Event::TopicDeleted { id: topic.id }], Reply::Done))
+    let mut events = vec![Event::TopicDeleted { id: topic.id }];
+    events.extend(image.forget_growth(topic));
+    Ok((events, Reply::Done))
 }
 
 fn complete_deletion(image: &MetadataImage, id: TopicId) -> Vec<Event> {
@@ -267,15 +269,10 @@ fn add_partitions(image: &MetadataImage, name: &str, total: u32, assignments: Ve
     if total <= topic.config.partitions {
         return Err(invalid_partitions(topic, total));
     }
-    if topic.config.partition.cleanup_policy.compacts() {
-        let reason = format!(
-            "topic {name:?} is compacted, and cannot grow: keys would move to other partitions, where new records and \
-             tombstones do not replace their old values; create a new topic with {total} partitions, and copy the \
-             records to it by key, without their partition numbers"
-        );
-        return Err(Error::InvalidConfig { setting: "partitions", reason });
-    }
-    extend_topic(image, topic, total, assignments)
+    let growth = MetadataImage::record_growth(topic, total)?;
+    let (mut events, reply) = extend_topic(image, topic, total, assignments)?;
+    events.push(growth);
+    Ok((events, reply))
 }
 
 fn extend_topic(
@@ -308,6 +305,7 @@ fn set_topic_config(image: &MetadataImage, topic: &TopicImage, config: TopicConf
     if is_internal(&topic.name) && config.partition_config().cleanup_policy != CleanupPolicy::Compact {
         return Err(invalid_setting("cleanup.policy", "internal topics must use the compact policy"));
     }
+    image.check_compaction_after_growth(topic, &config)?;
     tier_commands::check_config_change(image, topic, &config)?;
     // An unchanged configuration needs no event, except on a topic that was found on disk: the event clears its
     // `imported` flag.

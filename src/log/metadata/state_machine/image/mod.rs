@@ -5,6 +5,7 @@
 
 pub(super) mod capacity;
 pub(super) mod format_1;
+mod grown_topics;
 pub(super) mod original_cluster;
 pub(super) mod settings;
 

@@ -1,4 +1,4 @@
-//! The settings of entities other than topics, such as a client's quota or a user's credentials.
+//! The settings that are not part of a topic's configuration, such as a client's quota or a user's credentials.
 //!
 //! A setting is text under the key `name/entity`. The controller does not interpret it, so a build without the feature
 //! that uses a setting still stores and replicates it.
