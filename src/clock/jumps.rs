@@ -40,6 +40,10 @@ impl WallBounds {
     pub(crate) fn after(self, duration: Duration) -> Self {
         Self { earliest: self.earliest + duration, latest: self.latest + duration }
     }
+
+    pub(crate) fn before(self, duration: Duration) -> Self {
+        Self { earliest: self.earliest - duration, latest: self.latest - duration }
+    }
 }
 
 /// Detects jumps of the wall clock by tracking its *skew*: wall-clock time minus monotonic time, in milliseconds.

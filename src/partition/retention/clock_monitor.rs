@@ -197,7 +197,8 @@ impl State {
         let reading = match self.source {
             TimeSource::OwnClock => WallBounds::exactly(now.wall),
             TimeSource::Cluster(Some((time, received_at))) => {
-                let time = time.after(now.monotonic.since(received_at));
+                // A thread that the disk has blocked may have read the clock long before the answer arrived.
+                let time = time.after(now.monotonic.since(received_at)).before(received_at.since(now.monotonic));
                 // The answer was on its way for a while, so a correct clock is more exact.
                 if time.agrees_with(now.wall) { WallBounds::exactly(now.wall) } else { time }
             }
@@ -278,6 +279,18 @@ fn decode(mut content: &[u8]) -> Option<(ClockCheckpoint, PeriodBehind)> {
 mod tests {
     use super::*;
     use crate::util::pinned_bytes::{frame, hex};
+
+    #[test]
+    fn old_reading_is_not_taken_for_a_clock_that_is_behind() {
+        let at = |seconds: u64| {
+            let elapsed = Duration::from_secs(seconds);
+            ClockReading::new(Timestamp(1 << 40) + elapsed, MonotonicTime::default().after(elapsed))
+        };
+        let monitor = ClockMonitor::new(Path::new("log"), TimeSource::Cluster(None), at(0));
+        monitor.set_cluster_time(WallBounds::exactly(at(100).wall), at(100));
+        assert_eq!(monitor.observe(at(40)).latest, at(40).wall);
+        assert_eq!(monitor.period_behind(), PeriodBehind::default());
+    }
 
     #[test]
     fn clock_checkpoint_is_pinned() {
