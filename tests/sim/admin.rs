@@ -138,6 +138,7 @@ impl World {
             }
             Err(ref error) => self.assert_error_allowed(error, "failed to add partitions"),
         }
+        self.model.topic(name).may_have_grown = true;
         // Earlier failed calls can leave several configs possible. Any of them may now have the new partition count.
         for config in self.model.topic(name).configs.clone() {
             self.model.topic(name).add_possible_config(&config.partitions(total));
@@ -156,6 +157,8 @@ impl World {
         self.trace.log(format_args!("reconfigures {name}: {result:?}, {:?}", config.settings()));
         match result {
             Ok(()) => self.on_config_change(name, config, /* is certain */ true),
+            Err(Error::InvalidConfig { setting: "cleanup.policy", .. })
+                if self.model.topic(name).may_have_grown && config.get_cleanup_policy().compacts() => {}
             Err(Error::InvalidPartitions { .. }) => {
                 assert!(self.errors_allowed, "partition count mismatch (no fault was injected)");
             }
