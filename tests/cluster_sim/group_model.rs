@@ -54,11 +54,12 @@ impl Commit {
 
 impl GroupPartition {
     /// Returns the commits that the coordinator may report once the commit at `acknowledged_index` has succeeded: that
-    /// commit or any later one. For `None`, returns the start of the partition and every commit.
+    /// commit or any later one. For `None`, returns the start of the partition and every commit. A member that has
+    /// received no record can commit a position after the first markers and aborted records.
     pub(crate) fn allowed_commits(&self, acknowledged_index: Option<usize>) -> Vec<Commit> {
         match acknowledged_index {
             Some(index) => self.commits[index..].to_vec(),
-            None => [&[Commit::Explicit(Offset::ZERO)], &self.commits[..]].concat(),
+            None => [&[Commit::Position(Offset::ZERO)], &self.commits[..]].concat(),
         }
     }
 
