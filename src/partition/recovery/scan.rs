@@ -538,8 +538,10 @@ impl<'a> RecoveringLog<'a> {
                 continue;
             }
             // A replay cannot confirm an entry whose marker is lost. Such an entry stays, unless the index is damaged.
+            // Without a checksum, only a corrupt batch shows that a marker may be lost.
             let is_replayed = (snapshot_offset..end).contains(&reader.base_offset());
-            let is_correct = if is_replayed && self.txn_checksums.needs_rebuild(reader)? {
+            let is_unconfirmed = !self.txn_checksums.contains(reader.base_offset()) && !reader.is_corrupt();
+            let is_correct = if is_replayed && (is_unconfirmed || self.txn_checksums.needs_rebuild(reader)?) {
                 has_only(reader, &aborted)?
             } else {
                 is_indexed(reader, &aborted)?

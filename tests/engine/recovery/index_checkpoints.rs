@@ -300,3 +300,27 @@ fn appends_continue_during_each_sync_of_a_checkpoint() {
     assert_eq!(checkpoints(&fixture.storage).len(), 1);
     assert!(compare_recoveries(&fixture, 0));
 }
+
+#[test]
+fn wrong_abort_does_not_outlast_the_loss_of_its_checksum() {
+    let fixture = Fixture::new(Durability::Os, 1);
+    let storage = &fixture.storage;
+    let partition = fixture.open(storage);
+    for (producer_id, result) in
+        [(ProducerId(1), TransactionResult::Committed), (ProducerId(2), TransactionResult::Aborted)]
+    {
+        begin_transaction(&partition, producer_id, wal::batch(1, "v"));
+        end_transaction(&partition, producer_id, result);
+    }
+    partition.roll().unwrap();
+    partition.close().unwrap();
+
+    // The version, the producer, the first and the last offset, and the last stable offset.
+    let mut entries = vec![0, 0];
+    entries.extend([1_u64, 0, 1, 2].into_iter().flat_map(u64::to_be_bytes));
+    let index = files_with_extension(storage, "txnindex").remove(0);
+    entries.extend(storage.contents(&index).unwrap());
+    storage.set_contents(&index, &entries).unwrap();
+    Damage::Flip(12).apply(storage, "data/wal-0/aborted.taffrail");
+    assert_eq!(committed_offsets(&fixture.open(storage)), [Offset(0)]);
+}
