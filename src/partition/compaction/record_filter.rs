@@ -24,11 +24,14 @@
 //! - it starts a leader epoch in a cluster, where followers learn the epochs from the batches; or
 //! - the copy pass requires it, as for the last batch of the pass, which preserves the next offset.
 
+use std::time::Duration;
+
 use super::super::producers::snapshot_files::RemovedMarker;
 use super::super::producers::state::LastRecord;
 use super::deferred::{DeferredBytes, EarlyRemoval};
 use super::live_counts::{BatchLiveness, LiveRecordCounts};
 use super::offset_map::{KeyHash, OffsetMap};
+use crate::clock::MAX_DRIFT_MS;
 use crate::record::batches::Batch;
 use crate::record::control::ControlRecord;
 use crate::record::decode::RecordView;
@@ -270,7 +273,7 @@ impl RecordFilter<'_> {
         if self.is_last_of_producer(header) {
             deferred.add_producer_state(header.size(), self.producer_expiry);
         } else {
-            deferred.add_marker(header, header.limited_delete_horizon().unwrap_or(self.marker_horizon));
+            deferred.add_marker(header, kept_horizon(header, self.marker_horizon).unwrap_or(self.marker_horizon));
         }
     }
 
@@ -278,7 +281,7 @@ impl RecordFilter<'_> {
         if self.can_remove_marker(header) {
             return BatchRetention::Delete;
         }
-        if header.limited_delete_horizon().is_some() {
+        if kept_horizon(header, self.marker_horizon).is_some() {
             return BatchRetention::Retain;
         }
         BatchRetention::Rewrite { retained: retain_all(header), delete_horizon: Some(self.marker_horizon) }
@@ -322,9 +325,9 @@ impl RecordFilter<'_> {
         let has_clean_tombstones = tombstone_count > 0 && header.last_offset() < self.map_end;
         let horizon = self.tombstone_expiry.filter(|_| has_clean_tombstones);
         if let Some(horizon) = horizon {
-            deferred.add_tombstones(header, tombstone_count, header.limited_delete_horizon().unwrap_or(horizon));
+            deferred.add_tombstones(header, tombstone_count, kept_horizon(header, horizon).unwrap_or(horizon));
         }
-        let delete_horizon = horizon.filter(|_| header.limited_delete_horizon().is_none());
+        let delete_horizon = horizon.filter(|horizon| kept_horizon(header, *horizon).is_none());
         if retained_count == 0 {
             return BatchRetention::Delete;
         }
@@ -378,6 +381,13 @@ impl RecordFilter<'_> {
             None => header.is_control() && header.producer_epoch() == Some(last.epoch),
         }
     }
+}
+
+/// Returns the batch's delete horizon, unless it must be replaced because it is later than the one that the batch would
+/// get now. Such a horizon comes from a clock that was ahead, or from a longer limit.
+fn kept_horizon(header: &BatchHeader, new_horizon: Timestamp) -> Option<Timestamp> {
+    let latest = new_horizon + Duration::from_millis(MAX_DRIFT_MS);
+    header.limited_delete_horizon().filter(|horizon| *horizon <= latest)
 }
 
 fn retain_all(header: &BatchHeader) -> Vec<bool> {

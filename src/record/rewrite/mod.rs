@@ -35,11 +35,11 @@ pub(crate) struct RewrittenBatch<'a> {
 }
 
 impl BatchRewriter {
-    /// Starts an empty batch based on `original`. Ignores `delete_horizon` if the batch already has a limited one.
+    /// Starts an empty batch based on `original`. Without a new `delete_horizon`, the batch keeps its own.
     pub(crate) fn begin(&mut self, original: &BatchHeader, delete_horizon: Option<Timestamp>) -> RewrittenBatch<'_> {
         let mut header = *original;
         header.record_count = 0;
-        match original.limited_delete_horizon().or(delete_horizon).or(original.delete_horizon()) {
+        match delete_horizon.or(original.delete_horizon()) {
             Some(horizon) => header.set_delete_horizon(horizon),
             None => header.base_timestamp = -1,
         }

@@ -57,7 +57,7 @@ fn gaps_and_delete_horizon_match_kafka() {
 #[test]
 fn existing_delete_horizon_is_preserved() {
     let expected = golden("L_compacted_gap_delete_horizon");
-    assert_eq!(rewrite(&expected, Some(T0 + 999_999_999), |_| true), expected);
+    assert_eq!(rewrite(&expected, None, |_| true), expected);
 }
 
 #[test]

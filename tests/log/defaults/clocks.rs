@@ -3,7 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use taffrail::{Record, Timestamp};
+use taffrail::testkit::LogTestExt as _;
+use taffrail::{CleanupPolicy, Record, Timestamp, TopicConfig};
 
 use super::{DAY, HOUR, MINUTE, Machine, SECOND, START, WEEK, is_in_segments, with_age};
 use crate::support::cluster::TestCluster;
@@ -196,4 +197,24 @@ fn one_wrong_clock_in_a_cluster_deletes_nothing_and_is_reported() {
         run_cluster_for(&cluster, HOUR);
         assert!((1..=3).all(|node| !is_in_segments(&cluster.storage(node), "order")));
     }
+}
+
+#[test]
+fn clock_that_was_ahead_does_not_prolong_the_life_of_a_tombstone() {
+    let machine = Machine::new(TopicConfig::new().cleanup_policy(CleanupPolicy::Compact).delete_retention(DAY));
+    let compact = || {
+        machine.log.raw_partition("t", 0).unwrap().roll().unwrap();
+        machine.log.compact(("t", 0)).unwrap();
+    };
+    machine.send(Record::tombstone("key"));
+    machine.clock.set_wall(shifted(START, 3650));
+    compact();
+    machine.clock.set_wall(START);
+    compact();
+    machine.run_for(23 * HOUR);
+    compact();
+    assert_eq!(machine.values(), [None]);
+    machine.run_for(2 * HOUR);
+    compact();
+    assert_eq!(machine.values(), []);
 }
