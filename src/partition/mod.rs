@@ -75,7 +75,7 @@ use retention::manager::PartitionRetention;
 use settings::AtomicSettings;
 use tier::{download::CopyDownloader, remote_read::RemoteReader, state::TierTracker, tiered_log::TieredLog};
 use write::flusher::Flusher;
-use write::index_checkpointer::{Growth, IndexCheckpointState, IndexCheckpointer};
+use write::index_checkpointer::{Growth, IndexCheckpointState, IndexCheckpointer, Occasion};
 use write::writer::Writer;
 
 pub use crate::segment::OffsetAndTimestamp;
@@ -666,7 +666,7 @@ impl Components {
         let _removal = self.removal_lock.lock();
         if reason != CloseReason::TopicDeleted {
             // The next process may crash before its first checkpoint.
-            self.index_checkpointer().try_store(Growth::Small);
+            self.index_checkpointer().try_store(Growth::Small, Occasion::Closing);
         }
         let mut writer = self.writer.lock();
         // Delete unfinished compaction output while the directory is still locked.

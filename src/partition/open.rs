@@ -12,7 +12,7 @@ use super::reconfigure::check_unmanaged_retention;
 use super::recovery::loader::LogLoader;
 use super::settings::AtomicSettings;
 use super::write::flush_scheduler::FlushListener;
-use super::write::index_checkpointer::Growth;
+use super::write::index_checkpointer::{Growth, Occasion};
 use super::write::writer::Writer;
 use super::{ClockMonitor, Components, Partition, PartitionHandle, TimeSource};
 use crate::clock::{Clock, SystemClock};
@@ -229,7 +229,7 @@ impl PartitionBuilder {
         if !clean_shutdown {
             // A process that crashes again and again may never reach its periodic checkpoint.
             let _removal = inner.lock_removals()?;
-            inner.index_checkpointer().try_store(Growth::Large);
+            inner.index_checkpointer().try_store(Growth::Large, Occasion::Running);
         }
         Ok(Partition { handle: PartitionHandle { inner: Arc::new(ProcessLocal::new(inner)) } })
     }

@@ -103,6 +103,26 @@ fn closing_a_log_takes_three_syncs_for_each_written_partition() {
 }
 
 #[test]
+fn index_checkpoint_adds_no_sync_to_a_close() {
+    for durability in DURABILITIES {
+        let storage = MemoryStorage::new(1);
+        let log = without_threads(&storage).open().unwrap();
+        let config = TopicConfig::new().partitions(FEW_PARTITIONS).durability(durability).index_interval_bytes(1);
+        log.create_topic("t", config).unwrap();
+        for _ in 0..3 {
+            write_everywhere(&log, FEW_PARTITIONS);
+        }
+        storage.record_history();
+        log.close().unwrap();
+        assert_syncs_at_most(3, &storage, "t-0", &format!("{durability:?}"));
+
+        let paths = storage.crash(1).paths();
+        let has_file = |part| paths.iter().any(|path| path.to_string_lossy().contains(part));
+        assert!(has_file("t-0/indexed-3-") && has_file("t-0/00000000000000000003.snapshot"), "{paths:?}");
+    }
+}
+
+#[test]
 fn closing_a_node_takes_three_syncs_for_each_written_replica() {
     for durability in [Durability::Auto, Durability::Sync] {
         let cluster = TestCluster::new(3);

@@ -3,7 +3,7 @@
 //! Recovery can skip the start of a segment if three things hold for an offset in it: an *index checkpoint* confirms
 //! the indexes up to that offset, a producer snapshot has the state there, and the recovery point has reached it. This
 //! module provides all three from time to time. That takes five syncs, and up to two more after a transaction has
-//! aborted. None of them holds the writer lock.
+//! aborted. None of them holds the writer lock. A partition that is closing needs no further syncs for it.
 //!
 //! The amount of new data is measured in index intervals, because recovery can start only at an index entry.
 //!
@@ -21,6 +21,7 @@ use crate::error::Result;
 use crate::partition::Components;
 use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::partition::producers::snapshot_files;
+use crate::segment::IndexCheckpoint;
 use crate::types::Offset;
 use crate::util::random::Random;
 use crate::util::trace;
@@ -47,6 +48,15 @@ impl Growth {
         };
         intervals * u64::from(index_interval_bytes.max(1))
     }
+}
+
+/// Decides which syncs a checkpoint needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Occasion {
+    Running,
+    /// The shutdown that follows stores the snapshot, and syncs the directory. The indexes are left to the operating
+    /// system. If a power loss tears them first, they fail the checksum, and recovery uses the previous checkpoint.
+    Closing,
 }
 
 /// What the [`IndexCheckpointer`] remembers between its calls.
@@ -98,7 +108,7 @@ impl IndexCheckpointer<'_> {
     pub(crate) fn store_and_sync(&self, growth: Growth) -> Result<bool> {
         let inner = self.inner;
         let removal = inner.lock_removals()?;
-        let Some(end) = self.store_if_grown(growth)? else { return Ok(false) };
+        let Some(end) = self.store_if_grown(growth, Occasion::Running)? else { return Ok(false) };
         drop(removal);
         // If the appends wait for syncs of the segment, one of those has usually covered the checkpoint by now.
         let recovery_point = inner.lock_writer()?.recovery_point();
@@ -110,25 +120,25 @@ impl IndexCheckpointer<'_> {
 
     /// Stores a checkpoint if the active segment has had `growth`, for a caller that syncs the log by itself. The
     /// caller must hold the removal lock. A failure is only logged.
-    pub(crate) fn try_store(&self, growth: Growth) {
+    pub(crate) fn try_store(&self, growth: Growth, occasion: Occasion) {
         if !self.inner.health.is_writable() {
             return;
         }
         if let Err(error) = self.sync_sealed_indexes() {
             trace::warn!(self.inner.dir, error = &error, "failed to sync the indexes of a sealed segment");
         }
-        if let Err(error) = self.store_if_grown(growth) {
+        if let Err(error) = self.store_if_grown(growth, occasion) {
             trace::warn!(self.inner.dir, error = &error, "failed to store an index checkpoint");
         }
     }
 
     /// Returns the result of [`Self::store`], or `None` if the active segment has not had `growth`.
-    fn store_if_grown(&self, growth: Growth) -> Result<Option<Offset>> {
+    fn store_if_grown(&self, growth: Growth, occasion: Occasion) -> Result<Option<Offset>> {
         let index_interval_bytes = self.inner.lock_writer()?.config().index_interval_bytes;
         if self.new_bytes() < growth.bytes(index_interval_bytes) {
             return Ok(None);
         }
-        self.store().map(Some)
+        self.store(occasion).map(Some)
     }
 
     /// Syncs the indexes of the segments that were sealed since the last call, unless the segment is small. Call this
@@ -168,7 +178,7 @@ impl IndexCheckpointer<'_> {
 
     /// Stores a checkpoint and a snapshot at the log end offset, and returns that offset. The caller must hold the
     /// removal lock, which keeps the log from being truncated.
-    fn store(&self) -> Result<Offset> {
+    fn store(&self, occasion: Occasion) -> Result<Offset> {
         let inner = self.inner;
         let dir = &inner.dir;
         let mut writer = inner.lock_writer()?;
@@ -184,18 +194,27 @@ impl IndexCheckpointer<'_> {
         drop(writer);
 
         let Some(checkpoint) = segment.index_checkpoint(previous.as_ref(), end, log_bytes)? else { return Ok(end) };
-        segment.sync_sparse_indexes()?;
         // A replay from the snapshot does not see the earlier aborts, so only this checksum reveals their loss.
         txn_checksums.lock().record_below(dir, &segment, end)?;
+        if occasion == Occasion::Closing {
+            self.add(checkpoint)?;
+            return Ok(end);
+        }
+        segment.sync_sparse_indexes()?;
         if !has_snapshot {
             snapshot_files::write_synced(dir, end, &producers)?;
             inner.writer.lock().producers.snapshot_files().add_synced(end);
         }
-        dir.write_unsynced(&checkpoint.file_name(), &[])?;
-        inner.writer.lock().producers.snapshot_files().add_checkpoint(checkpoint);
+        self.add(checkpoint)?;
         dir.sync_directory()?;
         self.prune()?;
         Ok(end)
+    }
+
+    fn add(&self, checkpoint: IndexCheckpoint) -> Result<()> {
+        self.inner.dir.write_unsynced(&checkpoint.file_name(), &[])?;
+        self.inner.writer.lock().producers.snapshot_files().add_checkpoint(checkpoint);
+        Ok(())
     }
 
     /// Removing a file can wait for the disk, so this removes the old files before the writer looks for them.
