@@ -47,7 +47,6 @@ use bytes::Bytes;
 use super::assignment::{Assignment, RoleChange};
 use super::follower::{FetchPlan, Follower, NeedsWorker};
 use super::leader::{LeaderReplica, Response, ResponseLimits, SessionLink};
-use super::memory_budget::MemoryBudget;
 use super::replica_io::ReplicaIo;
 use super::replicated_log::{Divergence, PartitionFetch, PartitionResponse, ReplicatedLog, view};
 use super::tail_cache::CachedBatch;
@@ -76,6 +75,7 @@ use crate::record::header::BatchHeader;
 #[cfg(feature = "tiering")]
 use crate::tiering::bucket::RestartPoint;
 use crate::types::{LeaderEpoch, NodeId, Offset};
+use crate::util::memory_budget::MemoryBudget;
 use crate::util::sync::{Mutex, MutexGuard, Notify, RwLock};
 use crate::util::{mutants, trace};
 

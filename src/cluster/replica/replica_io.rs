@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::memory_budget::MemoryBudget;
 use crate::clock::MonotonicTime;
 use crate::log::runtime::job_queue::{Job, JobQueue};
 use crate::log::runtime::partition_workers::PartitionWorkers;
 use crate::log::runtime::worker_pool::Speed;
 use crate::types::Offset;
+use crate::util::memory_budget::MemoryBudget;
 use crate::util::sync::Mutex;
 
 /// The size of the queued batches from which a leader rejects further ones.

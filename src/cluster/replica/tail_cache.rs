@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::memory_budget::Reservation;
 use crate::clock::MonotonicTime;
 use crate::record::header::BatchHeader;
 use crate::types::{IsolationLevel, Offset};
 use crate::util::invariant::debug_invariant;
+use crate::util::memory_budget::Reservation;
 
 /// The size limit of all caches of a node.
 pub(crate) const MAX_CACHED_BYTES: usize = 32 << 20;
@@ -117,7 +117,7 @@ impl TailCache {
 #[cfg(all(test, not(loom)))]
 mod tests {
     use super::*;
-    use crate::cluster::replica::MemoryBudget;
+    use crate::util::memory_budget::MemoryBudget;
     use crate::util::random::Random;
 
     /// Each record is one byte, which is its offset.

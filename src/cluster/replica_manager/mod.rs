@@ -34,8 +34,7 @@ use std::time::Duration;
 
 use super::disk_monitor::{DiskMonitor, ReplicaDisk};
 use super::replica::{
-    Assignment, ClusterReplica, ControllerQueues, MAX_CACHED_BYTES, MemoryBudget, RoleChange, RoleChangeOutcome,
-    WorkQueue,
+    Assignment, ClusterReplica, ControllerQueues, MAX_CACHED_BYTES, RoleChange, RoleChangeOutcome, WorkQueue,
 };
 use super::rpc::router::Router;
 use crate::clock::MonotonicTime;
@@ -50,6 +49,7 @@ use crate::log::startup::BaseComponents;
 use crate::partition::Partition;
 use crate::types::{NodeId, Offset, TopicId};
 use crate::util::collections::{SortedMap, SortedSet};
+use crate::util::memory_budget::MemoryBudget;
 use crate::util::sync::Mutex;
 
 pub(crate) use fetch_sessions::FetchSessions;

@@ -8,6 +8,7 @@ pub(super) mod checkpoint;
 mod file;
 pub(super) mod indexer;
 pub(super) mod offset_index;
+mod resident_copy;
 pub(super) mod source;
 pub(super) mod sparse_index;
 pub(super) mod table;

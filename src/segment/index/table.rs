@@ -17,6 +17,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::append_only_vec::AppendOnlyVec;
+use super::resident_copy::ResidentCopy;
 use crate::segment::files::{FileKind, SegmentFiles};
 use crate::storage::StorageFile;
 use crate::util::sync::atomic::{AtomicUsize, Ordering};
@@ -45,6 +46,8 @@ pub(crate) struct IndexTable<E, const WORDS: usize> {
     file: Option<(Arc<SegmentFiles>, FileKind)>,
     /// The number of leading entries that are only in the file.
     file_only: usize,
+    /// A copy of those entries.
+    resident: ResidentCopy,
     memory: AppendOnlyVec<WORDS>,
     /// The number of entries written to the file, including those that are also in memory.
     written: AtomicUsize,
@@ -54,7 +57,14 @@ pub(crate) struct IndexTable<E, const WORDS: usize> {
 impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
     /// Creates an empty table, which is memory-only if `file` is `None`.
     pub(crate) fn new(file: Option<(Arc<SegmentFiles>, FileKind)>) -> Self {
-        Self { file, file_only: 0, memory: AppendOnlyVec::new(), written: AtomicUsize::new(0), entry: PhantomData }
+        Self {
+            file,
+            file_only: 0,
+            resident: ResidentCopy::default(),
+            memory: AppendOnlyVec::new(),
+            written: AtomicUsize::new(0),
+            entry: PhantomData,
+        }
     }
 
     /// Creates a table over the first `count` entries of an existing file.
@@ -114,6 +124,11 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
 
     /// Like [`Self::find_last`], among the entries that are only in the file.
     pub(crate) fn find_last_in_file(&self, predicate: impl Fn(&E) -> bool) -> io::Result<Option<E>> {
+        if let Some(entries) =
+            self.resident.for_search(self.file_only * E::BYTES, || self.read_bytes(0, self.file_only))
+        {
+            return Ok(search(entries, predicate));
+        }
         let warm_entries = WARM_BYTES / E::BYTES;
         let mut low = 0;
         let mut high = self.file_only;
@@ -127,11 +142,7 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
                 high = middle;
             }
         }
-        // Parse only the entries that the search visits. Parsing the whole block would take longer than reading the
-        // batch that the caller is looking for.
-        let block = self.read_bytes(low, high - low)?;
-        let entry_at = |i: usize| E::parse(&block[i * E::BYTES..][..E::BYTES]);
-        Ok(search(high - low, entry_at, predicate))
+        Ok(search(&self.read_bytes(low, high - low)?, predicate))
     }
 
     /// Returns all entries. The file-only entries are omitted if they cannot be read.
@@ -282,8 +293,13 @@ pub(crate) fn read_field<const N: usize>(entry: &[u8], start: usize) -> [u8; N] 
     }
 }
 
-/// Returns the last of `len` sorted entries that satisfies `predicate`.
-fn search<E>(mut len: usize, entry_at: impl Fn(usize) -> E, predicate: impl Fn(&E) -> bool) -> Option<E> {
+/// Returns the last of the encoded `entries` that satisfies `predicate`.
+///
+/// Parses only the entries that it visits. Parsing all of them would take longer than reading the batch that the caller
+/// is looking for.
+fn search<E: TableEntry>(entries: &[u8], predicate: impl Fn(&E) -> bool) -> Option<E> {
+    let entry_at = |index: usize| E::parse(&entries[index * E::BYTES..][..E::BYTES]);
+    let mut len = entries.len() / E::BYTES;
     if len == 0 {
         return None;
     }

@@ -53,9 +53,7 @@ use super::pool::{CloseResult, DescriptorPool, PooledFile, Registration};
 use super::range_locks::RangeLocks;
 use super::resolver::Resolver;
 use super::system;
-use super::{
-    OpenedFile, allocate_buffer, copy_prefix, failed_sync, open_with_eviction, retry_with_eviction, write_slices,
-};
+use super::{OpenedFile, copy_prefix, failed_sync, open_with_eviction, retry_with_eviction, write_slices};
 use crate::clock::{MonotonicTime, coarse_monotonic};
 use crate::storage::directory::if_exists;
 use crate::util::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -514,12 +512,14 @@ impl FileHandle {
         {
             return Ok(bytes);
         }
-        let mut bytes = allocate_buffer(len)?;
-        let mut filled = 0;
-        while filled < len {
-            match file.read_at(&mut bytes[filled..], range.start + filled as u64) {
+        let mut bytes = Vec::new();
+        // Unlike `Vec::with_capacity`, this does not abort the process if it lacks the address space.
+        bytes.try_reserve_exact(len)?;
+        while bytes.len() < len {
+            let position = range.start + bytes.len() as u64;
+            match platform::read_into_spare_capacity(&file, &mut bytes, position) {
                 Ok(0) => break, // truncated concurrently
-                Ok(count) => filled += count,
+                Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 #[cfg(target_os = "linux")]
                 Err(error) if error.raw_os_error() == Some(platform::IO_ERROR_CODE) => {
@@ -528,7 +528,7 @@ impl FileHandle {
                 Err(error) => return Err(error),
             }
         }
-        bytes.truncate(filled);
+        bytes.truncate(len);
         Ok(Bytes::from(bytes))
     }
 

@@ -491,6 +491,7 @@ fn failed_sync(error: io::Error) -> io::Error {
 }
 
 /// Returns `len` zeros. Unlike `vec!`, this does not abort the process if it lacks the address space.
+#[cfg(target_os = "linux")]
 fn allocate_buffer(len: usize) -> io::Result<Vec<u8>> {
     let mut buffer = Vec::new();
     buffer.try_reserve_exact(len)?;

@@ -13,6 +13,7 @@ mod fetch_lifetime;
 mod follower_append;
 mod invalid_input;
 mod linked_segments;
+mod lookups;
 mod many_segments;
 mod model;
 mod offset_gaps;

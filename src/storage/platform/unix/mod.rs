@@ -49,6 +49,12 @@ pub(crate) fn is_sparse(file: &fs::File) -> io::Result<bool> {
     Ok(metadata.blocks().saturating_mul(512) < metadata.len())
 }
 
+/// Makes one read call that appends to `buffer` without growing it, and returns the number of bytes read.
+#[inline]
+pub(crate) fn read_into_spare_capacity(file: &fs::File, buffer: &mut Vec<u8>, position: u64) -> io::Result<usize> {
+    Ok(rustix::io::pread(file, rustix::buffer::spare_capacity(buffer), position)?)
+}
+
 /// Makes one write call, without further stack frames. Returns the number of bytes written, which may be 0.
 #[expect(clippy::inline_always, reason = "the CPU mispredicts function returns that follow a system call")]
 #[inline(always)]

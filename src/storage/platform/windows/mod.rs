@@ -150,6 +150,15 @@ pub(crate) fn write_at(file: &fs::File, bytes: &[u8], position: u64) -> io::Resu
     file.seek_write(bytes, position)
 }
 
+/// Makes one read call that appends to `buffer` without growing it, and returns the number of bytes read.
+pub(crate) fn read_into_spare_capacity(file: &fs::File, buffer: &mut Vec<u8>, position: u64) -> io::Result<usize> {
+    let filled = buffer.len();
+    buffer.resize(buffer.capacity(), 0);
+    let result = file.read_at(&mut buffer[filled..], position);
+    buffer.truncate(filled + result.as_ref().copied().unwrap_or(0));
+    result
+}
+
 /// Writes at most the first slice, because Windows has no vectored write for cached files.
 pub(crate) fn write_vectored_at(file: &fs::File, slices: &[IoSlice<'_>], position: u64) -> io::Result<usize> {
     let Some(first) = slices.first() else { return Ok(0) };

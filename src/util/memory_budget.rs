@@ -1,4 +1,4 @@
-//! A limit on the size of the batches that replicas hold in memory.
+//! A limit on the memory that several holders use together.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,7 +17,7 @@ impl MemoryBudget {
     }
 
     /// Returns `None` if the budget is used up. The last reservation may exceed it.
-    pub(super) fn reserve(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
+    pub(crate) fn reserve(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
         let used_before = self.used_bytes.fetch_add(bytes, Ordering::Relaxed);
         let reservation = Reservation { budget: Arc::clone(self), bytes };
         if used_before < self.max_bytes { Some(reservation) } else { None }
@@ -26,7 +26,7 @@ impl MemoryBudget {
 
 /// Uses a part of a budget until it is dropped.
 #[derive(Debug)]
-pub(super) struct Reservation {
+pub(crate) struct Reservation {
     budget: Arc<MemoryBudget>,
     bytes: usize,
 }
