@@ -33,6 +33,8 @@ macro_rules! in_every_setup {
 }
 
 mod appender;
+#[cfg(feature = "slow-tests")]
+mod bursts;
 mod cancellation;
 mod closing;
 mod consumer;

@@ -1,5 +1,6 @@
 //! The code that the group coordinator and the transaction coordinator share.
 
+mod backlog;
 #[cfg(feature = "wire")]
 pub(crate) mod client_timeout;
 pub(crate) mod keep_alive;

@@ -48,6 +48,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
 
+use super::backlog::BacklogWatch;
 use super::shard_append::{AppendOutcome, BatchContent, ShardAppend, WrittenBatch};
 use super::shard_loader::{LoadedShard, load_shard};
 use super::state_machine_runner::StateMachineRunner;
@@ -68,10 +69,6 @@ use crate::types::{LeaderEpoch, Offset, TopicPartition};
 use crate::util::collections::SortedSet;
 use crate::util::sync::Notify;
 use crate::util::{mutants, trace};
-
-/// In a cluster, a shard is unloaded when more requests than this wait for a commit. Callers that time out leave their
-/// requests behind, so an isolated leader would otherwise accumulate them.
-const MAX_WAITING_REQUESTS: usize = 10_000;
 
 /// Delivers the result of a request to its caller.
 pub(crate) type Responder<R> = Arc<Completion<Result<R>>>;
@@ -157,6 +154,7 @@ struct ActiveShard<M: CoordinatorShard<Reply = Result<R>>, R> {
     /// The corruption that was skipped while loading.
     load_errors: Vec<Error>,
     repair_version: u64,
+    backlog: BacklogWatch,
 }
 
 /// An append on a partition worker. `Replica::changed` fires once it has an outcome.
@@ -453,6 +451,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
             epoch,
             load_errors,
             repair_version,
+            backlog: BacklogWatch::default(),
         };
         active.track_write(PendingWrite { end_offset, ticket });
         self.active = Some(active);
@@ -462,13 +461,14 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         self.complete_writes();
     }
 
-    /// Unloads the shard if its replica can no longer commit records, if it is outdated, or if more than
-    /// [`MAX_WAITING_REQUESTS`] requests are waiting.
+    /// Unloads the shard if its replica can no longer commit records, if it is outdated, or if its backlog is stuck.
     pub(crate) fn unload_if_unavailable(&mut self) {
-        let Some(active) = &self.active else { return };
+        let waiting = self.deferred_count();
+        let Some(active) = &mut self.active else { return };
+        active.backlog.observe(waiting, active.runner.committed_end(), &**self.env.clock());
         if let Err(error) = check_can_commit(&active.replica, active.epoch) {
             self.fail(&error);
-        } else if active.is_outdated() || self.deferred_count() > MAX_WAITING_REQUESTS {
+        } else if active.is_outdated() || active.backlog.is_stuck() {
             self.fail(&self.unavailable_error());
         }
     }

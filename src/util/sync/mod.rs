@@ -19,6 +19,8 @@ mod latch;
 mod notify;
 mod process_local;
 mod signal;
+#[cfg(any(feature = "cluster", feature = "tiering"))]
+pub(crate) mod slots;
 
 pub(crate) use arc_cell::ArcCell;
 pub(crate) use event::Event;

@@ -388,10 +388,11 @@ impl Router {
 
     /// Sends a request once the limit on outstanding calls allows it, then queries its status until it has an outcome.
     async fn exchange(&self, to: NodeId, request: &RawRequest, deadline: MonotonicTime) -> Outcome {
-        let start = || self.with_peer(to, |peer| peer.start(request, self.executor.now(), deadline));
-        let Some(first) = self.executor.timeout_at(deadline, self.call_ended.until(start)).await else {
-            return Outcome::Unknown;
-        };
+        let mut first = self.with_peer(to, |peer| peer.start_unless_queued(request, self.executor.now(), deadline));
+        if first.is_none() {
+            first = self.executor.timeout_at(deadline, self.start_in_turn(to, request, deadline)).await;
+        }
+        let Some(first) = first else { return Outcome::Unknown };
         let id = first.call.correlation_id;
         let _guard = CallGuard { router: self, to, id };
         self.send(to, first);
@@ -410,6 +411,13 @@ impl Router {
             let queries = self.with_peer(to, |peer| peer.status_queries(request, self.executor.now()));
             self.send_bundled(to, queries);
         }
+    }
+
+    /// Starts a call after those that are waiting for the limit, and returns its first envelope.
+    async fn start_in_turn(&self, to: NodeId, request: &RawRequest, deadline: MonotonicTime) -> Envelope {
+        let queue = self.with_peer(to, |peer| peer.queue(request));
+        let _turn = queue.acquire().await;
+        self.call_ended.until(|| self.with_peer(to, |peer| peer.start(request, self.executor.now(), deadline))).await
     }
 
     fn log_if_overdue(&self, to: NodeId, id: u64, request: &RawRequest) {

@@ -3,6 +3,7 @@
 //! A request is sent only within a *session*, whose id the peer assigns in its first reply. While a call is
 //! outstanding, the caller sends small *status queries*, which ask whether the request or its response was lost.
 
+use std::sync::{Arc, Weak};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use crate::clock::MonotonicTime;
 use crate::cluster::transport::ClusterIdentity;
 use crate::protocol::is_bulk;
 use crate::util::collections::SortedMap;
+use crate::util::sync::slots::Slots;
 
 /// The maximum number of outstanding calls to one peer, per API key. Separate limits keep clients from starving
 /// heartbeats or replication. They also prevent a deadlock: some request handlers make calls themselves. With one
@@ -30,6 +32,8 @@ pub(super) struct Outbound {
     session: u64,
     next_id: u64,
     calls: SortedMap<u64, Call>,
+    /// For each API key, the queue of the calls that wait for the limit. It exists while any of them does.
+    queues: SortedMap<i16, Weak<Slots>>,
     schedule: StatusSchedule,
     /// Set if the latest answer came from a node of another cluster.
     pub(super) foreign_cluster: Option<ClusterIdentity>,
@@ -87,6 +91,26 @@ impl Outbound {
     /// Switches to another protocol version. The outstanding calls continue as if their frames had been lost.
     pub(super) const fn set_version(&mut self, version: u16) {
         self.version = version;
+    }
+
+    /// Like [`Self::start`], but does not overtake the calls that wait in the [queue](Self::queue).
+    pub(super) fn start_unless_queued(
+        &mut self,
+        request: &RawRequest,
+        now: MonotonicTime,
+        deadline: MonotonicTime,
+    ) -> Option<Envelope> {
+        let has_queue = self.queues.get(&request.api_key).is_some_and(|queue| queue.strong_count() > 0);
+        if has_queue { None } else { self.start(request, now, deadline) }
+    }
+
+    /// Returns the queue for calls that cannot start. Only its first call waits for the limit, so that the end of one
+    /// call does not wake thousands.
+    pub(super) fn queue(&mut self, request: &RawRequest) -> Arc<Slots> {
+        let stored = self.queues.entry(request.api_key).or_default();
+        let queue = stored.upgrade().unwrap_or_else(|| Slots::new(1));
+        *stored = Arc::downgrade(&queue);
+        queue
     }
 
     /// Starts a call and returns its first envelope, or `None` if too many calls are outstanding.

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use super::led_partition::{Activity, Backlog, LedPartition};
 use super::objects::{ClaimObjects, NewObject, UploadState};
 use super::resources::CopyResources;
-use super::slots::Slot;
 use crate::error::Result;
 use crate::log::runtime::executor::race;
 use crate::partition::{Upload, UploadReader};
 use crate::tiering::retries::StoreBackoff;
 use crate::types::Offset;
 use crate::util::sync::Mutex;
+use crate::util::sync::slots::Slot;
 
 /// The factor by which the first object after a failed upload is smaller than a full one.
 const SMALL_OBJECT_DIVISOR: u64 = 256;

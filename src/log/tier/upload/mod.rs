@@ -21,6 +21,5 @@ pub(crate) mod led_partition;
 pub(crate) mod objects;
 pub(crate) mod output_barrier;
 pub(crate) mod resources;
-pub(crate) mod slots;
 pub(crate) mod sweeper;
 pub(crate) mod uploader;

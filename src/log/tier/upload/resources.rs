@@ -18,7 +18,6 @@ use bytes::Bytes;
 use super::led_partition::{Activity, LedPartition};
 use super::objects::UploadState;
 use super::output_barrier::OutputBarrier;
-use super::slots::{Slot, Slots};
 use crate::error::Result;
 use crate::log::runtime::request_pool::RequestPool;
 use crate::log::runtime::throttle::Throttle;
@@ -26,6 +25,7 @@ use crate::log::tier::remote::Remote;
 use crate::tiering::format::ObjectEntry;
 use crate::tiering::retries::StoreBackoff;
 use crate::util::sync::Mutex;
+use crate::util::sync::slots::{Slot, Slots};
 
 /// The time after which an upload is overdue, and should give up its slot.
 const SLOT_TIME: Duration = Duration::from_secs(2);

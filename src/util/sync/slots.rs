@@ -1,15 +1,15 @@
-//! Bounds the number of data objects that a node has in memory.
+//! A fair semaphore for futures.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::util::sync::{Mutex, Notify};
+use super::{Mutex, Notify};
 
-/// A semaphore that serves its waiters in order, so that a busy partition cannot starve the others.
+/// A semaphore that serves its waiters in order, so that a busy one cannot starve the others.
 pub(crate) struct Slots {
     count: usize,
     /// The tickets of the holders, followed by those of the waiters. Each fires when its waiter gets a slot, so that a
-    /// release does not wake thousands of partitions.
+    /// release does not wake thousands of waiters.
     tickets: Mutex<VecDeque<Arc<Notify>>>,
 }
 
@@ -39,7 +39,10 @@ pub(crate) struct Slot {
 impl Drop for Slot {
     fn drop(&mut self) {
         let mut tickets = self.slots.tickets.lock();
-        tickets.retain(|ticket| !Arc::ptr_eq(ticket, &self.ticket));
+        // The ticket is usually near the front, so this takes no longer in a long queue.
+        if let Some(index) = tickets.iter().position(|ticket| Arc::ptr_eq(ticket, &self.ticket)) {
+            tickets.remove(index);
+        }
         let newest_holder = tickets.get(self.slots.count - 1).cloned();
         drop(tickets);
         if let Some(ticket) = newest_holder {
