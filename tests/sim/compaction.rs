@@ -71,6 +71,7 @@ impl World {
         }
         // Release the retention pins, because compaction keeps the records at or after a pinned offset.
         self.pins.clear();
+        self.outlast_wrong_first_clock();
         for round in 0..3 {
             // A tombstone's deletion time may have been set under an earlier config, so wait for the longest possible
             // `delete.retention.ms`.

@@ -21,6 +21,8 @@ pub(super) struct TimeFaults {
     /// How far the clock is ahead while it is wrong.
     error_ms: i64,
     clock: ClockState,
+    /// Whether the log had stored no time when the clock was wrong, so that it may have trusted the wrong time.
+    was_first_clock_wrong: bool,
 }
 
 /// The clock is wrong only once in a run, because a log also believes two wrong readings that are an hour apart.
@@ -34,7 +36,12 @@ enum ClockState {
 impl TimeFaults {
     pub(super) fn new(seed: u64) -> Self {
         let mut rng = Rng::seeded(seed.rotate_left(8));
-        Self { error_ms: wrong_time::clock_error_ms(&mut rng), clock: ClockState::NotYetWrong, rng }
+        Self {
+            error_ms: wrong_time::clock_error_ms(&mut rng),
+            clock: ClockState::NotYetWrong,
+            was_first_clock_wrong: false,
+            rng,
+        }
     }
 }
 
@@ -82,11 +89,15 @@ impl World {
             self.advance_clock(downtime);
         }
         // A log that has not stored the time yet cannot notice that the clock is behind.
-        let can_notice = error_ms > 0 || self.storage.contents(format!("{DIRECTORY}/clock.taffrail")).is_some();
+        let has_stored_time = self.storage.contents(format!("{DIRECTORY}/clock.taffrail")).is_some();
+        let can_notice = error_ms > 0 || has_stored_time;
         match clock {
             ClockState::NotYetWrong if should_change && can_notice => {
                 self.trace.log(format_args!("the clock is wrong by {error_ms} ms, for up to {duration:?}"));
                 self.trace.count(if error_ms > 0 { "starts with a clock ahead" } else { "starts with a clock behind" });
+                if let Some(faults) = &mut self.time_faults {
+                    faults.was_first_clock_wrong = !has_stored_time;
+                }
                 let wrong_time = Timestamp(self.clock.wall().0 + error_ms);
                 self.set_clock(wrong_time, ClockState::Wrong { until: self.clock.monotonic().after(duration) });
             }
@@ -101,6 +112,14 @@ impl World {
             && until <= self.clock.monotonic().after(duration)
         {
             self.correct_clock();
+        }
+    }
+
+    /// Waits until the log believes the corrected clock. If it has trusted the wrong one, the correction is a jump
+    /// backwards, which must last for a week.
+    pub(super) fn outlast_wrong_first_clock(&mut self) {
+        if self.time_faults.as_ref().is_some_and(|faults| faults.was_first_clock_wrong) {
+            self.advance_clock(Duration::from_hours(7 * 24));
         }
     }
 
