@@ -8,20 +8,24 @@ use taffrail::{Log, Offset, Record, Retention, TopicConfig};
 use super::{DAY, Machine, SECOND, START, is_in_segments};
 use crate::support::cluster::TestCluster;
 
+/// A power loss drops a random part of the unsynced writes, so this writes to several partitions and groups.
 #[test]
 fn records_and_commits_survive_a_power_loss_on_all_nodes() {
-    let cluster = TestCluster::builder(3).config(|config| config.offsets_topic_partitions(1)).start();
-    cluster.create_topic("t", TopicConfig::new());
+    const PARTITIONS: u32 = 12;
+    let cluster = TestCluster::builder(3).config(|config| config.offsets_topic_partitions(4)).start();
+    cluster.create_topic("t", TopicConfig::new().partitions(PARTITIONS));
     let producer = cluster.log(0).producer().open().unwrap();
-    for _ in 0..3 {
-        producer.send("t", Record::new("order")).unwrap().wait().unwrap();
+    for index in 0..PARTITIONS {
+        producer.send("t", Record::new("order").partition(index)).unwrap().wait().unwrap();
+        cluster.log(0).commit_offset(&format!("billing-{index}"), ("t", index), Offset(1)).unwrap();
     }
-    cluster.log(0).commit_offset("billing", ("t", 0), Offset(2)).unwrap();
-    (1..=3).for_each(|node| cluster.lose_unsynced_writes(node));
+    (1..=3).for_each(|node| cluster.power_loss(node));
     (1..=3).for_each(|node| cluster.restart(node));
-    let committed = cluster.log(0).committed_offset("billing", ("t", 0)).unwrap();
-    assert_eq!(committed.map(|committed| committed.offset), Some(Offset(2)));
-    assert_eq!(cluster.log(0).high_watermark(("t", 0)).unwrap(), Offset(3));
+    for index in 0..PARTITIONS {
+        assert_eq!(cluster.log(0).high_watermark(("t", index)).unwrap(), Offset(1));
+        let committed = cluster.log(0).committed_offset(&format!("billing-{index}"), ("t", index)).unwrap();
+        assert_eq!(committed.map(|committed| committed.offset), Some(Offset(1)));
+    }
 }
 
 #[test]
