@@ -174,8 +174,9 @@ impl World {
     fn check_loss_is_justified(&self, group_index: usize, member_index: usize) {
         let member = &self.groups[group_index].members[member_index];
         let is_fault_free = !self.errors_allowed && !self.model.groups[group_index].is_corrupt;
-        let is_late = member.last_poll_was_late || member.may_have_timed_out(self.clock.monotonic());
-        let is_justified = is_late || member.may_be_fenced();
+        let now = self.clock.monotonic();
+        let is_late = member.last_poll_was_late || member.may_have_timed_out(now);
+        let is_justified = is_late || member.may_have_missed_end_of_handover(now) || member.may_be_fenced();
         assert!(is_justified || !is_fault_free, "{member} lost partitions although it polled in time");
     }
 

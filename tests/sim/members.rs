@@ -175,6 +175,12 @@ impl MemberActor {
         now.since(self.last_time_without_revocation) >= self.max_poll_interval * 4 / 5
     }
 
+    /// Returns whether the group may have removed the member during a handover. The consumer gives up shortly before
+    /// that, but only if it is polled then.
+    pub(super) fn may_have_missed_end_of_handover(&self, now: MonotonicTime) -> bool {
+        self.has_polled_pending && now.since(self.last_time_without_revocation) >= self.max_poll_interval
+    }
+
     pub(super) fn may_be_fenced(&self) -> bool {
         self.fenced != InstanceFenced::No
     }

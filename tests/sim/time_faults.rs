@@ -88,8 +88,8 @@ impl World {
             self.trace.log(format_args!("the log stays closed for {downtime:?}"));
             self.advance_clock(downtime);
         }
-        // A log that has not stored the time yet cannot notice that the clock is behind.
-        let has_stored_time = self.storage.contents(format!("{DIRECTORY}/clock.taffrail")).is_some();
+        // A log that does not trust any time yet cannot notice that the clock is behind.
+        let has_stored_time = self.stored_trusted_time().is_some_and(|time| time.0 > self.clock.wall().0 / 2);
         let can_notice = error_ms > 0 || has_stored_time;
         match clock {
             ClockState::NotYetWrong if should_change && can_notice => {
@@ -104,6 +104,13 @@ impl World {
             ClockState::Wrong { .. } if should_change => self.correct_clock(),
             _ => {}
         }
+    }
+
+    /// Returns the first field of the log's clock file. It counts from the Unix epoch until a clock has lasted, if the
+    /// first run has ended before it could store the file.
+    fn stored_trusted_time(&self) -> Option<Timestamp> {
+        let file = self.storage.contents(format!("{DIRECTORY}/clock.taffrail"))?;
+        Some(Timestamp(i64::from_be_bytes(*file.get(10..)?.first_chunk()?)))
     }
 
     /// Corrects the clock if it would otherwise stay wrong for too long while `duration` passes.
