@@ -3,7 +3,8 @@
 //! Recovery can skip the start of a segment if three things hold for an offset in it: an *index checkpoint* confirms
 //! the indexes up to that offset, a producer snapshot has the state there, and the recovery point has reached it. This
 //! module provides all three from time to time. That takes five syncs, and up to two more after a transaction has
-//! aborted. None of them holds the writer lock. A partition that is closing needs no further syncs for it.
+//! aborted. None of them holds the writer lock. A partition that is closing shares three of the five
+//! with its shutdown, and skips the other two unless they save a long scan.
 //!
 //! The amount of new data is measured in index intervals, because recovery can start only at an index entry.
 //!
@@ -37,6 +38,8 @@ const TURNS_PER_CYCLE: u32 = 6;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Growth {
     Small,
+    /// Scanning this much takes about as long as syncing both indexes.
+    Medium,
     Large,
 }
 
@@ -44,6 +47,7 @@ impl Growth {
     fn bytes(self, index_interval_bytes: u32) -> u64 {
         let intervals = match self {
             Self::Small => 64,
+            Self::Medium => 2048,
             Self::Large => 8192,
         };
         intervals * u64::from(index_interval_bytes.max(1))
@@ -54,8 +58,9 @@ impl Growth {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Occasion {
     Running,
-    /// The shutdown that follows stores the snapshot, and syncs the directory. The indexes are left to the operating
-    /// system. If a power loss tears them first, they fail the checksum, and recovery uses the previous checkpoint.
+    /// The shutdown that follows stores the snapshot, and syncs the directory. Below [`Growth::Medium`], the indexes
+    /// are left to the operating system. If a power loss tears them first, they fail the checksum, and recovery uses
+    /// the previous checkpoint.
     Closing,
 }
 
@@ -134,11 +139,15 @@ impl IndexCheckpointer<'_> {
 
     /// Returns the result of [`Self::store`], or `None` if the active segment has not had `growth`.
     fn store_if_grown(&self, growth: Growth, occasion: Occasion) -> Result<Option<Offset>> {
-        let index_interval_bytes = self.inner.lock_writer()?.config().index_interval_bytes;
-        if self.new_bytes() < growth.bytes(index_interval_bytes) {
+        if !self.has_grown(growth)? {
             return Ok(None);
         }
         self.store(occasion).map(Some)
+    }
+
+    fn has_grown(&self, growth: Growth) -> Result<bool> {
+        let index_interval_bytes = self.inner.lock_writer()?.config().index_interval_bytes;
+        Ok(self.new_bytes() >= growth.bytes(index_interval_bytes))
     }
 
     /// Syncs the indexes of the segments that were sealed since the last call, unless the segment is small. Call this
@@ -197,6 +206,9 @@ impl IndexCheckpointer<'_> {
         // A replay from the snapshot does not see the earlier aborts, so only this checksum reveals their loss.
         txn_checksums.lock().record_below(dir, &segment, end)?;
         if occasion == Occasion::Closing {
+            if self.has_grown(Growth::Medium)? {
+                segment.sync_sparse_indexes()?;
+            }
             self.add(checkpoint)?;
             return Ok(end);
         }
