@@ -9,6 +9,7 @@ use super::core::ConsumerCore;
 use super::fetcher::{FetchOptions, Fetcher};
 use super::group_session::{GroupSession, with_validated_subscription};
 use super::handle::Consumer;
+use super::poll_size::PollSize;
 use super::position::{OffsetResetPolicy, StartOffset};
 use super::position_initializer::PositionInitializer;
 use super::position_initializer::group_start::GroupStart;
@@ -272,15 +273,18 @@ impl ConsumerBuilder {
 
     /// Sets the maximum number of records that one poll returns. Must be at least 1.
     ///
-    /// Lower it if processing that many records can take longer than [`max_poll_interval`](Self::max_poll_interval).
-    /// Raise it to spread the cost of each commit over more records.
+    /// Set it if processing 500 records can take longer than [`max_poll_interval`](Self::max_poll_interval), or if the
+    /// application needs a fixed limit.
     ///
     /// The position advances only past the returned records, even in the middle of a batch. The rest of the fetch stays
     /// in memory until the partition's next turn (see [`max_bytes`](Self::max_bytes)). Until those records are returned
     /// or a seek discards them, they keep their segment's files from being removed, like
     /// [`ConsumerRecords`](super::ConsumerRecords).
     ///
-    /// Default: 500. Kafka: `max.poll.records`.
+    /// Default: 500, or more for a loop that mostly waits for its commits. The polls of such a loop double in size, up
+    /// to 64,000 records, until processing one takes four times as long as its commit, or a second. If the handler
+    /// then slows down, iterating over the large poll counts as polling, and the next poll is small again. Polls in a
+    /// transaction and for concurrent handlers do not grow. Kafka: `max.poll.records` (default: 500).
     #[doc(alias = "max.poll.records")]
     pub fn max_poll_records(mut self, count: usize) -> Self {
         self.options.max_poll_records = Some(count);
@@ -375,8 +379,17 @@ impl ConsumerBuilder {
         let keep_alive = self.node.groups().keep_alive(&self.group);
         let session = GroupSession::new(self.group, settings, keep_alive);
         let processing = ProcessingManager::new(&fetcher, self.pending, self.max_poll_interval);
-        let core =
-            ConsumerCore { fetcher, session, commits, processing, initializer, group_description: None, stop: None };
+        let poll_size = PollSize::new();
+        let core = ConsumerCore {
+            fetcher,
+            session,
+            commits,
+            processing,
+            initializer,
+            poll_size,
+            group_description: None,
+            stop: None,
+        };
         Ok(Consumer::new(core, self.listener))
     }
 

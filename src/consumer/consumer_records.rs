@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::{fmt, slice, vec};
 
 use super::consumer_record::{ConsumerRecord, ConsumerRecordView};
+use super::membership::Progress;
 use super::position::Position;
 use crate::partition::{FetchData, FetchedRecords, IntoFetchedRecords};
 use crate::types::Offset;
@@ -51,6 +52,18 @@ impl ConsumerRecords {
     /// Wraps `partitions`, which must have at most one entry for each partition.
     pub(super) const fn new(partitions: Vec<PartitionRecords>) -> Self {
         Self { partitions }
+    }
+
+    /// Returns an upper bound on the number of records, without iterating over them.
+    pub(super) fn max_count(&self) -> usize {
+        self.partitions.iter().flat_map(PartitionRecords::fetches).map(FetchData::max_record_count).sum()
+    }
+
+    /// Makes the iterators report each record that they return.
+    pub(super) fn report_progress_to(&mut self, progress: &Arc<Progress>) {
+        for partition in &mut self.partitions {
+            partition.progress = Some(Arc::clone(progress));
+        }
     }
 
     /// Returns the records by partition, with one entry for each partition that has records.
@@ -119,12 +132,17 @@ pub struct PartitionRecords {
     start: Position,
     first_fetch: FetchData,
     later_fetches: Vec<FetchData>,
+    progress: Option<Arc<Progress>>,
 }
 
 impl PartitionRecords {
     /// Wraps `fetched`, which must contain a visible record unless the result is appended to other records.
     pub(super) const fn new(topic: Arc<str>, partition: u32, start: Position, fetched: FetchData) -> Self {
-        Self { topic, partition, start, first_fetch: fetched, later_fetches: Vec::new() }
+        Self { topic, partition, start, first_fetch: fetched, later_fetches: Vec::new(), progress: None }
+    }
+
+    fn fetches(&self) -> impl Iterator<Item = &FetchData> {
+        std::iter::once(&self.first_fetch).chain(&self.later_fetches)
     }
 
     /// Adds the records that follow these in the same partition.
@@ -222,6 +240,7 @@ pub struct ConsumerRecordsIter<'a> {
     partition: u32,
     /// The unread records of the current fetch.
     records: FetchedRecords<'a>,
+    progress: Option<&'a Progress>,
     /// The current partition's other fetches.
     later_fetches: slice::Iter<'a, FetchData>,
     later_partitions: slice::Iter<'a, PartitionRecords>,
@@ -233,6 +252,7 @@ impl<'a> ConsumerRecordsIter<'a> {
             topic: "",
             partition: 0,
             records: FetchedRecords::empty(),
+            progress: None,
             later_fetches: [].iter(),
             later_partitions: partitions.iter(),
         }
@@ -249,6 +269,7 @@ impl<'a> ConsumerRecordsIter<'a> {
         self.topic = &next.topic;
         self.partition = next.partition;
         self.records = next.first_fetch.records();
+        self.progress = next.progress.as_deref();
         self.later_fetches = next.later_fetches.iter();
         Some(())
     }
@@ -262,6 +283,7 @@ impl<'a> Iterator for ConsumerRecordsIter<'a> {
     fn next(&mut self) -> Option<ConsumerRecordView<'a>> {
         loop {
             if let Some(record) = self.records.next() {
+                report(self.progress);
                 return Some(ConsumerRecordView { topic: self.topic, partition: self.partition, record });
             }
             self.advance()?;
@@ -273,10 +295,12 @@ impl<'a> Iterator for ConsumerRecordsIter<'a> {
     fn fold<B, F: FnMut(B, ConsumerRecordView<'a>) -> B>(mut self, initial: B, mut visit: F) -> B {
         let mut folded = initial;
         loop {
-            let Self { topic, partition, .. } = self;
+            let Self { topic, partition, progress, .. } = self;
             let records = std::mem::replace(&mut self.records, FetchedRecords::empty());
-            folded =
-                records.fold(folded, |folded, record| visit(folded, ConsumerRecordView { topic, partition, record }));
+            folded = records.fold(folded, |folded, record| {
+                report(progress);
+                visit(folded, ConsumerRecordView { topic, partition, record })
+            });
             if self.advance().is_none() {
                 return folded;
             }
@@ -300,6 +324,7 @@ pub struct IntoConsumerRecords {
     partition: u32,
     /// The unread records of the current fetch.
     records: IntoFetchedRecords,
+    progress: Option<Arc<Progress>>,
     /// The current partition's other fetches.
     later_fetches: vec::IntoIter<FetchData>,
     later_partitions: vec::IntoIter<PartitionRecords>,
@@ -311,6 +336,7 @@ impl IntoConsumerRecords {
             topic: Arc::default(),
             partition: 0,
             records: FetchData::default().into_iter(),
+            progress: None,
             later_fetches: vec::IntoIter::default(),
             later_partitions: partitions.into_iter(),
         }
@@ -326,6 +352,7 @@ impl IntoConsumerRecords {
         self.topic = next.topic;
         self.partition = next.partition;
         self.records = next.first_fetch.into_iter();
+        self.progress = next.progress;
         self.later_fetches = next.later_fetches.into_iter();
         Some(())
     }
@@ -337,6 +364,7 @@ impl Iterator for IntoConsumerRecords {
     fn next(&mut self) -> Option<ConsumerRecord> {
         loop {
             if let Some(record) = self.records.next() {
+                report(self.progress.as_deref());
                 return Some(ConsumerRecord { topic: Arc::clone(&self.topic), partition: self.partition, record });
             }
             self.advance()?;
@@ -373,5 +401,12 @@ impl Iterator for PositionedRecords {
         let start = self.position;
         self.position = Position::new(record.offset().plus(1), self.records.records.leader_epoch());
         Some(PositionedRecord { record, start, end: self.position })
+    }
+}
+
+#[inline]
+fn report(progress: Option<&Progress>) {
+    if let Some(progress) = progress {
+        progress.report();
     }
 }

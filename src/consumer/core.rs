@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use super::commit_manager::CommitManager;
 use super::committed_offset::ExplicitOffsets;
-use super::fetcher::Fetcher;
+use super::consumer_records::ConsumerRecords;
+use super::fetcher::{Fetcher, Handling};
 use super::group_session::{GroupSession, Wait};
+use super::poll_size::{BASE_RECORDS, PollSize};
 use super::position::{FetchPosition, Position};
 use super::position_initializer::PositionInitializer;
 use super::prefetch::background_call::BackgroundCall;
@@ -50,6 +52,7 @@ pub(super) struct ConsumerCore {
     pub(super) commits: CommitManager,
     pub(super) processing: ProcessingManager,
     pub(super) initializer: PositionInitializer,
+    pub(super) poll_size: PollSize,
     /// The request of [`Self::has_target_assignment`], while it is in flight.
     pub(super) group_description: Option<BackgroundCall<Result<GroupSnapshot>>>,
     pub(super) stop: Option<GracefulStop>,
@@ -99,12 +102,32 @@ impl ConsumerCore {
         self.initializer.initialize(&mut self.fetcher, self.session.group(), wait)
     }
 
+    /// Sets the default limit on the records of the next fetch.
+    pub(super) fn choose_poll_size(&mut self, handling: Handling) {
+        let limit = self.poll_size.limit(self.fetcher.now());
+        // A transaction has a timeout of its own, and concurrent handlers do not wait for commits.
+        let may_grow = handling == Handling::Sequential && !self.commits.is_in_transaction();
+        self.fetcher.set_default_poll_records(if may_grow { limit } else { BASE_RECORDS });
+    }
+
+    /// Records that a poll is about to return `records`.
+    pub(super) fn begin_turn(&mut self, records: &mut ConsumerRecords) {
+        self.poll_size.record_poll(records.max_count(), self.fetcher.now());
+        self.fetcher.report_progress_of(records);
+    }
+
     pub(super) fn commit(&mut self) -> Result<()> {
-        self.commits.commit(&mut self.fetcher, &self.session)
+        let started_at = self.now();
+        self.commits.commit(&mut self.fetcher, &self.session)?;
+        self.poll_size.record_commit(self.fetcher.now().since(started_at));
+        Ok(())
     }
 
     pub(super) fn commit_offsets(&mut self, offsets: ExplicitOffsets) -> Result<()> {
-        self.commits.commit_offsets(&mut self.fetcher, &self.session, offsets)
+        let started_at = self.now();
+        self.commits.commit_offsets(&mut self.fetcher, &self.session, offsets)?;
+        self.poll_size.record_commit(self.fetcher.now().since(started_at));
+        Ok(())
     }
 
     pub(super) fn commit_for_close(&mut self) -> Result<()> {

@@ -265,6 +265,7 @@ impl Consumer {
     fn prepare_fetch(&mut self, handling: Handling) -> Result<()> {
         let core = &mut *self.core;
         core.fetcher.set_handling(handling);
+        core.choose_poll_size(handling);
         core.fetcher.clear_error_partition();
         core.fetcher.refresh_metadata()?;
         core.commits.poll_pending(&mut core.fetcher);
@@ -328,6 +329,9 @@ impl Pollable for Consumer {
     fn poll_once(&mut self, bound: Option<&FetchBound>) -> Result<FetchOutcome> {
         self.prepare_fetch(Handling::Sequential)?;
         let mut outcome = self.core.fetcher.fetch(bound)?;
+        if let FetchOutcome::Records(records) = &mut outcome {
+            self.core.begin_turn(records);
+        }
         if !matches!(outcome, FetchOutcome::BoundReached) {
             self.core.group_description = None;
         } else if !self.core.has_target_assignment()? {

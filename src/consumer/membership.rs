@@ -8,7 +8,7 @@
 //! the epoch while a commit is in flight. The commit then waits for the new identity, and is sent again.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -42,10 +42,22 @@ pub(crate) struct MembershipManager {
     /// The number of polls that revoked or lost partitions, or failed. An `Ownership` is valid while this count is
     /// unchanged. It changes only while `member` is locked.
     release_count: AtomicU64,
+    progress: Arc<Progress>,
     in_flight: Mutex<VecDeque<InFlightHeartbeat>>,
     /// Wakes the consumer when a response arrives.
     signal: sync::Arc<Signal>,
     id: LocalMemberId,
+}
+
+/// Shows that the application is still working through the records of a poll.
+#[derive(Debug, Default)]
+pub(super) struct Progress(AtomicBool);
+
+impl Progress {
+    #[inline]
+    pub(super) fn report(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
 }
 
 /// A heartbeat that is awaiting a response.
@@ -73,6 +85,7 @@ impl MembershipManager {
             send_lock: Mutex::new(()),
             member,
             release_count: AtomicU64::new(0),
+            progress: Arc::default(),
             in_flight,
             signal,
         });
@@ -97,6 +110,10 @@ impl MembershipManager {
         drop(member);
         self.send_heartbeats(now);
         changes
+    }
+
+    pub(super) const fn progress(&self) -> &Arc<Progress> {
+        &self.progress
     }
 
     /// Returns the assignment changes known so far that the next poll will apply.
@@ -243,6 +260,10 @@ impl MembershipManager {
 
 impl LocalMember for MembershipManager {
     fn send_heartbeats(&self, now: MonotonicTime) {
+        let has_progressed = self.progress.0.swap(false, Ordering::Relaxed);
+        if has_progressed {
+            self.member.lock().restart_poll_timer(now);
+        }
         loop {
             let _send_guard = self.send_lock.lock();
             let contact = self.member.lock().contact();

@@ -55,6 +55,7 @@ pub(super) fn loops(arguments: &Arguments) -> Result<()> {
 
     let backlog_rows = [
         ("backlog: poll, commit", Style::Commit, None),
+        ("backlog: the same, 500 per poll", Style::Commit, Some(500)),
         ("backlog: the same, 5,000 per poll", Style::Commit, Some(5000)),
         ("backlog: transaction", Style::Transaction, None),
     ];

@@ -45,6 +45,7 @@ use self::ready_set::ReadySet;
 use self::repeated_reads::RepeatedReads;
 use super::consumer_records::{ConsumerRecords, PartitionRecords};
 use super::membership::MembershipManager;
+use super::poll_size::BASE_RECORDS;
 use super::position::{FetchPosition, OffsetResetPolicy, Position, StartOffset};
 use super::prefetch::position_validation::{self, PositionValidator};
 use super::prefetch::remote_lookups::RemoteLookups;
@@ -101,10 +102,10 @@ impl FetchOptions {
         }
     }
 
-    /// Returns the defaults of a consumer, which are Kafka's. A consumer must process each poll in time, and usually
-    /// commits after it, so the number of records is the limit that matters.
+    /// Returns the defaults of a consumer. A consumer must process each poll in time, and usually commits after it, so
+    /// the number of records is the limit that matters. [`PollSize`](super::poll_size::PollSize) chooses that number.
     pub(super) const fn for_consumer() -> Self {
-        Self { max_bytes: 50 << 20, max_poll_records: Some(500), ..Self::for_reader() }
+        Self { max_bytes: 50 << 20, ..Self::for_reader() }
     }
 
     /// Returns the most bytes that one turn of a partition reads.
@@ -133,6 +134,8 @@ pub(super) struct Fetcher {
     #[cfg(test)]
     pub(super) visit_count: usize,
     options: FetchOptions,
+    /// Applies unless `options` limits the records of a poll.
+    default_poll_records: usize,
     scope: PollScope,
     handling: Handling,
     waker: PollWaker,
@@ -269,6 +272,7 @@ impl Fetcher {
             #[cfg(test)]
             visit_count: 0,
             options,
+            default_poll_records: usize::MAX,
             scope: PollScope::ReadyPartitions,
             handling: Handling::Sequential,
             waker,
@@ -707,7 +711,20 @@ impl Fetcher {
     }
 
     pub(super) fn max_poll_records(&self) -> usize {
-        self.options.max_poll_records.unwrap_or(usize::MAX)
+        self.options.max_poll_records.unwrap_or(self.default_poll_records)
+    }
+
+    /// Sets the limit on a poll's records that applies unless the application has set one.
+    pub(super) const fn set_default_poll_records(&mut self, count: usize) {
+        self.default_poll_records = count;
+    }
+
+    /// Makes iterating over `records` count as polling, if the consumer itself has chosen to return that many.
+    pub(super) fn report_progress_of(&self, records: &mut ConsumerRecords) {
+        let has_grown = self.options.max_poll_records.is_none() && records.max_count() > BASE_RECORDS;
+        if has_grown && let Some(membership) = &self.membership {
+            records.report_progress_to(membership.progress());
+        }
     }
 
     /// Ends the current `poll_to_end` loop, if there is one.

@@ -311,14 +311,19 @@ impl MemberStateMachine {
         self.on_poll(now, &owned)
     }
 
+    /// Gives the consumer another `max_poll_interval` from `now`, unless it has already left the group.
+    pub(crate) fn restart_poll_timer(&mut self, now: MonotonicTime) {
+        self.check_timeouts(now);
+        self.last_poll = self.clock.elapsed();
+    }
+
     /// Records a poll and applies pending assignment changes. Revokes only the partitions in `ready_to_revoke`, which
     /// the consumer got from [`Self::pending_changes`]. Revocations that arrived after that call wait for the next
     /// poll.
     ///
     /// After an error the member owns nothing. A failed member stays failed until [`Self::subscribe`] is called.
     pub(crate) fn on_poll(&mut self, now: MonotonicTime, ready_to_revoke: &PartitionSet) -> Result<AssignmentChanges> {
-        self.check_timeouts(now);
-        self.last_poll = self.clock.elapsed();
+        self.restart_poll_timer(now);
         let lost = std::mem::take(&mut self.lost);
         match &self.state {
             State::Failed(error) | State::Closed(error) => return Err(error.clone()),

@@ -1,0 +1,69 @@
+//! Chooses how many records a poll returns if the application has not set `max_poll_records`. Performs no I/O.
+//!
+//! A loop that commits after each poll processes one poll per commit. With 500 records and a commit of 20 ms, that is
+//! 25,000 records per second, however quick its handler is. Polls therefore grow for as long as the commit takes a
+//! large share of the loop's time. A slow handler keeps the smallest size, and so repeats few records after a crash.
+
+use std::time::Duration;
+
+use crate::clock::MonotonicTime;
+
+/// The size of the first poll, and the smallest. Kafka: `max.poll.records`.
+pub(super) const BASE_RECORDS: usize = 500;
+const MAX_RECORDS: usize = 64_000;
+/// A poll is at most this multiple of the previous one, which is all that is known about the handler.
+const MAX_GROWTH: usize = 2;
+/// Polls grow until their handler takes this many times as long as their commit.
+const HANDLER_TIME_PER_COMMIT_TIME: u32 = 4;
+/// Polls grow no further once their handler takes this long, however slow the commits are.
+const MAX_HANDLER_TIME: Duration = Duration::from_secs(1);
+
+/// The limit on the records of a consumer's next poll.
+pub(super) struct PollSize {
+    limit: usize,
+    /// Set from the end of a poll that has records until the start of the next poll.
+    turn: Option<Turn>,
+}
+
+/// One turn of the application's loop.
+struct Turn {
+    records: usize,
+    started_at: MonotonicTime,
+    /// The duration of the turn's last commit. A larger poll would not save any of its other commits.
+    commit_time: Duration,
+}
+
+impl PollSize {
+    pub(super) const fn new() -> Self {
+        Self { limit: BASE_RECORDS, turn: None }
+    }
+
+    /// Returns the limit for a poll that starts or continues at `now`.
+    pub(super) fn limit(&mut self, now: MonotonicTime) -> usize {
+        if let Some(turn) = self.turn.take() {
+            self.limit = turn.next_limit(now);
+        }
+        self.limit
+    }
+
+    pub(super) const fn record_poll(&mut self, records: usize, now: MonotonicTime) {
+        self.turn = Some(Turn { records, started_at: now, commit_time: Duration::ZERO });
+    }
+
+    /// Records a commit that the application has waited for.
+    pub(super) const fn record_commit(&mut self, duration: Duration) {
+        if let Some(turn) = &mut self.turn {
+            turn.commit_time = duration;
+        }
+    }
+}
+
+impl Turn {
+    fn next_limit(&self, ended_at: MonotonicTime) -> usize {
+        let handler_time = ended_at.since(self.started_at).saturating_sub(self.commit_time);
+        let target_time = MAX_HANDLER_TIME.min(self.commit_time * HANDLER_TIME_PER_COMMIT_TIME);
+        let fitting = self.records as u128 * target_time.as_nanos() / handler_time.as_nanos().max(1);
+        let fitting = usize::try_from(fitting).unwrap_or(usize::MAX);
+        fitting.min(MAX_GROWTH * self.records).clamp(BASE_RECORDS, MAX_RECORDS)
+    }
+}
