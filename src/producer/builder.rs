@@ -127,11 +127,11 @@ impl ProducerBuilder {
     /// [`LogBuilder::background_threads`](crate::LogBuilder::background_threads) is disabled, the next
     /// [`Log::tick`](crate::Log::tick) appends it.
     ///
-    /// In a cluster, a batch waits for up to 5 ms while the producer has unacknowledged batches, so that requests grow
-    /// with the load. If more than half of the buffer memory is in use, or more than 32 batches are unacknowledged, it
-    /// stays open until the earlier batches of its partition are acknowledged. With more than 32, it then waits for up
-    /// to 5 ms again, to share a request. Waiting or flushing ends these delays. A batch that cannot be sent yet still
-    /// stays open, so concurrent callers share it.
+    /// In a cluster, the batches of all partitions leave together when the oldest has waited this long, and at most
+    /// every 5 ms. The first record after a pause therefore waits only for this setting. If more than half of the
+    /// buffer memory is in use, or more than 32 batches are unacknowledged, a batch stays open until the earlier
+    /// batches of its partition are acknowledged. Waiting or flushing ends these delays. A batch that cannot be sent
+    /// yet still stays open, so concurrent callers share it.
     #[doc(alias = "linger.ms")]
     pub fn linger(mut self, linger: Duration) -> Self {
         self.config.linger = linger;

@@ -52,12 +52,12 @@ pub(super) enum SendMode {
 }
 
 impl SendMode {
-    /// Returns the longest time that an open batch keeps collecting records because other batches are in flight.
-    pub(super) const fn busy_linger(&self) -> Duration {
+    /// Returns the least time between two rounds of batches that no caller waits for.
+    pub(super) const fn round_interval(&self) -> Option<Duration> {
         match self {
-            Self::Standalone => Duration::ZERO,
+            Self::Standalone => None,
             // Kafka's producers always wait this long by default.
-            Self::Cluster(_) => Duration::from_millis(5),
+            Self::Cluster(_) => Some(Duration::from_millis(5)),
         }
     }
 

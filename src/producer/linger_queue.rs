@@ -4,20 +4,21 @@
 //! result. Closing the producer flushes open batches and waits for those in flight. All batches have the same linger
 //! time, so the oldest expires first.
 //!
-//! In a cluster, sending another request costs much more than adding a batch to a request. While batches are in flight,
-//! the deadline is therefore postponed: it is computed from `busy_linger` instead of `linger`. The batches that are
-//! opened meanwhile can then share requests. Only recent batches count, so an offline partition delays no other.
+//! Batches that no caller waits for leave in *rounds*. A round starts when the oldest open batch expires.
+//!
+//! In a cluster, sending another request costs much more than adding a batch to a request. Rounds are therefore at
+//! least `round_interval` apart, and each takes all open batches. The first record after a pause still leaves at once.
 //!
 //! An expired batch may have to wait for the earlier batches of its partition. Their acknowledgements arrive at
 //! scattered times, so a busy producer does not send such a batch at once. The batch is *ready*, and joins the next
-//! *round*: the next run of the task that flushes expired batches, at most `round_interval` after the previous one.
+//! round.
 //!
 //! Invariants:
 //!
 //! - No batch is inserted after the queue is closed.
 //! - A batch stays in the queue until it has a result.
-//! - Unless it is postponed, [`LingerQueue::deadline`] is never later than the expiry of the oldest open batch. It may
-//!   be earlier until [`LingerQueue::refresh_deadline`] runs.
+//! - [`LingerQueue::deadline`] is never later than the start of the next round. It may be earlier until
+//!   [`LingerQueue::refresh_deadline`] runs.
 
 use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -40,9 +41,8 @@ pub(super) struct BatchId {
 /// Maps each incomplete batch to the partition queue `Q` that holds it.
 pub(super) struct LingerQueue<Q> {
     linger: Duration,
-    busy_linger: Duration,
-    /// The longest time that a ready batch waits. Unlike `busy_linger`, it does not grow with `linger`.
-    round_interval: Duration,
+    /// `None` in a standalone log, where batches gain nothing from leaving together.
+    round_interval: Option<Duration>,
     scheduler: Arc<Scheduler>,
     /// The task that flushes the expired batches.
     task: Weak<dyn ScheduledTask>,
@@ -62,21 +62,20 @@ struct State<Q> {
     in_flight: SortedMap<BatchId, Arc<Q>>,
     /// The batches that wait for the next round. They also count as in flight.
     ready: SortedMap<BatchId, Arc<Q>>,
-    last_round_at: MonotonicTime,
+    earliest_round_at: MonotonicTime,
     next_id: u64,
 }
 
-impl<Q> State<Q> {
-    fn has_more_in_flight_than(&self, count: usize, now: MonotonicTime) -> bool {
-        let mut newest_first = self.in_flight.keys().rev();
-        newest_first.nth(count).is_some_and(|batch| now.since(batch.opened_at) < MAX_RECENT_AGE)
-    }
+/// The batches that leave together, oldest first.
+pub(super) struct Round<Q> {
+    pub(super) ready: SortedMap<BatchId, Arc<Q>>,
+    pub(super) open: Vec<(BatchId, Arc<Q>)>,
 }
 
 impl<Q> LingerQueue<Q> {
     pub(super) fn new(
         linger: Duration,
-        busy_linger: Duration,
+        round_interval: Option<Duration>,
         scheduler: Arc<Scheduler>,
         task: Weak<dyn ScheduledTask>,
     ) -> Self {
@@ -84,13 +83,12 @@ impl<Q> LingerQueue<Q> {
             open: SortedMap::new(),
             in_flight: SortedMap::new(),
             ready: SortedMap::new(),
-            last_round_at: MonotonicTime::default(),
+            earliest_round_at: MonotonicTime::default(),
             next_id: 0,
         };
         Self {
             linger,
-            busy_linger: busy_linger.max(linger),
-            round_interval: busy_linger,
+            round_interval,
             scheduler,
             task,
             deadline: AtomicU64::new(NO_DEADLINE),
@@ -112,7 +110,9 @@ impl<Q> LingerQueue<Q> {
 
     /// Returns `true` if more than `count` recent batches are in flight.
     pub(super) fn has_more_in_flight_than(&self, count: usize, now: MonotonicTime) -> bool {
-        self.state.lock().has_more_in_flight_than(count, now)
+        let state = self.state.lock();
+        let mut newest_first = state.in_flight.keys().rev();
+        newest_first.nth(count).is_some_and(|batch| now.since(batch.opened_at) < MAX_RECENT_AGE)
     }
 
     /// Inserts a batch opened at `now`. Returns its id, or `None` if the queue is closed.
@@ -139,11 +139,11 @@ impl<Q> LingerQueue<Q> {
     }
 
     fn compute_deadline(&self, state: &State<Q>) -> u64 {
-        let ready_deadline =
-            if state.ready.is_empty() { NO_DEADLINE } else { state.last_round_at.after(self.round_interval).0 };
-        let Some((oldest, _)) = state.open.first_key_value() else { return ready_deadline };
-        let linger = if state.has_more_in_flight_than(0, oldest.opened_at) { self.busy_linger } else { self.linger };
-        ready_deadline.min(oldest.opened_at.after(linger).0)
+        if !state.ready.is_empty() {
+            return state.earliest_round_at.0;
+        }
+        let Some((oldest, _)) = state.open.first_key_value() else { return NO_DEADLINE };
+        self.expiry(*oldest).max(state.earliest_round_at).0
     }
 
     /// Returns the time at which a batch's linger time expires.
@@ -167,11 +167,20 @@ impl<Q> LingerQueue<Q> {
         self.lower_deadline_and_unlock(state);
     }
 
-    /// Starts a round at `now`, and returns the batches that were waiting for it.
-    pub(super) fn start_round(&self, now: MonotonicTime) -> SortedMap<BatchId, Arc<Q>> {
+    /// Starts a round, unless none is due at `now`.
+    pub(super) fn start_round(&self, now: MonotonicTime) -> Option<Round<Q>> {
         let mut state = self.state.lock();
-        state.last_round_at = now;
-        std::mem::take(&mut state.ready)
+        if now.0 < self.compute_deadline(&state) {
+            return None;
+        }
+        let mut open = self.expired_in(&state, now);
+        if let Some(interval) = self.round_interval {
+            state.earliest_round_at = now.after(interval);
+            if !open.is_empty() {
+                open = self.expired_in(&state, MonotonicTime(u64::MAX));
+            }
+        }
+        Some(Round { ready: std::mem::take(&mut state.ready), open })
     }
 
     /// Removes a batch that has completed or stayed empty.
@@ -182,7 +191,7 @@ impl<Q> LingerQueue<Q> {
         if removed.is_none() {
             removed = state.open.remove(&batch_id);
         }
-        self.lower_deadline_and_unlock(state);
+        drop(state);
         // This may be the last reference to the partition queue, so drop it outside the lock.
         drop(removed);
     }
@@ -200,7 +209,10 @@ impl<Q> LingerQueue<Q> {
 
     /// Returns the batches whose linger time has expired, oldest first.
     pub(super) fn expired(&self, now: MonotonicTime) -> Vec<(BatchId, Arc<Q>)> {
-        let state = self.state.lock();
+        self.expired_in(&self.state.lock(), now)
+    }
+
+    fn expired_in(&self, state: &State<Q>, now: MonotonicTime) -> Vec<(BatchId, Arc<Q>)> {
         let expired = state.open.iter().take_while(|(batch_id, _)| self.expiry(**batch_id) <= now);
         expired.map(|(batch_id, queue)| (*batch_id, Arc::clone(queue))).collect()
     }

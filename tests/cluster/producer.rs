@@ -388,7 +388,7 @@ fn memory_is_bounded_while_the_leader_is_down() {
 }
 
 #[test]
-fn open_batch_waits_only_briefly_for_a_stalled_batch() {
+fn open_batch_leaves_in_the_next_round_despite_a_stalled_batch() {
     let (cluster, [leader, follower, _]) = start();
     let producer = cluster.log(leader).producer().open().unwrap();
     produce(&producer, "a");
@@ -400,7 +400,7 @@ fn open_batch_waits_only_briefly_for_a_stalled_batch() {
     let _ = send(&producer, "b");
     assert_eq!(stored_after(1), "ab");
     let _ = send(&producer, "c");
-    assert_eq!(stored_after(4), "ab");
+    assert_eq!(stored_after(3), "ab");
     assert_eq!(stored_after(2), "abc");
 }
 
@@ -421,7 +421,9 @@ fn busy_producer_sends_a_deferred_batch_in_its_next_round_unless_it_is_awaited()
         let send_fast = || producer.send("fast", Record::new("a").partition(partition)).unwrap();
         // This request also carries the stalled batches, so the leader delays its response.
         send_fast().wait().unwrap();
-        assert!(send_fast().wait_timeout(Duration::ZERO).is_none());
+        // This record starts a round, so the following rounds start after 5 and 10 ms.
+        let _ = send_fast();
+        cluster.run_for(Duration::from_micros(1));
         let sent_at = cluster.now();
         let deferred = send_fast();
         cluster.run_for(6 * MILLISECOND);

@@ -67,7 +67,8 @@ fn batch_is_appended_when_linger_expires(mode: Mode) {
     fixture.advance(unit);
     assert_eq!(fixture.record_counts(), [0, 0]);
     fixture.advance(unit);
-    assert_eq!(fixture.record_counts(), [2, 0], "only the batch opened five units ago should be appended");
+    // Only in a cluster does the younger batch leave together with the expired one.
+    assert_eq!(fixture.record_counts(), [2, u64::from(fixture.is_remote())]);
     fixture.advance(3 * unit);
     assert_eq!(fixture.record_counts(), [2, 1]);
 }
