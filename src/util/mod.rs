@@ -4,6 +4,7 @@ pub(crate) mod backoff;
 pub(crate) mod collections;
 pub(crate) mod field_reader;
 pub(crate) mod invariant;
+pub(crate) mod lanes;
 pub(crate) mod memory_budget;
 pub(crate) mod metrics;
 pub(crate) mod mutants;

@@ -109,9 +109,9 @@ fn both_files_are_erased_again_and_again() {
     let storage = MemoryStorage::new(1);
     let clock = Arc::new(ManualClock::at(Timestamp(1_700_000_000_000)));
     let log = open(&storage, &clock);
-    // Each of the two files holds about five of these records.
-    let value = SECRET.repeat(3_000);
-    for count in [1, 7, 12, 1] {
+    // Each of the two files holds about nine of these records.
+    let value = SECRET.repeat(1_500);
+    for count in [1, 14, 24, 1] {
         log.create_topic("t", topic()).unwrap();
         for _ in 0..count {
             send(&log, "t", &value);

@@ -242,7 +242,7 @@ impl ClusterReplica {
         });
         Self {
             id,
-            io: ReplicaIo::new(workers, partition.high_watermark()),
+            io: ReplicaIo::new(workers, partition.flusher().lane(), partition.high_watermark()),
             cache_budget,
             write_gate: RwLock::new(()),
             partition,

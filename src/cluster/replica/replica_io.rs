@@ -8,6 +8,7 @@ use crate::log::runtime::job_queue::{Job, JobQueue};
 use crate::log::runtime::partition_workers::PartitionWorkers;
 use crate::log::runtime::worker_pool::Speed;
 use crate::types::Offset;
+use crate::util::lanes::AtomicLane;
 use crate::util::memory_budget::MemoryBudget;
 use crate::util::sync::Mutex;
 
@@ -34,14 +35,14 @@ pub(crate) struct ReplicaIo {
 }
 
 impl ReplicaIo {
-    pub(super) fn new(workers: &Arc<PartitionWorkers>, high_watermark: Offset) -> Self {
+    pub(super) fn new(workers: &Arc<PartitionWorkers>, lane: &Arc<AtomicLane>, high_watermark: Offset) -> Self {
         Self {
-            writes: JobQueue::new(workers, Speed::Fast),
+            writes: JobQueue::in_lane(workers, Speed::Fast, lane),
             deletions: JobQueue::new(workers, Speed::Slow),
             role_changes: JobQueue::new(workers, Speed::Slow),
             requests: JobQueue::new(workers, Speed::Cold),
-            followers: ReadQueues::new(workers),
-            consumers: ReadQueues::new(workers),
+            followers: ReadQueues::new(workers, lane),
+            consumers: ReadQueues::new(workers, lane),
             queued_bytes: MemoryBudget::new(MAX_QUEUED_BYTES),
             recent: Mutex::new(RecentOffsets::starting_at(high_watermark)),
         }
@@ -84,8 +85,8 @@ struct ReadQueues {
 }
 
 impl ReadQueues {
-    fn new(workers: &Arc<PartitionWorkers>) -> Self {
-        Self { tail: JobQueue::new(workers, Speed::Fast), backlog: JobQueue::new(workers, Speed::Cold) }
+    fn new(workers: &Arc<PartitionWorkers>, lane: &Arc<AtomicLane>) -> Self {
+        Self { tail: JobQueue::in_lane(workers, Speed::Fast, lane), backlog: JobQueue::new(workers, Speed::Cold) }
     }
 
     fn select(&self, offset: Offset, tail_start: Offset) -> &Arc<JobQueue> {
@@ -128,7 +129,7 @@ mod tests {
     fn stalled_queues() -> ReplicaIo {
         let workers = PartitionWorkers::new(&Executor::new(Arc::new(ManualClock::default()), || {}));
         workers.interleave(/* seed */ 0);
-        ReplicaIo::new(&workers, Offset(100))
+        ReplicaIo::new(&workers, &Arc::default(), Offset(100))
     }
 
     #[test]

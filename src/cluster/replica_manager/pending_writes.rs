@@ -3,7 +3,8 @@
 //! The next fetch should report those writes. A write that finishes later costs four more frames: an interrupt request,
 //! the two responses, and another fetch. Yet the fetch must not wait for a slow partition, because it serves the others
 //! too. A write therefore counts as slow only by comparison. If most partitions take 100 ms, the disk is slow, and the
-//! fetch waits for up to 200 ms. If only a few do, it does not wait for them.
+//! fetch waits for up to 200 ms. If only a few do, it does not wait for them. A bulk write never counts as slow, because
+//! it mostly waits for other bulk writes, and the extra frames cost little in comparison.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use crate::ids::PartitionId;
 use crate::log::runtime::executor::Executor;
 use crate::log::runtime::job_queue::{Job, SLOW_JOB, wait_for_fast_jobs};
 use crate::util::collections::SortedMap;
+use crate::util::lanes::Lane;
 
 /// All times are [running times](Executor::running_time).
 pub(super) struct PendingWrites {
@@ -51,7 +53,7 @@ impl PendingWrites {
     pub(super) fn remove_finished(&mut self, now: MonotonicTime) {
         for write in self.writes.extract_if(.., |write| write.job.is_finished()) {
             let duration = now.since(write.started_at);
-            if duration < SLOW_JOB {
+            if duration < SLOW_JOB || write.job.lane() == Lane::Bulk {
                 self.slow_durations.remove(&write.id);
             } else {
                 self.slow_durations.insert(write.id, duration);

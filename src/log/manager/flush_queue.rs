@@ -6,6 +6,9 @@
 //! together in *rounds*, with a pause after each round. Without the pause, a reader that keeps up with even a slow
 //! producer would cause constant syncs. That is costly on virtual disks, which allow a limited number of operations per
 //! period, and stall every sync for the rest of the period once that limit is reached.
+//!
+//! A round, the expired flushes and a checkpoint are each a long series of syncs. The requests of the small
+//! [`Lane`] run between those syncs.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,6 +22,7 @@ use crate::log::runtime::thread_group::{DiskJob, ThreadGroup};
 use crate::partition::journal::Journal;
 use crate::partition::{AppendTicket, FlushListener, Partition, WeakPartition};
 use crate::util::collections::SortedMap;
+use crate::util::lanes::{AtomicLane, Lane, LaneQueue};
 use crate::util::sync::{Condvar, Mutex, Signal, wait_for};
 
 const FLUSH_THREADS: usize = 2;
@@ -79,6 +83,7 @@ impl FlushQueue {
         let Some(journal) = journal.upgrade() else { return };
         let mut has_more_steps = true;
         while has_more_steps {
+            self.run_small_request();
             let _job = self.threads.begin(DiskJob::Flush);
             has_more_steps = journal.checkpoint_step();
         }
@@ -101,9 +106,24 @@ impl FlushQueue {
                 self.round_syncs.lock().push_back((flusher, ticket));
             }
         }
-        let count = self.round_syncs.lock().len();
-        parallelism.sync_each(count, &|_| self.run_next_round_sync());
+        let lanes: Vec<_> = self.round_syncs.lock().iter().map(|(flusher, _)| flusher.lane()).collect();
+        self.run_series(parallelism, &lanes, &|| self.run_next_round_sync());
         number
+    }
+
+    /// Calls `sync_next` once for each of the partitions whose `lanes` are given.
+    fn run_series(&self, parallelism: Parallelism, lanes: &[Lane], sync_next: &(dyn Fn() + Sync)) {
+        let lane = lanes.iter().copied().max().unwrap_or_default();
+        parallelism.sync_each_in(lane, lanes.len(), &|_| {
+            self.run_small_request();
+            sync_next();
+        });
+    }
+
+    fn run_small_request(&self) {
+        let Some(flusher) = self.channel.try_receive_small_request() else { return };
+        let _job = self.threads.begin(DiskJob::Flush);
+        flusher.run_request();
     }
 
     fn run_next_round_sync(&self) {
@@ -197,9 +217,9 @@ impl FlushQueue {
         let mut has_handled_deadlines = false;
         loop {
             let now = clock.monotonic();
-            let expired = self.pending.lock().count_expired(now);
-            if expired > 0 {
-                Parallelism::Threads.sync_each(expired, &|_| {
+            let expired = self.pending.lock().expired_lanes(now);
+            if !expired.is_empty() {
+                self.run_series(Parallelism::Threads, &expired, &|| {
                     self.run_next_expired(now);
                 });
                 has_handled_deadlines = true;
@@ -279,7 +299,7 @@ struct FlushChannel {
 struct ChannelState {
     /// The messages that only announce a deadline. They are received first, because handling them takes no I/O.
     deadlines: VecDeque<FlushMessage>,
-    urgent: VecDeque<FlushMessage>,
+    urgent: LaneQueue<FlushMessage>,
     /// The number of threads in [`FlushChannel::wait_for_urgent`]. They soon look for messages without being woken.
     coalescing_threads: usize,
 }
@@ -294,7 +314,11 @@ impl FlushChannel {
     fn send(&self, message: FlushMessage) {
         let mut state = self.state.lock();
         let must_wake = message.is_urgent() || state.coalescing_threads == 0;
-        let queue = if message.is_urgent() { &mut state.urgent } else { &mut state.deadlines };
+        let queue = match &message {
+            FlushMessage::Partition(_) => &mut state.deadlines,
+            FlushMessage::Request(flusher) => state.urgent.lane(flusher.lane()),
+            FlushMessage::Round | FlushMessage::Checkpoint(_) | FlushMessage::Stop => state.urgent.lane(Lane::Small),
+        };
         queue.push_back(message);
         drop(state);
         if must_wake {
@@ -311,12 +335,20 @@ impl FlushChannel {
         if !state.deadlines.is_empty() {
             return state.deadlines.pop_front();
         }
-        let message = state.urgent.pop_front()?;
+        let message = state.urgent.pop()?;
         if !state.is_empty() {
             // This thread is about to wait for the disk, and no other may have been woken for the remaining messages.
             self.has_messages.notify_one();
         }
         Some(message)
+    }
+
+    fn try_receive_small_request(&self) -> Option<Arc<PartitionFlusher>> {
+        let mut state = self.state.lock();
+        let small = state.urgent.lane(Lane::Small);
+        let index = small.iter().position(|message| matches!(message, FlushMessage::Request(_)))?;
+        let FlushMessage::Request(flusher) = small.remove(index)? else { return None };
+        Some(flusher)
     }
 
     /// If the channel is empty, waits for a message or the timeout.
@@ -352,6 +384,8 @@ impl FlushChannel {
 pub(crate) struct PartitionFlusher {
     weak_self: Weak<Self>,
     partition: OnceLock<WeakPartition>,
+    /// Can be read under a lock, unlike `partition`, whose last reference closes it.
+    lane: OnceLock<Arc<AtomicLane>>,
     is_queued: AtomicBool,
     is_requested: AtomicBool,
     is_in_next_round: AtomicBool,
@@ -383,6 +417,11 @@ impl PartitionFlusher {
 
     pub(crate) fn attach(&self, partition: &Partition) {
         self.partition.get_or_init(|| partition.downgrade());
+        self.lane.get_or_init(|| Arc::clone(partition.flusher().lane()));
+    }
+
+    fn lane(&self) -> Lane {
+        self.lane.get().map_or(Lane::Small, |lane| lane.get())
     }
 
     fn partition(&self) -> Option<Partition> {
@@ -498,8 +537,10 @@ impl PendingFlushes {
         self.by_deadline.keys().next().map(|(deadline, _)| *deadline)
     }
 
-    fn count_expired(&self, now: MonotonicTime) -> usize {
-        self.by_deadline.keys().take_while(|(deadline, _)| *deadline <= now).count()
+    /// Returns the lane of each flusher whose deadline has passed.
+    fn expired_lanes(&self, now: MonotonicTime) -> Vec<Lane> {
+        let expired = self.by_deadline.iter().take_while(|((deadline, _), _)| *deadline <= now);
+        expired.map(|(_, flusher)| flusher.lane()).collect()
     }
 
     /// Removes the earliest flusher if its deadline has passed.
@@ -560,6 +601,20 @@ mod tests {
         assert_eq!(queue.next_deadline(), Some(MonotonicTime(0)));
         queue.tick(MonotonicTime(1));
         assert_eq!(queue.next_deadline(), None);
+    }
+
+    #[test]
+    fn series_of_syncs_serves_small_requests_and_leaves_bulk_requests() {
+        let queue = FlushQueue::new();
+        let [bulk, small] = [Lane::Bulk, Lane::Small].map(|lane| {
+            let flusher = PartitionFlusher::new(&queue);
+            flusher.lane.get_or_init(Arc::default).set(lane);
+            flusher.on_flush_requested();
+            flusher
+        });
+        let is_waiting = |flusher: &PartitionFlusher| flusher.is_requested.load(Ordering::Acquire);
+        queue.run_series(Parallelism::Serial, &[Lane::Bulk; 2], &|| assert!(!is_waiting(&small)));
+        assert!(is_waiting(&bulk));
     }
 
     #[test]

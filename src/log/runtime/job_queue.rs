@@ -12,10 +12,13 @@ use std::time::Duration;
 use super::executor::Executor;
 use super::partition_workers::PartitionWorkers;
 use super::worker_pool::{SerialJobs, Speed};
+use crate::util::lanes::{AtomicLane, Lane};
 use crate::util::sync::{Mutex, disk_waits};
 
 /// The longest that a message for many partitions waits for the last of them. The rest follow in a later message.
 pub(crate) const MAX_STRAGGLER_WAIT: Duration = Duration::from_millis(5);
+/// The same for bulk jobs, which are worth a message of their own. Small work may be waiting for this one.
+const MAX_BULK_STRAGGLER_WAIT: Duration = Duration::from_millis(1);
 /// The duration from which a job counts as slow.
 pub(crate) const SLOW_JOB: Duration = Duration::from_millis(3);
 
@@ -24,6 +27,7 @@ pub(crate) struct JobQueue {
     workers: Arc<PartitionWorkers>,
     /// The queue is scheduled at the speed of its latest job, but never as faster than this.
     max_speed: Speed,
+    lane: Arc<AtomicLane>,
     state: Mutex<QueueState>,
 }
 
@@ -37,8 +41,13 @@ struct QueueState {
 
 impl JobQueue {
     pub(crate) fn new(workers: &Arc<PartitionWorkers>, max_speed: Speed) -> Arc<Self> {
+        Self::in_lane(workers, max_speed, &Arc::default())
+    }
+
+    /// Creates a queue whose jobs wait for a worker in the current `lane`.
+    pub(crate) fn in_lane(workers: &Arc<PartitionWorkers>, max_speed: Speed, lane: &Arc<AtomicLane>) -> Arc<Self> {
         let state = Mutex::new(QueueState { jobs: VecDeque::new(), is_scheduled: false, speed: Speed::Fast });
-        Arc::new(Self { workers: Arc::clone(workers), max_speed, state })
+        Arc::new(Self { workers: Arc::clone(workers), max_speed, lane: Arc::clone(lane), state })
     }
 
     /// Returns `true` if a new job would have to wait for a worker to run earlier ones.
@@ -59,7 +68,7 @@ impl JobQueue {
         if self.workers.are_concurrent() {
             return self.submit(work);
         }
-        let job = Job { cell: JobCell::new(work, |_| true), is_expected_soon: true };
+        let job = Job { cell: JobCell::new(work, |_| true), lane: self.lane(), is_expected_soon: true };
         job.cell.run();
         job
     }
@@ -72,7 +81,7 @@ impl JobQueue {
     ) -> Job<T> {
         let cell = JobCell::new(work, has_done_io);
         let speed = self.push(Arc::downgrade(&cell) as _);
-        Job { cell, is_expected_soon: speed == Speed::Fast }
+        Job { cell, lane: self.lane(), is_expected_soon: speed == Speed::Fast }
     }
 
     /// Adds a job, and returns the speed to expect of it.
@@ -111,6 +120,10 @@ impl SerialJobs for JobQueue {
         Some(state.speed.min(self.max_speed))
     }
 
+    fn lane(&self) -> Lane {
+        self.lane.get()
+    }
+
     fn schedule(self: Arc<Self>, speed: Speed) {
         self.workers.schedule(Arc::clone(&self) as _, speed);
     }
@@ -126,11 +139,16 @@ impl fmt::Debug for JobQueue {
 #[must_use = "dropping the handle cancels the job"]
 pub(crate) struct Job<T> {
     cell: Arc<JobCell<T, dyn Work<T>>>,
+    lane: Lane,
     /// Whether [`wait_for_fast_jobs`] delays a message for this job.
     is_expected_soon: bool,
 }
 
 impl<T> Job<T> {
+    pub(crate) const fn lane(&self) -> Lane {
+        self.lane
+    }
+
     pub(crate) fn is_finished(&self) -> bool {
         self.cell.state.lock().stage.is_finished()
     }
@@ -184,18 +202,29 @@ pub(crate) async fn wait_for_fast_jobs<T: Send>(executor: &Executor, mut jobs: V
     if jobs.is_empty() {
         return;
     }
+    let start = executor.now();
+    if jobs.iter().any(|job| job.lane == Lane::Bulk) {
+        executor.timeout_at(start.after(MAX_BULK_STRAGGLER_WAIT), remove_as_they_finish(&mut jobs)).await;
+        for job in jobs.extract_if(.., |job| job.lane == Lane::Bulk) {
+            job.is_expected_soon = false;
+        }
+    }
+    executor.timeout_at(start.after(MAX_STRAGGLER_WAIT), remove_as_they_finish(&mut jobs)).await;
+    for job in jobs {
+        job.is_expected_soon = false;
+    }
+}
+
+async fn remove_as_they_finish<T>(jobs: &mut Vec<&mut Job<T>>) {
     // The newest job usually finishes last, so the task is woken only once.
-    let all_finished = poll_fn(|context| {
+    poll_fn(|context| {
         while let Some(job) = jobs.last() {
             ready!(job.poll_finished(context));
             jobs.pop();
         }
         Poll::Ready(())
-    });
-    executor.timeout_at(executor.now().after(MAX_STRAGGLER_WAIT), all_finished).await;
-    for job in jobs {
-        job.is_expected_soon = false;
-    }
+    })
+    .await;
 }
 
 /// A job and its output, in one allocation.

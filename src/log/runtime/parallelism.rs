@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::clock::{Clock, SystemClock};
 use crate::error::Result;
+use crate::util::lanes::Lane;
 use crate::util::sync::Mutex;
 
 /// Up to this many operations are not worth a thread.
@@ -17,6 +18,10 @@ const BASE_THREADS: usize = 16;
 const SLOW_OPERATION: Duration = Duration::from_millis(1);
 /// Partitions that share the journal wait twice at most: for the commit in progress, and for their own.
 const MAX_SHARED_WAITS: usize = 2;
+
+/// Bulk syncs get enough threads for one of them to end this often. More would only fill the disk's queue, in which
+/// the small syncs wait too.
+const BULK_SYNC_INTERVAL: Duration = Duration::from_micros(500);
 
 /// Whether a call may start helper threads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,6 +35,10 @@ impl Parallelism {
     /// Calls `operation` with each index below `count`. The calling thread takes part, and also does the work of any
     /// thread that cannot be started.
     pub(crate) fn for_each(self, count: usize, operation: &(dyn Fn(usize) + Sync)) {
+        self.run_on_threads(count, usize::MAX, operation);
+    }
+
+    fn run_on_threads(self, count: usize, max_threads: usize, operation: &(dyn Fn(usize) + Sync)) {
         if self.is_serial_for(count) {
             return (0..count).for_each(operation);
         }
@@ -43,7 +52,7 @@ impl Parallelism {
                 operation(index);
             }
         };
-        let max_helpers = thread_count(count) - 1;
+        let max_helpers = thread_count(count).min(max_threads) - 1;
         std::thread::scope(|scope| {
             let mut helpers = Vec::new();
             while helpers.len() < max_helpers && next_index.load(Ordering::Relaxed) < count {
@@ -61,17 +70,29 @@ impl Parallelism {
     /// Like [`Self::for_each`], for operations that each make one partition durable. One commit of the journal usually
     /// covers all of them, so threads start only once several operations have been slow.
     pub(crate) fn sync_each(self, count: usize, operation: &(dyn Fn(usize) + Sync)) {
+        self.sync_each_in(Lane::Small, count, operation);
+    }
+
+    /// Like [`Self::sync_each`]. Syncs in the bulk lane overlap only as far as the disk's latency requires.
+    pub(crate) fn sync_each_in(self, lane: Lane, count: usize, operation: &(dyn Fn(usize) + Sync)) {
         let mut finished = 0;
         let mut slow_operations = 0;
+        let mut latency = Duration::MAX;
         while !self.is_serial_for(count - finished) && slow_operations <= MAX_SHARED_WAITS {
             let started = SystemClock.monotonic();
             operation(finished);
             finished += 1;
-            if SystemClock.monotonic().since(started) >= SLOW_OPERATION {
+            let duration = SystemClock.monotonic().since(started);
+            if duration >= SLOW_OPERATION {
                 slow_operations += 1;
+                latency = latency.min(duration);
             }
         }
-        self.for_each(count - finished, &|index| operation(finished + index));
+        let max_threads = match lane {
+            Lane::Small => usize::MAX,
+            Lane::Bulk => usize::try_from(latency.as_nanos() / BULK_SYNC_INTERVAL.as_nanos()).unwrap_or(usize::MAX),
+        };
+        self.run_on_threads(count - finished, max_threads, &|index| operation(finished + index));
     }
 
     /// Like [`Self::sync_each`]. Continues after an error, and returns the first one that occurred.

@@ -54,6 +54,7 @@ use crate::storage::directory::sync_directory;
 use crate::storage::{Storage, StorageFile};
 use crate::types::Offset;
 use crate::util::collections::SortedMap;
+use crate::util::lanes::MAX_SMALL_BYTES;
 use crate::util::mutants;
 use crate::util::random::Random;
 use crate::util::sync::{Condvar, Mutex, MutexGuard, wait_for};
@@ -63,8 +64,8 @@ use format::ENTRY_HEADER_BYTES;
 pub(crate) use format::{Entry, FILE_NAMES, JournalStamp, VERSION};
 
 /// The maximum size of a tail that goes into the journal. A larger tail is synced in its segment instead, because
-/// writing it twice would cost more than an fsync.
-pub(crate) const MAX_TAIL_BYTES: u64 = 64 << 10;
+/// writing it twice would cost more than an fsync, and the small tails would have to wait for it.
+pub(crate) const MAX_TAIL_BYTES: u64 = MAX_SMALL_BYTES as u64;
 /// A journal file counts as full once it holds more than this many bytes for each partition with entries in it, on
 /// average. The journal then takes no more space than the preallocation that those partitions would otherwise have, and
 /// a checkpoint still needs few fsyncs.

@@ -13,6 +13,7 @@ use std::time::Duration;
 use crate::clock::{Clock, MonotonicTime};
 use crate::partition::journal::{Journal, JournalClient};
 use crate::partition::settings::AtomicSettings;
+use crate::util::lanes::AtomicLane;
 
 /// The longest time after which a failed flush is due again. The partition's maintenance then repeats it.
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -23,6 +24,7 @@ pub(crate) struct FlushScheduler {
     timer: Timer,
     /// Whether the scheduled flush repeats one that has failed.
     is_retry: AtomicBool,
+    lane: Arc<AtomicLane>,
     listener: Option<Arc<dyn FlushListener>>,
     journal: OnceLock<JournalHandle>,
     clock: Arc<dyn Clock>,
@@ -60,11 +62,17 @@ impl FlushScheduler {
         Self {
             timer: Timer::stopped(),
             is_retry: AtomicBool::new(false),
+            lane: Arc::default(),
             listener,
             journal: OnceLock::new(),
             clock,
             settings,
         }
+    }
+
+    /// Returns the lane in which the partition's syncs and jobs wait.
+    pub(crate) const fn lane(&self) -> &Arc<AtomicLane> {
+        &self.lane
     }
 
     /// Returns the time at which the flush is due, or `None` if none is scheduled.

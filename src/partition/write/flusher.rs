@@ -32,6 +32,8 @@ use crate::partition::replica::role::LeadershipId;
 use crate::partition::settings::AtomicSettings;
 use crate::segment::SegmentReader;
 use crate::types::Offset;
+#[cfg(feature = "log")]
+use crate::util::lanes::AtomicLane;
 use crate::util::sync::{Mutex, MutexGuard};
 
 /// Runs syncs on the calling thread, which must not hold the writer lock.
@@ -94,6 +96,12 @@ impl Flusher {
 
     pub(crate) fn state(&self) -> &FlushState {
         &self.state
+    }
+
+    /// Returns the lane in which the partition's syncs and jobs wait.
+    #[cfg(feature = "log")]
+    pub(crate) fn lane(&self) -> &Arc<AtomicLane> {
+        self.state.scheduler.lane()
     }
 
     /// Returns the number of syncs since the partition was opened.

@@ -452,14 +452,14 @@ fn checkpoint_advances_in_steps_and_ends_before_its_file_is_reused() {
 
 #[test]
 fn commit_that_fails_after_writing_some_of_its_tails_loses_nothing() {
-    const COUNT: u32 = 12;
+    const COUNT: u32 = 24;
     for failing_position in [300_000, u64::MAX] {
         let storage = MemoryStorage::new(1);
         let log = builder(&storage).journal(JournalConfig::new()).open().unwrap();
         log.create_topic("t", TopicConfig::new().partitions(COUNT)).unwrap();
         let partitions: Vec<_> = (0..COUNT).map(|index| log.raw_partition("t", index).unwrap()).collect();
         for partition in &partitions {
-            append(partition, &"x".repeat(55_000)).unwrap();
+            append(partition, &"x".repeat(27_500)).unwrap();
         }
         storage.fail_when(move |operation| {
             (is_journal(&operation.path) && operation.range.contains(&failing_position)).then_some(Fault::NoSpace)

@@ -6,13 +6,13 @@
 //! A running job is *active* at first, and then *blocked*, which lets another job start. After [`STALLED_AFTER`] it is
 //! also *stalled*, and no longer counts towards the pool's size. Only its age decides this.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::Speed;
 use crate::clock::MonotonicTime;
 use crate::util::invariant::debug_invariant;
+use crate::util::lanes::{Lane, LaneQueue};
 use crate::util::sync::Signal;
 
 /// The number of blocked threads that a pool replaces. Beyond that, the whole disk has probably stalled.
@@ -33,9 +33,9 @@ pub(super) struct PoolState<J> {
     /// The time after which a job counts as blocked.
     blocked_after: Duration,
     /// The waiting work, and the time at which each entry was added.
-    ready: VecDeque<(Work<J>, MonotonicTime)>,
-    /// Whether `ready` contains [`Work::PollTasks`].
-    is_poll_queued: bool,
+    ready: LaneQueue<(Work<J>, MonotonicTime)>,
+    /// The lanes of `ready` that contain [`Work::PollTasks`].
+    queued_polls: Vec<Lane>,
     /// Set while the pool needs a network thread and has none. An idle thread then starts no other work.
     network_unattended_since: Option<MonotonicTime>,
     /// The time at which a job was last pushed.
@@ -56,7 +56,7 @@ pub(super) struct PoolState<J> {
 enum Work<J> {
     Job(J),
     /// Polls the tasks that earlier jobs have woken.
-    PollTasks,
+    PollTasks(Lane),
 }
 
 /// What a thread did in its previous step.
@@ -91,6 +91,8 @@ pub(super) enum Recruit {
 pub(super) struct JobResult<J> {
     pub(super) duration: Duration,
     pub(super) has_woken_tasks: bool,
+    /// The lane of the work that follows.
+    pub(super) lane: Lane,
     /// The next job of the same queue.
     pub(super) next: Option<J>,
 }
@@ -102,8 +104,8 @@ impl<J> PoolState<J> {
             size,
             min_threads: if is_fast { 2 } else { 1 },
             blocked_after: if is_fast { WATCH_INTERVAL } else { STALLED_AFTER },
-            ready: VecDeque::new(),
-            is_poll_queued: false,
+            ready: LaneQueue::default(),
+            queued_polls: Vec::new(),
             network_unattended_since: is_fast.then_some(MonotonicTime(0)),
             last_push: MonotonicTime(0),
             running: Vec::new(),
@@ -116,8 +118,8 @@ impl<J> PoolState<J> {
         }
     }
 
-    pub(super) fn push(&mut self, job: J, now: MonotonicTime) {
-        self.ready.push_back((Work::Job(job), now));
+    pub(super) fn push(&mut self, job: J, lane: Lane, now: MonotonicTime) {
+        self.ready.lane(lane).push_back((Work::Job(job), now));
         self.last_push = now;
     }
 
@@ -179,7 +181,7 @@ impl<J> PoolState<J> {
             // A worker, or an idle thread that joins in, takes jobs until there are none or the pool is full.
             Role::Idle | Role::Surplus | Role::Worker => {
                 let may_work = self.active_jobs(now) == 0 || self.has_room(now);
-                let next = if may_work { self.ready.pop_front() } else { None };
+                let next = if may_work { self.ready.pop() } else { None };
                 match next {
                     Some((work, _)) => self.begin_work(work, now),
                     None if needs_network_thread => self.begin_receiving(),
@@ -190,7 +192,7 @@ impl<J> PoolState<J> {
             Role::Network => {
                 let can_be_replaced = self.is_watched || self.arriving > 0;
                 let may_work = self.active_jobs(now) == 0 && can_be_replaced;
-                let next = if may_work { self.ready.pop_front() } else { None };
+                let next = if may_work { self.ready.pop() } else { None };
                 let Some((work, _)) = next else { return Some(self.begin_receiving()) };
                 self.network_unattended_since = Some(now);
                 self.begin_work(work, now)
@@ -212,23 +214,26 @@ impl<J> PoolState<J> {
         }
     }
 
-    /// Queues the work that follows from a job. Its tasks are polled after the jobs that already wait, so that one
-    /// message carries the results of all of them. After a long job, the tasks come first.
+    /// Queues the work that follows from a job. Its tasks are polled after the jobs that already wait in its lane, so
+    /// that one message carries the results of all of them. After a long job, the tasks come first.
     pub(super) fn end_job(&mut self, start: MonotonicTime, result: JobResult<J>) {
         self.end_work(start);
         if self.is_closed {
             return;
         }
+        let lane = result.lane;
         if result.has_woken_tasks {
             if result.duration >= WATCH_INTERVAL {
-                self.ready.push_front((Work::PollTasks, start));
-            } else if !self.is_poll_queued {
-                self.ready.push_back((Work::PollTasks, start.after(result.duration)));
+                self.ready.lane(lane).push_front((Work::PollTasks(lane), start));
+            } else if !self.queued_polls.contains(&lane) {
+                self.ready.lane(lane).push_back((Work::PollTasks(lane), start.after(result.duration)));
             }
-            self.is_poll_queued = true;
+            if !self.queued_polls.contains(&lane) {
+                self.queued_polls.push(lane);
+            }
         }
         if let Some(job) = result.next {
-            self.ready.push_back((Work::Job(job), start));
+            self.ready.lane(lane).push_back((Work::Job(job), start));
         }
     }
 
@@ -265,16 +270,16 @@ impl<J> PoolState<J> {
         if let Some(since) = self.network_unattended_since {
             return now.since(since) >= RAMP_UP_DELAY;
         }
-        let Some((_, queued_at)) = self.ready.front() else { return false };
-        self.active_jobs(now) == 0 || (self.has_room(now) && now.since(*queued_at) >= RAMP_UP_DELAY)
+        let Some(queued_at) = self.ready.fronts().map(|(_, time)| *time).min() else { return false };
+        self.active_jobs(now) == 0 || (self.has_room(now) && now.since(queued_at) >= RAMP_UP_DELAY)
     }
 
     fn begin_work(&mut self, work: Work<J>, now: MonotonicTime) -> Step<J> {
         self.running.push(now);
         match work {
             Work::Job(job) => Step::Run(job),
-            Work::PollTasks => {
-                self.is_poll_queued = false;
+            Work::PollTasks(lane) => {
+                self.queued_polls.retain(|queued| *queued != lane);
                 Step::PollTasks
             }
         }

@@ -9,6 +9,8 @@ mod decisions {
     use crate::util::random::Random;
 
     const TICK: Duration = Duration::from_micros(100);
+    /// A job of exactly this duration is in the bulk lane.
+    const BULK_JOB: Duration = Duration::from_micros(99);
     const FOREVER: Duration = Duration::from_secs(1_000_000);
     /// The longest that work waits for a thread, if the pool has room for it.
     const MAX_WAIT: Duration = RAMP_UP_DELAY.saturating_add(WATCH_INTERVAL.saturating_mul(2));
@@ -31,6 +33,10 @@ mod decisions {
         /// `None` until the thread has started.
         step: Option<Step<Duration>>,
         since: MonotonicTime,
+    }
+
+    fn lane_of(job: Duration) -> Lane {
+        if job == BULK_JOB { Lane::Bulk } else { Lane::Small }
     }
 
     impl Simulation {
@@ -58,7 +64,7 @@ mod decisions {
         }
 
         fn push(&mut self, job: Duration) {
-            self.state.push(job, self.now);
+            self.state.push(job, lane_of(job), self.now);
             self.recruit();
         }
 
@@ -102,7 +108,10 @@ mod decisions {
             match thread.step {
                 None => self.state.on_thread_start(),
                 Some(Step::Run(duration)) if elapsed >= duration => {
-                    self.state.end_job(thread.since, JobResult { duration, has_woken_tasks: true, next: None });
+                    self.state.end_job(
+                        thread.since,
+                        JobResult { duration, has_woken_tasks: true, lane: lane_of(duration), next: None },
+                    );
                     return Some(Role::Worker);
                 }
                 Some(Step::PollTasks) => {
@@ -143,6 +152,18 @@ mod decisions {
         pool.frames = vec![TICK; 3];
         pool.run_for(MAX_WAIT);
         assert_eq!((pool.started_jobs, pool.polls, pool.threads.len()), (3, 1, 2));
+    }
+
+    #[test]
+    fn small_job_and_its_tasks_overtake_bulk_jobs() {
+        let mut pool = Simulation::new(Speed::Fast, 1);
+        for _ in 0..100 {
+            pool.push(BULK_JOB);
+        }
+        pool.push(TICK);
+        pool.run_for(MAX_WAIT + 5 * TICK);
+        assert!(pool.started_jobs < 50);
+        assert_eq!(pool.polls, 1);
     }
 
     #[test]
