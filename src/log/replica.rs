@@ -7,7 +7,8 @@ use std::sync::Arc;
 use crate::clock::MonotonicTime;
 use crate::error::Result;
 use crate::log::runtime::job_queue::JobQueue;
-use crate::partition::{AppendTicket, Partition};
+use crate::partition::{AppendInfo, AppendOrigin, AppendPreconditions, AppendTicket, Partition};
+use crate::record::builder::BatchBuilder;
 use crate::types::{LeaderEpoch, Offset};
 use crate::util::sync::Notify;
 
@@ -51,6 +52,18 @@ impl Replica {
     /// Returns the queue through which tasks write to the partition, or `None` in a standalone log.
     pub(crate) fn write_queue(&self) -> Option<&Arc<JobQueue>> {
         self.role().map(ReplicaRole::write_queue)
+    }
+
+    /// Appends a coordinator's batch. In a cluster, the followers then get it from memory. Blocks on the disk.
+    pub(crate) fn append_events(
+        &self,
+        batch: &mut BatchBuilder,
+        expected: AppendPreconditions,
+    ) -> Result<AppendInfo<'_>> {
+        match self.role() {
+            Some(role) => role.append_events(batch, expected),
+            None => self.partition.seal_and_append(batch, AppendOrigin::Coordinator, expected),
+        }
     }
 
     /// Fails unless this replica is the leader, in the `expected` epoch if one is given.
@@ -136,6 +149,8 @@ pub(crate) trait ReplicaRole: Any + fmt::Debug + Send + Sync {
 
     /// Returns the queue for the requests of clients other than appends and fetches.
     fn request_queue(&self) -> &Arc<JobQueue>;
+
+    fn append_events(&self, batch: &mut BatchBuilder, expected: AppendPreconditions) -> Result<AppendInfo<'_>>;
 
     fn check_leader(&self, expected: Option<LeaderEpoch>) -> Result<()>;
 

@@ -71,6 +71,7 @@ use crate::partition::{
     AppendInfo, AppendOrigin, AppendPreconditions, AppendTicket, Partition, RawFetch, ReadOptions, RecoveryReport,
     ValidatedBatch,
 };
+use crate::record::builder::BatchBuilder;
 use crate::record::header::BatchHeader;
 #[cfg(feature = "tiering")]
 use crate::tiering::bucket::RestartPoint;
@@ -797,8 +798,16 @@ impl ClusterReplica {
 
     /// Appends a client's batch as the leader, and offers it to the followers.
     pub(crate) fn append(&self, batch: ValidatedBatch, expected: AppendPreconditions) -> Result<AppendInfo<'_>> {
+        self.append_and_offer(|| self.partition.append_validated(batch, AppendOrigin::VerifiedClient, expected))
+    }
+
+    /// Calls `append`, which also returns the batch as it is stored if it has written one.
+    fn append_and_offer<'a>(
+        &self,
+        append: impl FnOnce() -> Result<(AppendInfo<'a>, Option<Vec<u8>>)>,
+    ) -> Result<AppendInfo<'a>> {
         let own_changes = self.own_changes();
-        let mut result = self.partition.append_validated(batch, AppendOrigin::VerifiedClient, expected);
+        let mut result = append();
         drop(own_changes);
 
         let mut state = self.state.lock();
@@ -1194,6 +1203,14 @@ impl ReplicaRole for ClusterReplica {
 
     fn request_queue(&self) -> &Arc<JobQueue> {
         &self.io.requests
+    }
+
+    fn append_events(&self, batch: &mut BatchBuilder, expected: AppendPreconditions) -> Result<AppendInfo<'_>> {
+        self.append_and_offer(|| {
+            let appended = self.partition.seal_and_append(batch, AppendOrigin::Coordinator, expected)?;
+            let stored = if appended.duplicate { None } else { Some(batch.sealed_bytes_mut().to_vec()) };
+            Ok((appended, stored))
+        })
     }
 
     fn check_leader(&self, expected: Option<LeaderEpoch>) -> Result<()> {

@@ -6,8 +6,9 @@ use super::state_machine_runner::EventBatch;
 use super::txn_marker::TxnMarkerEntry;
 use crate::clock::ClockReading;
 use crate::error::Result;
+use crate::log::replica::Replica;
 use crate::log::state_machine::{CoordinatorRecord, ProducerIdentity};
-use crate::partition::{AppendInfo, AppendOrigin, AppendPreconditions, AppendTicket, Partition};
+use crate::partition::{AppendInfo, AppendPreconditions, AppendTicket, Partition};
 use crate::record::builder::{BatchBuilder, Record};
 use crate::record::control::TransactionResult;
 use crate::types::{LeaderEpoch, Offset, Sequence};
@@ -42,15 +43,15 @@ pub(super) enum BatchContent {
 
 impl ShardAppend {
     /// Appends as the leader of `epoch`. Blocks on the disk, but waits for no commit.
-    pub(super) fn run(mut self, partition: &Partition, epoch: LeaderEpoch) -> AppendOutcome {
+    pub(super) fn run(mut self, replica: &Replica, epoch: LeaderEpoch) -> AppendOutcome {
         let mut written = Vec::new();
-        let result = self.append_all(partition, epoch, &mut written);
+        let result = self.append_all(replica, epoch, &mut written);
         AppendOutcome { written, result, builder: self.builder }
     }
 
     fn append_all(
         &mut self,
-        partition: &Partition,
+        replica: &Replica,
         epoch: LeaderEpoch,
         written: &mut Vec<WrittenBatch>,
     ) -> Result<Vec<Result<AppendTicket>>> {
@@ -59,13 +60,13 @@ impl ShardAppend {
             // The log ends elsewhere if it has lost a batch on which these events depend, or if it has another writer.
             let expected =
                 AppendPreconditions { log_end: Some(batch.base_offset), ..AppendPreconditions::in_epoch(Some(epoch)) };
-            let info = partition.seal_and_append(&mut self.builder, AppendOrigin::Coordinator, expected)?;
+            let info = replica.append_events(&mut self.builder, expected)?;
             let size_bytes = self.builder.size_bytes() as u64;
             written.push(WrittenBatch::new(&info, BatchContent::Events { size_bytes }));
         }
         let mut marker_results = Vec::with_capacity(self.markers.len());
         for marker in &self.markers {
-            let result = append_marker(*marker, partition, epoch, self.now, written);
+            let result = append_marker(*marker, replica.partition(), epoch, self.now, written);
             marker_results.push(result);
         }
         Ok(marker_results)

@@ -562,15 +562,14 @@ impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
         }
         let append = self.next_append(now)?;
         let epoch = self.epoch;
-        let partition = self.replica.partition().clone();
         // Without a partition worker, the append runs on this thread.
-        let Some(queue) = self.replica.write_queue() else { return Some(append.run(&partition, epoch)) };
+        let Some(queue) = self.replica.write_queue() else { return Some(append.run(&self.replica, epoch)) };
         let outcome = Arc::new(Completion::new());
         let sender = Arc::clone(&outcome);
-        let changed = self.replica.changed().clone();
+        let replica = Arc::clone(&self.replica);
         let job = queue.submit_or_run(move || {
-            sender.complete(append.run(&partition, epoch));
-            changed.notify();
+            sender.complete(append.run(&replica, epoch));
+            replica.changed().notify();
         });
         self.running_append = Some(RunningAppend { _job: job, outcome });
         self.take_worker_outcome()
