@@ -52,6 +52,8 @@ mod links;
 #[cfg(feature = "slow-tests")]
 mod liveness;
 #[cfg(feature = "slow-tests")]
+mod load;
+#[cfg(feature = "slow-tests")]
 mod network;
 mod newer_metadata;
 #[cfg(feature = "slow-tests")]
