@@ -3,8 +3,8 @@
 //! The next fetch should report those writes. A write that finishes later costs four more frames: an interrupt request,
 //! the two responses, and another fetch. Yet the fetch must not wait for a slow partition, because it serves the others
 //! too. A write therefore counts as slow only by comparison. If most partitions take 100 ms, the disk is slow, and the
-//! fetch waits for up to 200 ms. If only a few do, it does not wait for them. A bulk write never counts as slow, because
-//! it mostly waits for other bulk writes, and the extra frames cost little in comparison.
+//! fetch waits for up to 200 ms. If only a few do, it does not wait for them. A bulk write never counts as slow,
+//! because it mostly waits for other bulk writes, and the extra frames cost little in comparison.
 
 use std::future::poll_fn;
 use std::sync::Arc;

@@ -7,8 +7,8 @@
 //! producer would cause constant syncs. That is costly on virtual disks, which allow a limited number of operations per
 //! period, and stall every sync for the rest of the period once that limit is reached.
 //!
-//! A round, the expired flushes and a checkpoint are each a long series of syncs. The requests of the small
-//! [`Lane`] run between those syncs.
+//! A round and the expired flushes can each be a long series of syncs. The requests of the small [`Lane`] run between
+//! those syncs.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -83,7 +83,6 @@ impl FlushQueue {
         let Some(journal) = journal.upgrade() else { return };
         let mut has_more_steps = true;
         while has_more_steps {
-            self.run_small_request();
             let _job = self.threads.begin(DiskJob::Flush);
             has_more_steps = journal.checkpoint_step();
         }
