@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use super::commit_manager::CommitManager;
 use super::core::ConsumerCore;
+use super::fetcher::poll_size::PollSize;
 use super::fetcher::{FetchOptions, Fetcher};
 use super::group_session::{GroupSession, with_validated_subscription};
 use super::handle::Consumer;
-use super::poll_size::PollSize;
 use super::position::{OffsetResetPolicy, StartOffset};
 use super::position_initializer::PositionInitializer;
 use super::position_initializer::group_start::GroupStart;

@@ -31,6 +31,7 @@
 mod buffer_pool;
 mod collector;
 mod end_offsets;
+pub(super) mod poll_size;
 mod ready_set;
 mod repeated_reads;
 
@@ -41,11 +42,11 @@ use std::time::Duration;
 use self::buffer_pool::BufferPool;
 use self::collector::{FetchCollector, PollLimits};
 use self::end_offsets::EndOffsetLookups;
+use self::poll_size::BASE_RECORDS;
 use self::ready_set::ReadySet;
 use self::repeated_reads::RepeatedReads;
 use super::consumer_records::{ConsumerRecords, PartitionRecords};
 use super::membership::MembershipManager;
-use super::poll_size::BASE_RECORDS;
 use super::position::{FetchPosition, OffsetResetPolicy, Position, StartOffset};
 use super::prefetch::position_validation::{self, PositionValidator};
 use super::prefetch::remote_lookups::RemoteLookups;
@@ -103,7 +104,7 @@ impl FetchOptions {
     }
 
     /// Returns the defaults of a consumer. A consumer must process each poll in time, and usually commits after it, so
-    /// the number of records is the limit that matters. [`PollSize`](super::poll_size::PollSize) chooses that number.
+    /// the number of records is the limit that matters. [`PollSize`](poll_size::PollSize) chooses that number.
     pub(super) const fn for_consumer() -> Self {
         Self { max_bytes: 50 << 20, ..Self::for_reader() }
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::clock::MonotonicTime;
 
 /// The size of the first poll, and the smallest. Kafka: `max.poll.records`.
-pub(super) const BASE_RECORDS: usize = 500;
+pub(in crate::consumer) const BASE_RECORDS: usize = 500;
 const MAX_RECORDS: usize = 64_000;
 /// A poll is at most this multiple of the previous one, which is all that is known about the handler.
 const MAX_GROWTH: usize = 2;
@@ -19,7 +19,7 @@ const HANDLER_TIME_PER_COMMIT_TIME: u32 = 4;
 const MAX_HANDLER_TIME: Duration = Duration::from_secs(1);
 
 /// The limit on the records of a consumer's next poll.
-pub(super) struct PollSize {
+pub(in crate::consumer) struct PollSize {
     limit: usize,
     /// Set from the end of a poll that has records until the start of the next poll.
     turn: Option<Turn>,
@@ -34,24 +34,24 @@ struct Turn {
 }
 
 impl PollSize {
-    pub(super) const fn new() -> Self {
+    pub(in crate::consumer) const fn new() -> Self {
         Self { limit: BASE_RECORDS, turn: None }
     }
 
     /// Returns the limit for a poll that starts or continues at `now`.
-    pub(super) fn limit(&mut self, now: MonotonicTime) -> usize {
+    pub(in crate::consumer) fn limit(&mut self, now: MonotonicTime) -> usize {
         if let Some(turn) = self.turn.take() {
             self.limit = turn.next_limit(now);
         }
         self.limit
     }
 
-    pub(super) const fn record_poll(&mut self, records: usize, now: MonotonicTime) {
+    pub(in crate::consumer) const fn record_poll(&mut self, records: usize, now: MonotonicTime) {
         self.turn = Some(Turn { records, started_at: now, commit_time: Duration::ZERO });
     }
 
     /// Records a commit that the application has waited for.
-    pub(super) const fn record_commit(&mut self, duration: Duration) {
+    pub(in crate::consumer) const fn record_commit(&mut self, duration: Duration) {
         if let Some(turn) = &mut self.turn {
             turn.commit_time = duration;
         }
