@@ -104,7 +104,12 @@ pub(crate) fn run_quietly(world: &World) {
             let committed = Offset::ZERO..world.model.lock().partitions[&id].log.end();
             for (node, replica) in replicas(world, id) {
                 let offsets = replica.log_start_offset()..replica.log_end_offset();
-                assert_eq!(offsets, committed, "lost records: {id:?} on node {node}, after {elapsed:?}");
+                // The marker of a transaction that has just timed out may not be committed yet.
+                let has_all = offsets.start == committed.start && offsets.end >= committed.end;
+                assert!(
+                    has_all,
+                    "lost records: {id:?} on node {node} has {offsets:?} of {committed:?}, after {elapsed:?}"
+                );
             }
         }
     }
