@@ -4,13 +4,13 @@ pub(crate) mod backoff;
 pub(crate) mod collections;
 pub(crate) mod field_reader;
 pub(crate) mod invariant;
-pub(crate) mod lanes;
 pub(crate) mod memory_budget;
 pub(crate) mod metrics;
 pub(crate) mod mutants;
 #[cfg(test)]
 pub(crate) mod pinned_bytes;
 pub(crate) mod random;
+pub(crate) mod size_class;
 pub(crate) mod sync;
 pub(crate) mod trace;
 

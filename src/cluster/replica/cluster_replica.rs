@@ -243,7 +243,7 @@ impl ClusterReplica {
         });
         Self {
             id,
-            io: ReplicaIo::new(workers, partition.flusher().lane(), partition.high_watermark()),
+            io: ReplicaIo::new(workers, partition.flusher().size_class(), partition.high_watermark()),
             cache_budget,
             write_gate: RwLock::new(()),
             partition,

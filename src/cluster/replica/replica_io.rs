@@ -8,8 +8,8 @@ use crate::log::runtime::job_queue::{Job, JobQueue};
 use crate::log::runtime::partition_workers::PartitionWorkers;
 use crate::log::runtime::worker_pool::Speed;
 use crate::types::Offset;
-use crate::util::lanes::AtomicLane;
 use crate::util::memory_budget::MemoryBudget;
+use crate::util::size_class::AtomicSizeClass;
 use crate::util::sync::Mutex;
 
 /// The size of the queued batches from which a leader rejects further ones.
@@ -35,14 +35,18 @@ pub(crate) struct ReplicaIo {
 }
 
 impl ReplicaIo {
-    pub(super) fn new(workers: &Arc<PartitionWorkers>, lane: &Arc<AtomicLane>, high_watermark: Offset) -> Self {
+    pub(super) fn new(
+        workers: &Arc<PartitionWorkers>,
+        size_class: &Arc<AtomicSizeClass>,
+        high_watermark: Offset,
+    ) -> Self {
         Self {
-            writes: JobQueue::in_lane(workers, Speed::Fast, lane),
+            writes: JobQueue::with_size_class(workers, Speed::Fast, size_class),
             deletions: JobQueue::new(workers, Speed::Slow),
             role_changes: JobQueue::new(workers, Speed::Slow),
             requests: JobQueue::new(workers, Speed::Cold),
-            followers: ReadQueues::new(workers, lane),
-            consumers: ReadQueues::new(workers, lane),
+            followers: ReadQueues::new(workers, size_class),
+            consumers: ReadQueues::new(workers, size_class),
             queued_bytes: MemoryBudget::new(MAX_QUEUED_BYTES),
             recent: Mutex::new(RecentOffsets::starting_at(high_watermark)),
         }
@@ -85,8 +89,11 @@ struct ReadQueues {
 }
 
 impl ReadQueues {
-    fn new(workers: &Arc<PartitionWorkers>, lane: &Arc<AtomicLane>) -> Self {
-        Self { tail: JobQueue::in_lane(workers, Speed::Fast, lane), backlog: JobQueue::new(workers, Speed::Cold) }
+    fn new(workers: &Arc<PartitionWorkers>, size_class: &Arc<AtomicSizeClass>) -> Self {
+        Self {
+            tail: JobQueue::with_size_class(workers, Speed::Fast, size_class),
+            backlog: JobQueue::new(workers, Speed::Cold),
+        }
     }
 
     fn select(&self, offset: Offset, tail_start: Offset) -> &Arc<JobQueue> {

@@ -18,7 +18,7 @@ use crate::ids::PartitionId;
 use crate::log::runtime::executor::Executor;
 use crate::log::runtime::job_queue::{Job, SLOW_JOB, wait_for_fast_jobs};
 use crate::util::collections::SortedMap;
-use crate::util::lanes::Lane;
+use crate::util::size_class::SizeClass;
 
 /// All times are [running times](Executor::running_time).
 pub(super) struct PendingWrites {
@@ -53,7 +53,7 @@ impl PendingWrites {
     pub(super) fn remove_finished(&mut self, now: MonotonicTime) {
         for write in self.writes.extract_if(.., |write| write.job.is_finished()) {
             let duration = now.since(write.started_at);
-            if duration < SLOW_JOB || write.job.lane() == Lane::Bulk {
+            if duration < SLOW_JOB || write.job.size_class() == SizeClass::Bulk {
                 self.slow_durations.remove(&write.id);
             } else {
                 self.slow_durations.insert(write.id, duration);

@@ -7,7 +7,7 @@
 //! producer would cause constant syncs. That is costly on virtual disks, which allow a limited number of operations per
 //! period, and stall every sync for the rest of the period once that limit is reached.
 //!
-//! A round and the expired flushes can each be a long series of syncs. The requests of the small [`Lane`] run between
+//! A round and the expired flushes can each be a long series of syncs. The requests of small writes run between
 //! those syncs.
 
 use std::collections::VecDeque;
@@ -22,7 +22,7 @@ use crate::log::runtime::thread_group::{DiskJob, ThreadGroup};
 use crate::partition::journal::Journal;
 use crate::partition::{AppendTicket, FlushListener, Partition, WeakPartition};
 use crate::util::collections::SortedMap;
-use crate::util::lanes::{AtomicLane, Lane, LaneQueue};
+use crate::util::size_class::{AtomicSizeClass, FairQueue, SizeClass};
 use crate::util::sync::{Condvar, Mutex, Signal, wait_for};
 
 const FLUSH_THREADS: usize = 2;
@@ -105,15 +105,15 @@ impl FlushQueue {
                 self.round_syncs.lock().push_back((flusher, ticket));
             }
         }
-        let lanes: Vec<_> = self.round_syncs.lock().iter().map(|(flusher, _)| flusher.lane()).collect();
-        self.run_series(parallelism, &lanes, &|| self.run_next_round_sync());
+        let classes: Vec<_> = self.round_syncs.lock().iter().map(|(flusher, _)| flusher.size_class()).collect();
+        self.run_series(parallelism, &classes, &|| self.run_next_round_sync());
         number
     }
 
-    /// Calls `sync_next` once for each of the partitions whose `lanes` are given.
-    fn run_series(&self, parallelism: Parallelism, lanes: &[Lane], sync_next: &(dyn Fn() + Sync)) {
-        let lane = lanes.iter().copied().max().unwrap_or_default();
-        parallelism.sync_each_in(lane, lanes.len(), &|_| {
+    /// Calls `sync_next` once for each of the partitions whose `classes` are given.
+    fn run_series(&self, parallelism: Parallelism, classes: &[SizeClass], sync_next: &(dyn Fn() + Sync)) {
+        let size_class = classes.iter().copied().max().unwrap_or_default();
+        parallelism.sync_each_in(size_class, classes.len(), &|_| {
             self.run_small_request();
             sync_next();
         });
@@ -216,7 +216,7 @@ impl FlushQueue {
         let mut has_handled_deadlines = false;
         loop {
             let now = clock.monotonic();
-            let expired = self.pending.lock().expired_lanes(now);
+            let expired = self.pending.lock().expired_classes(now);
             if !expired.is_empty() {
                 self.run_series(Parallelism::Threads, &expired, &|| {
                     self.run_next_expired(now);
@@ -298,7 +298,7 @@ struct FlushChannel {
 struct ChannelState {
     /// The messages that only announce a deadline. They are received first, because handling them takes no I/O.
     deadlines: VecDeque<FlushMessage>,
-    urgent: LaneQueue<FlushMessage>,
+    urgent: FairQueue<FlushMessage>,
     /// The number of threads in [`FlushChannel::wait_for_urgent`]. They soon look for messages without being woken.
     coalescing_threads: usize,
 }
@@ -315,8 +315,10 @@ impl FlushChannel {
         let must_wake = message.is_urgent() || state.coalescing_threads == 0;
         let queue = match &message {
             FlushMessage::Partition(_) => &mut state.deadlines,
-            FlushMessage::Request(flusher) => state.urgent.lane(flusher.lane()),
-            FlushMessage::Round | FlushMessage::Checkpoint(_) | FlushMessage::Stop => state.urgent.lane(Lane::Small),
+            FlushMessage::Request(flusher) => state.urgent.class_mut(flusher.size_class()),
+            FlushMessage::Round | FlushMessage::Checkpoint(_) | FlushMessage::Stop => {
+                state.urgent.class_mut(SizeClass::Small)
+            }
         };
         queue.push_back(message);
         drop(state);
@@ -344,7 +346,7 @@ impl FlushChannel {
 
     fn try_receive_small_request(&self) -> Option<Arc<PartitionFlusher>> {
         let mut state = self.state.lock();
-        let small = state.urgent.lane(Lane::Small);
+        let small = state.urgent.class_mut(SizeClass::Small);
         let index = small.iter().position(|message| matches!(message, FlushMessage::Request(_)))?;
         let FlushMessage::Request(flusher) = small.remove(index)? else { return None };
         Some(flusher)
@@ -384,7 +386,7 @@ pub(crate) struct PartitionFlusher {
     weak_self: Weak<Self>,
     partition: OnceLock<WeakPartition>,
     /// Can be read under a lock, unlike `partition`, whose last reference closes it.
-    lane: OnceLock<Arc<AtomicLane>>,
+    size_class: OnceLock<Arc<AtomicSizeClass>>,
     is_queued: AtomicBool,
     is_requested: AtomicBool,
     is_in_next_round: AtomicBool,
@@ -416,11 +418,11 @@ impl PartitionFlusher {
 
     pub(crate) fn attach(&self, partition: &Partition) {
         self.partition.get_or_init(|| partition.downgrade());
-        self.lane.get_or_init(|| Arc::clone(partition.flusher().lane()));
+        self.size_class.get_or_init(|| Arc::clone(partition.flusher().size_class()));
     }
 
-    fn lane(&self) -> Lane {
-        self.lane.get().map_or(Lane::Small, |lane| lane.get())
+    fn size_class(&self) -> SizeClass {
+        self.size_class.get().map_or(SizeClass::Small, |size_class| size_class.get())
     }
 
     fn partition(&self) -> Option<Partition> {
@@ -536,10 +538,10 @@ impl PendingFlushes {
         self.by_deadline.keys().next().map(|(deadline, _)| *deadline)
     }
 
-    /// Returns the lane of each flusher whose deadline has passed.
-    fn expired_lanes(&self, now: MonotonicTime) -> Vec<Lane> {
+    /// Returns the size class of each flusher whose deadline has passed.
+    fn expired_classes(&self, now: MonotonicTime) -> Vec<SizeClass> {
         let expired = self.by_deadline.iter().take_while(|((deadline, _), _)| *deadline <= now);
-        expired.map(|(_, flusher)| flusher.lane()).collect()
+        expired.map(|(_, flusher)| flusher.size_class()).collect()
     }
 
     /// Removes the earliest flusher if its deadline has passed.
@@ -605,14 +607,14 @@ mod tests {
     #[test]
     fn series_of_syncs_serves_small_requests_and_leaves_bulk_requests() {
         let queue = FlushQueue::new();
-        let [bulk, small] = [Lane::Bulk, Lane::Small].map(|lane| {
+        let [bulk, small] = [SizeClass::Bulk, SizeClass::Small].map(|size_class| {
             let flusher = PartitionFlusher::new(&queue);
-            flusher.lane.get_or_init(Arc::default).set(lane);
+            flusher.size_class.get_or_init(Arc::default).set(size_class);
             flusher.on_flush_requested();
             flusher
         });
         let is_waiting = |flusher: &PartitionFlusher| flusher.is_requested.load(Ordering::Acquire);
-        queue.run_series(Parallelism::Serial, &[Lane::Bulk; 2], &|| assert!(!is_waiting(&small)));
+        queue.run_series(Parallelism::Serial, &[SizeClass::Bulk; 2], &|| assert!(!is_waiting(&small)));
         assert!(is_waiting(&bulk));
     }
 

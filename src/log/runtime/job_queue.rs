@@ -12,7 +12,7 @@ use std::time::Duration;
 use super::executor::Executor;
 use super::partition_workers::PartitionWorkers;
 use super::worker_pool::{SerialJobs, Speed};
-use crate::util::lanes::{AtomicLane, Lane};
+use crate::util::size_class::{AtomicSizeClass, SizeClass};
 use crate::util::sync::{Mutex, disk_waits};
 
 /// The longest that a message for many partitions waits for the last of them. The rest follow in a later message.
@@ -27,7 +27,7 @@ pub(crate) struct JobQueue {
     workers: Arc<PartitionWorkers>,
     /// The queue is scheduled at the speed of its latest job, but never as faster than this.
     max_speed: Speed,
-    lane: Arc<AtomicLane>,
+    size_class: Arc<AtomicSizeClass>,
     state: Mutex<QueueState>,
 }
 
@@ -41,13 +41,17 @@ struct QueueState {
 
 impl JobQueue {
     pub(crate) fn new(workers: &Arc<PartitionWorkers>, max_speed: Speed) -> Arc<Self> {
-        Self::in_lane(workers, max_speed, &Arc::default())
+        Self::with_size_class(workers, max_speed, &Arc::default())
     }
 
-    /// Creates a queue whose jobs wait for a worker in the current `lane`.
-    pub(crate) fn in_lane(workers: &Arc<PartitionWorkers>, max_speed: Speed, lane: &Arc<AtomicLane>) -> Arc<Self> {
+    /// Creates a queue whose jobs wait for a worker with the others of the current `size_class`.
+    pub(crate) fn with_size_class(
+        workers: &Arc<PartitionWorkers>,
+        max_speed: Speed,
+        size_class: &Arc<AtomicSizeClass>,
+    ) -> Arc<Self> {
         let state = Mutex::new(QueueState { jobs: VecDeque::new(), is_scheduled: false, speed: Speed::Fast });
-        Arc::new(Self { workers: Arc::clone(workers), max_speed, lane: Arc::clone(lane), state })
+        Arc::new(Self { workers: Arc::clone(workers), max_speed, size_class: Arc::clone(size_class), state })
     }
 
     /// Returns `true` if a new job would have to wait for a worker to run earlier ones.
@@ -68,7 +72,7 @@ impl JobQueue {
         if self.workers.are_concurrent() {
             return self.submit(work);
         }
-        let job = Job { cell: JobCell::new(work, |_| true), lane: self.lane(), is_expected_soon: true };
+        let job = Job { cell: JobCell::new(work, |_| true), size_class: self.size_class(), is_expected_soon: true };
         job.cell.run();
         job
     }
@@ -81,7 +85,7 @@ impl JobQueue {
     ) -> Job<T> {
         let cell = JobCell::new(work, has_done_io);
         let speed = self.push(Arc::downgrade(&cell) as _);
-        Job { cell, lane: self.lane(), is_expected_soon: speed == Speed::Fast }
+        Job { cell, size_class: self.size_class(), is_expected_soon: speed == Speed::Fast }
     }
 
     /// Adds a job, and returns the speed to expect of it.
@@ -120,8 +124,8 @@ impl SerialJobs for JobQueue {
         Some(state.speed.min(self.max_speed))
     }
 
-    fn lane(&self) -> Lane {
-        self.lane.get()
+    fn size_class(&self) -> SizeClass {
+        self.size_class.get()
     }
 
     fn schedule(self: Arc<Self>, speed: Speed) {
@@ -139,14 +143,14 @@ impl fmt::Debug for JobQueue {
 #[must_use = "dropping the handle cancels the job"]
 pub(crate) struct Job<T> {
     cell: Arc<JobCell<T, dyn Work<T>>>,
-    lane: Lane,
+    size_class: SizeClass,
     /// Whether [`wait_for_fast_jobs`] delays a message for this job.
     is_expected_soon: bool,
 }
 
 impl<T> Job<T> {
-    pub(crate) const fn lane(&self) -> Lane {
-        self.lane
+    pub(crate) const fn size_class(&self) -> SizeClass {
+        self.size_class
     }
 
     pub(crate) fn is_finished(&self) -> bool {
@@ -203,9 +207,9 @@ pub(crate) async fn wait_for_fast_jobs<T: Send>(executor: &Executor, mut jobs: V
         return;
     }
     let start = executor.now();
-    if jobs.iter().any(|job| job.lane == Lane::Bulk) {
+    if jobs.iter().any(|job| job.size_class == SizeClass::Bulk) {
         executor.timeout_at(start.after(MAX_BULK_STRAGGLER_WAIT), remove_as_they_finish(&mut jobs)).await;
-        for job in jobs.extract_if(.., |job| job.lane == Lane::Bulk) {
+        for job in jobs.extract_if(.., |job| job.size_class == SizeClass::Bulk) {
             job.is_expected_soon = false;
         }
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::clock::{Clock, SystemClock};
 use crate::error::Result;
-use crate::util::lanes::Lane;
+use crate::util::size_class::SizeClass;
 use crate::util::sync::Mutex;
 
 /// Up to this many operations are not worth a thread.
@@ -70,11 +70,11 @@ impl Parallelism {
     /// Like [`Self::for_each`], for operations that each make one partition durable. One commit of the journal usually
     /// covers all of them, so threads start only once several operations have been slow.
     pub(crate) fn sync_each(self, count: usize, operation: &(dyn Fn(usize) + Sync)) {
-        self.sync_each_in(Lane::Small, count, operation);
+        self.sync_each_in(SizeClass::Small, count, operation);
     }
 
-    /// Like [`Self::sync_each`]. Syncs in the bulk lane overlap only as far as the disk's latency requires.
-    pub(crate) fn sync_each_in(self, lane: Lane, count: usize, operation: &(dyn Fn(usize) + Sync)) {
+    /// Like [`Self::sync_each`]. Bulk syncs overlap only as far as the disk's latency requires.
+    pub(crate) fn sync_each_in(self, size_class: SizeClass, count: usize, operation: &(dyn Fn(usize) + Sync)) {
         let mut finished = 0;
         let mut slow_operations = 0;
         let mut latency = Duration::MAX;
@@ -88,9 +88,11 @@ impl Parallelism {
                 latency = latency.min(duration);
             }
         }
-        let max_threads = match lane {
-            Lane::Small => usize::MAX,
-            Lane::Bulk => usize::try_from(latency.as_nanos() / BULK_SYNC_INTERVAL.as_nanos()).unwrap_or(usize::MAX),
+        let max_threads = match size_class {
+            SizeClass::Small => usize::MAX,
+            SizeClass::Bulk => {
+                usize::try_from(latency.as_nanos() / BULK_SYNC_INTERVAL.as_nanos()).unwrap_or(usize::MAX)
+            }
         };
         self.run_on_threads(count - finished, max_threads, &|index| operation(finished + index));
     }

@@ -54,9 +54,9 @@ use crate::storage::directory::sync_directory;
 use crate::storage::{Storage, StorageFile};
 use crate::types::Offset;
 use crate::util::collections::SortedMap;
-use crate::util::lanes::MAX_SMALL_BYTES;
 use crate::util::mutants;
 use crate::util::random::Random;
+use crate::util::size_class::MAX_SMALL_BYTES;
 use crate::util::sync::{Condvar, Mutex, MutexGuard, wait_for};
 
 pub(crate) use files::{LogStamps, check_exists, remove_files};

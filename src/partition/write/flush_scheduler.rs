@@ -13,7 +13,7 @@ use std::time::Duration;
 use crate::clock::{Clock, MonotonicTime};
 use crate::partition::journal::{Journal, JournalClient};
 use crate::partition::settings::AtomicSettings;
-use crate::util::lanes::AtomicLane;
+use crate::util::size_class::AtomicSizeClass;
 
 /// The longest time after which a failed flush is due again. The partition's maintenance then repeats it.
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -24,7 +24,7 @@ pub(crate) struct FlushScheduler {
     timer: Timer,
     /// Whether the scheduled flush repeats one that has failed.
     is_retry: AtomicBool,
-    lane: Arc<AtomicLane>,
+    size_class: Arc<AtomicSizeClass>,
     listener: Option<Arc<dyn FlushListener>>,
     journal: OnceLock<JournalHandle>,
     clock: Arc<dyn Clock>,
@@ -62,7 +62,7 @@ impl FlushScheduler {
         Self {
             timer: Timer::stopped(),
             is_retry: AtomicBool::new(false),
-            lane: Arc::default(),
+            size_class: Arc::default(),
             listener,
             journal: OnceLock::new(),
             clock,
@@ -70,9 +70,9 @@ impl FlushScheduler {
         }
     }
 
-    /// Returns the lane in which the partition's syncs and jobs wait.
-    pub(crate) const fn lane(&self) -> &Arc<AtomicLane> {
-        &self.lane
+    /// Returns the size class of the partition's syncs and jobs.
+    pub(crate) const fn size_class(&self) -> &Arc<AtomicSizeClass> {
+        &self.size_class
     }
 
     /// Returns the time at which the flush is due, or `None` if none is scheduled.

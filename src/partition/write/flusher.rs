@@ -33,7 +33,7 @@ use crate::partition::settings::AtomicSettings;
 use crate::segment::SegmentReader;
 use crate::types::Offset;
 #[cfg(feature = "log")]
-use crate::util::lanes::AtomicLane;
+use crate::util::size_class::AtomicSizeClass;
 use crate::util::sync::{Mutex, MutexGuard};
 
 /// Runs syncs on the calling thread, which must not hold the writer lock.
@@ -98,10 +98,10 @@ impl Flusher {
         &self.state
     }
 
-    /// Returns the lane in which the partition's syncs and jobs wait.
+    /// Returns the size class of the partition's syncs and jobs.
     #[cfg(feature = "log")]
-    pub(crate) fn lane(&self) -> &Arc<AtomicLane> {
-        self.state.scheduler.lane()
+    pub(crate) fn size_class(&self) -> &Arc<AtomicSizeClass> {
+        self.state.scheduler.size_class()
     }
 
     /// Returns the number of syncs since the partition was opened.

@@ -43,7 +43,7 @@ use crate::storage::directory::probe_directory;
 use crate::types::{LeaderEpoch, Offset};
 use crate::util::collections::SortedSet;
 use crate::util::invariant::debug_invariant;
-use crate::util::lanes::Lane;
+use crate::util::size_class::SizeClass;
 use crate::util::{mutants, trace};
 
 /// The log end offset must be representable too, so no record can have `Offset::MAX`.
@@ -338,7 +338,7 @@ impl Writer {
             self.log.preallocate_journaled(bytes.len() as u64);
         }
         self.record_append_time(last.next_offset());
-        self.flush.scheduler.lane().set(Lane::for_bytes(bytes.len()));
+        self.flush.scheduler.size_class().set(SizeClass::for_bytes(bytes.len()));
         let space = if last.is_control() { self.space_for_marker(headers) } else { DiskSpace::Free };
         if let Err(error) = self.log.append(space, bytes, headers, aborted) {
             self.update_quota();

@@ -24,7 +24,7 @@ use self::state::{JobResult, PoolState, Recruit, Role, Step, WATCH_INTERVAL};
 use super::executor::defer_polling;
 use crate::clock::{Clock, MonotonicTime, SystemClock};
 use crate::error::{Error, Result};
-use crate::util::lanes::Lane;
+use crate::util::size_class::SizeClass;
 use crate::util::sync::{Mutex, MutexGuard, Signal};
 
 /// The time without work after which a surplus thread exits.
@@ -49,8 +49,8 @@ pub(super) trait SerialJobs: Send + Sync {
     /// which the caller must schedule the queue again.
     fn run_next(&self, elapsed: &dyn Fn() -> Duration) -> Option<Speed>;
 
-    fn lane(&self) -> Lane {
-        Lane::Small
+    fn size_class(&self) -> SizeClass {
+        SizeClass::Small
     }
 
     /// Passes the queue to the pool for `speed`.
@@ -104,8 +104,8 @@ impl WorkerPool {
         if state.is_closed() {
             return;
         }
-        let lane = queue.lane();
-        state.push(queue, lane, now);
+        let size_class = queue.size_class();
+        state.push(queue, size_class, now);
         self.recruit_and_unlock(state, now);
     }
 
@@ -207,7 +207,7 @@ impl WorkerPool {
         let elapsed = || *duration.get_or_init(|| (self.now)().since(start));
         let mut next_speed = None;
         let has_woken_tasks = defer_polling(|| host.run_job(&mut || next_speed = queue.run_next(&elapsed)));
-        let lane = queue.lane();
+        let size_class = queue.size_class();
         let next = match next_speed {
             Some(speed) if speed == self.speed => Some(queue),
             Some(speed) => {
@@ -216,6 +216,6 @@ impl WorkerPool {
             }
             None => None,
         };
-        JobResult { duration: elapsed(), has_woken_tasks, lane, next }
+        JobResult { duration: elapsed(), has_woken_tasks, size_class, next }
     }
 }

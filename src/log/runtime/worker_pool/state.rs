@@ -12,7 +12,7 @@ use std::time::Duration;
 use super::Speed;
 use crate::clock::MonotonicTime;
 use crate::util::invariant::debug_invariant;
-use crate::util::lanes::{Lane, LaneQueue};
+use crate::util::size_class::{FairQueue, SizeClass};
 use crate::util::sync::Signal;
 
 /// The number of blocked threads that a pool replaces. Beyond that, the whole disk has probably stalled.
@@ -33,9 +33,9 @@ pub(super) struct PoolState<J> {
     /// The time after which a job counts as blocked.
     blocked_after: Duration,
     /// The waiting work, and the time at which each entry was added.
-    ready: LaneQueue<(Work<J>, MonotonicTime)>,
-    /// The lanes of `ready` that contain [`Work::PollTasks`].
-    queued_polls: Vec<Lane>,
+    ready: FairQueue<(Work<J>, MonotonicTime)>,
+    /// The size classes for which `ready` contains [`Work::PollTasks`].
+    queued_polls: Vec<SizeClass>,
     /// Set while the pool needs a network thread and has none. An idle thread then starts no other work.
     network_unattended_since: Option<MonotonicTime>,
     /// The time at which a job was last pushed.
@@ -56,7 +56,7 @@ pub(super) struct PoolState<J> {
 enum Work<J> {
     Job(J),
     /// Polls the tasks that earlier jobs have woken.
-    PollTasks(Lane),
+    PollTasks(SizeClass),
 }
 
 /// What a thread did in its previous step.
@@ -91,8 +91,8 @@ pub(super) enum Recruit {
 pub(super) struct JobResult<J> {
     pub(super) duration: Duration,
     pub(super) has_woken_tasks: bool,
-    /// The lane of the work that follows.
-    pub(super) lane: Lane,
+    /// The size class of the work that follows.
+    pub(super) size_class: SizeClass,
     /// The next job of the same queue.
     pub(super) next: Option<J>,
 }
@@ -104,7 +104,7 @@ impl<J> PoolState<J> {
             size,
             min_threads: if is_fast { 2 } else { 1 },
             blocked_after: if is_fast { WATCH_INTERVAL } else { STALLED_AFTER },
-            ready: LaneQueue::default(),
+            ready: FairQueue::default(),
             queued_polls: Vec::new(),
             network_unattended_since: is_fast.then_some(MonotonicTime(0)),
             last_push: MonotonicTime(0),
@@ -118,8 +118,8 @@ impl<J> PoolState<J> {
         }
     }
 
-    pub(super) fn push(&mut self, job: J, lane: Lane, now: MonotonicTime) {
-        self.ready.lane(lane).push_back((Work::Job(job), now));
+    pub(super) fn push(&mut self, job: J, size_class: SizeClass, now: MonotonicTime) {
+        self.ready.class_mut(size_class).push_back((Work::Job(job), now));
         self.last_push = now;
     }
 
@@ -214,26 +214,26 @@ impl<J> PoolState<J> {
         }
     }
 
-    /// Queues the work that follows from a job. Its tasks are polled after the jobs that already wait in its lane, so
+    /// Queues the work that follows from a job. Its tasks are polled after the waiting jobs of its size class, so
     /// that one message carries the results of all of them. After a long job, the tasks come first.
     pub(super) fn end_job(&mut self, start: MonotonicTime, result: JobResult<J>) {
         self.end_work(start);
         if self.is_closed {
             return;
         }
-        let lane = result.lane;
+        let size_class = result.size_class;
         if result.has_woken_tasks {
             if result.duration >= WATCH_INTERVAL {
-                self.ready.lane(lane).push_front((Work::PollTasks(lane), start));
-            } else if !self.queued_polls.contains(&lane) {
-                self.ready.lane(lane).push_back((Work::PollTasks(lane), start.after(result.duration)));
+                self.ready.class_mut(size_class).push_front((Work::PollTasks(size_class), start));
+            } else if !self.queued_polls.contains(&size_class) {
+                self.ready.class_mut(size_class).push_back((Work::PollTasks(size_class), start.after(result.duration)));
             }
-            if !self.queued_polls.contains(&lane) {
-                self.queued_polls.push(lane);
+            if !self.queued_polls.contains(&size_class) {
+                self.queued_polls.push(size_class);
             }
         }
         if let Some(job) = result.next {
-            self.ready.lane(lane).push_back((Work::Job(job), start));
+            self.ready.class_mut(size_class).push_back((Work::Job(job), start));
         }
     }
 
@@ -278,8 +278,8 @@ impl<J> PoolState<J> {
         self.running.push(now);
         match work {
             Work::Job(job) => Step::Run(job),
-            Work::PollTasks(lane) => {
-                self.queued_polls.retain(|queued| *queued != lane);
+            Work::PollTasks(size_class) => {
+                self.queued_polls.retain(|queued| *queued != size_class);
                 Step::PollTasks
             }
         }

@@ -9,7 +9,7 @@ mod decisions {
     use crate::util::random::Random;
 
     const TICK: Duration = Duration::from_micros(100);
-    /// A job of exactly this duration is in the bulk lane.
+    /// A job of exactly this duration is a bulk job.
     const BULK_JOB: Duration = Duration::from_micros(99);
     const FOREVER: Duration = Duration::from_secs(1_000_000);
     /// The longest that work waits for a thread, if the pool has room for it.
@@ -35,8 +35,8 @@ mod decisions {
         since: MonotonicTime,
     }
 
-    fn lane_of(job: Duration) -> Lane {
-        if job == BULK_JOB { Lane::Bulk } else { Lane::Small }
+    fn class_of(job: Duration) -> SizeClass {
+        if job == BULK_JOB { SizeClass::Bulk } else { SizeClass::Small }
     }
 
     impl Simulation {
@@ -64,7 +64,7 @@ mod decisions {
         }
 
         fn push(&mut self, job: Duration) {
-            self.state.push(job, lane_of(job), self.now);
+            self.state.push(job, class_of(job), self.now);
             self.recruit();
         }
 
@@ -110,7 +110,7 @@ mod decisions {
                 Some(Step::Run(duration)) if elapsed >= duration => {
                     self.state.end_job(
                         thread.since,
-                        JobResult { duration, has_woken_tasks: true, lane: lane_of(duration), next: None },
+                        JobResult { duration, has_woken_tasks: true, size_class: class_of(duration), next: None },
                     );
                     return Some(Role::Worker);
                 }

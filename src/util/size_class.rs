@@ -1,7 +1,7 @@
 //! Keeps small work, such as an offset commit or a record for a quiet topic, from waiting behind bulk work.
 //!
-//! A queue that many partitions share has two *lanes*. A partition uses the one that suits the size of its latest
-//! write. The lanes take turns, so that neither can starve the other.
+//! A partition's work has the size class of its latest write. In a queue that many partitions share, the two classes
+//! take turns, so that neither can starve the other.
 #![cfg_attr(not(feature = "log"), allow(dead_code, reason = "only a `Log` has shared queues"))]
 
 use std::collections::VecDeque;
@@ -11,74 +11,74 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub(crate) const MAX_SMALL_BYTES: usize = 32 << 10;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Lane {
+pub(crate) enum SizeClass {
     #[default]
     Small,
     Bulk,
 }
 
-impl Lane {
+impl SizeClass {
     pub(crate) const fn for_bytes(bytes: usize) -> Self {
         if bytes <= MAX_SMALL_BYTES { Self::Small } else { Self::Bulk }
     }
 }
 
-/// The lane of a partition, which is [`Lane::Small`] at first.
+/// The size class of a partition, which is [`SizeClass::Small`] at first.
 #[derive(Debug, Default)]
-pub(crate) struct AtomicLane {
+pub(crate) struct AtomicSizeClass {
     is_bulk: AtomicBool,
 }
 
-impl AtomicLane {
-    pub(crate) fn get(&self) -> Lane {
-        if self.is_bulk.load(Ordering::Relaxed) { Lane::Bulk } else { Lane::Small }
+impl AtomicSizeClass {
+    pub(crate) fn get(&self) -> SizeClass {
+        if self.is_bulk.load(Ordering::Relaxed) { SizeClass::Bulk } else { SizeClass::Small }
     }
 
     #[inline]
-    pub(crate) fn set(&self, lane: Lane) {
-        self.is_bulk.store(lane == Lane::Bulk, Ordering::Relaxed);
+    pub(crate) fn set(&self, size_class: SizeClass) {
+        self.is_bulk.store(size_class == SizeClass::Bulk, Ordering::Relaxed);
     }
 }
 
-/// A queue that keeps the order within each lane.
+/// A queue that alternates between the size classes, and keeps the order within each.
 #[derive(Debug)]
-pub(crate) struct LaneQueue<T> {
+pub(crate) struct FairQueue<T> {
     small: VecDeque<T>,
     bulk: VecDeque<T>,
-    /// The lane that comes next if both have items.
-    turn: Lane,
+    /// The class that comes next if both have items.
+    turn: SizeClass,
 }
 
-impl<T> Default for LaneQueue<T> {
+impl<T> Default for FairQueue<T> {
     fn default() -> Self {
-        Self { small: VecDeque::new(), bulk: VecDeque::new(), turn: Lane::Small }
+        Self { small: VecDeque::new(), bulk: VecDeque::new(), turn: SizeClass::Small }
     }
 }
 
-impl<T> LaneQueue<T> {
+impl<T> FairQueue<T> {
     pub(crate) fn is_empty(&self) -> bool {
         self.small.is_empty() && self.bulk.is_empty()
     }
 
-    /// Returns the first item of each lane.
+    /// Returns the first item of each class.
     pub(crate) fn fronts(&self) -> impl Iterator<Item = &T> {
         self.small.front().into_iter().chain(self.bulk.front())
     }
 
-    pub(crate) const fn lane(&mut self, lane: Lane) -> &mut VecDeque<T> {
-        match lane {
-            Lane::Small => &mut self.small,
-            Lane::Bulk => &mut self.bulk,
+    pub(crate) const fn class_mut(&mut self, size_class: SizeClass) -> &mut VecDeque<T> {
+        match size_class {
+            SizeClass::Small => &mut self.small,
+            SizeClass::Bulk => &mut self.bulk,
         }
     }
 
     pub(crate) fn pop(&mut self) -> Option<T> {
-        let is_turn_of_bulk = self.turn == Lane::Bulk && !self.bulk.is_empty();
+        let is_turn_of_bulk = self.turn == SizeClass::Bulk && !self.bulk.is_empty();
         if is_turn_of_bulk || self.small.is_empty() {
-            self.turn = Lane::Small;
+            self.turn = SizeClass::Small;
             return self.bulk.pop_front();
         }
-        self.turn = Lane::Bulk;
+        self.turn = SizeClass::Bulk;
         self.small.pop_front()
     }
 }
@@ -89,9 +89,9 @@ mod tests {
 
     #[test]
     fn small_items_overtake_bulk_items_without_starving_them() {
-        let mut queue = LaneQueue::default();
-        queue.lane(Lane::Bulk).extend(['A', 'B', 'C', 'D', 'E']);
-        queue.lane(Lane::Small).extend(['a', 'b', 'c']);
+        let mut queue = FairQueue::default();
+        queue.class_mut(SizeClass::Bulk).extend(['A', 'B', 'C', 'D', 'E']);
+        queue.class_mut(SizeClass::Small).extend(['a', 'b', 'c']);
         let order: String = std::iter::from_fn(|| queue.pop()).collect();
         assert_eq!(order, "aAbBcCDE");
     }
