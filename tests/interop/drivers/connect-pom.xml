@@ -5,7 +5,7 @@
   <artifactId>interop-connect</artifactId>
   <version>0</version>
   <properties>
-    <kafka.version>4.3.1</kafka.version>
+    <kafka.version>4.3.2</kafka.version>
   </properties>
   <dependencies>
     <dependency>
