@@ -34,7 +34,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 30
     env:
-      RUSTUP_TOOLCHAIN: 1.95.0 # fixed, because each release adds lints
+      RUSTUP_TOOLCHAIN: 1.100.1 # fixed, because each release adds lints
     steps:
       - uses: actions/checkout@v5
         with:

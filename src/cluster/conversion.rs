@@ -141,7 +141,7 @@ fn enable_cluster(node: &Node, node_id: NodeId, cluster: &ClusterConfig, log_id:
 
 /// Loads the metadata log and makes it durable, without opening any other partition.
 fn read_metadata(log_dir: &LogDir, clock: &Arc<dyn Clock>) -> Result<sync::Arc<MetadataImage>> {
-    let node_id = log_dir.read_meta_properties()?.map(|meta| meta.node_id).unwrap_or_default();
+    let node_id = log_dir.read_meta_properties()?.map_or_default(|meta| meta.node_id);
     let was_clean = log_dir.remove_clean_shutdown_file()?;
     let checkpoints = Arc::new(OffsetCheckpoints::open(Arc::clone(&log_dir.storage), &log_dir.directory, was_clean)?);
     let metadata_log = MetadataLog::open(log_dir, &checkpoints, clock)?;

@@ -866,7 +866,7 @@ pub enum Error {
     #[error(
         "{} is in use{}; close the log or partition that holds this lock first",
         path.display(),
-        owner.map(|id| format!(" by process {id}")).unwrap_or_default()
+        owner.map_or_default(|id| format!(" by process {id}"))
     )]
     #[non_exhaustive]
     Locked {
@@ -1142,7 +1142,7 @@ pub enum Error {
     /// The topic or partition exists, but is not assigned to this consumer or reader.
     #[error(
         "{}topic {topic:?} is not assigned to this consumer or reader",
-        partition.map(|index| format!("partition {index} of ")).unwrap_or_default()
+        partition.map_or_default(|index| format!("partition {index} of "))
     )]
     #[non_exhaustive]
     NotAssigned {

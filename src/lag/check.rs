@@ -181,7 +181,7 @@ impl LagCheck {
         }
         for (offset, inputs) in std::mem::take(&mut self.located) {
             let SelectedOffset { group, partition, committed, .. } = &offset;
-            let appended = self.partitions.get(partition).map(|stats| stats.appended).unwrap_or_default();
+            let appended = self.partitions.get(partition).map_or_default(|stats| stats.appended);
             let lag_bytes = inputs.location.lag_bytes;
             samples.watch(group);
             match offset.purpose {

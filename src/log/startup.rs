@@ -193,7 +193,7 @@ pub(super) fn open_standalone(options: &mut NodeOptions) -> Result<(BaseComponen
     if log_dir.is_in_cluster {
         return Err(log_dir.error(LogDirProblem::InCluster));
     }
-    let node_id = meta.as_ref().map(|meta| meta.node_id).unwrap_or_default();
+    let node_id = meta.as_ref().map_or_default(|meta| meta.node_id);
 
     let startup = Startup::begin(options, log_dir, meta)?;
     let controller = startup.load_standalone(node_id).inspect_err(|_| startup.abort())?;

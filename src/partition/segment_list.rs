@@ -312,7 +312,7 @@ impl SegmentList {
 
     fn extend_sealed(&mut self, new: Vec<Entry>) {
         let partial = self.blocks.pop_if(|block| block.entries.len() < BLOCK_LEN);
-        let mut entries = partial.map(|block| block.entries.clone()).unwrap_or_default();
+        let mut entries = partial.map_or_default(|block| block.entries.clone());
         for entry in new {
             self.sealed_count += 1;
             self.sealed_bytes += entry.bytes;

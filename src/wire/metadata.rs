@@ -40,7 +40,8 @@ pub(super) async fn metadata(context: RequestContext, request: MetadataRequest) 
     for result in found {
         let topic = match result {
             Ok(topic) => describe_topic(&context, &topic, &brokers, request.include_topic_authorized_operations),
-            Err(FailedTopic { error, name, topic_id }) => {
+            Err(failed) => {
+                let FailedTopic { error, name, topic_id } = *failed;
                 MetadataResponseTopic { error: Some(error), name, topic_id, ..Default::default() }
             }
         };
@@ -64,7 +65,7 @@ enum TopicKey {
     Name(Option<String>),
 }
 
-type TopicLookup = std::result::Result<Arc<Topic>, FailedTopic>;
+type TopicLookup = std::result::Result<Arc<Topic>, Box<FailedTopic>>;
 
 /// A requested topic that cannot be described.
 struct FailedTopic {
@@ -122,7 +123,7 @@ async fn find_topic(context: &RequestContext, key: &TopicKey, creations: Option<
     if failed.name.is_none() && context.version < 12 {
         failed.name = Some(String::new());
     }
-    Err(failed)
+    Err(Box::new(failed))
 }
 
 /// Returns a topic. Creates it if it is unknown and `creations` allows that.
@@ -180,7 +181,7 @@ fn to_metadata_broker(broker: DescribeClusterBroker) -> MetadataResponseBroker {
 /// another connection keeps asking this node. If the guess is wrong, the client has a second node to ask.
 fn leader_for_clients(context: &RequestContext, route: &Route) -> Option<NodeId> {
     let replica = route.replica.as_deref().and_then(Replica::cluster);
-    let successors = replica.map(ClusterReplica::successors).unwrap_or_default();
+    let successors = replica.map_or_default(ClusterReplica::successors);
     let guess = successors.into_iter().max_by_key(|_| context.node().env().next_seed());
     guess.or(route.state.leader)
 }

@@ -39,7 +39,7 @@ fn run_child(directory: &str) {
     let log = Log::builder(directory).storage(storage.shared()).background_threads(false).open().unwrap();
     log.create_topic("t", TopicConfig::new().partitions(PARTITIONS)).unwrap();
     let mut producer = log.producer().open().unwrap();
-    for round in 0.. {
+    for round in 0..=usize::MAX {
         for partition in 0..PARTITIONS {
             let _delivery = producer.send("t", Record::new(&value(round)).partition(partition)).unwrap();
         }

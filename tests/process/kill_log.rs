@@ -72,8 +72,8 @@ fn run_child(directory: &str, round: u64) -> Result<()> {
         }
         // Create and delete topics concurrently. Use `ensure_topic`, because the previous kill may have left a topic
         // behind.
-        for index in 0.. {
-            let name = format!("short-lived-{}", index % 3);
+        for index in (0..3).cycle() {
+            let name = format!("short-lived-{index}");
             log.ensure_topic(&name, TopicConfig::new()).unwrap();
             std::thread::sleep(Duration::from_millis(5));
             log.delete_topic(&name).unwrap();

@@ -342,31 +342,19 @@ impl World {
         // log start offset.
         let may_be_default_start = may_have_no_commit && is_default_start;
         let is_ambiguous = (is_corrupt && is_default_start) || (may_be_committed && may_be_default_start);
-        let position;
-        let may_be_truncated;
-        let committed;
-        if is_ambiguous {
-            position = default_position;
-            may_be_truncated = true;
-            committed = None;
+        let (position, may_be_truncated, committed) = if is_ambiguous {
+            (default_position, true, None)
         } else if may_be_committed || !may_be_default_start {
             let value =
                 self.observe_group_offset(group_index, topic_partition, Some(offset), /* require stable */ true);
-            position = ExpectedPosition::Offset(offset);
-            may_be_truncated = match value {
-                Some(value) => value.may_be_truncated,
-                None => true,
-            };
-            committed = Some(offset);
+            (ExpectedPosition::Offset(offset), value.is_none_or(|value| value.may_be_truncated), Some(offset))
         } else {
             self.observe_group_offset(group_index, topic_partition, None, /* require stable */ true);
             if starts_at_latest && start < end {
                 self.trace.count("new partitions read from the start");
             }
-            position = default_position;
-            may_be_truncated = false;
-            committed = None;
-        }
+            (default_position, false, None)
+        };
         let may_have_expired = self.may_have_expired(group_index, topic_partition);
         let group = &mut self.model.groups[group_index];
         if may_have_expired {

@@ -64,8 +64,11 @@ impl Plan {
             groups: rng.pick(&[0, 0, 1, 2]),
             session_timeout: Duration::from_secs(rng.pick(&[8, 20, 45])),
             max_members: rng.pick(&[1_000, 1_000, 1_000, 2]),
-            offsets_retention: Some(rng.pick(&[WEEK, WEEK, Duration::from_secs(1_200)]))
-                .filter(|_| settings == Settings::Named),
+            offsets_retention: (settings == Settings::Named).then_some(rng.pick(&[
+                WEEK,
+                WEEK,
+                Duration::from_secs(1_200),
+            ])),
         }
     }
 }

@@ -44,7 +44,7 @@ impl Trace {
     /// Returns the end of the trace and the command that reproduces the failure.
     pub(super) fn failure_report(&self, seed: u64) -> String {
         let recent = &self.lines[self.lines.len().saturating_sub(FAILURE_CONTEXT_LINES)..];
-        let tiered = std::env::var("SIM_TIERED").map(|value| format!("SIM_TIERED={value} ")).unwrap_or_default();
+        let tiered = std::env::var("SIM_TIERED").map_or_default(|value| format!("SIM_TIERED={value} "));
         format!(
             "\n{}\n\nseed {seed} fails at step {}; reproduce with: {tiered}TEST_SEED={seed} TEST_SEED_COUNT=1 \
                  cargo test --profile ci --features slow-tests --test {}{}{}",

@@ -95,7 +95,7 @@ impl Oracle {
         );
         assert!(start >= self.min_log_start, "log start offset {start} moved back below {}", self.min_log_start);
         for (base, values) in &content {
-            let attempted = self.attempted.get(base).map(Vec::as_slice).unwrap_or_default();
+            let attempted = self.attempted.get(base).map_or_default(Vec::as_slice);
             assert!(attempted.contains(values), "the batch at offset {base} was never appended there");
         }
         let records = records(&content);

@@ -77,7 +77,7 @@ pub(crate) fn check_restored(log: &Log) -> usize {
         log.transactional_producer(id).open().unwrap();
     }
     let committed_offset = |group: &str| {
-        let offsets = log.describe_group(group).map(|group| group.offsets).unwrap_or_default();
+        let offsets = log.describe_group(group).map_or_default(|group| group.offsets);
         offsets.first().map_or(Offset::ZERO, |offset| offset.committed.offset)
     };
     let copier = committed_offset("copier");

@@ -189,7 +189,7 @@ fn read_every_way(log: &Log, topic: &str, first_time: Timestamp) -> Vec<String> 
     results.extend(partition.range(..).chain(partition.range(..).rev()).map(|record| describe(record.unwrap())));
     results.push(partition.get(Offset(start.0 - 1)).unwrap_err().to_string().replace(topic, ""));
     for offset in (start.0..=end.0).map(Offset) {
-        results.push(partition.get(offset).unwrap().map(describe).unwrap_or_default());
+        results.push(partition.get(offset).unwrap().map_or_default(describe));
         let range = || partition.range(offset..Offset(offset.0 + 6));
         results.extend(range().chain(range().rev()).map(|record| describe(record.unwrap())));
         let fetched = partition.read(offset, ReadOptions::new().max_bytes(1)).unwrap();

@@ -208,9 +208,9 @@ fn read_indexes(segment: &SegmentFile) -> Event<'static> {
     let time_index = TimeIndex::from_bytes(segment.base, &read_index_file(segment, "timeindex", TIME_ENTRY_BYTES));
     let txn_index = TxnIndex::from_bytes(segment.base, &read_index_file(segment, "txnindex", TXN_ENTRY_BYTES));
     Event::Indexes {
-        offsets: offset_index.map(|index| index.entries()).unwrap_or_default(),
-        times: time_index.map(|index| index.entries()).unwrap_or_default(),
-        aborted: txn_index.map(|index| index.entries()).unwrap_or_default(),
+        offsets: offset_index.map_or_default(|index| index.entries()),
+        times: time_index.map_or_default(|index| index.entries()),
+        aborted: txn_index.map_or_default(|index| index.entries()),
     }
 }
 

@@ -88,7 +88,7 @@ impl Sampler {
     fn sample_topic(&mut self, topic: &StoredTopic, previous: Option<SampledTopic>) -> taffrail::Result<Entry> {
         let now = Instant::now();
         let previous_time = previous.as_ref().map(|previous| previous.time);
-        let mut previous_partitions = previous.map(|previous| previous.partitions).unwrap_or_default();
+        let mut previous_partitions = previous.map_or_default(|previous| previous.partitions);
         let mut partitions = BTreeMap::new();
         let mut new_records = 0;
         let mut new_bytes = 0;

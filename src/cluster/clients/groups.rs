@@ -55,7 +55,7 @@ pub(super) async fn call(router: &Router, to: NodeId, request: GroupRequest, dea
                     group_id,
                     producer_id: producer.id,
                     producer_epoch: producer.epoch,
-                    generation_id: epoch,
+                    generation_id_or_member_epoch: epoch,
                     member_id,
                     group_instance_id,
                     topics: topics.into_iter().map(Into::into).collect(),

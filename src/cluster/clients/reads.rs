@@ -256,7 +256,7 @@ fn list_offsets_request(
     });
     let mut request = ListOffsetsRequest { isolation_level, ..ListOffsetsRequest::default() };
     for (id, partitions) in partitions {
-        let name = topics.get_by_id(id).map(|topic| topic.name.to_string()).unwrap_or_default();
+        let name = topics.get_by_id(id).map_or_default(|topic| topic.name.to_string());
         request.topics.push(ListOffsetsTopic { name, partitions, topic_id: Some(id) });
     }
     request

@@ -496,7 +496,7 @@ impl ControllerLocator {
         let executor = self.router.executor();
         let timeout = self.config.election_timeout;
         let request = &FindControllerRequest { address: self.router.transport().advertised_address() };
-        for round in 0_usize.. {
+        for round in 0..=usize::MAX {
             self.report_foreign_voters();
             self.fail_if_duplicate();
             self.report_metrics();

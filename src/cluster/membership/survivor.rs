@@ -49,7 +49,7 @@ impl Survivor {
                 former_cluster_id: meta.cluster_id.ok_or_else(not_a_member)?,
                 former_log_id: state.log_id.ok_or_else(not_a_member)?,
                 is_unfinished: true,
-                earlier_log_ids: state.recovery.as_ref().map(Recovery::superseded_log_ids).unwrap_or_default(),
+                earlier_log_ids: state.recovery.as_ref().map_or_default(Recovery::superseded_log_ids),
             },
         };
         check_cluster_id(cluster_id, &recovery, &state)?;

@@ -731,7 +731,7 @@ impl ClusterReplica {
     pub(crate) fn update_stranded(&self, no_controller_since: Option<MonotonicTime>) {
         let mut state = self.state.lock();
         let Role::Leader(leader) = &mut state.role else { return };
-        let successors = no_controller_since.map(|time| leader.followers_lost_since(time)).unwrap_or_default();
+        let successors = no_controller_since.map_or_default(|time| leader.followers_lost_since(time));
         if leader.successors != successors {
             leader.successors = successors;
             drop(state);

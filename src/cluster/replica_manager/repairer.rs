@@ -292,7 +292,7 @@ impl Repairer {
             let is_active = assignment.active_nodes.contains(node);
             let answer = if is_active { self.ask(node, &request, wanted).await } else { Answer::Unavailable };
             // The metadata may have changed during the request.
-            let state = replica.assignment().map(|latest| latest.state).unwrap_or_default();
+            let state = replica.assignment().map_or_default(|latest| latest.state);
             match answer {
                 Answer::Has { patch, .. } if !is_compacted => return Search::Found(patch),
                 Answer::Has { is_intact: true, .. } if state.is_trusted(node) => {

@@ -431,7 +431,7 @@ impl QueueHandle {
 
     fn read<R: Default>(&self, read: impl FnOnce(&PartitionQueue) -> R) -> R {
         let state = self.dispatcher.shared.state.lock();
-        state.partitions.get(&self.partition).map(|slot| read(&slot.queue)).unwrap_or_default()
+        state.partitions.get(&self.partition).map_or_default(|slot| read(&slot.queue))
     }
 
     fn update(&self, change: impl FnOnce(&mut PartitionQueue)) {

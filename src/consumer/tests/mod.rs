@@ -52,8 +52,7 @@ impl Fixture {
     fn ensure_topic(&self, name: &str, id: u8, partitions: usize) {
         let mut topics = Topics::clone(&self.node.local_topics().snapshot());
         let existing = topics.get(name).filter(|topic| topic.id == TopicId([id; 16]));
-        let mut handles =
-            existing.map(|topic| topic.local_partitions().cloned().collect::<Vec<_>>()).unwrap_or_default();
+        let mut handles = existing.map_or_default(|topic| topic.local_partitions().cloned().collect::<Vec<_>>());
         for index in handles.len()..partitions {
             handles.push(self.open_partition(&self.storage, id, name, index));
         }

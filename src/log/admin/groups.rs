@@ -339,9 +339,9 @@ impl OffsetResetTarget {
             deadline,
         ))?;
         let mut ranges = Vec::with_capacity(partitions.len());
-        for pair in offsets.chunks_exact(2) {
-            let start = pair[0].clone()?;
-            let end = pair[1].clone()?;
+        for [start, end] in offsets.as_chunks::<2>().0 {
+            let start = start.clone()?;
+            let end = end.clone()?;
             ranges.push((start, end.max(start)));
         }
         Ok(ranges)

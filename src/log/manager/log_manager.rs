@@ -131,7 +131,7 @@ impl LogManager {
             scheduler,
             log_dir,
             checkpoints,
-            metadata_partition: metadata_partition.map(OnceLock::from).unwrap_or_default(),
+            metadata_partition: metadata_partition.map_or_default(OnceLock::from),
             needs_recovery: AtomicBool::new(false),
             topics,
             flush_queue,

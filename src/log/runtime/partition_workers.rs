@@ -113,7 +113,7 @@ impl PartitionWorkers {
     }
 
     fn spawn_task(&self, queue: Arc<dyn SerialJobs>) {
-        let delay = self.delays.lock().as_mut().map(|next_delay| next_delay()).unwrap_or_default();
+        let delay = self.delays.lock().as_mut().map_or_default(|next_delay| next_delay());
         let executor = Arc::clone(&self.executor);
         self.executor.spawn_detached(Box::pin(async move {
             executor.sleep(delay.time).await;

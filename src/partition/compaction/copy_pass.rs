@@ -307,7 +307,7 @@ impl<'a> BatchRun<'a> {
     /// Drains the run into `output`. A long run is written directly and a short one is buffered.
     fn write(&mut self, output: &mut CleanedSegmentWriter) -> Result<()> {
         if self.bytes >= MIN_DIRECT_WRITE_BYTES {
-            let bytes = self.batches.first().map(|batch| batch.bytes_with_following(self.bytes)).unwrap_or_default();
+            let bytes = self.batches.first().map_or_default(|batch| batch.bytes_with_following(self.bytes));
             let headers: Vec<_> = self.batches.iter().map(|batch| *batch.header()).collect();
             output.write_run(&headers, bytes)?;
         } else {

@@ -432,7 +432,8 @@ fn last_write(segment: &SegmentReader) -> Option<Timestamp> {
 
 fn decode(content: &[u8]) -> Vec<StoredSample> {
     let mut samples = Vec::new();
-    for mut bytes in content.chunks_exact(SAMPLE_BYTES) {
+    for sample in content.as_chunks::<SAMPLE_BYTES>().0 {
+        let mut bytes = sample.as_slice();
         let time = Timestamp(bytes.get_i64());
         let epoch = LeaderEpoch(bytes.get_i32());
         let end = Offset(bytes.get_u64());

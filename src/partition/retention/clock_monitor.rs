@@ -103,7 +103,7 @@ impl ClockMonitor {
         let mut state = self.state.lock();
         state.previous_run = previous_run;
         state.detector = None;
-        let stored_behind = stored.map(|(_, behind)| behind).unwrap_or_default();
+        let stored_behind = stored.map_or_default(|(_, behind)| behind);
         state.behind = stored_behind;
         drop(state);
         self.observe(now);

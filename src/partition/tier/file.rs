@@ -82,8 +82,8 @@ impl TierFile {
 
     fn name(self) -> String {
         let prefix = if self.is_former { FORMER_PREFIX } else { "" };
-        let timestamp = self.max_evicted_timestamp.map(|time| format!("-t{}", time.0.max(0))).unwrap_or_default();
-        let damage = self.damaged_offset.map(|offset| format!("-d{offset}")).unwrap_or_default();
+        let timestamp = self.max_evicted_timestamp.map_or_default(|time| format!("-t{}", time.0.max(0)));
+        let damage = self.damaged_offset.map_or_default(|offset| format!("-d{offset}"));
         let synced =
             if self.synced_offset > Offset::ZERO { format!("-s{}", self.synced_offset) } else { String::new() };
         let stem = format!(

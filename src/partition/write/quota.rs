@@ -80,7 +80,7 @@ impl QuotaShare {
         let may_exceed = self.is_exempt || !self.usage.rejects_excess.load(Ordering::Relaxed);
         let limit = if may_exceed { u64::MAX } else { max_bytes };
         let add = |used: u64| if used + bytes <= limit { Some(used + bytes) } else { None };
-        let update = self.usage.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        let update = self.usage.bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, add);
         if let Err(used) = update {
             let message = format!(
                 "the log holds {used} bytes, and {bytes} more would exceed its disk quota of {max_bytes} bytes; \

@@ -71,7 +71,7 @@ structs! {
         group_id: String,
         producer_id: ProducerId,
         producer_epoch: ProducerEpoch,
-        generation_id: Option<u32> [versions 3..=5],
+        generation_id_or_member_epoch: Option<u32> [versions 3..=5],
         member_id: String [versions 3..=5],
         group_instance_id: Option<String> [versions 3..=5],
         topics: Vec<TxnOffsetCommitRequestTopic>,

@@ -50,5 +50,6 @@ impl IndexSource<'_> {
 
 fn read_entries(file: &dyn StorageFile, base_offset: Offset) -> io::Result<Vec<IndexEntry>> {
     let bytes = read_or_zeros(file, 0..file.len()?.min(MAX_INDEX_BYTES))?;
-    Ok(bytes.chunks_exact(RawEntry::BYTES).map(|entry| RawEntry::parse(entry).to_absolute(base_offset)).collect())
+    let (entries, _) = bytes.as_chunks::<{ RawEntry::BYTES }>();
+    Ok(entries.iter().map(|entry| RawEntry::parse(entry).to_absolute(base_offset)).collect())
 }

@@ -81,8 +81,8 @@ impl AbortedTransaction {
 
     pub(crate) fn to_bytes(self) -> [u8; ENTRY_BYTES] {
         let mut bytes = [0; ENTRY_BYTES];
-        for (field, word) in bytes[2..].chunks_exact_mut(8).zip(self.as_words()) {
-            field.copy_from_slice(&word.to_be_bytes());
+        for (field, word) in bytes[2..].as_chunks_mut().0.iter_mut().zip(self.as_words()) {
+            *field = word.to_be_bytes();
         }
         bytes
     }
@@ -138,7 +138,7 @@ impl TxnIndex {
             ));
         }
         let index = Self::new(base_offset);
-        for (entry_index, entry) in bytes.chunks_exact(ENTRY_BYTES).enumerate() {
+        for (entry_index, entry) in bytes.as_chunks::<ENTRY_BYTES>().0.iter().enumerate() {
             let version = i16::from_be_bytes(read_field(entry, 0));
             if version != 0 {
                 return malformed(format!(

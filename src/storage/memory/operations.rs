@@ -110,7 +110,7 @@ impl SimulatedMachine {
     pub(super) fn modified(&mut self, path: &str) -> io::Result<Timestamp> {
         self.begin_operation(&PendingOperation::new(OperationKind::Modified, path))?;
         let inode = self.lookup_file(path)?;
-        Ok(self.inode(inode).map(|inode| inode.modified).unwrap_or_default())
+        Ok(self.inode(inode).map_or_default(|inode| inode.modified))
     }
 
     pub(super) fn set_modified(&mut self, path: &str, time: Timestamp) -> io::Result<()> {
@@ -341,7 +341,7 @@ impl SimulatedMachine {
     pub(super) fn read_uncached(&mut self, handle: u64, range: Range<u64>) -> io::Result<Content> {
         let Handle { inode, path, .. } = self.use_handle(handle)?;
         self.begin_operation(&PendingOperation::new(OperationKind::Read, &path).with_range(range))?;
-        Ok(self.inode(inode).map(Inode::uncached_content).unwrap_or_default())
+        Ok(self.inode(inode).map_or_default(Inode::uncached_content))
     }
 
     pub(super) fn truncate(&mut self, handle: u64, len: u64) -> io::Result<()> {

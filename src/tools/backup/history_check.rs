@@ -53,7 +53,7 @@ impl PreviousBackup {
     }
 
     pub(super) fn files_of(&self, name: &TopicPartition) -> &[BackupFile] {
-        self.files.get(&name.to_string()).map(Vec::as_slice).unwrap_or_default()
+        self.files.get(&name.to_string()).map_or_default(Vec::as_slice)
     }
 
     /// Fails if the log's metadata does not follow from that of this backup.

@@ -173,7 +173,7 @@ pub(crate) fn backup(
     let (dir, previous) = BackupDir::begin(storage, target, &cluster_id)?;
     dir.restrict_access(&log.source.directory.join(META_PROPERTIES_FILE))?;
     dir.restrict_access(&log.source.directory.join(METADATA_DIR))?;
-    let previous = previous.map(PreviousBackup::new).unwrap_or_default();
+    let previous = previous.map_or_default(PreviousBackup::new);
     let staging = Staging::new(&dir, options);
     let copies = SortedMap::new();
     let mut backup = Backup { log, node, source_node, inherited_gaps, first_image, previous, staging, copies };

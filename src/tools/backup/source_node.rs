@@ -132,7 +132,7 @@ impl<'a> SourceNode<'a> {
         }
         for (topic, name) in all_partitions(&image) {
             let epoch_in = |image: &MetadataImage| {
-                image.partition(topic.id, name.partition).map(|found| found.state.partition_epoch).unwrap_or_default()
+                image.partition(topic.id, name.partition).map_or_default(|found| found.state.partition_epoch)
             };
             let is_known_gap = self.missing.contains(&name) || self.out_of_sync.contains(&name);
             if !is_known_gap && epoch_in(&image) != epoch_in(before) {

@@ -126,7 +126,7 @@ impl RemoteVerifier<'_> {
 
     fn manifest_or_empty(&self, prefix: PartitionPrefix) -> Result<Manifest> {
         let stored = self.bucket.manifest(prefix)?;
-        Ok(stored.map(|stored| stored.value).unwrap_or_default())
+        Ok(stored.map_or_default(|stored| stored.value))
     }
 
     fn required_manifest(&self, prefix: PartitionPrefix) -> Result<Manifest> {

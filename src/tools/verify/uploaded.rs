@@ -34,7 +34,7 @@ impl UploadedRecords {
                 && let Uploads::EndAt(end) = Uploads::find(bucket, prefix, partition)?
             {
                 let topic = image.and_then(|image| image.topic(&name.topic));
-                let policy = topic.map(|topic| topic.config.partition.cleanup_policy).unwrap_or_default();
+                let policy = topic.map_or_default(|topic| topic.config.partition.cleanup_policy);
                 partition.tier.download = Some((Arc::new(bucket.clone()), policy));
                 partition.tier.download_end = end;
             } else if !self.may_discard && may_have_lost_uploads(partition) {

@@ -167,7 +167,7 @@ pub(in crate::wire) async fn txn_offset_commit(
     context: RequestContext,
     request: TxnOffsetCommitRequest,
 ) -> TxnOffsetCommitResponse {
-    let TxnOffsetCommitRequest { transactional_id, group_id: group, member_id, generation_id, topics, .. } = request;
+    let TxnOffsetCommitRequest { transactional_id, group_id: group, member_id, topics, .. } = request;
     let producer = ProducerIdentity { id: request.producer_id, epoch: request.producer_epoch };
     let access = check_transactional_commit(&context, &transactional_id, producer, &group);
     let topics = topics.into_iter().map(Into::into).collect();
@@ -175,7 +175,7 @@ pub(in crate::wire) async fn txn_offset_commit(
     commit.reserve(&context, &group, Some(producer));
     let Commit { offsets, topic_ids, mut results } = commit;
     if !offsets.is_empty() {
-        let generation_id = generation_id.and_then(non_negative);
+        let generation_id = request.generation_id_or_member_epoch.and_then(non_negative);
         // A request with a member id but no generation is from a member that has lost its generation. Pass on its
         // identity, so that the coordinator fences it.
         let is_member = generation_id.is_some() || !member_id.is_empty();

@@ -40,7 +40,7 @@ fn reader_with_hook(storage: &MemoryStorage, mut before_read: impl FnMut(&Path) 
 }
 
 fn committed_offset(log: &Log, group: &str) -> usize {
-    let offsets = log.describe_group(group).map(|group| group.offsets).unwrap_or_default();
+    let offsets = log.describe_group(group).map_or_default(|group| group.offsets);
     offsets.first().map_or(0, |offset| offset.committed.offset.0.try_into().unwrap())
 }
 

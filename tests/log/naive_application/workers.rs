@@ -308,7 +308,7 @@ impl<D: Deployment> Service<D> {
     }
 
     fn uncommitted_jobs(&mut self) -> u64 {
-        let offsets = self.random_node().1.describe_group(GROUP).map(|group| group.offsets).unwrap_or_default();
+        let offsets = self.random_node().1.describe_group(GROUP).map_or_default(|group| group.offsets);
         let committed: BTreeMap<u32, u64> =
             offsets.iter().map(|entry| (entry.partition.partition, entry.committed.offset.0)).collect();
         let is_uncommitted = |(partition, offset): &&Job| committed.get(partition).is_none_or(|next| offset >= next);

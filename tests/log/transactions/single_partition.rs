@@ -81,7 +81,8 @@ fn txn_index_entries(storage: &MemoryStorage) -> Vec<[i64; 4]> {
     let Some(bytes) = storage.contents(format!("{DIRECTORY}/00000000000000000000.txnindex")) else { return Vec::new() };
     let word = |entry: &[u8], position: usize| i64::from_be_bytes(entry[position..position + 8].try_into().unwrap());
     // Each 34-byte entry has a 2-byte version followed by the four fields.
-    bytes.chunks_exact(34).map(|entry| [word(entry, 2), word(entry, 10), word(entry, 18), word(entry, 26)]).collect()
+    let (entries, _) = bytes.as_chunks::<34>();
+    entries.iter().map(|entry| [word(entry, 2), word(entry, 10), word(entry, 18), word(entry, 26)]).collect()
 }
 
 /// Returns the last stable offset and the high watermark.

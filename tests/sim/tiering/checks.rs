@@ -141,7 +141,7 @@ impl World {
         let last_stable = partition.last_stable_offset();
         let bucket = &mut self.tier().model;
         let previous_local_start = bucket.local_starts.insert(partition_id, local_start);
-        let listed = bucket.manifest(partition_id).map(|manifest| manifest.offsets.clone()).unwrap_or_default();
+        let listed = bucket.manifest(partition_id).map_or_default(|manifest| manifest.offsets.clone());
         assert!(listed.start <= start, "{name} starts at {start}, but its manifest has only {listed:?}");
         assert!(listed.end <= last_stable, "{name} is stable up to {last_stable}, but its manifest has {listed:?}");
         assert!(

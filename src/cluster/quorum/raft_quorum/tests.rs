@@ -65,7 +65,7 @@ impl Cluster {
             local: key,
             initial_voters: &initial_voters.iter().copied().map(NodeId).collect::<Vec<_>>(),
             log: &log,
-            snapshot: log.snapshot().map(|_| snapshot()).unwrap_or_default(),
+            snapshot: log.snapshot().map_or_default(|_| snapshot()),
             election_timeout: Duration::from_millis(100),
             max_message_bytes: 512,
             seed: self.seed,

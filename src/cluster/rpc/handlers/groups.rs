@@ -71,7 +71,7 @@ async fn commit_txn_offsets(groups: Coordinator, request: TxnOffsetCommitRequest
         topics.push(topic.into());
     }
     let (offsets, topic_ids) = messages::decode_new_offsets(topics)?;
-    let member = member(request.generation_id, request.member_id, request.group_instance_id);
+    let member = member(request.generation_id_or_member_epoch, request.member_id, request.group_instance_id);
     let producer = Some(ProducerIdentity { id: request.producer_id, epoch: request.producer_epoch });
     let command = Command::CommitOffsets { group: request.group_id, member, offsets, producer };
     let transactional_id = Some(request.transactional_id);

@@ -138,7 +138,7 @@ type Handling = BoxFuture<'static, Result<Encoded>>;
 impl Router {
     pub(crate) fn new(env: Arc<Environment>, executor: Arc<Executor>, transport: Arc<dyn Transport>) -> Arc<Self> {
         let incarnation = new_incarnation(&env);
-        let cluster_id = env.cluster().map(|cluster| cluster.id.clone()).unwrap_or_default();
+        let cluster_id = env.cluster().map_or_default(|cluster| cluster.id.clone());
         let router = Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             env,

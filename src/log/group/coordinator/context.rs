@@ -222,7 +222,7 @@ impl GroupContext {
     }
 
     pub(super) fn take_changed_groups(&mut self) -> SortedSet<String> {
-        self.inner.driver.shard_mut().map(GroupCoordinatorShard::take_changed_groups).unwrap_or_default()
+        self.inner.driver.shard_mut().map_or_default(GroupCoordinatorShard::take_changed_groups)
     }
 
     /// Completes finished writes and fires expired timers, without waiting for syncs.

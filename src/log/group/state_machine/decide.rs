@@ -79,10 +79,10 @@ fn describe(state: &GroupCoordinatorShard, group: String) -> CommandResult {
             member_id: member_id.clone(),
             details: member.details.as_deref().cloned(),
             epoch: current.as_ref().and_then(super::CurrentAssignment::epoch),
-            phase: current.as_ref().map(|current| current.phase).unwrap_or_default(),
+            phase: current.as_ref().map_or_default(|current| current.phase),
             is_replaced: consumer_group.is_replaced(member_id),
-            assigned: current.as_ref().map(|current| current.assigned.clone()).unwrap_or_default(),
-            revoking: current.map(|current| current.revoking).unwrap_or_default(),
+            assigned: current.as_ref().map_or_default(|current| current.assigned.clone()),
+            revoking: current.map_or_default(|current| current.revoking),
             target: member.target(),
         }
     });

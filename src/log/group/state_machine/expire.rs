@@ -179,13 +179,13 @@ pub(super) fn expire(state: &mut GroupCoordinatorShard, now: ClockReading) -> Ve
         return keep_alive(state, ClockReading { wall, ..now }, &group);
     }
     let as_of = check_time(state, now);
-    let uncertainty = state.transient.wall_bounds.map(WallBounds::width).unwrap_or_default();
+    let uncertainty = state.transient.wall_bounds.map_or_default(WallBounds::width);
     let check = ExpiryCheck { now: as_of.wall, uncertainty, uptime: uptime(state, as_of.monotonic), retention };
     let first_group = std::mem::take(&mut state.transient.expiry.next_group);
     // The resolver maps subscriptions to topics. Take it out, because it updates its cache while the loop borrows
     // `state`.
     let mut resolver = state.transient.resolver.take();
-    let held_groups = resolver.as_ref().map(|resolver| resolver.topics().held_groups()).unwrap_or_default();
+    let held_groups = resolver.as_ref().map_or_default(|resolver| resolver.topics().held_groups());
     let mut events = Vec::new();
     let mut unfinished_group = None;
     for (name, group) in state.groups_from(&first_group) {

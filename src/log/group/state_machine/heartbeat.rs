@@ -127,7 +127,7 @@ fn stage_join(staged: &mut StagedGroup, member_id: &str, details: &MemberDetails
     stage_details(staged, member_id, details.clone());
     if let Some(existing) = existing {
         let needs_rebalance = rejoin_affects_target(&existing, details);
-        let assigned = existing.current.map(|current| current.assigned).unwrap_or_default();
+        let assigned = existing.current.map_or_default(|current| current.assigned);
         init_assignment(staged, member_id, assigned);
         JoinOutcome { needs_rebalance, removed_member_id: None }
     } else if let Some(previous_id) = &previous_id {
@@ -211,7 +211,7 @@ fn replace_static_member(
     if old.has_left_temporarily() || !old.holds_partitions() {
         staged.remove_member(previous_id);
         inherit_target(staged, member_id, target);
-        let assigned = old.current.map(|current| current.assigned).unwrap_or_default();
+        let assigned = old.current.map_or_default(|current| current.assigned);
         init_assignment(staged, member_id, assigned);
         JoinOutcome { needs_rebalance, removed_member_id: Some(previous_id.to_owned()) }
     } else {
@@ -486,7 +486,7 @@ fn build_response(
     report: &MemberReport,
 ) -> Reply {
     let timers = transient.member_timers(group, member_id);
-    let assigned = current.map(|current| current.assigned.clone()).unwrap_or_default();
+    let assigned = current.map_or_default(|current| current.assigned.clone());
     let elapsed = transient.clock.elapsed();
     let session_timeout = timers.map(|timers| timers.session_timeout);
     let revocation_deadline = timers.and_then(|timers| timers.revocation_deadline);

@@ -337,7 +337,7 @@ pub enum Role {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "this node is not the leader of the requested epoch; the current epoch is {epoch}{}",
-    leader.map(|id| format!(", led by node {id}")).unwrap_or_default()
+    leader.map_or_default(|id| format!(", led by node {id}"))
 )]
 #[non_exhaustive]
 pub struct NotLeader {

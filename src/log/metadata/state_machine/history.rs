@@ -68,7 +68,7 @@ impl History {
 
     /// Returns the position of the image that had `version`. Its id is zeros if no election is remembered up to then.
     pub(super) fn position_at(&self, version: u64) -> MetadataPosition {
-        let incarnation_id = self.latest_entry(version).map(|entry| entry.incarnation_id).unwrap_or_default();
+        let incarnation_id = self.latest_entry(version).map_or_default(|entry| entry.incarnation_id);
         MetadataPosition { version, incarnation_id }
     }
 

@@ -78,7 +78,7 @@ impl ManifestBuilder {
         manifest.end = last.end;
         let partition = self.led.partition();
         // A log that has lost its directory counts its epochs from zero again, but they must not decrease.
-        let uploaded_epoch = survey.epochs.last().map(|(epoch, _)| *epoch).unwrap_or_default();
+        let uploaded_epoch = survey.epochs.last().map_or_default(|(epoch, _)| *epoch);
         let continues_objects = self.led.replica.is_standalone() && partition.log_end_offset() >= last.end;
         if continues_objects && partition.leader_epoch() < uploaded_epoch {
             partition.begin_leader_epoch(uploaded_epoch)?;

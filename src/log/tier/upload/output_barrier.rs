@@ -102,7 +102,7 @@ impl OutputWait {
     /// Waits for the output that precedes the objects which `led` has read so far, but at most for [`MAX_INTERVALS`].
     pub(crate) async fn wait(&mut self, led: &LedPartition) {
         let executor = led.remote.executor();
-        let interval = led.copy_settings().map(|settings| settings.upload_interval).unwrap_or_default();
+        let interval = led.copy_settings().map_or_default(|settings| settings.upload_interval);
         let started = executor.now();
         // The first round is urgent, because frequent restarts or elections could keep the interval from ever passing.
         let is_first = self.round.is_none();
@@ -168,7 +168,7 @@ impl Output {
 impl RoundRunner {
     pub(crate) async fn run(self) {
         let barrier = &self.barrier;
-        for round in 1.. {
+        for round in 1..=u64::MAX {
             barrier.changed.until_true(|| barrier.rounds().requested >= round).await;
             barrier.update(|rounds| rounds.started = round);
             self.run_round(round).await;

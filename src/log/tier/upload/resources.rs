@@ -131,7 +131,7 @@ struct Allowance<'a> {
 
 impl<'a> Allowance<'a> {
     fn take(available: &'a AtomicU64, bytes: u64) -> Option<Self> {
-        available.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(bytes)).ok()?;
+        available.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(bytes)).ok()?;
         Some(Self { available, bytes })
     }
 }

@@ -280,7 +280,7 @@ impl UploadedCopy {
     /// objects, and so does a leader that has uploaded the partition again after compacting it.
     fn check_still_listed(&self, offset: Offset) -> Result<()> {
         let stored = confirm_damage(|| self.bucket.manifest(self.reader.prefix))?;
-        let current = stored.map(|stored| stored.value).unwrap_or_default();
+        let current = stored.map_or_default(|stored| stored.value);
         let is_listed =
             current.log_start <= offset && current.first_entry_id() == self.reader.manifest.first_entry_id();
         if is_listed { Ok(()) } else { Err(Error::LogChanged { offset }) }

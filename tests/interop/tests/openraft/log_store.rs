@@ -6,11 +6,13 @@
 //! For brevity, the calls block. An application would wait for syncs on another thread.
 
 use std::fmt::Debug;
+use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::path::Path;
 
-use openraft::storage::{LogFlushed, RaftLogStorage};
-use openraft::{Entry, LogId, LogState, RaftLogReader, StorageError, StorageIOError, Vote};
+use openraft::alias::{EntryOf, LogIdOf, VoteOf};
+use openraft::storage::{IOFlushed, RaftLogStorage};
+use openraft::{LogState, RaftLogReader};
 use serde::{Deserialize, Serialize};
 use taffrail::config::Retention;
 use taffrail::partition::TruncateMode;
@@ -23,7 +25,6 @@ use crate::Types;
 const TARGET_BATCH_BYTES: usize = 64 << 10;
 
 type AnyResult<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
-type StorageResult<T> = Result<T, StorageError<u64>>;
 
 #[derive(Clone, Debug)]
 pub(crate) struct LogStore {
@@ -32,8 +33,8 @@ pub(crate) struct LogStore {
 
 #[derive(Default, Serialize, Deserialize)]
 struct Metadata {
-    vote: Option<Vote<u64>>,
-    last_purged: Option<LogId<u64>>,
+    vote: Option<VoteOf<Types>>,
+    last_purged: Option<LogIdOf<Types>>,
 }
 
 impl LogStore {
@@ -67,7 +68,7 @@ impl LogStore {
         Ok(())
     }
 
-    fn read(&self, indexes: &impl RangeBounds<u64>) -> AnyResult<Vec<Entry<Types>>> {
+    fn read(&self, indexes: &impl RangeBounds<u64>) -> AnyResult<Vec<EntryOf<Types>>> {
         let start = match indexes.start_bound() {
             Bound::Included(index) => *index,
             Bound::Excluded(index) => index + 1,
@@ -79,7 +80,7 @@ impl LogStore {
         self.partition.range((start, end)).map(|record| decode(&record?)).collect()
     }
 
-    fn write(&self, entries: impl IntoIterator<Item = Entry<Types>>) -> AnyResult<()> {
+    fn write(&self, entries: impl IntoIterator<Item = EntryOf<Types>>) -> AnyResult<()> {
         // Purged entries are already in the snapshot, so they need not be stored again.
         let start = self.partition.log_start_offset();
         let mut entries = entries.into_iter().skip_while(|entry| Offset(entry.log_id.index) < start).peekable();
@@ -114,63 +115,56 @@ impl LogStore {
     }
 }
 
-fn decode(record: &OwnedRecord) -> AnyResult<Entry<Types>> {
+fn decode(record: &OwnedRecord) -> AnyResult<EntryOf<Types>> {
     Ok(serde_json::from_slice(record.value().unwrap_or_default())?)
 }
 
-fn read_error(error: impl ToString) -> StorageError<u64> {
-    StorageIOError::read(openraft::AnyError::error(error)).into()
-}
-
-fn write_error(error: impl ToString) -> StorageError<u64> {
-    StorageIOError::write(openraft::AnyError::error(error)).into()
-}
-
 impl RaftLogReader<Types> for LogStore {
-    async fn try_get_log_entries<R>(&mut self, range: R) -> StorageResult<Vec<Entry<Types>>>
+    async fn try_get_log_entries<R>(&mut self, range: R) -> io::Result<Vec<EntryOf<Types>>>
     where
         R: RangeBounds<u64> + Clone + Debug + Send,
     {
-        self.read(&range).map_err(read_error)
+        self.read(&range).map_err(io::Error::other)
+    }
+
+    async fn read_vote(&mut self) -> io::Result<Option<VoteOf<Types>>> {
+        Ok(self.metadata().map_err(io::Error::other)?.vote)
     }
 }
 
 impl RaftLogStorage<Types> for LogStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> StorageResult<LogState<Types>> {
-        self.log_state().map_err(read_error)
+    async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
+        self.log_state().map_err(io::Error::other)
     }
 
     async fn get_log_reader(&mut self) -> Self {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote<u64>) -> StorageResult<()> {
-        self.update_metadata(|metadata| metadata.vote = Some(*vote)).map_err(write_error)
+    async fn save_vote(&mut self, vote: &VoteOf<Types>) -> io::Result<()> {
+        self.update_metadata(|metadata| metadata.vote = Some(*vote)).map_err(io::Error::other)
     }
 
-    async fn read_vote(&mut self) -> StorageResult<Option<Vote<u64>>> {
-        Ok(self.metadata().map_err(read_error)?.vote)
-    }
-
-    async fn append<I>(&mut self, entries: I, callback: LogFlushed<Types>) -> StorageResult<()>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry<Types>> + Send,
+        I: IntoIterator<Item = EntryOf<Types>> + Send,
     {
-        self.write(entries).map_err(write_error)?;
-        callback.log_io_completed(Ok(()));
+        self.write(entries).map_err(io::Error::other)?;
+        callback.io_completed(Ok(()));
         Ok(())
     }
 
-    async fn truncate(&mut self, first_removed: LogId<u64>) -> StorageResult<()> {
+    async fn truncate_after(&mut self, last_kept: Option<LogIdOf<Types>>) -> io::Result<()> {
+        let end = last_kept.map_or(Offset(0), |id| Offset(id.index + 1)).max(self.partition.log_start_offset());
         // `Force` is needed because the partition treats every synced record as committed, even if Raft has not
         // committed it.
-        self.partition.truncate_to(Offset(first_removed.index), TruncateMode::Force).map(drop).map_err(write_error)
+        self.partition.truncate_to(end, TruncateMode::Force).map(drop).map_err(io::Error::other)
     }
 
-    async fn purge(&mut self, last_removed: LogId<u64>) -> StorageResult<()> {
-        self.update_metadata(|metadata| metadata.last_purged = Some(last_removed)).map_err(write_error)?;
-        self.delete_purged_entries().map_err(write_error)
+    async fn purge(&mut self, last_removed: LogIdOf<Types>) -> io::Result<()> {
+        self.update_metadata(|metadata| metadata.last_purged = Some(last_removed)).map_err(io::Error::other)?;
+        self.delete_purged_entries().map_err(io::Error::other)
     }
 }

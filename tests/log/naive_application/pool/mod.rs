@@ -386,7 +386,7 @@ impl<D: Deployment> PoolService<D> {
         if self.members.is_empty() {
             return 0;
         }
-        let described = self.random_log().describe_group(GROUP).map(|group| group.members).unwrap_or_default();
+        let described = self.random_log().describe_group(GROUP).map_or_default(|group| group.members);
         let is_settled = |member: &&Member| {
             let entry = described.iter().find(|entry| Some(&entry.id) == member.group_member_id().as_ref());
             entry.is_some_and(|entry| {

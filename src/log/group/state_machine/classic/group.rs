@@ -761,7 +761,7 @@ impl ClassicGroup {
         ClassicReply::Synced {
             protocol_type: self.protocol_type.clone(),
             protocol: self.protocol.clone().unwrap_or_default(),
-            assignment: self.members.get(member_id).map(|member| member.assignment.clone()).unwrap_or_default(),
+            assignment: self.members.get(member_id).map_or_default(|member| member.assignment.clone()),
         }
     }
 

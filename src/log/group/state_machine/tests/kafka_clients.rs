@@ -104,7 +104,7 @@ fn pattern_heartbeat(harness: &mut Harness, member_id: &str, matches: &[&str]) -
         topics: None,
         pattern: Some(".*".to_owned()),
         pattern_scope: PatternScope::Authorized(matches.iter().map(|name| id(name)).collect()),
-        owned: Some(member.map(|member| member.assigned).unwrap_or_default()),
+        owned: Some(member.map_or_default(|member| member.assigned)),
         ..heartbeat(intent)
     };
     send(harness, request).unwrap();

@@ -158,9 +158,9 @@ mod tests {
                 history.push(position);
             }
             let is_registered = |id| !self.forgets_nodes && self.steps.contains(&Step::Registration(id));
-            for index in snapshot_length..count {
+            for (index, &step) in self.steps.iter().enumerate().take(count).skip(snapshot_length) {
                 let at = |incarnation_id| MetadataPosition { version: index as u64 + 1, incarnation_id };
-                match self.steps[index] {
+                match step {
                     Step::Registration(id) => add_registration(&mut history, at(id), &is_registered),
                     Step::Election(id) => add_election(&mut history, at(id)),
                     Step::Other => {}

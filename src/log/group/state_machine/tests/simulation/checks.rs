@@ -289,7 +289,7 @@ fn check_range(shares: &[(SortedSet<TopicId>, PartitionSet)]) {
 
 impl Harness {
     fn describe_assignor(&mut self) -> Assignor {
-        self.coordinator.group(GROUP).map(|group| group.consumer_group.assignor()).unwrap_or_default()
+        self.coordinator.group(GROUP).map_or_default(|group| group.consumer_group.assignor())
     }
 }
 

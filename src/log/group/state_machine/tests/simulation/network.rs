@@ -103,8 +103,7 @@ impl Simulation {
 
     /// Submits a commit, asserting that it succeeds if and only if it comes from an active member at its current epoch.
     pub(super) fn deliver_commit(&mut self, identity: MemberIdentity, offset: u64) {
-        let consumer_group =
-            self.harness.coordinator.group(GROUP).map(|group| group.consumer_group.clone()).unwrap_or_default();
+        let consumer_group = self.harness.coordinator.group(GROUP).map_or_default(|group| group.consumer_group.clone());
         let current = consumer_group.member(&identity.member_id).and_then(|member| member.current.clone());
         let should_succeed = !consumer_group.is_replaced(&identity.member_id)
             && current.is_some_and(|current| current.presence == Presence::Active(identity.epoch));
