@@ -281,3 +281,32 @@ fn unclean_election_keeps_the_uploaded_records_of_a_compacted_topic() {
     tiered.append(40..41);
     tiered.assert_records(2, 0..41);
 }
+
+#[test]
+fn appenders_retry_finds_its_batch_in_the_store() {
+    for fault in [None, DOWN] {
+        let tiered = Tiered::new(tiered_topic());
+        let cluster = &tiered.cluster;
+        let mut appender = cluster.log(3).appender((TOPIC, 0)).open().unwrap();
+        // The batches are committed, but their acknowledgements are lost.
+        cluster.block(1, 3);
+        let deliveries = ["a", "b"].map(|value| appender.append(&[Record::new(value)]).unwrap());
+        cluster.run_for(Duration::from_millis(100));
+        cluster.block(3, 1);
+        cluster.block(3, 2);
+        tiered.append(0..40);
+        tiered.upload();
+        assert!(tiered.local_offsets(2).start > 2);
+        // After a restart, the next leader remembers only the appender's last batch.
+        cluster.stop(2);
+        cluster.restart(2);
+        tiered.wait_for_isr(&[1, 2]);
+        cluster.stop(1);
+
+        tiered.set_fault(2, fault);
+        cluster.heal();
+        cluster.run_for(TIMEOUT);
+        tiered.set_fault(2, None);
+        assert_eq!(deliveries.map(|delivery| delivery.wait().unwrap().offset), [Offset(1), Offset(2)]);
+    }
+}

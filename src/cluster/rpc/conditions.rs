@@ -91,16 +91,21 @@ impl Mismatch {
             reads.confirm_end(self.query).await?;
         }
         let offset = self.expected;
-        reads.submit(self.query, move |leader| Ok(committed_header(leader.partition(), offset))).await
+        reads.submit(self.query, move |leader| committed_header(leader.partition(), offset)).await
     }
 }
 
 /// Returns the header of the committed batch that contains `offset`, or `None` if its writer is unknown.
-fn committed_header(partition: &Partition, offset: Offset) -> Option<BatchHeader> {
+///
+/// Fails while the batch is only in the object store. The read starts a download, so that a retry finds it.
+fn committed_header(partition: &Partition, offset: Offset) -> Result<Option<BatchHeader>> {
     let options = ReadOptions::new().isolation_level(IsolationLevel::ReadUncommitted).max_bytes(1);
-    let fetched = partition.try_read(offset, options).ok()?;
-    let header = *fetched.batches().iter().next()?.header();
+    let fetched = partition.try_read(offset, options).ok();
+    let Some(header) = fetched.and_then(|fetched| Some(*fetched.batches().iter().next()?.header())) else {
+        let is_remote = (partition.log_start_offset()..partition.local_log_start_offset()).contains(&offset);
+        return if is_remote { Err(Error::timed_out()) } else { Ok(None) };
+    };
     // An empty batch without a producer stands for records that are gone.
     let has_known_writer = header.record_count() > 0 || header.producer_id().is_some();
-    (header.base_offset() <= offset && has_known_writer).then_some(header)
+    Ok((header.base_offset() <= offset && has_known_writer).then_some(header))
 }
