@@ -1629,7 +1629,7 @@ impl From<ParseError> for Error {
     }
 }
 
-/// Wraps the error, which [`io::Error::downcast`] can recover.
+/// Wraps the error, which `io::Error::downcast` can recover.
 ///
 /// An [`Error::Io`] keeps the kind of its source, unless that is `Interrupted`. Other errors get the closest kind, or
 /// [`io::ErrorKind::Other`].
