@@ -221,8 +221,10 @@ impl Oracle<'_> {
             }
             let later = &opened.partitions[name];
             for (id, record) in seen.records.iter().filter(|(_, record)| record.offset >= later.start) {
+                // Only an open replays the journal, which puts a batch that has moved back in its place.
+                let is_same = |other| other == record || exemptions::may_move(self, name);
                 assert!(
-                    later.records.get(id) == Some(record),
+                    later.records.get(id).is_some_and(is_same),
                     "{observer:?} has record {id} of {name}, but Open has not"
                 );
             }

@@ -306,6 +306,20 @@ impl Node {
         indexes.iter().any(|path| self.storage.contents(path).unwrap().starts_with(&[0; 8]))
     }
 
+    /// Returns whether an aborted transaction began in a segment that has since been deleted.
+    fn has_abort_from_deleted_segment(&self) -> bool {
+        let files = files_in(&self.storage, PARTITION_DIRECTORY);
+        let with_extension =
+            |wanted: &'static str| files.iter().filter(move |path| path.extension() == Some(wanted.as_ref()));
+        let bases =
+            with_extension("log").map(|path| path.file_stem().unwrap().to_str().unwrap().parse::<u64>().unwrap());
+        let first_base = bases.min().unwrap();
+        // An entry of 34 bytes has the transaction's first offset at position 10.
+        let begins_earlier = |entry: &[u8; 34]| u64::from_be_bytes(entry[10..18].try_into().unwrap()) < first_base;
+        with_extension("txnindex")
+            .any(|path| self.storage.contents(path).unwrap().as_chunks().0.iter().any(begins_earlier))
+    }
+
     fn damage(&self, targets: Targets, intact: &MemoryStorage, rng: &mut Rng) {
         let Some(path) = self.choose_file(targets, rng) else { return };
         let mut bytes = self.storage.contents(&path).unwrap().to_vec();
@@ -453,9 +467,9 @@ impl Twins {
             if self.incomparable_checksums.contains(&checksum) {
                 continue;
             }
-            // A rebuilt transaction index is correct, but omits the aborted records that compaction has removed.
+            // A rebuilt transaction index is correct, but omits the aborted records that were compacted or deleted.
             let has_aborts = !sizes.ends_with("-0");
-            if has_aborts && self.intact.plan.is_compacted {
+            if has_aborts && (self.intact.plan.is_compacted || self.intact.has_abort_from_deleted_segment()) {
                 continue;
             }
             let is_wrong = true_checksums.get(&sizes).is_some_and(|expected| *expected != checksum);
