@@ -151,6 +151,12 @@ def own_setting(found):
     return is_own and found.kafka == MISSING
 
 
+@published("keeps its records and tombstones forever")
+def unlimited_default(found):
+    defaults = {"retention.ms/Value": ("604800000", "-1"), "delete.retention.ms/Value": ("86400000", str(2**63 - 1))}
+    return defaults.get(found.path.partition("/Configs/")[2]) == (found.kafka, found.taffrail)
+
+
 @published("no cluster-wide defaults")
 def cluster_default(found):
     # Kafka's controller stores one for this setting when it starts.
