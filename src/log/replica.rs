@@ -9,6 +9,7 @@ use crate::error::Result;
 use crate::log::runtime::job_queue::JobQueue;
 use crate::partition::{AppendInfo, AppendOrigin, AppendPreconditions, AppendTicket, Partition};
 use crate::record::builder::BatchBuilder;
+use crate::record::control::{EndTxnMarker, TransactionVersion};
 use crate::types::{LeaderEpoch, Offset};
 use crate::util::sync::Notify;
 
@@ -52,6 +53,20 @@ impl Replica {
     /// Returns the queue through which tasks write to the partition, or `None` in a standalone log.
     pub(crate) fn write_queue(&self) -> Option<&Arc<JobQueue>> {
         self.role().map(ReplicaRole::write_queue)
+    }
+
+    /// Like [`Self::append_events`], for a transaction marker.
+    pub(crate) fn append_marker(
+        &self,
+        marker: &EndTxnMarker,
+        version: TransactionVersion,
+        leader_epoch: Option<LeaderEpoch>,
+    ) -> Result<AppendInfo<'_>> {
+        if let Some(role) = self.role() {
+            return role.append_marker(marker, version, leader_epoch);
+        }
+        let (appended, _) = self.partition.append_marker_in_epoch(marker, version, leader_epoch)?;
+        Ok(appended)
     }
 
     /// Appends a coordinator's batch. In a cluster, the followers then get it from memory. Blocks on the disk.
@@ -151,6 +166,13 @@ pub(crate) trait ReplicaRole: Any + fmt::Debug + Send + Sync {
     fn request_queue(&self) -> &Arc<JobQueue>;
 
     fn append_events(&self, batch: &mut BatchBuilder, expected: AppendPreconditions) -> Result<AppendInfo<'_>>;
+
+    fn append_marker(
+        &self,
+        marker: &EndTxnMarker,
+        version: TransactionVersion,
+        leader_epoch: Option<LeaderEpoch>,
+    ) -> Result<AppendInfo<'_>>;
 
     fn check_leader(&self, expected: Option<LeaderEpoch>) -> Result<()>;
 

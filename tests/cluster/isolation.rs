@@ -13,7 +13,8 @@ use taffrail::config::Durability;
 use taffrail::storage::{MemoryStorage, Storage as _};
 use taffrail::testkit::LogTestExt as _;
 use taffrail::{
-    ClusterConfig, InProcessNetwork, Log, NodeId, Offset, Producer, Reader, Record, Timestamp, TopicConfig,
+    BatchBuilder, ClusterConfig, InProcessNetwork, Log, NodeId, Offset, Producer, Reader, Record, Timestamp,
+    TopicConfig,
 };
 
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
@@ -170,17 +171,15 @@ fn blocked_appends_of_followers_delay_neither_other_partitions_nor_metadata() {
 #[test]
 fn blocked_reads_for_in_sync_followers_delay_no_other_partition() {
     let cluster = Cluster::start();
-    let mut producer = cluster.logs[CLIENT].transactional_producer("id").open().unwrap();
-    let transaction = producer.begin().unwrap();
-    for index in 0..PARTITIONS {
-        transaction.send("history", Record::new("a").partition(index)).unwrap().wait().unwrap();
-    }
     let blockade = cluster.block(&SERVERS, HookPoint::BeforeRead);
-    thread::scope(|scope| {
-        // A leader does not keep markers in memory.
-        scope.spawn(|| transaction.commit().unwrap());
-        blockade.outlast(3, || cluster.use_live_topic());
-    });
+    for (state, index) in cluster.logs[0].partition_states("history").unwrap().iter().zip(0..) {
+        // A leader does not keep a batch in memory that is appended directly.
+        let leader = cluster.logs[state.leader.unwrap().0 as usize].raw_partition("history", index).unwrap();
+        let mut batch = BatchBuilder::new();
+        batch.push(&Record::new("a")).unwrap();
+        let _ = leader.append(&mut batch).unwrap();
+    }
+    blockade.outlast(3, || cluster.use_live_topic());
 }
 
 #[test]

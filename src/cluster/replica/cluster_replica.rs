@@ -72,6 +72,7 @@ use crate::partition::{
     ValidatedBatch,
 };
 use crate::record::builder::BatchBuilder;
+use crate::record::control::{EndTxnMarker, TransactionVersion};
 use crate::record::header::BatchHeader;
 #[cfg(feature = "tiering")]
 use crate::tiering::bucket::RestartPoint;
@@ -114,6 +115,8 @@ pub(crate) struct ClusterReplica {
     write_gate: RwLock<()>,
     state: Mutex<State>,
     changed: Notify,
+    /// Fires whenever [`Self::run`] has polled the replica, as it does after each sync.
+    task_polled: Notify,
     /// Wakes [`Self::run`].
     waker: OnceLock<Waker>,
 }
@@ -251,6 +254,7 @@ impl ClusterReplica {
             controller,
             state,
             changed: Notify::default(),
+            task_polled: Notify::default(),
             waker: OnceLock::new(),
         }
     }
@@ -271,6 +275,11 @@ impl ClusterReplica {
         &self.changed
     }
 
+    /// Waits until all records are durable. Does not request a sync.
+    pub(crate) async fn until_durable(&self) {
+        self.task_polled.until_true(|| !self.partition.flusher().needs_flush()).await;
+    }
+
     /// Polls the replica at its deadlines, and after the changes of threads that do not poll it themselves. Must be
     /// spawned as its own task.
     pub(crate) async fn run(self: Arc<Self>) {
@@ -289,6 +298,7 @@ impl ClusterReplica {
             let deadline = self.poll_state(&mut state, now);
             state.task_deadline = deadline;
             self.unlock_and_notify(state, now);
+            self.task_polled.notify();
             if let Some(deadline) = deadline {
                 timer.wake_by(self.executor.to_clock_time(deadline), context);
             }
@@ -1211,6 +1221,15 @@ impl ReplicaRole for ClusterReplica {
             let stored = if appended.duplicate { None } else { Some(batch.sealed_bytes_mut().to_vec()) };
             Ok((appended, stored))
         })
+    }
+
+    fn append_marker(
+        &self,
+        marker: &EndTxnMarker,
+        version: TransactionVersion,
+        leader_epoch: Option<LeaderEpoch>,
+    ) -> Result<AppendInfo<'_>> {
+        self.append_and_offer(|| self.partition.append_marker_in_epoch(marker, version, leader_epoch))
     }
 
     fn check_leader(&self, expected: Option<LeaderEpoch>) -> Result<()> {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::fetch_sessions::MAX_RESPONSE_BYTES;
 use super::messages::{decode_response, encode_fetch};
 use super::partition_map::PartitionMap;
+use super::pending_syncs::PendingSyncs;
 use super::pending_writes::PendingWrites;
 use super::registry::Registry;
 use crate::cluster::replica::{FetchStep, PartitionFetch, WorkQueue};
@@ -76,6 +77,7 @@ impl ReplicaFetcher {
             session.id = response.session_id;
             session.epoch = next_epoch(session.epoch);
             let now = self.router.executor().running_time();
+            let mut syncs = PendingSyncs::default();
             for topic in response.responses {
                 for data in topic.partitions {
                     let id = PartitionId::new(topic.topic_id, data.partition_index);
@@ -84,12 +86,14 @@ impl ReplicaFetcher {
                     {
                         let bytes = data.records.len();
                         if let Some(job) = replica.on_fetch_response(fetch, decode_response(data), now) {
+                            syncs.push(replica, fetch, job.size_class(), bytes);
                             self.writes.push(id, job, bytes, now);
                         }
                     }
                 }
             }
             self.writes.wait(now, &session.partitions).await;
+            syncs.wait(self.router.executor()).await;
         }
     }
 

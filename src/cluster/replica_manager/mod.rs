@@ -16,6 +16,7 @@ mod fetch_sessions;
 mod fetcher;
 mod messages;
 mod partition_map;
+mod pending_syncs;
 mod pending_writes;
 mod registry;
 mod repairer;
@@ -96,6 +97,9 @@ pub(crate) struct ReplicaManager {
     silence: Arc<SilenceDetector>,
     /// The work queue of the fetcher for each leader.
     fetchers: Mutex<SortedMap<NodeId, Arc<WorkQueue>>>,
+    /// The nodes in the latest assignments.
+    active_nodes: Mutex<Arc<ActiveNodes>>,
+    reachable_nodes: Mutex<Arc<ActiveNodes>>,
     log_manager: Arc<LogManager>,
 }
 
@@ -122,6 +126,8 @@ impl ReplicaManager {
             sessions,
             silence: Arc::default(),
             fetchers: Mutex::default(),
+            active_nodes: Mutex::default(),
+            reachable_nodes: Mutex::default(),
             log_manager: Arc::clone(&base.log_manager),
         })
     }
@@ -248,8 +254,9 @@ impl ReplicaManager {
         self.sessions.set_node_epochs(node_epochs);
         self.sessions.set_configured_rates(rates);
         let silent = self.silence.silent_followers();
-        let reachable_nodes = Arc::new(active_nodes.iter().filter(|(node, _)| !silent.contains(node)).collect());
-        let active_nodes = Arc::new(active_nodes);
+        let reachable_nodes = active_nodes.iter().filter(|(node, _)| !silent.contains(node)).collect();
+        let reachable_nodes = share_if_equal(&self.reachable_nodes, reachable_nodes);
+        let active_nodes = share_if_equal(&self.active_nodes, active_nodes);
         let disk = self.disk.condition();
         let mut followers = SortedSet::<NodeId>::new();
         let mut changing = Vec::new();
@@ -378,4 +385,13 @@ impl ReplicaManager {
         executor.spawn(fetcher.run()).detach();
         changed
     }
+}
+
+/// Keeps the `latest` allocation if it equals `nodes`, so that every replica can compare the two by address.
+fn share_if_equal(latest: &Mutex<Arc<ActiveNodes>>, nodes: ActiveNodes) -> Arc<ActiveNodes> {
+    let mut latest = latest.lock();
+    if **latest != nodes {
+        *latest = Arc::new(nodes);
+    }
+    Arc::clone(&latest)
 }

@@ -8,7 +8,7 @@ use crate::clock::ClockReading;
 use crate::error::Result;
 use crate::log::replica::Replica;
 use crate::log::state_machine::{CoordinatorRecord, ProducerIdentity};
-use crate::partition::{AppendInfo, AppendPreconditions, AppendTicket, Partition};
+use crate::partition::{AppendInfo, AppendPreconditions, AppendTicket};
 use crate::record::builder::{BatchBuilder, Record};
 use crate::record::control::TransactionResult;
 use crate::types::{LeaderEpoch, Offset, Sequence};
@@ -66,7 +66,7 @@ impl ShardAppend {
         }
         let mut marker_results = Vec::with_capacity(self.markers.len());
         for marker in &self.markers {
-            let result = append_marker(*marker, replica.partition(), epoch, self.now, written);
+            let result = append_marker(*marker, replica, epoch, self.now, written);
             marker_results.push(result);
         }
         Ok(marker_results)
@@ -100,17 +100,17 @@ fn encode(batch: &EventBatch, now: ClockReading, builder: &mut BatchBuilder) -> 
 /// needs no marker, and two if an earlier transaction must be aborted first.
 fn append_marker(
     marker: TxnMarkerEntry,
-    partition: &Partition,
+    replica: &Replica,
     epoch: LeaderEpoch,
     now: ClockReading,
     written: &mut Vec<WrittenBatch>,
 ) -> Result<AppendTicket> {
-    let ticket = marker.write(partition, Some(epoch), now, |info, result| {
+    let ticket = marker.write(replica, Some(epoch), now, |info, result| {
         // The range is empty if the partition already has this marker.
         if !info.offsets.is_empty() {
             written.push(WrittenBatch::new(info, BatchContent::Marker { producer: marker.producer, result }));
         }
     })?;
     // Without a ticket, an earlier batch has made the marker obsolete, and that batch may not be committed yet.
-    Ok(ticket.unwrap_or_else(|| partition.log_end_ticket()))
+    Ok(ticket.unwrap_or_else(|| replica.partition().log_end_ticket()))
 }

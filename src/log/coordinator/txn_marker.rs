@@ -14,9 +14,10 @@ use std::sync::Arc;
 
 use crate::clock::ClockReading;
 use crate::error::{Error, Result, TierProblem};
+use crate::log::replica::Replica;
 use crate::log::runtime::completion::Completion;
 use crate::log::state_machine::ProducerIdentity;
-use crate::partition::{AppendInfo, AppendTicket, Partition};
+use crate::partition::{AppendInfo, AppendTicket};
 use crate::record::control::{EndTxnMarker, TransactionResult, TransactionVersion};
 use crate::types::{LeaderEpoch, ProducerEpoch};
 
@@ -39,11 +40,12 @@ impl TxnMarkerEntry {
     /// Returns the ticket to pass to `Flusher::wait_durable`, or `None` if the partition needs no marker.
     pub(crate) fn write(
         self,
-        partition: &Partition,
+        replica: &Replica,
         leader_epoch: Option<LeaderEpoch>,
         now: ClockReading,
         mut on_append: impl FnMut(&AppendInfo<'_>, TransactionResult),
     ) -> Result<Option<AppendTicket>> {
+        let partition = replica.partition();
         if self.version == TransactionVersion::V2
             && let Some(open_epoch) = partition.open_transaction_epoch(self.producer.id)
         {
@@ -51,11 +53,11 @@ impl TxnMarkerEntry {
             // higher epoch, it belongs to a later transaction.
             let abort_epoch = ProducerEpoch(open_epoch.0.saturating_add(1));
             if abort_epoch < self.producer.epoch {
-                let appended = self.append(partition, leader_epoch, TransactionResult::Aborted, abort_epoch, now)?;
+                let appended = self.append(replica, leader_epoch, TransactionResult::Aborted, abort_epoch, now)?;
                 on_append(&appended, TransactionResult::Aborted);
             }
         }
-        match self.append(partition, leader_epoch, self.result, self.producer.epoch, now) {
+        match self.append(replica, leader_epoch, self.result, self.producer.epoch, now) {
             Ok(appended) => {
                 on_append(&appended, self.result);
                 Ok(Some(appended.ticket()))
@@ -74,12 +76,13 @@ impl TxnMarkerEntry {
     /// open, retries with that epoch.
     fn append(
         self,
-        partition: &Partition,
+        replica: &Replica,
         leader_epoch: Option<LeaderEpoch>,
         result: TransactionResult,
         producer_epoch: ProducerEpoch,
         now: ClockReading,
     ) -> Result<AppendInfo<'_>> {
+        let partition = replica.partition();
         let producer_id = self.producer.id;
         let mut marker = EndTxnMarker {
             result,
@@ -88,12 +91,12 @@ impl TxnMarkerEntry {
             coordinator_epoch: self.coordinator_epoch.0,
             timestamp: now.wall,
         };
-        match partition.append_marker_in_epoch(&marker, self.version, leader_epoch) {
+        match replica.append_marker(&marker, self.version, leader_epoch) {
             Err(Error::CoordinatorFenced { current, .. })
                 if !partition.is_replicated() && partition.open_transaction_epoch(producer_id).is_some() =>
             {
                 marker.coordinator_epoch = current;
-                partition.append_marker_in_epoch(&marker, self.version, leader_epoch)
+                replica.append_marker(&marker, self.version, leader_epoch)
             }
             other => other,
         }

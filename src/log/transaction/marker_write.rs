@@ -45,7 +45,7 @@ impl MarkerWrite {
         let state = if let Some(responder) = delegated {
             WriteState::Delegated(responder)
         } else {
-            let ticket = marker.write(partition, leader_epoch, now, |_, _| {})?;
+            let ticket = marker.write(replica, leader_epoch, now, |_, _| {})?;
             WriteState::after_append(ticket)
         };
         Ok(Self { replica: Arc::clone(replica), leader_epoch, state })

@@ -452,21 +452,25 @@ impl Partition {
     /// - [`Error::Io`], [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`], as for [`Partition::append`].
     #[doc(alias = "WriteTxnMarkers")]
     pub fn append_marker(&self, marker: &EndTxnMarker, version: TransactionVersion) -> Result<AppendInfo<'_>> {
-        self.append_marker_in_epoch(marker, version, None)
+        let (appended, _) = self.append_marker_in_epoch(marker, version, None)?;
+        Ok(appended)
     }
 
     /// Appends like [`Self::append_marker`], and checks that the partition is in `leader_epoch`, if one is given.
+    /// Also returns the batch as it is stored, unless the partition had this marker already.
     pub(crate) fn append_marker_in_epoch(
         &self,
         marker: &EndTxnMarker,
         version: TransactionVersion,
         leader_epoch: Option<LeaderEpoch>,
-    ) -> Result<AppendInfo<'_>> {
+    ) -> Result<(AppendInfo<'_>, Option<Vec<u8>>)> {
         self.inner.ensure_writable()?;
         let mut bytes = marker_batch(marker);
         let header = BatchHeader::parse(&bytes).map_err(|_| INVALID_MARKER_PRODUCER)?;
         let expected = AppendPreconditions::in_epoch(leader_epoch);
         let check = ProducerCheck::Marker(marker, version);
-        self.append_bytes(check, expected, &header, &mut bytes, /* append_time */ None)
+        let appended = self.append_bytes(check, expected, &header, &mut bytes, /* append_time */ None)?;
+        let is_written = !appended.duplicate && !appended.offsets.is_empty();
+        Ok((appended, is_written.then_some(bytes)))
     }
 }
