@@ -8,7 +8,7 @@ use std::sync::{Arc, Weak};
 use super::buffer_pool::{Buffer, Reservation};
 use super::builder::BufferFullPolicy;
 use super::context::{ProducerContext, SendMode};
-use super::linger_queue::{LingerQueue, Round};
+use super::linger_queue::LingerQueue;
 use super::partition_queue::{FlushScope, PartitionQueue};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
@@ -32,11 +32,11 @@ pub(super) struct RecordAccumulator {
 
 impl RecordAccumulator {
     pub(super) fn new(context: &Arc<ProducerContext>) -> Arc<Self> {
-        let interval = context.mode.round_interval();
+        let pacing = context.mode.pacing();
         let scheduler = Arc::clone(context.node.scheduler());
         Arc::new_cyclic(|this: &Weak<Self>| Self {
             context: Arc::clone(context),
-            linger_queue: Arc::new(LingerQueue::new(context.config.linger, interval, scheduler, this.clone())),
+            linger_queue: Arc::new(LingerQueue::new(context.config.linger, pacing, scheduler, this.clone())),
             is_reclaim_queued: AtomicBool::new(false),
         })
     }
@@ -166,18 +166,7 @@ impl RecordAccumulator {
 
     /// Runs a round if one is due.
     fn flush_expired(&self, now: ClockReading) {
-        if let Some(round) = self.linger_queue.start_round(now.monotonic) {
-            self.flush_round(round);
-        }
-        self.linger_queue.refresh_deadline();
-    }
-
-    fn flush_round(&self, round: Round<PartitionQueue>) {
-        for (batch_id, queue) in round.ready {
-            // A failure is reported through the batch's deliveries.
-            let _ = queue.flush(FlushScope::UpTo(batch_id));
-        }
-        for (batch_id, queue) in round.open {
+        for (batch_id, queue) in self.linger_queue.start_round(now.monotonic) {
             // An async producer appends on its own thread, because the timer thread must stay free to time out sends
             // that wait for memory. Mark the batch now, so that it does not expire again meanwhile.
             if self.context.is_async() {
@@ -189,6 +178,7 @@ impl RecordAccumulator {
                 }
             });
         }
+        self.linger_queue.refresh_deadline();
     }
 
     /// In a standalone log, appends the batches that expire by `time`, except in partitions that another thread is

@@ -128,10 +128,11 @@ impl ProducerBuilder {
     /// [`Log::tick`](crate::Log::tick) appends it.
     ///
     /// In a cluster, the batches of all partitions leave together when the oldest has waited this long, and at most
-    /// every 5 ms. The first record after a pause therefore waits only for this setting. If more than half of the
-    /// buffer memory is in use, or more than 32 batches are unacknowledged, a batch stays open until the earlier
-    /// batches of its partition are acknowledged. Waiting or flushing ends these delays. A batch that cannot be sent
-    /// yet still stays open, so concurrent callers share it.
+    /// every 10 ms. The first record after a pause therefore waits only for this setting. The interval grows to at most
+    /// 100 ms if the cluster is slow to acknowledge many batches. If those are over 66, or if more than half of the
+    /// buffer memory is in use, a batch also stays open until the earlier batches of its partition are acknowledged.
+    /// Waiting or flushing ends these delays. A batch that cannot be sent yet still stays open, so concurrent callers
+    /// share it.
     #[doc(alias = "linger.ms")]
     pub fn linger(mut self, linger: Duration) -> Self {
         self.config.linger = linger;

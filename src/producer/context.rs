@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::buffer_pool::BufferPool;
 use super::builder::ProducerConfig;
 use super::callers::{Caller, UnflushedCallers};
+use super::linger_queue::Pacing;
 use super::sync_backlog::SyncBacklog;
 use super::sync_thread::{SyncJob, SyncThread};
 use super::transaction_manager::TransactionManager;
@@ -52,12 +53,10 @@ pub(super) enum SendMode {
 }
 
 impl SendMode {
-    /// Returns the least time between two rounds of batches that no caller waits for.
-    pub(super) const fn round_interval(&self) -> Option<Duration> {
+    pub(super) const fn pacing(&self) -> Pacing {
         match self {
-            Self::Standalone => None,
-            // Kafka's producers always wait this long by default.
-            Self::Cluster(_) => Some(Duration::from_millis(5)),
+            Self::Standalone => Pacing::Individual,
+            Self::Cluster(_) => Pacing::Rounds,
         }
     }
 

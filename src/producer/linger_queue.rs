@@ -6,12 +6,15 @@
 //!
 //! Batches that no caller waits for leave in *rounds*. A round starts when the oldest open batch expires.
 //!
-//! In a cluster, sending another request costs much more than adding a batch to a request. Rounds are therefore at
-//! least `round_interval` apart, and each takes all open batches. The first record after a pause still leaves at once.
+//! In a cluster, every request and every batch has a fixed cost on several nodes, and a further record costs almost
+//! nothing. A round therefore takes all open batches, and the next round starts after an *interval*. The first record
+//! after a pause still leaves at once.
 //!
-//! An expired batch may have to wait for the earlier batches of its partition. Their acknowledgements arrive at
-//! scattered times, so a busy producer does not send such a batch at once. The batch is *ready*, and joins the next
-//! round.
+//! The interval grows with the number of batches in flight, so that a busier producer sends larger batches instead of
+//! more of them. It ends early if the cluster acknowledges them quickly.
+//!
+//! A round skips a batch that must wait for the earlier batches of its partition. The batch is reopened once they are
+//! acknowledged, and joins the next round. If it left at once, each acknowledgement would cause a request of its own.
 //!
 //! Invariants:
 //!
@@ -20,7 +23,7 @@
 //! - [`LingerQueue::deadline`] is never later than the start of the next round. It may be earlier until
 //!   [`LingerQueue::refresh_deadline`] runs.
 
-use std::ops::Bound;
+use std::ops::{Bound, RangeInclusive};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -41,58 +44,66 @@ pub(super) struct BatchId {
 /// Maps each incomplete batch to the partition queue `Q` that holds it.
 pub(super) struct LingerQueue<Q> {
     linger: Duration,
-    /// `None` in a standalone log, where batches gain nothing from leaving together.
-    round_interval: Option<Duration>,
+    pacing: Pacing,
     scheduler: Arc<Scheduler>,
     /// The task that flushes the expired batches.
     task: Weak<dyn ScheduledTask>,
     /// The next linger expiry in [`MonotonicTime`] nanoseconds, or [`NO_DEADLINE`].
     deadline: AtomicU64,
     is_closed: AtomicBool,
+    is_busy: AtomicBool,
     state: Mutex<State<Q>>,
 }
 
 const NO_DEADLINE: u64 = u64::MAX;
 
+/// The shortest interval between rounds. A record waits for half of it on average, which is Kafka's default linger.
+const MIN_INTERVAL: Duration = Duration::from_millis(10);
+/// The limits on the interval while the cluster has not acknowledged all batches.
+const UNFINISHED_INTERVAL: RangeInclusive<Duration> = Duration::from_millis(15)..=Duration::from_millis(100);
+/// The same for each batch in flight. For example, the round after one of 200 batches starts within 30 ms.
+const INTERVAL_PER_BATCH: Duration = Duration::from_micros(150);
 /// A batch that has been in flight for longer is waiting for an outage to end, and does not make the producer busy.
 const MAX_RECENT_AGE: Duration = Duration::from_millis(500);
+
+/// When the batches that no caller waits for leave.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Pacing {
+    /// Each at its own expiry. In a standalone log, batches gain nothing from leaving together.
+    Individual,
+    Rounds,
+}
 
 struct State<Q> {
     open: SortedMap<BatchId, Arc<Q>>,
     in_flight: SortedMap<BatchId, Arc<Q>>,
-    /// The batches that wait for the next round. They also count as in flight.
-    ready: SortedMap<BatchId, Arc<Q>>,
+    round_started_at: MonotonicTime,
     earliest_round_at: MonotonicTime,
     next_id: u64,
-}
-
-/// The batches that leave together, oldest first.
-pub(super) struct Round<Q> {
-    pub(super) ready: SortedMap<BatchId, Arc<Q>>,
-    pub(super) open: Vec<(BatchId, Arc<Q>)>,
 }
 
 impl<Q> LingerQueue<Q> {
     pub(super) fn new(
         linger: Duration,
-        round_interval: Option<Duration>,
+        pacing: Pacing,
         scheduler: Arc<Scheduler>,
         task: Weak<dyn ScheduledTask>,
     ) -> Self {
         let state = State {
             open: SortedMap::new(),
             in_flight: SortedMap::new(),
-            ready: SortedMap::new(),
+            round_started_at: MonotonicTime::default(),
             earliest_round_at: MonotonicTime::default(),
             next_id: 0,
         };
         Self {
             linger,
-            round_interval,
+            pacing,
             scheduler,
             task,
             deadline: AtomicU64::new(NO_DEADLINE),
             is_closed: AtomicBool::new(false),
+            is_busy: AtomicBool::new(false),
             state: Mutex::new(state),
         }
     }
@@ -108,11 +119,9 @@ impl<Q> LingerQueue<Q> {
         state.open.is_empty() && state.in_flight.is_empty()
     }
 
-    /// Returns `true` if more than `count` recent batches are in flight.
-    pub(super) fn has_more_in_flight_than(&self, count: usize, now: MonotonicTime) -> bool {
-        let state = self.state.lock();
-        let mut newest_first = state.in_flight.keys().rev();
-        newest_first.nth(count).is_some_and(|batch| now.since(batch.opened_at) < MAX_RECENT_AGE)
+    /// Returns `true` if the batches in flight at the latest round would take longer than the shortest interval.
+    pub(super) fn is_busy(&self) -> bool {
+        self.is_busy.load(Ordering::Relaxed)
     }
 
     /// Inserts a batch opened at `now`. Returns its id, or `None` if the queue is closed.
@@ -139,9 +148,6 @@ impl<Q> LingerQueue<Q> {
     }
 
     fn compute_deadline(&self, state: &State<Q>) -> u64 {
-        if !state.ready.is_empty() {
-            return state.earliest_round_at.0;
-        }
         let Some((oldest, _)) = state.open.first_key_value() else { return NO_DEADLINE };
         self.expiry(*oldest).max(state.earliest_round_at).0
     }
@@ -159,39 +165,41 @@ impl<Q> LingerQueue<Q> {
         }
     }
 
-    /// Adds a batch to the next round, unless it has completed. Its linger timer must have been stopped.
-    pub(super) fn mark_ready(&self, batch_id: BatchId) {
+    /// Adds an expired batch to the next round, unless it has completed. Undoes [`Self::mark_in_flight`].
+    pub(super) fn reopen(&self, batch_id: BatchId) {
         let mut state = self.state.lock();
-        let Some(queue) = state.in_flight.get(&batch_id).cloned() else { return };
-        state.ready.insert(batch_id, queue);
+        let Some(queue) = state.in_flight.remove(&batch_id) else { return };
+        state.open.insert(batch_id, queue);
         self.lower_deadline_and_unlock(state);
     }
 
-    /// Starts a round, unless none is due at `now`.
-    pub(super) fn start_round(&self, now: MonotonicTime) -> Option<Round<Q>> {
+    /// Starts a round if one is due at `now`, and returns its batches, oldest first.
+    pub(super) fn start_round(&self, now: MonotonicTime) -> Vec<(BatchId, Arc<Q>)> {
         let mut state = self.state.lock();
         if now.0 < self.compute_deadline(&state) {
-            return None;
+            return Vec::new();
         }
-        let mut open = self.expired_in(&state, now);
-        if let Some(interval) = self.round_interval {
-            state.earliest_round_at = now.after(interval);
-            if !open.is_empty() {
-                open = self.expired_in(&state, MonotonicTime(u64::MAX));
-            }
+        if self.pacing == Pacing::Individual {
+            return self.expired_in(&state, now);
         }
-        Some(Round { ready: std::mem::take(&mut state.ready), open })
+        let is_busy = state.start_interval(now);
+        self.is_busy.store(is_busy, Ordering::Relaxed);
+        self.expired_in(&state, MonotonicTime(u64::MAX))
     }
 
     /// Removes a batch that has completed or stayed empty.
     pub(super) fn remove(&self, batch_id: BatchId) {
         let mut state = self.state.lock();
-        state.ready.remove(&batch_id);
         let mut removed = state.in_flight.remove(&batch_id);
         if removed.is_none() {
             removed = state.open.remove(&batch_id);
         }
-        drop(state);
+        if self.pacing == Pacing::Rounds && state.in_flight.is_empty() {
+            state.shorten_interval(self.scheduler.env().clock().monotonic());
+            self.lower_deadline_and_unlock(state);
+        } else {
+            drop(state);
+        }
         // This may be the last reference to the partition queue, so drop it outside the lock.
         drop(removed);
     }
@@ -230,7 +238,7 @@ impl<Q> LingerQueue<Q> {
         }
     }
 
-    /// Recomputes the deadline from the open and ready batches.
+    /// Recomputes the deadline from the open batches.
     pub(super) fn refresh_deadline(&self) {
         let state = self.state.lock();
         self.deadline.store(self.compute_deadline(&state), Ordering::Release);
@@ -248,6 +256,24 @@ impl<Q> LingerQueue<Q> {
     pub(super) fn incomplete_queues(&self) -> Vec<Arc<Q>> {
         let state = self.state.lock();
         state.open.values().chain(state.in_flight.values()).cloned().collect()
+    }
+}
+
+impl<Q> State<Q> {
+    /// Starts the interval after a round that sends all open batches. Returns whether they make the producer busy.
+    fn start_interval(&mut self, now: MonotonicTime) -> bool {
+        let recent = self.in_flight.keys().rev().take_while(|batch| now.since(batch.opened_at) < MAX_RECENT_AGE);
+        let batches = u32::try_from(self.open.len() + recent.count()).unwrap_or(u32::MAX);
+        let interval = INTERVAL_PER_BATCH.saturating_mul(batches);
+        self.round_started_at = now;
+        self.earliest_round_at = now.after(interval.clamp(*UNFINISHED_INTERVAL.start(), *UNFINISHED_INTERVAL.end()));
+        interval > MIN_INTERVAL
+    }
+
+    /// Shortens the interval once all batches are acknowledged, so that the cluster is idle for half of it.
+    fn shorten_interval(&mut self, now: MonotonicTime) {
+        let interval = MIN_INTERVAL.max(now.since(self.round_started_at).saturating_mul(2));
+        self.earliest_round_at = self.earliest_round_at.min(self.round_started_at.after(interval));
     }
 }
 

@@ -106,7 +106,8 @@ fn fill_links(narrow_nodes: &[u32], megabits: u64, partitions: u32, nodes: &[u32
     let rate = u64::from(count) * (nodes.len() * VALUE.len()) as u64 / elapsed.as_secs();
     let outcome = format!("{megabits} Mbit/s, {partitions} partitions: {rate} B/s for {elapsed:?}, {longest_wait:?}");
     assert!(cluster.log(0).partition_states("t").unwrap() == states, "an ISR changed; {outcome}");
-    assert!(longest_wait < 3 * SECOND && elapsed < 25 * SECOND, "{outcome}");
+    // With 200 partitions, the time varies between 13 and 26 s, depending on when the last burst is accepted.
+    assert!(longest_wait < 3 * SECOND && elapsed < 30 * SECOND, "{outcome}");
     // Even if all records cross the same link, they use much of it.
     assert!(rate > megabits * MEGABIT / 2, "{outcome}");
 }

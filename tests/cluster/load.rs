@@ -128,16 +128,35 @@ fn handler_that_hangs_in_a_large_poll_loses_its_partitions() {
 }
 
 #[test]
+fn followers_get_markers_without_a_read_of_the_disk() {
+    let cluster = start();
+    let mut producer = cluster.log(1).transactional_producer("id").open().unwrap();
+    let mut transact = || {
+        let transaction = producer.begin().unwrap();
+        let _ = transaction.send("t", Record::new("event").partition(0)).unwrap();
+        transaction.commit().unwrap();
+        cluster.run_for(100 * MILLISECOND);
+    };
+    transact();
+    (1..=3).for_each(|node| cluster.storage(node).record_history());
+    transact();
+    assert_eq!(count_operations(&cluster, OperationKind::Read, "t-0/"), 0);
+}
+
+/// Returns the number of recorded operations of all nodes on the paths that contain `pattern`.
+fn count_operations(cluster: &TestCluster, kind: OperationKind, pattern: &str) -> usize {
+    let operations = (1..=3).flat_map(|node| cluster.storage(node).history());
+    operations.filter(|operation| operation.kind == kind && operation.path.to_string_lossy().contains(pattern)).count()
+}
+
+#[test]
 fn followers_get_commits_without_a_read_of_the_disk() {
     let cluster = start_with_backlog();
     let mut consumer = member(&cluster);
     poll_sizes(&cluster, &mut consumer, Duration::ZERO, 1);
     (1..=3).for_each(|node| cluster.storage(node).record_history());
     poll_sizes(&cluster, &mut consumer, Duration::ZERO, 3);
-    for operation in (1..=3).flat_map(|node| cluster.storage(node).history()) {
-        let is_offsets_topic = operation.path.to_string_lossy().contains("__consumer_offsets");
-        assert!(!is_offsets_topic || operation.kind != OperationKind::Read, "{operation:?}");
-    }
+    assert_eq!(count_operations(&cluster, OperationKind::Read, "__consumer_offsets"), 0);
 }
 
 /// Returns the produce requests for one second in which each millisecond has a record for another partition.
@@ -156,8 +175,90 @@ fn count_produce_requests(linger: Duration) -> usize {
 #[test]
 fn each_round_has_one_request_for_each_leader() {
     const REMOTE_LEADERS: usize = 2;
-    for (linger, rounds) in [(Duration::ZERO, 200), (20 * MILLISECOND, 50)] {
+    for (linger, rounds) in [(Duration::ZERO, 100), (20 * MILLISECOND, 50)] {
         let requests = count_produce_requests(linger);
         assert!(requests <= rounds * REMOTE_LEADERS, "{requests} requests with a linger of {linger:?}");
     }
+}
+
+/// What ten rounds cost, each of which has one record for every partition.
+#[derive(Debug, PartialEq, Eq)]
+struct RoundCosts {
+    produce_requests: usize,
+    fetch_requests: usize,
+    interrupts: usize,
+    syncs: usize,
+}
+
+fn measure_rounds(partitions: u32) -> RoundCosts {
+    let cluster = TestCluster::new(3);
+    cluster.create_topic("t", TopicConfig::new().partitions(partitions));
+    cluster.set_round_trip(2 * MILLISECOND);
+    cluster.run_for(SECOND);
+    let producer = cluster.log(1).producer().open().unwrap();
+    let run_rounds = || {
+        for _ in 0..10 {
+            for partition in 0..partitions {
+                let _ = producer.send("t", Record::new("event").partition(partition)).unwrap();
+            }
+            cluster.run_for(20 * MILLISECOND);
+        }
+    };
+    run_rounds();
+    (1..=3).for_each(|node| cluster.storage(node).record_history());
+    let frames = cluster.count_frames(run_rounds);
+    let count = |kind| frames.get(kind).copied().unwrap_or(0);
+    RoundCosts {
+        produce_requests: count("ProduceRequest"),
+        fetch_requests: count("ReplicaFetchRequest"),
+        interrupts: count("InterruptFetchRequest"),
+        syncs: count_operations(&cluster, OperationKind::Sync, ""),
+    }
+}
+
+#[test]
+fn frames_and_syncs_of_a_round_do_not_depend_on_its_partitions() {
+    for partitions in [12, 60, 180] {
+        // Each round has a request to both remote leaders, a fetch on each of the six links, and two syncs on each
+        // node. The other fetches follow the updates of the high watermarks.
+        let expected = RoundCosts { produce_requests: 20, fetch_requests: 81, interrupts: 0, syncs: 60 };
+        assert_eq!(measure_rounds(partitions), expected, "{partitions} partitions");
+    }
+}
+
+#[test]
+fn synced_write_takes_one_round_trip() {
+    let cluster = start();
+    cluster.set_round_trip(2 * MILLISECOND);
+    let producer = cluster.log(cluster.leader("t", 0)).producer().open().unwrap();
+    let write = || {
+        let started_at = cluster.now();
+        producer.send("t", Record::new("event").partition(0)).unwrap().wait().unwrap();
+        cluster.now().since(started_at)
+    };
+    write();
+    assert_eq!([write(), write(), write()], [2 * MILLISECOND; 3]);
+}
+
+/// A producer sends 50 records per millisecond, and each commit takes 100 ms or more. A group with 500 records in a
+/// poll would process a tenth of them.
+#[test]
+fn group_keeps_up_with_a_producer_although_its_commits_are_slow() {
+    let cluster = start();
+    let mut consumer = member(&cluster);
+    let producer = cluster.log(1).producer().open().unwrap();
+    cluster.set_round_trip(100 * MILLISECOND);
+    let started_at = cluster.now();
+    let mut sent = 0;
+    let mut processed = 0;
+    while cluster.now().since(started_at) < 4 * SECOND {
+        // This catches up with the time that the last turn has taken.
+        while u128::from(sent) < 50 * cluster.now().since(started_at).as_millis() {
+            let _ = producer.send("t", Record::new("event").partition(sent % PARTITIONS)).unwrap();
+            sent += 1;
+        }
+        processed += consumer.poll(10 * MILLISECOND).unwrap().len();
+        consumer.commit().unwrap();
+    }
+    assert!(processed > sent as usize * 3 / 4, "{processed} of {sent}");
 }

@@ -400,45 +400,36 @@ fn open_batch_leaves_in_the_next_round_despite_a_stalled_batch() {
     let _ = send(&producer, "b");
     assert_eq!(stored_after(1), "ab");
     let _ = send(&producer, "c");
-    assert_eq!(stored_after(3), "ab");
+    assert_eq!(stored_after(13), "ab");
     assert_eq!(stored_after(2), "abc");
 }
 
 #[test]
-fn busy_producer_sends_a_deferred_batch_in_its_next_round_unless_it_is_awaited() {
+fn deferred_batch_leaves_in_the_next_round_unless_it_is_awaited() {
     const MILLISECOND: Duration = Duration::from_millis(1);
-    let latency = |stalled_batches, wait: fn(&TestCluster, Delivery)| {
-        let (cluster, [leader, follower, _]) = start();
+    let latency_millis = |wait: fn(&TestCluster, Delivery)| {
+        let (cluster, [leader, ..]) = start();
         cluster.create_topic("fast", TopicConfig::new().partitions(6).replication_factor(1));
         let partition = (0..6).find(|index| cluster.leader("fast", *index) == leader).unwrap();
         // Without idempotence, a batch waits for the previous one of its partition.
-        let producer = cluster.log(0).producer().idempotent(false).batch_size(500).open().unwrap();
-        cluster.set_round_trip(8 * MILLISECOND);
-        cluster.pause(follower);
-        for _ in 0..stalled_batches {
-            let _ = send(&producer, &"v".repeat(500));
-        }
-        let send_fast = || producer.send("fast", Record::new("a").partition(partition)).unwrap();
-        // This request also carries the stalled batches, so the leader delays its response.
-        send_fast().wait().unwrap();
-        // This record starts a round, so the following rounds start after 5 and 10 ms.
-        let _ = send_fast();
-        cluster.run_for(Duration::from_micros(1));
-        let sent_at = cluster.now();
-        let deferred = send_fast();
-        cluster.run_for(6 * MILLISECOND);
+        let producer = cluster.log(0).producer().idempotent(false).open().unwrap();
+        cluster.set_round_trip(18 * MILLISECOND);
+        let send = || producer.send("fast", Record::new("a").partition(partition)).unwrap();
+        send().wait().unwrap();
+        // This record starts a round, so the following rounds start after 15 and 30 ms.
+        let _ = send();
+        let started_at = cluster.now();
+        cluster.run_for(MILLISECOND);
+        let deferred = send();
+        cluster.run_for(16 * MILLISECOND);
         wait(&cluster, deferred);
-        let latency = cluster.now().since(sent_at);
-        cluster.resume(follower);
-        latency
+        cluster.now().since(started_at).as_millis()
     };
-    let wait = |_: &TestCluster, delivery: Delivery| assert!(delivery.wait().is_ok());
-    assert_eq!(latency(40, wait), latency(0, wait));
-    let watch = |cluster: &TestCluster, delivery: Delivery| {
+    let awaited = latency_millis(|_, delivery| assert!(delivery.wait().is_ok()));
+    let watched = latency_millis(|cluster, delivery| {
         cluster.run_until("the batch is acknowledged", || delivery.try_wait().is_some());
-    };
-    let delay = latency(40, watch).saturating_sub(latency(0, watch));
-    assert!((MILLISECOND..5 * MILLISECOND).contains(&delay), "{delay:?}");
+    });
+    assert_eq!([awaited, watched], [18 + 18, 30 + 18]);
 }
 
 #[test]

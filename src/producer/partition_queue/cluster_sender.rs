@@ -25,10 +25,6 @@ use crate::record::builder::BatchBuilder;
 use crate::types::Compression;
 use crate::util::sync::Mutex;
 
-/// With more batches in flight, a producer pipelines only those that are full or waited on, as in Nagle's algorithm.
-/// Every batch has a fixed cost, so a queue of nearly empty ones would add more latency than it saves.
-const BUSY_BATCHES: usize = 32;
-
 /// The limit on [`Trigger::gathering_time`]. The latency that it is based on can include a whole failover.
 const MAX_GATHERING_TIME: Duration = Duration::from_millis(50);
 
@@ -176,15 +172,18 @@ impl ClusterSender {
     fn flush_due(&self, queue: &Arc<PartitionQueue>, last: BatchId, trigger: Trigger) -> Result<()> {
         let mut state = self.send_lock.lock();
         let can_send_now = trigger.gathering_time(queue, self.background.readiness()) == Some(Duration::ZERO);
-        if can_send_now || !queue.is_only_unsent_batch(last) {
+        // A second round takes a batch only after its deferred flush has reopened it.
+        let is_reopened = trigger == Trigger::LingerExpired
+            && state.deferred.as_ref().is_some_and(|deferred| deferred.trigger == Trigger::LingerExpired);
+        if can_send_now || is_reopened || !queue.is_only_unsent_batch(last) {
             return self.send_batches(queue, &mut state, FlushScope::UpTo(last));
         }
+        queue.linger_queue.mark_in_flight(last);
         let due_at = match &state.deferred {
             Some(deferred) if deferred.trigger >= trigger => return Ok(()),
             Some(deferred) => deferred.due_at,
             None => queue.context.node.clock().monotonic(),
         };
-        queue.linger_queue.mark_in_flight(last);
         state.deferred = Some(self.defer_flush(queue, last, trigger, due_at));
         Ok(())
     }
@@ -243,10 +242,8 @@ impl ClusterSender {
             let executor = queue.context.node.scheduler().executor();
             executor.timeout_at(latest, until_ready(&queue, &*background, trigger)).await;
             let is_awaited = trigger == Trigger::CallerWaits || queue.is_open_batch_awaited();
-            if !is_awaited && has_many_in_flight(&queue) {
-                // Otherwise, each acknowledgement would cause a request of its own.
-                queue.linger_queue.mark_ready(batch_id);
-                return;
+            if !is_awaited {
+                return queue.linger_queue.reopen(batch_id);
             }
             // A failure is reported through the batch's deliveries.
             let _ = queue.flush(FlushScope::UpTo(batch_id));
@@ -316,13 +313,9 @@ impl ClosedBatch for SentBatch {
     }
 }
 
-/// Returns `true` if the producer is short of memory, or has many batches in flight.
+/// Returns `true` if the producer is short of memory, or has many batches in flight. It then pipelines only the batches
+/// that are full or waited on, as in Nagle's algorithm.
 fn is_producer_busy(queue: &PartitionQueue) -> bool {
     let pool = &queue.context.buffer_pool;
-    pool.used() > pool.limit() / 2 || has_many_in_flight(queue)
-}
-
-fn has_many_in_flight(queue: &PartitionQueue) -> bool {
-    let now = queue.context.node.clock().monotonic();
-    queue.linger_queue.has_more_in_flight_than(BUSY_BATCHES, now)
+    pool.used() > pool.limit() / 2 || queue.linger_queue.is_busy()
 }

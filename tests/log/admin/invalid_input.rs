@@ -59,7 +59,9 @@ fn snapshot_files(fixture: &ClientFixture) -> Vec<Tree> {
     let mut trees: Vec<_> = fixture.storages().iter().map(snapshot_storage).collect();
     if fixture.is_remote() {
         let is_rewritten = |path: &str| {
-            ["-checkpoint", "clock.taffrail", "append-times.taffrail"].iter().any(|end| path.ends_with(end))
+            ["-checkpoint", "clock.taffrail", "append-times.taffrail", "scrub.taffrail"]
+                .iter()
+                .any(|end| path.ends_with(end))
         };
         for tree in &mut trees {
             tree.retain(|path, _| !is_rewritten(&path.to_string_lossy()));
