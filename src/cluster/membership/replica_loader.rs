@@ -18,6 +18,7 @@
 //! the removal thread deletes their files. A directory is *busy* meanwhile, and a replica of that name waits for a
 //! later round. Only the first image's replicas are opened within the round, because the node serves nothing until then.
 
+use std::borrow::Cow;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -241,12 +242,7 @@ impl ReplicaLoader {
         let previous = cache.image();
         let current = self.log_manager.topics().snapshot();
         let stale_configs = std::mem::take(&mut self.stale_configs);
-        let mut changed = Vec::new();
-        for topic in image.topics() {
-            if stale_configs.contains(&topic.id) || self.needs_update(&previous, topic) {
-                changed.push(topic);
-            }
-        }
+        let changed = self.topics_to_update(image, &previous, &stale_configs);
         let is_first_image = previous.version() == 0;
         self.unfinished_topics.clear();
         let unopened = self.find_unopened(&changed, &current);
@@ -288,11 +284,7 @@ impl ReplicaLoader {
         self.replicas.apply_image(image, node_epoch);
         cache.publish(sync::Arc::clone(image));
         if !updated.is_empty() {
-            let mut topics = Topics::clone(&current);
-            for topic in updated {
-                topics.insert(Arc::clone(&topic.name), Arc::new(topic));
-            }
-            self.log_manager.topics().publish(topics);
+            self.log_manager.topics().publish_updates(updated);
         }
         report_changes(self.scheduler.env(), &previous, image);
 
@@ -304,15 +296,21 @@ impl ReplicaLoader {
         }
     }
 
-    /// Returns `true` if `topic` has changed since the `previous` image, or has a replica that is not in use yet.
-    fn needs_update(&self, previous: &MetadataImage, topic: &TopicImage) -> bool {
-        // Images share their unchanged topics, so the same address means that nothing changed.
-        let is_unchanged = previous.topic_by_id(topic.id).is_some_and(|old| std::ptr::eq(old, topic));
-        if !is_unchanged || self.unfinished_topics.contains(&topic.id) {
-            return true;
-        }
-        let mut withheld = self.withheld.range(PartitionId::new(topic.id, 0)..=PartitionId::new(topic.id, u32::MAX));
-        withheld.next().is_some()
+    /// Returns the topics that have changed since the `previous` image, have a replica that is not in use yet, or are
+    /// among the `stale_configs`. They are sorted by name.
+    fn topics_to_update<'a>(
+        &self,
+        image: &'a MetadataImage,
+        previous: &MetadataImage,
+        stale_configs: &SortedSet<TopicId>,
+    ) -> Vec<&'a TopicImage> {
+        let mut ids = stale_configs.clone();
+        ids.extend(image.topic_changes_since(previous).inserted.iter().map(|topic| topic.id));
+        ids.extend(&self.unfinished_topics);
+        ids.extend(self.withheld.keys().map(|id| id.topic_id));
+        let mut topics: Vec<_> = ids.iter().filter_map(|id| image.topic_by_id(*id)).collect();
+        topics.sort_by_key(|topic| &topic.name);
+        topics
     }
 
     /// Makes all replicas stop leading and following, after the node has failed.
@@ -474,20 +472,20 @@ impl ReplicaLoader {
 
     /// Starts to close the selected replicas, and removes them from the routes. Returns their ids and directories.
     fn close_replicas(&mut self, is_selected: &dyn Fn(PartitionId, &Replica) -> bool) -> Vec<(PartitionId, PathBuf)> {
-        let mut topics = Topics::clone(&self.log_manager.topics().snapshot());
+        let current = self.log_manager.topics().snapshot();
+        let mut topics = Cow::Borrowed(&*current);
         let mut partitions = Vec::new();
         let mut replicas = Vec::new();
-        for topic in topics.values_mut() {
-            for index in 0..topic.partition_count() {
+        for topic in current.values() {
+            for (index, route) in (0..).zip(&topic.routes) {
                 let id = PartitionId::new(topic.id, index);
-                let Some(replica) = &topic.routes[index as usize].replica else { continue };
-                if is_selected(id, replica) {
-                    partitions.push(replica.partition().clone());
-                    replicas.push((id, Arc::make_mut(topic).routes[index as usize].replica.take()));
-                }
+                let Some(replica) = route.replica.as_ref().filter(|replica| is_selected(id, replica)) else { continue };
+                let Some(changed) = topics.to_mut().get_mut(&topic.name) else { continue };
+                partitions.push(replica.partition().clone());
+                replicas.push((id, Arc::make_mut(changed).routes[index as usize].replica.take()));
             }
         }
-        if !partitions.is_empty() {
+        if let Cow::Owned(topics) = topics {
             self.log_manager.metrics().publish_replica_removal(&partitions, topics);
         }
         let mut closed = Vec::new();

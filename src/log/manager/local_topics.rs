@@ -97,12 +97,27 @@ impl LocalTopics {
 
     /// Replaces the topics and notifies the listeners and the scheduler.
     pub(crate) fn publish(&self, topics: Topics) {
-        let by_id = topics.values().map(|topic| (topic.id, Arc::clone(topic))).collect();
+        let previous = self.topics.load();
+        let changes = topics.changes_since(&previous);
+        let mut by_id = SortedMap::clone(&self.by_id.load());
+        for topic in changes.removed {
+            by_id.remove(&topic.id);
+        }
+        by_id.extend(changes.inserted.into_iter().map(|topic| (topic.id, Arc::clone(topic))));
         self.by_id.store(sync::Arc::new(by_id));
         let topics = sync::Arc::new(topics);
         self.topics.store(sync::Arc::clone(&topics));
         self.unavailable.lock().retain(|name, _| !topics.contains_key(name.as_str()));
         self.notify_change();
+    }
+
+    /// Like [`Self::publish`], but adds or replaces only the `updated` topics.
+    pub(crate) fn publish_updates(&self, updated: Vec<Topic>) {
+        let mut topics = Topics::clone(&self.snapshot());
+        for topic in updated {
+            topics.insert(Arc::clone(&topic.name), Arc::new(topic));
+        }
+        self.publish(topics);
     }
 
     /// Makes everything that watches the topics look at them again.

@@ -315,6 +315,12 @@ impl LogDir {
 
     /// Checks that the name of each of `partitions` is free, or is that of a directory without a partition's files.
     pub(crate) fn check_paths_available(&self, topic: &str, partitions: Range<u32>) -> Result<()> {
+        // The directory can have thousands of entries, so a few names are quicker to look up than to list.
+        const MAX_LOOKUPS: usize = 256;
+        let is_free = |index| self.is_free(&TopicPartition::from((topic, index)));
+        if partitions.len() <= MAX_LOOKUPS && partitions.clone().all(is_free) {
+            return Ok(());
+        }
         for entry in list(&*self.storage, &self.directory)? {
             let Ok(name) = TopicPartition::from_directory_name(&entry.name) else { continue };
             if !name.topic.eq_ignore_ascii_case(topic) || !partitions.contains(&name.partition) {
@@ -333,6 +339,13 @@ impl LogDir {
             }
         }
         Ok(())
+    }
+
+    /// Returns `true` if nothing has this name, not even a link to a missing target.
+    fn is_free(&self, name: &TopicPartition) -> bool {
+        let path = self.path(&name.to_string());
+        let may_be_link = self.storage.as_file_storage().is_some_and(|files| files.check_ordinary(&path).is_err());
+        !may_be_link && matches!(file_exists(&*self.storage, &path), Ok(false))
     }
 
     /// Returns whether a partition directory has a segment, a topic id, or more than an interrupted creation leaves.

@@ -322,9 +322,12 @@ impl LogManager {
     }
 
     /// Opens and reconfigures partitions to match `image`. Skips the topics in `failures`, and adds those that fail or
-    /// are unreachable.
-    pub(crate) fn apply_image(&self, image: &MetadataImage, failures: &mut TopicErrors) {
-        for topic in image.topics() {
+    /// are unreachable. `applied` is an earlier image that had no failures. The topics that it shares are not examined.
+    ///
+    /// The caller must have closed the deleted topics.
+    pub(crate) fn apply_image(&self, image: &MetadataImage, applied: &MetadataImage, failures: &mut TopicErrors) {
+        let changed = image.topic_changes_since(applied).inserted;
+        for topic in &changed {
             if let Err(error) = self.topics.check_available(&topic.name)
                 && !error.is_disk_full()
             {
@@ -332,12 +335,10 @@ impl LogManager {
             }
         }
         let current = self.topics.snapshot();
-        let opened = self.open_missing_partitions(image, &current, failures);
-        let topics = build_topics(self, image, &current, opened, failures);
-        let is_changed = topics.len() != current.len()
-            || topics.values().zip(current.values()).any(|(new, old)| !Arc::ptr_eq(new, old));
-        if is_changed {
-            self.topics.publish(topics);
+        let opened = self.open_missing_partitions(image, &changed, &current, failures);
+        let updated = update_topics(self, &changed, &current, opened, failures);
+        if !updated.is_empty() {
+            self.topics.publish_updates(updated);
         }
     }
 
@@ -780,13 +781,14 @@ impl LogManager {
     fn open_missing_partitions(
         &self,
         image: &MetadataImage,
+        topics: &[&Arc<TopicImage>],
         current: &Topics,
         failures: &mut TopicErrors,
     ) -> SortedMap<String, Vec<Partition>> {
         let mut missing = Vec::new();
         // Skip the topics in `failures`. A topic is there, for example, until the deletion of an earlier topic with the
         // same name has finished.
-        for metadata in image.topics().filter(|metadata| !failures.contains_key(&metadata.name)) {
+        for metadata in topics.iter().filter(|metadata| !failures.contains_key(&metadata.name)) {
             let open_count = published_topic(current, metadata).map_or(0, |existing| existing.partition_count());
             for index in open_count..metadata.config.partitions {
                 missing.push(PartitionToOpen { metadata, index });
@@ -909,25 +911,22 @@ impl PartitionToOpen<'_> {
     }
 }
 
-/// Applies configuration changes and returns the topics to publish. A topic that failed keeps its previous version, if
-/// it has one.
-fn build_topics(
+/// Applies configuration changes, and returns the new and changed topics. A topic that failed keeps its previous
+/// version, if it has one.
+fn update_topics(
     manager: &LogManager,
-    image: &MetadataImage,
+    topics: &[&Arc<TopicImage>],
     current: &Topics,
     mut opened: SortedMap<String, Vec<Partition>>,
     failures: &mut TopicErrors,
-) -> Topics {
-    let mut topics = Topics::new();
-    for metadata in image.topics() {
+) -> Vec<Topic> {
+    let mut updated = Vec::new();
+    for metadata in topics {
         let name = &metadata.name;
         let existing = published_topic(current, metadata);
         let added = opened.remove(name).unwrap_or_default();
         let is_unchanged = added.is_empty() && existing.is_some_and(|topic| topic.has_config_of(metadata));
         if is_unchanged || failures.contains_key(name) {
-            if let Some(existing) = existing {
-                topics.insert(Arc::clone(&existing.name), Arc::clone(existing));
-            }
             continue;
         }
         let mut routes = Vec::new();
@@ -936,7 +935,6 @@ fn build_topics(
                 reconfigure_partitions(&manager.scheduler, existing, &manager.partition_config(metadata))
             {
                 failures.insert(name.clone(), error);
-                topics.insert(Arc::clone(&existing.name), Arc::clone(existing));
                 continue;
             }
             routes.extend_from_slice(&existing.routes);
@@ -944,10 +942,9 @@ fn build_topics(
         for partition in added {
             routes.push(Route::standalone(partition));
         }
-        let topic = Topic::new(metadata, routes);
-        topics.insert(Arc::clone(&topic.name), Arc::new(topic));
+        updated.push(Topic::new(metadata, routes));
     }
-    topics
+    updated
 }
 
 /// Returns the published version of the topic that `metadata` describes, but not a deleted topic of the same name.

@@ -29,8 +29,14 @@ use crate::util::collections::SortedSet;
 use crate::util::sync::{self, Mutex, MutexGuard};
 use crate::util::trace;
 
-/// The metadata image that the local partitions match, or `None` if the last reconciliation did not finish.
-type ReconciledImage = Option<sync::Arc<MetadataImage>>;
+/// The result of the last reconciliation.
+#[derive(Default)]
+struct Reconciled {
+    /// The image whose topics the local partitions match. It is empty after a failure, so that all are examined again.
+    image: sync::Arc<MetadataImage>,
+    /// Whether nothing has failed, and no deletion is pending.
+    is_finished: bool,
+}
 
 /// A controller that runs on the calling thread.
 pub(crate) struct StandaloneController {
@@ -38,7 +44,7 @@ pub(crate) struct StandaloneController {
     metadata: Arc<MetadataCache>,
     log_manager: Arc<LogManager>,
     /// Serializes changes to the log directory by controller commands, maintenance and shutdown.
-    admin_lock: Mutex<ReconciledImage>,
+    admin_lock: Mutex<Reconciled>,
     controller: Mutex<QuorumController>,
     /// The partitions that had no directory when their topic was imported at startup.
     absent_partitions: Mutex<Vec<TopicPartition>>,
@@ -51,7 +57,7 @@ impl StandaloneController {
             env: Arc::clone(&base.env),
             metadata: Arc::clone(&base.metadata),
             log_manager: Arc::clone(&base.log_manager),
-            admin_lock: Mutex::new(None),
+            admin_lock: Mutex::default(),
             controller: Mutex::new(controller),
             absent_partitions: Mutex::default(),
         }
@@ -297,7 +303,7 @@ impl StandaloneController {
 /// Holds the admin lock.
 pub(crate) struct AdminGuard<'a> {
     controller: &'a StandaloneController,
-    reconciled: MutexGuard<'a, ReconciledImage>,
+    reconciled: MutexGuard<'a, Reconciled>,
 }
 
 impl AdminGuard<'_> {
@@ -322,12 +328,13 @@ impl AdminGuard<'_> {
     /// not be updated. The next call retries those topics.
     pub(crate) fn reconcile(&mut self) -> TopicErrors {
         let StandaloneController { metadata, log_manager, .. } = self.controller;
-        if self.reconciled.as_ref().is_some_and(|image| metadata.is_latest(image)) {
+        if self.reconciled.is_finished && metadata.is_latest(&self.reconciled.image) {
             return TopicErrors::new();
         }
         let mut failures = self.controller.remove_deleted_topics();
         let image = metadata.image();
-        log_manager.apply_image(&image, &mut failures);
+        let previous = std::mem::take(&mut *self.reconciled);
+        log_manager.apply_image(&image, &previous.image, &mut failures);
         if let Some(error) = failures.values().find(|error| error.is_disk_full()) {
             let has_freed_space = self.controller.free_space(error);
             if has_freed_space {
@@ -337,9 +344,8 @@ impl AdminGuard<'_> {
         if failures.is_empty() {
             // All partitions are open now, including any that startup had to skip.
             log_manager.set_needs_recovery(false);
+            *self.reconciled = Reconciled { is_finished: image.pending_deletions().is_empty(), image };
         }
-        let is_finished = failures.is_empty() && image.pending_deletions().is_empty();
-        *self.reconciled = is_finished.then_some(image);
         failures
     }
 }

@@ -30,6 +30,7 @@ mod metadata;
 #[cfg(feature = "log")]
 pub(crate) mod properties;
 
+use core::fmt::NumBuffer;
 use std::fmt::Write as _;
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
@@ -218,8 +219,15 @@ impl OffsetCheckpoint {
 
     pub(crate) fn render(offsets: &SortedMap<TopicPartition, Offset>) -> String {
         let mut text = format!("0\n{}\n", offsets.len());
+        // Every change to the topics renders all lines, and `write!` would take several times as long.
+        let mut digits = NumBuffer::new();
         for (TopicPartition { topic, partition }, offset) in offsets {
-            writeln!(text, "{topic} {partition} {offset}").expect("writing to a String cannot fail");
+            text.push_str(topic);
+            for number in [u64::from(*partition), offset.0] {
+                text.push(' ');
+                text.push_str(number.format_into(&mut digits));
+            }
+            text.push('\n');
         }
         text
     }

@@ -4,6 +4,7 @@ use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::hash::{Hash, Hasher};
 use std::ops::{Bound, Index, RangeBounds};
+use std::sync::Arc;
 use std::{fmt, mem};
 
 use super::iter::{IntoIter, IntoKeys, Iter, IterMut, Keys, Position, Range, Values, ValuesMut};
@@ -349,6 +350,34 @@ impl<K: Ord, V> Extend<(K, V)> for SortedMap<K, V> {
         for (key, value) in entries {
             self.insert(key, value);
         }
+    }
+}
+
+/// How a map differs from an earlier version of itself.
+pub(crate) struct Changes<'a, V> {
+    /// The values of the keys that were added or got another value.
+    pub(crate) inserted: Vec<&'a Arc<V>>,
+    /// The earlier values of the keys that were removed or got another value.
+    pub(crate) removed: Vec<&'a Arc<V>>,
+}
+
+impl<K: Ord, V> SortedMap<K, Arc<V>> {
+    /// Compares the values by address, which is quick if the two maps share most of them. A value must belong to only
+    /// one key.
+    pub(crate) fn changes_since<'a>(&'a self, earlier: &'a Self) -> Changes<'a, V> {
+        let mut changes = Changes { inserted: Vec::new(), removed: Vec::new() };
+        let mut old_entries = earlier.iter().peekable();
+        for (key, value) in self {
+            let is_shared = |(_, old): &(&K, &Arc<V>)| Arc::ptr_eq(old, value);
+            while let Some((_, old)) = old_entries.next_if(|entry| !is_shared(entry) && entry.0 <= key) {
+                changes.removed.push(old);
+            }
+            if old_entries.next_if(is_shared).is_none() {
+                changes.inserted.push(value);
+            }
+        }
+        changes.removed.extend(old_entries.map(|(_, old)| old));
+        changes
     }
 }
 

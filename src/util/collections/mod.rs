@@ -14,5 +14,5 @@ mod set;
 #[cfg(all(test, not(loom)))]
 mod tests;
 
-pub(crate) use map::{Entry, SortedMap};
+pub(crate) use map::{Changes, Entry, SortedMap};
 pub(crate) use set::SortedSet;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
+use std::sync::Arc;
 
 use super::{SortedMap, SortedSet};
 use crate::util::random::Random;
@@ -74,4 +75,26 @@ fn retain_visits_every_item_once_and_can_empty_the_set() {
     assert_eq!(set.first(), None);
     assert!(set.insert(7));
     assert_eq!(set.last(), Some(&7));
+}
+
+#[test]
+fn changes_since_finds_the_values_that_two_maps_do_not_share() {
+    let mut random = fastrand::Rng::with_seed(0);
+    for _ in 0..200 {
+        let earlier: SortedMap<_, _> = (0..random.u8(..100)).map(|key| (2 * key, Arc::new((2 * key, 0)))).collect();
+        let mut later = earlier.clone();
+        for _ in 0..random.u8(..20) {
+            let key = random.u8(..200);
+            if random.bool() {
+                later.insert(key, Arc::new((key, 1)))
+            } else {
+                later.remove(&key)
+            };
+        }
+        let changes = later.changes_since(&earlier);
+        let inserted = later.values().filter(|value| value.1 == 1);
+        let removed = earlier.values().filter(|value| later.get(&value.0) != Some(value));
+        assert_eq!(changes.inserted, Vec::from_iter(inserted));
+        assert_eq!(changes.removed, Vec::from_iter(removed));
+    }
 }

@@ -160,8 +160,8 @@ fn create_topic(
 ) -> ControllerResult {
     check_name_and_id(image, &name, id)?;
     check_portable_topic_name(&name).map_err(|reason| Error::InvalidName { name: name.clone(), reason })?;
-    if let Some(existing) = image.topics().find(|topic| names_collide(&topic.name, &name)) {
-        return Err(Error::TopicNameCollision { name, existing: existing.name.clone() });
+    if let Some(existing) = image.topic_names().find(|other| names_collide(other, &name)) {
+        return Err(Error::TopicNameCollision { name, existing: existing.to_owned() });
     }
     config.validate()?;
     let events = if image.is_cluster() {

@@ -72,5 +72,5 @@ fn is_device_name(lowercase: &str) -> bool {
 /// some file systems ignore.
 pub(super) fn names_collide(left: &str, right: &str) -> bool {
     let normalize = |byte: u8| if byte == b'.' { b'_' } else { byte.to_ascii_lowercase() };
-    left.bytes().map(normalize).eq(right.bytes().map(normalize))
+    left.len() == right.len() && left.bytes().map(normalize).eq(right.bytes().map(normalize))
 }

@@ -4,6 +4,8 @@
 //! creation of internal topics. The nodes, the state of the replicas and the settings of users have limits of their
 //! own, which fit in that rest.
 
+use std::cell::LazyCell;
+
 use crate::error::{Error, Result};
 use crate::log::metadata::state_machine::{Event, MetadataImage, is_internal};
 use crate::protocol::stored;
@@ -58,12 +60,13 @@ pub(crate) fn check(image: &MetadataImage, events: &[Event]) -> Result<()> {
             _ => {}
         }
     }
+    let current = LazyCell::new(|| current_usage(image));
     if added.snapshot > removed.snapshot {
-        let bytes = current_usage(image).snapshot + (added.snapshot - removed.snapshot);
+        let bytes = current.snapshot + (added.snapshot - removed.snapshot);
         check_size("topics", bytes, SNAPSHOT_SHARE, "delete topics, or shorten their settings")?;
     }
     if added.checkpoint > removed.checkpoint {
-        let bytes = current_usage(image).checkpoint + (added.checkpoint - removed.checkpoint);
+        let bytes = current.checkpoint + (added.checkpoint - removed.checkpoint);
         check_size("partitions", bytes, CHECKPOINT_SHARE, "use fewer partitions, or shorter topic names")?;
     }
     Ok(())
@@ -71,7 +74,7 @@ pub(crate) fn check(image: &MetadataImage, events: &[Event]) -> Result<()> {
 
 fn current_usage(image: &MetadataImage) -> Usage {
     let mut usage = Usage::default();
-    for topic in image.topics() {
+    for topic in image.topics.values() {
         usage.add_topic(&topic.name, topic.config.partitions, topic.config_bytes);
     }
     usage

@@ -23,7 +23,7 @@ use crate::error::{Error, OtherError};
 use crate::ids::{DirectoryId, MetadataLogId, NodeEpoch};
 use crate::protocol::{Initial, stored, stored_enum, stored_struct};
 use crate::types::{LeaderEpoch, NodeId, ProducerId, TierId, TopicId};
-use crate::util::collections::{SortedMap, SortedSet};
+use crate::util::collections::{Changes, SortedMap, SortedSet};
 use crate::util::invariant::debug_invariant;
 
 /// The number of deleted topic ids that a log remembers.
@@ -60,7 +60,7 @@ stored_struct! {
         /// In a backup and in the log that is restored from it, the point at which the backup was made.
         backup_point: BackupPoint [tag 2],
     } not stored {
-        topic_ids: SortedMap<String, TopicId>,
+        topic_ids: SortedMap<Arc<str>, TopicId>,
         /// The heartbeat sessions of the nodes.
         pub(super) sessions: Sessions,
     }
@@ -290,7 +290,7 @@ impl MetadataImage {
     /// Returns the number of partitions, over all topics, that satisfy `predicate`.
     pub(crate) fn count_partitions(&self, predicate: &dyn Fn(&PartitionImage) -> bool) -> usize {
         let mut count = 0;
-        for topic in self.topics() {
+        for topic in self.topics.values() {
             for partition in &topic.partitions {
                 if predicate(partition) {
                     count += 1;
@@ -372,6 +372,19 @@ impl MetadataImage {
     /// Returns the topics in name order, without those pending deletion.
     pub(crate) fn topics(&self) -> impl Iterator<Item = &TopicImage> {
         self.topic_ids.values().filter_map(|id| self.topic_by_id(*id))
+    }
+
+    /// Returns the names of all topics, in order. This is quicker than [`Self::topics`].
+    pub(super) fn topic_names(&self) -> impl Iterator<Item = &str> {
+        self.topic_ids.keys().map(Arc::as_ref)
+    }
+
+    /// Returns the topics that were created, changed or deleted since `earlier`. Each list is sorted by name.
+    pub(crate) fn topic_changes_since<'a>(&'a self, earlier: &'a Self) -> Changes<'a, TopicImage> {
+        let mut changes = self.topics.changes_since(&earlier.topics);
+        changes.inserted.sort_by_key(|topic| &topic.name);
+        changes.removed.sort_by_key(|topic| &topic.name);
+        changes
     }
 
     pub(crate) const fn pending_deletions(&self) -> &SortedMap<TopicId, PendingDeletion> {
@@ -571,10 +584,10 @@ impl MetadataImage {
 
     /// Adds a topic. Returns `false` and changes nothing if its name or id is in use.
     fn insert(&mut self, topic: TopicImage) -> bool {
-        if self.topic_name(topic.id).is_some() || self.topic_ids.contains_key(&topic.name) {
+        if self.topic_name(topic.id).is_some() || self.topic_ids.contains_key(topic.name.as_str()) {
             return false;
         }
-        self.topic_ids.insert(topic.name.clone(), topic.id);
+        self.topic_ids.insert(topic.name.as_str().into(), topic.id);
         self.topics.insert(topic.id, Arc::new(topic));
         true
     }
@@ -588,7 +601,7 @@ impl MetadataImage {
     fn delete(&mut self, id: TopicId) {
         self.retire_tier(id);
         let Some(topic) = self.topics.remove(&id) else { return };
-        self.topic_ids.remove(&topic.name);
+        self.topic_ids.remove(topic.name.as_str());
         if self.recently_deleted.len() >= MAX_RECENTLY_DELETED {
             self.recently_deleted.pop_front();
         }
