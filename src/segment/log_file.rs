@@ -12,6 +12,7 @@ use bytes::Bytes;
 use super::config::SegmentConfig;
 use super::file_scan::FileScan;
 use super::files::{FileKind, SegmentFiles};
+use super::index::lookup_margin::LookupMargin;
 use super::index::source::IndexSource;
 use super::scan::{BatchCursor, HEADER_CHUNK_BYTES};
 use super::validator::BatchValidator;
@@ -44,6 +45,7 @@ pub(super) struct LogFile {
     writeback_position: AtomicU64,
     /// See [`Self::mark_corrupt`].
     is_corrupt: AtomicBool,
+    pub(super) lookup_margin: LookupMargin,
 }
 
 /// The result of [`LogFile::find_header`].
@@ -64,6 +66,7 @@ impl LogFile {
             size: AtomicU64::new(size),
             writeback_position: AtomicU64::new(size),
             is_corrupt: AtomicBool::new(false),
+            lookup_margin: LookupMargin::default(),
         }
     }
 

@@ -96,6 +96,8 @@ struct BatchCollector<'a> {
     expected: ExpectedOffset,
     /// The offset of the index entry that the read started from. It is cleared once a batch is found to end there.
     indexed_offset: Option<Offset>,
+    /// In a lookup, the position at which the requested batch probably ends.
+    predicted_end: Option<u64>,
     /// The position of the previous batch, if it was skipped because of its header alone.
     skipped_position: Option<u64>,
     batches: Batches,
@@ -123,12 +125,16 @@ pub(super) fn read_batches(
         position,
         expected,
         indexed_offset,
+        predicted_end: indexed_offset.and_then(|offset| predict_lookup_end(log, request, offset, position)),
         skipped_position: None,
         batches: Batches::default(),
         batches_start: position,
         next_offset: request.from,
     };
     let outcome = collector.run();
+    if let Some(predicted_end) = collector.predicted_end {
+        log.lookup_margin.record(collector.position.saturating_sub(predicted_end));
+    }
     let end_of_segment = matches!(outcome, Ok(ReadEnd::EndOfSegment));
     let rejected = match outcome {
         Ok(_) => None,
@@ -140,6 +146,18 @@ pub(super) fn read_batches(
     }
     let fetched = SegmentBatches { batches: collector.batches, next_offset: collector.next_offset, end_of_segment };
     Ok(ReadOutput { fetched, rejected })
+}
+
+/// Returns the average size of the records before the index entry at `offset` and `position`.
+fn average_record_bytes(log: &LogFile, offset: Offset, position: u64) -> u64 {
+    position / (offset.0 - log.base_offset.0).max(1)
+}
+
+/// If `request` is for one batch, predicts where that batch ends, from the index entry at `offset` and `position`.
+fn predict_lookup_end(log: &LogFile, request: &ReadRequest<'_>, offset: Offset, position: u64) -> Option<u64> {
+    let records = request.from.0 - offset.0 + 1;
+    let bytes = records.saturating_mul(average_record_bytes(log, offset, position));
+    (request.max_bytes == 0).then_some(position.saturating_add(bytes))
 }
 
 /// Releases the memory for the bytes before the range `read`, if that range crosses a multiple of the release interval.
@@ -274,7 +292,7 @@ impl BatchCollector<'_> {
     /// The position of each header depends on the previous one, so skipping small batches would wait for one cache miss
     /// after another. These loads are independent, so their misses overlap.
     fn prefetch(&self, indexed_offset: Offset) {
-        let record_bytes = self.position / (indexed_offset.0 - self.log.base_offset.0).max(1);
+        let record_bytes = average_record_bytes(self.log, indexed_offset, self.position);
         let record_bytes = usize::try_from(record_bytes).unwrap_or(usize::MAX);
         let skipped_records = usize::try_from(self.request.from.0 - indexed_offset.0).unwrap_or(usize::MAX);
         let target = record_bytes.saturating_mul(skipped_records);
@@ -308,7 +326,11 @@ impl BatchCollector<'_> {
     fn read_chunk(&mut self, len: u64) -> std::result::Result<(), ReadFailure> {
         let max_skipped = u64::from(self.log.config.index_interval_bytes).min(VERIFY_CHUNK_BYTES);
         let read_size = (self.request.max_bytes as u64).saturating_add(max_skipped + READ_AHEAD_BYTES).max(len);
-        let read_end = self.position.saturating_add(read_size).min(self.request.segment_size);
+        let mut read_end = self.position.saturating_add(read_size).min(self.request.segment_size);
+        if let Some(predicted_end) = self.predicted_end.filter(|_| self.chunk.is_empty()) {
+            let wanted_end = predicted_end.saturating_add(self.log.lookup_margin.bytes());
+            read_end = read_end.min(wanted_end.max(self.position + len));
+        }
         let result = if_readable(read_ahead(self.log.file(), self.position..read_end, len));
         let chunk = result.map_err(|e| ReadFailure::Io(self.log.read_error(e)))?;
         self.chunk = chunk.ok_or(Corruption::Unreadable)?;

@@ -7,6 +7,7 @@ pub(super) mod check;
 pub(super) mod checkpoint;
 mod file;
 pub(super) mod indexer;
+pub(super) mod lookup_margin;
 pub(super) mod offset_index;
 mod resident_copy;
 pub(super) mod source;
