@@ -6,13 +6,29 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use taffrail::{ClusterConfig, InProcessNetwork, Log, LogBuilder, NodeId, Producer, Record, TopicConfig, Transport};
+use taffrail::{
+    ClusterConfig, Durability, InProcessNetwork, Log, LogBuilder, NodeId, Producer, Record, TopicConfig, Transport,
+};
 use tempfile::TempDir;
 
 /// The topic of a benchmark.
 pub const TOPIC: &str = "events";
 /// Limits every wait.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The environment variable that replaces the default durability of a cluster's internal topics and of
+/// [`topic_config`]. Nodes in child processes inherit it.
+pub const DURABILITY_VARIABLE: &str = "BENCH_DURABILITY";
+
+fn durability() -> Result<Durability> {
+    let Ok(name) = std::env::var(DURABILITY_VARIABLE) else { return Ok(Durability::default()) };
+    Ok(name.parse()?)
+}
+
+/// Returns the default settings of a topic, apart from [`DURABILITY_VARIABLE`].
+pub fn topic_config() -> Result<TopicConfig> {
+    Ok(TopicConfig::new().durability(durability()?))
+}
 
 /// Who votes in a cluster, and how its nodes stop. All other settings have their defaults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +44,7 @@ pub enum ClusterKind {
 /// Prepares a node in a subdirectory of `root`, which is formatted if the node is a voter.
 pub fn node_builder(root: &Path, id: NodeId, kind: ClusterKind, transport: impl Transport) -> Result<LogBuilder> {
     let voters = if kind == ClusterKind::ThreeVoters { 1..=3 } else { 0..=0 };
-    let mut config = ClusterConfig::new("bench", voters.clone().map(NodeId));
+    let mut config = ClusterConfig::new("bench", voters.clone().map(NodeId)).internal_topic_durability(durability()?);
     if kind == ClusterKind::QuickShutdown {
         config = config.shutdown_timeout(Duration::from_millis(100));
     }

@@ -13,6 +13,7 @@ mod handlers;
 mod hooked_storage;
 mod isolation;
 mod page_cache;
+mod release;
 mod resources;
 mod scale;
 mod tiering;
@@ -29,6 +30,8 @@ enum Command {
     Workload(steady::Arguments),
     /// The same for minutes, and latency against rate
     Sustained(sustained::Arguments),
+    /// The README's program under load, and costs that could grow, beside an earlier release
+    Release(release::Arguments),
     /// A group that stops and catches up
     Scenario(scenario::Arguments),
     /// The fixed cost of a batch
@@ -57,6 +60,7 @@ fn main() -> anyhow::Result<()> {
     match support::parse_arguments() {
         Command::Workload(arguments) => steady::run(&arguments),
         Command::Sustained(arguments) => sustained::run(&arguments),
+        Command::Release(arguments) => release::run(&arguments),
         Command::Scenario(arguments) => scenario::run(&arguments),
         Command::Rounds(layouts) => rounds::run(&layouts),
         Command::Handlers(arguments) => handlers::run(&arguments),

@@ -17,6 +17,22 @@ pub(crate) fn raise_descriptor_limit() -> Result<()> {
     Ok(())
 }
 
+/// Returns how often the threads of this process have given up a core, or have been preempted.
+pub(crate) fn context_switches() -> f64 {
+    #[cfg(unix)]
+    {
+        // SAFETY: The structure has only integers, and the call writes only to it.
+        let usage = unsafe {
+            let mut usage: libc::rusage = std::mem::zeroed();
+            libc::getrusage(libc::RUSAGE_SELF, &raw mut usage);
+            usage
+        };
+        (usage.ru_nvcsw + usage.ru_nivcsw) as f64
+    }
+    #[cfg(not(unix))]
+    f64::NAN
+}
+
 /// Returns the number of descriptors that refer to `directory` or to anything in it.
 pub(crate) fn descriptors(directory: &Path) -> f64 {
     let Ok(entries) = fs::read_dir("/proc/self/fd") else { return f64::NAN };

@@ -19,7 +19,7 @@ use anyhow::{Context as _, Result, ensure};
 use measure::Sample;
 use report::{Outcome, RowResult};
 use rows::{Operation, ROWS, Row};
-use stores::{Library, PEERS, TAFFRAIL, TAFFRAIL_FORWARDS};
+use stores::{Library, PEERS, RAW_LOOP, TAFFRAIL, TAFFRAIL_FORWARDS};
 
 const ROUNDS: usize = 5;
 
@@ -62,7 +62,7 @@ fn main() -> Result<()> {
 /// Returns taffrail, followed by the other libraries that take part in `row`.
 fn libraries(row: &Row) -> Vec<Library> {
     let reference = (row.operation == Operation::Reverse).then_some(TAFFRAIL_FORWARDS);
-    let libraries = [TAFFRAIL].into_iter().chain(reference).chain(PEERS);
+    let libraries = [TAFFRAIL].into_iter().chain(reference).chain(PEERS).chain([RAW_LOOP]);
     libraries.filter(|library| (library.exclusion)(row).is_none()).collect()
 }
 

@@ -8,7 +8,7 @@ use plotters::style::text_anchor::{HPos, Pos, VPos};
 use support::plot::{Area, canvas};
 
 use crate::report::{RowResult, format_rate, machine};
-use crate::stores::TAFFRAIL_FORWARDS;
+use crate::stores::TAFFRAIL;
 
 const WIDTH: u32 = 1100;
 const HEADER_HEIGHT: u32 = 104;
@@ -101,7 +101,7 @@ fn draw_panel(panel: &Area<'_>, result: &RowResult) -> Result<()> {
     const AXIS_X: i32 = 140;
     const MAX_BAR_PIXELS: f64 = 330.0;
     let mut outcomes: Vec<_> =
-        result.outcomes.iter().filter(|outcome| outcome.library != TAFFRAIL_FORWARDS.name).collect();
+        result.outcomes.iter().filter(|outcome| outcome.is_peer() || outcome.library == TAFFRAIL.name).collect();
     outcomes.sort_by(|a, b| b.rate().total_cmp(&a.rate()));
     let max_rate = outcomes.iter().map(|outcome| outcome.max_rate).fold(0.0, f64::max);
     let x_of = |rate: f64| AXIS_X + (rate / max_rate * MAX_BAR_PIXELS).ceil() as i32;

@@ -8,7 +8,7 @@ use support::quantile;
 
 use crate::measure::Sample;
 use crate::rows::Row;
-use crate::stores::{PEERS, TAFFRAIL_FORWARDS};
+use crate::stores::{PEERS, RAW_LOOP, TAFFRAIL_FORWARDS};
 
 /// The runs of one library in one row.
 pub struct Outcome {
@@ -80,13 +80,15 @@ pub fn machine() -> String {
 /// Returns a summary table, followed by one table per row.
 pub fn markdown(results: &[RowResult]) -> Result<String> {
     let mut text = format!("# taffrail and its peers\n\nMedians in records per second on {}.\n\n", machine());
-    writeln!(text, "| Row | taffrail | Best peer | Its rate | Ratio |\n|---|--:|---|--:|--:|")?;
+    writeln!(text, "| Row | taffrail | Best peer | Its rate | Ratio | Raw loop |\n|---|--:|---|--:|--:|--:|")?;
     for result in results {
         let name = result.row.name;
         let peer = result.best_peer();
         let rate = format_rate(result.taffrail().rate());
         let peer_rate = format_rate(peer.rate());
-        writeln!(text, "| {name} | {rate} | {} | {peer_rate} | {:.2} |", peer.library, result.ratio())?;
+        let raw = result.outcomes.iter().find(|outcome| outcome.library == RAW_LOOP.name);
+        let raw_rate = raw.map_or_default(|raw| format_rate(raw.rate()));
+        writeln!(text, "| {name} | {rate} | {} | {peer_rate} | {:.2} | {raw_rate} |", peer.library, result.ratio())?;
     }
     for result in results {
         write_details(&mut text, result)?;

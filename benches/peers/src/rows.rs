@@ -21,6 +21,8 @@ pub struct Row {
     pub reopens: bool,
     /// Whether taffrail uses `FileStorage::mapped_writes`, which is not a default.
     pub maps_writes: bool,
+    /// Whether taffrail uses `ReadMode::Mapped`, which is not a default.
+    pub maps_reads: bool,
 }
 
 /// The timed part of a row.
@@ -40,7 +42,7 @@ pub enum Operation {
 
 use Operation::{Append, DurableAppend, Get, Iterate, Reverse};
 
-pub const ROWS: [Row; 24] = [
+pub const ROWS: [Row; 28] = [
     Row::new("append 100 B batch 1", Append, 100, 1, 64_000),
     Row::new("append 1 KiB batch 1", Append, 1024, 1, 48_000),
     Row::new("append 100 B batch 100", Append, 100, 100, 160_000),
@@ -65,6 +67,10 @@ pub const ROWS: [Row; 24] = [
     Row::new("get 100 B", Get, 100, 1, 48_000),
     Row::new("get 1 KiB", Get, 1024, 1, 32_000),
     Row { reopens: true, ..Row::new("get 100 B reopened", Get, 100, 1, 48_000) },
+    Row { maps_reads: true, ..Row::new("mapped iterate 100 B", Iterate, 100, 100, 160_000) },
+    Row { maps_reads: true, ..Row::new("mapped iterate 1 KiB", Iterate, 1024, 100, 48_000) },
+    Row { maps_reads: true, ..Row::new("mapped get 100 B", Get, 100, 1, 48_000) },
+    Row { maps_reads: true, ..Row::new("mapped get 1 KiB", Get, 1024, 1, 32_000) },
 ];
 
 impl Row {
@@ -87,6 +93,7 @@ impl Row {
             records,
             reopens: false,
             maps_writes: false,
+            maps_reads: false,
         }
     }
 
@@ -110,7 +117,7 @@ impl Row {
             (self.logs > 1, format!("over {} logs", self.logs)),
             (self.is_first_fill, "into new files".to_owned()),
             (self.preallocates, "space allocated beforehand*".to_owned()),
-            (self.maps_writes, "through a memory map*".to_owned()),
+            (self.maps_writes || self.maps_reads, "through a memory map*".to_owned()),
             (self.reopens, "after a restart".to_owned()),
         ];
         parts.extend(details.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text));

@@ -14,16 +14,10 @@ use taffrail::{Consumer, Log, Producer, Record};
 
 use super::EVENT_BYTES;
 
-pub(super) const POLL_TIMEOUT: Duration = Duration::from_millis(50);
-
-/// The highest rate at which a group has the default settings.
-const MAX_MODERATE_RATE: u32 = 10_000;
-/// The `max_poll_records` of a group at higher rates. Its commits then wait in the same queues as the events, so one
-/// commit for every 500 events would limit it to a fraction of the rate.
-const HIGH_RATE_POLL_RECORDS: usize = 50_000;
+pub(crate) const POLL_TIMEOUT: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Rate {
+pub(crate) enum Rate {
     PerSecond(u32),
     Unlimited,
 }
@@ -49,28 +43,30 @@ impl fmt::Display for Rate {
 }
 
 #[derive(Clone, Copy)]
-pub(super) struct Load {
-    pub(super) rate: Rate,
-    pub(super) partitions: u32,
-    pub(super) duration: Duration,
+pub(crate) struct Load {
+    pub(crate) rate: Rate,
+    pub(crate) partitions: u32,
+    pub(crate) duration: Duration,
 }
 
 impl Load {
-    /// Returns the time at which the event with this index should be sent.
-    pub(super) fn send_time(&self, index: u64, now: Duration) -> Duration {
+    /// Returns the time at which the event with this index should be sent. Events are due on whole milliseconds, so
+    /// that waiting for them costs little. A few nanoseconds keep the times apart, because they are also the keys.
+    pub(crate) fn send_time(&self, index: u64, now: Duration) -> Duration {
         match self.rate {
-            Rate::PerSecond(rate) => Duration::from_secs(index) / rate,
+            Rate::PerSecond(rate) => {
+                Duration::from_millis(index * 1000 / u64::from(rate)) + Duration::from_nanos(index % 1000)
+            }
             Rate::Unlimited => now,
         }
     }
 
     /// Opens a group, and waits until it has read a first record from each partition.
-    pub(super) fn open_group(&self, log: &Log, name: &str) -> Result<Consumer> {
-        let mut builder = log.consumer(name).subscribe([TOPIC]);
-        if !matches!(self.rate, Rate::PerSecond(rate) if rate <= MAX_MODERATE_RATE) {
-            builder = builder.max_poll_records(HIGH_RATE_POLL_RECORDS);
-        }
-        let mut consumer = builder.open()?;
+    pub(crate) fn open_group(&self, log: &Log, name: &str) -> Result<Consumer> {
+        self.read_first_records(log.consumer(name).subscribe([TOPIC]).open()?)
+    }
+
+    pub(crate) fn read_first_records(&self, mut consumer: Consumer) -> Result<Consumer> {
         let driver = Driver { total: u64::from(self.partitions).into(), ..Driver::start(*self) };
         driver.consume(&mut consumer, |_, _| ())?;
         Ok(consumer)
@@ -79,7 +75,7 @@ impl Load {
 
 /// What the producer does when the duration of the load has passed.
 #[derive(Clone, Copy)]
-pub(super) enum Ending {
+pub(crate) enum Ending {
     /// It sends the events that are overdue.
     CatchUp,
     /// It stops, and sends an end mark, which is a record without a key, to each partition.
@@ -87,7 +83,7 @@ pub(super) enum Ending {
 }
 
 /// One run of a load. All times are relative to its start.
-pub(super) struct Driver {
+pub(crate) struct Driver {
     load: Load,
     started: Instant,
     /// The number of records that each group must read, once it is known. It is zero if sending has failed.
@@ -95,17 +91,17 @@ pub(super) struct Driver {
 }
 
 impl Driver {
-    pub(super) fn start(load: Load) -> Self {
+    pub(crate) fn start(load: Load) -> Self {
         Self { load, started: Instant::now(), total: OnceLock::new() }
     }
 
-    pub(super) fn now(&self) -> Duration {
+    pub(crate) fn now(&self) -> Duration {
         self.started.elapsed()
     }
 
     /// Calls `publish` when each event is due, with its value, its send time and the time before waiting for that.
     /// Returns the number of events once all are acknowledged.
-    pub(super) fn produce(
+    pub(crate) fn produce(
         &self,
         producer: &Producer,
         ending: Ending,
@@ -134,7 +130,7 @@ impl Driver {
     }
 
     /// Polls for a group that has `received` records so far. Returns `None` if it has all of them.
-    pub(super) fn poll(&self, consumer: &mut Consumer, received: u64) -> Result<Option<ConsumerRecords>> {
+    pub(crate) fn poll(&self, consumer: &mut Consumer, received: u64) -> Result<Option<ConsumerRecords>> {
         if self.total.get().is_some_and(|total| received >= *total) {
             return Ok(None);
         }
@@ -146,7 +142,7 @@ impl Driver {
 
     /// Reads all events of [`send_timed`] in a loop that commits after each poll. Calls `receive` with
     /// the send time of each event, and the time at which it was committed.
-    pub(super) fn consume(&self, consumer: &mut Consumer, mut receive: impl FnMut(Duration, Duration)) -> Result<()> {
+    pub(crate) fn consume(&self, consumer: &mut Consumer, mut receive: impl FnMut(Duration, Duration)) -> Result<()> {
         let mut received = 0;
         while let Some(records) = self.poll(consumer, received)? {
             consumer.commit()?;
@@ -163,16 +159,16 @@ impl Driver {
 }
 
 /// Sends an event whose key is its send time.
-pub(super) fn send_timed(producer: &Producer, value: &[u8], send_time: Duration) -> Result<()> {
+pub(crate) fn send_timed(producer: &Producer, value: &[u8], send_time: Duration) -> Result<()> {
     let key = u64::try_from(send_time.as_nanos())?.to_be_bytes();
     let _ = producer.send(TOPIC, Record::new(value).key(&key))?;
     Ok(())
 }
 
-pub(super) fn decode_time(key: &[u8]) -> Result<Duration> {
+pub(crate) fn decode_time(key: &[u8]) -> Result<Duration> {
     Ok(Duration::from_nanos(u64::from_be_bytes(key.try_into()?)))
 }
 
-pub(super) fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
+pub(crate) fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }

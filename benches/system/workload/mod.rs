@@ -3,9 +3,9 @@
 //! Settings have their defaults, and a cluster has three replicas. Latency runs from the time at which an event should
 //! have been sent, so a stall counts against every event that it delays. CPU time includes all nodes and clients.
 
-mod driver;
+pub(crate) mod driver;
 mod raw;
-mod recorder;
+pub(crate) mod recorder;
 pub(crate) mod rounds;
 pub(crate) mod scenario;
 pub(crate) mod steady;

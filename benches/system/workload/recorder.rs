@@ -6,7 +6,7 @@ use hdrhistogram::Histogram;
 use support::cpu_seconds;
 
 /// A histogram of microseconds.
-pub(super) struct Latencies(pub(super) Histogram<u64>);
+pub(crate) struct Latencies(pub(crate) Histogram<u64>);
 
 impl Default for Latencies {
     fn default() -> Self {
@@ -15,11 +15,11 @@ impl Default for Latencies {
 }
 
 impl Latencies {
-    pub(super) fn record(&mut self, send_time: Duration, now: Duration) {
+    pub(crate) fn record(&mut self, send_time: Duration, now: Duration) {
         self.0 += u64::try_from(now.saturating_sub(send_time).as_micros()).unwrap_or(u64::MAX);
     }
 
-    pub(super) fn millis(&self, percentile: f64) -> f64 {
+    pub(crate) fn millis(&self, percentile: f64) -> f64 {
         self.0.value_at_percentile(percentile) as f64 / 1e3
     }
 }

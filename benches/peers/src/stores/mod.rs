@@ -4,6 +4,7 @@ mod commitlog;
 mod fjall;
 mod okaywal;
 mod raft_engine;
+mod raw;
 mod taffrail;
 mod wal_db;
 mod writeahead;
@@ -88,6 +89,9 @@ pub const TAFFRAIL: Library = Library { name: "taffrail", exclusion: |_| None, m
 /// does not count as a competing library.
 pub const TAFFRAIL_FORWARDS: Library =
     Library { name: "taffrail forwards", exclusion: |_| None, measure: taffrail::measure_forwards };
+
+/// Shows what the system calls and the checksums cost, and does not count as a competing library.
+pub const RAW_LOOP: Library = Library::new::<raw::RawStore>("raw loop");
 
 pub const PEERS: [Library; 6] = [
     Library::new::<commitlog::CommitLogStore>("commitlog"),

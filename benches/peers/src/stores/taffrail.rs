@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use taffrail::config::Durability;
-use taffrail::storage::FileStorage;
+use taffrail::storage::{FileStorage, ReadMode};
 use taffrail::{BatchBuilder, Log, Offset, Partition, PartitionConfig, Producer, ReadOptions, Record, TopicConfig};
 
 use super::Store;
@@ -40,7 +40,8 @@ impl<const USES_RANGE: bool> Store for PartitionStore<USES_RANGE> {
     fn open(directory: &Path, row: &Row) -> Result<Self> {
         let config = PartitionConfig::new();
         let config = if row.is_durable() { config } else { config.durability(Durability::Os) };
-        let storage = Arc::new(FileStorage::new().mapped_writes(row.maps_writes));
+        let read_mode = if row.maps_reads { ReadMode::Mapped } else { ReadMode::default() };
+        let storage = Arc::new(FileStorage::new().mapped_writes(row.maps_writes).read_mode(read_mode));
         let partition = Partition::builder(directory).config(config).storage(storage).open()?;
         if row.preallocates {
             // This is not timed, like raft-engine's `prefill_for_recycle`. However, raft-engine fills each file only
