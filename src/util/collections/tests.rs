@@ -79,13 +79,13 @@ fn retain_visits_every_item_once_and_can_empty_the_set() {
 
 #[test]
 fn changes_since_finds_the_values_that_two_maps_do_not_share() {
-    let mut random = fastrand::Rng::with_seed(0);
+    let mut random = Random::seeded(0);
     for _ in 0..200 {
-        let earlier: SortedMap<_, _> = (0..random.u8(..100)).map(|key| (2 * key, Arc::new((2 * key, 0)))).collect();
+        let earlier: SortedMap<_, _> = (0..random.below(100)).map(|key| (2 * key, Arc::new((2 * key, 0)))).collect();
         let mut later = earlier.clone();
-        for _ in 0..random.u8(..20) {
-            let key = random.u8(..200);
-            if random.bool() {
+        for _ in 0..random.below(20) {
+            let key = random.below(200);
+            if random.below(2) == 0 {
                 later.insert(key, Arc::new((key, 1)))
             } else {
                 later.remove(&key)
