@@ -1,36 +1,68 @@
 //! Far more calls at once than a coordinator can commit together.
 
-use taffrail::Offset;
 use taffrail::testkit::LogTestExt as _;
+use taffrail::{Log, Offset};
 
 use super::executor::{block_on, poll_once};
 use super::fixture::Fixture;
 use crate::support::wait_until;
 
 const OFFSETS_TOPIC: &str = "__consumer_offsets";
-const COMMITS: u64 = 15_000;
+
+/// Returns the number of records that were ever appended to the offsets topic.
+fn written(log: &Log) -> u64 {
+    let partitions = log.describe_topic(OFFSETS_TOPIC).unwrap().config.get_partitions();
+    let end_of = |index| log.raw_partition(OFFSETS_TOPIC, index).map_or(0, |partition| partition.log_end_offset().0);
+    (0..partitions).map(end_of).sum()
+}
 
 #[test]
 fn each_commit_of_a_burst_is_written_once() {
+    // All names have the same hash, and therefore share a partition of the offsets topic.
+    let name = |bits: u64| (0..6).map(|bit| if bits >> bit & 1 == 0 { "Aa" } else { "BB" }).collect::<String>();
+    let groups: Vec<_> = (0..64).map(name).collect();
     let fixture = Fixture::local_leader();
     let log = &fixture.log;
     let topic = fixture.topic_with_records(1);
-    let commit = || Box::pin(log.commit_offset_async("group", (&*topic, 0), Offset(1)));
-    block_on(commit()).unwrap();
-    let partitions = log.describe_topic(OFFSETS_TOPIC).unwrap().config.get_partitions();
-    let end_of = |index| log.raw_partition(OFFSETS_TOPIC, index).map_or(0, |partition| partition.log_end_offset().0);
-    let written = || (0..partitions).map(end_of).sum::<u64>();
-    let expected = written() + COMMITS;
+    let commit = |group| Box::pin(log.commit_offset_async(group, (&*topic, 0), Offset(1)));
+    groups.iter().for_each(|group| block_on(commit(group)).unwrap());
+    let expected = written(log) + 15_000;
 
     let stall = fixture.stall_syncs();
-    let mut commits: Vec<_> = (0..COMMITS).map(|_| commit()).collect();
+    let mut commits: Vec<_> = groups.iter().cycle().take(15_000).map(|group| commit(group)).collect();
     for commit in &mut commits {
         assert!(poll_once(commit).is_none());
     }
-    wait_until("all commits are appended", || written() >= expected);
+    wait_until("all commits are appended", || written(log) >= expected);
     drop(stall);
     for commit in commits {
         block_on(commit).unwrap();
     }
-    assert_eq!(written(), expected);
+    assert_eq!(written(log), expected);
+}
+
+#[test]
+fn commit_of_another_group_overtakes_a_burst() {
+    const BURST: u64 = 5_000;
+    const IN_PROGRESS: u64 = 256;
+    let fixture = Fixture::local_leader();
+    let log = &fixture.log;
+    let topic = fixture.topic_with_records(1);
+    let commit = |group| Box::pin(log.commit_offset_async(group, (&*topic, 0), Offset(1)));
+    ["busy", "other"].into_iter().for_each(|group| block_on(commit(group)).unwrap());
+    let before = written(log);
+
+    let stall = fixture.stall_syncs();
+    let mut commits: Vec<_> = (0..BURST).map(|_| commit("busy")).chain([commit("other")]).collect();
+    for commit in &mut commits {
+        assert!(poll_once(commit).is_none());
+    }
+    wait_until("the other group's commit is appended", || written(log) > before + IN_PROGRESS);
+    let written_in_stall = written(log) - before;
+    drop(stall);
+    // The last commit of the burst finishes although nobody polls the earlier ones.
+    for commit in commits.into_iter().rev() {
+        block_on(commit).unwrap();
+    }
+    assert_eq!([written_in_stall, written(log) - before], [IN_PROGRESS + 1, BURST + 1]);
 }

@@ -169,7 +169,8 @@ pub(crate) fn commit_offset(
     partition: TopicPartition,
     offset: CommittedOffset,
 ) -> Result<()> {
-    let reply = node.scheduler().block_on(begin_commit(node, group, partition, offset))??;
+    let deadline = node.env().api_deadline();
+    let reply = node.scheduler().block_on(begin_commit(node, group, partition, offset, deadline))??;
     reply.wait().map_err(explain_commit_error)
 }
 
@@ -181,7 +182,10 @@ pub(crate) async fn commit_offset_async(
     partition: TopicPartition,
     offset: CommittedOffset,
 ) -> Result<()> {
-    let reply = begin_commit(&node, &group, partition, offset).await?;
+    // The commits that hold the slots have earlier deadlines, so the wait ends in time.
+    let deadline = node.env().api_deadline();
+    let _slot = node.groups().commit_slots.acquire(&group).await;
+    let reply = begin_commit(&node, &group, partition, offset, deadline).await?;
     reply.wait_async().await.map_err(explain_commit_error)
 }
 
@@ -190,8 +194,8 @@ async fn begin_commit(
     group: &str,
     partition: TopicPartition,
     offset: CommittedOffset,
+    deadline: MonotonicTime,
 ) -> Result<PendingReply<()>> {
-    let deadline = node.env().api_deadline();
     let topic_id = find_topic_id(node, &partition, offset.position(), deadline).await?;
     let offsets = vec![(partition, offset.into())];
     node.groups().begin_non_member_commit(group, (offsets, &[topic_id]), deadline).await

@@ -16,6 +16,8 @@ use std::fmt;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+#[cfg(feature = "async")]
+use super::commit_slots::CommitSlots;
 use super::coordinator::{GroupCoordinator, GroupRequest, LocalMembers};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
@@ -51,6 +53,8 @@ pub(crate) struct GroupClient {
     route: Box<dyn CoordinatorRoute>,
     coordinator: Arc<GroupCoordinator>,
     keep_alives: KeepAlives,
+    #[cfg(feature = "async")]
+    pub(crate) commit_slots: CommitSlots,
 }
 
 impl GroupClient {
@@ -71,6 +75,8 @@ impl GroupClient {
             route,
             coordinator,
             keep_alives: KeepAlives::new(interval),
+            #[cfg(feature = "async")]
+            commit_slots: CommitSlots::default(),
         })
     }
 
