@@ -9,7 +9,7 @@ use taffrail::cluster::transport::TcpTransport;
 use taffrail::storage::MemoryStorage;
 use taffrail::{ClusterConfig, Log, NodeId, Transport};
 
-use crate::connections::{ANY_PORT, TIMEOUT, assert_connected, builder, wait_until};
+use crate::connections::{ANY_PORT, TIMEOUT, assert_connected, builder, expect_outgoing_error, wait_until};
 
 /// The nodes from this id on were added later, and no node lists them.
 const ADDED: u32 = 2;
@@ -89,4 +89,19 @@ fn process_at_the_expected_address_replaces_a_stranger() {
             status.to_string().contains("another process is connected as node 1")
         });
     }
+}
+
+/// A node that restarts quickly can connect before its peer has read the end of the previous connection.
+#[test]
+fn second_process_is_not_reported_as_a_duplicate_at_once() {
+    let node = builder(0).allow_nodes(NodeId(1)..=NodeId(1)).bind(ANY_PORT).unwrap();
+    let start = |address| {
+        let builder = builder(1).peer(NodeId(0), node.local_addr()).advertise(address);
+        builder.reconnect_backoff(Duration::MAX, Duration::MAX).bind(address).unwrap()
+    };
+    let [first_address, second_address, ..] = reserve_addresses();
+    let first = start(first_address);
+    wait_until(&first, |status| status.peers[&NodeId(0)].is_connected());
+    let second = start(second_address);
+    expect_outgoing_error(&second, 0, "the previous connection of node 1 has not ended yet");
 }

@@ -16,7 +16,7 @@ use super::link::Link;
 use super::priority::Priority;
 use super::settings::Settings;
 use super::status::PeerStatus;
-use crate::clock::{Clock, SystemClock};
+use crate::clock::{Clock, MonotonicTime, SystemClock};
 use crate::cluster::transport::{ClusterIdentity, Frame, MAX_FRAME_BYTES};
 use crate::types::NodeId;
 use crate::util::collections::{SortedMap, SortedSet};
@@ -25,6 +25,8 @@ use crate::util::trace;
 
 /// The time that a closing node has to send its last responses.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
+/// The time in which this node notices that a peer has closed its connections. The peer may restart sooner.
+const CLOSE_DELAY: Duration = Duration::from_millis(500);
 /// The number of peers beyond which only the application can add more. Each peer takes four threads.
 const MAX_PEERS: usize = 256;
 
@@ -108,6 +110,20 @@ struct Incoming {
     /// Increases in the order in which connections are accepted.
     connection_id: u64,
     socket: Arc<TcpStream>,
+    /// When another process first tried to connect with the same node id.
+    contested_at: Option<MonotonicTime>,
+}
+
+impl Incoming {
+    /// Records that another process claims the node id. Fails until the connection has outlasted [`CLOSE_DELAY`].
+    fn contest(&mut self, node: NodeId) -> Result<(), Rejection> {
+        let now = SystemClock.monotonic();
+        let contested_at = *self.contested_at.get_or_insert(now);
+        if now.since(contested_at) < CLOSE_DELAY {
+            return Err(Rejection::transient(format!("the previous connection of node {node} has not ended yet")));
+        }
+        Ok(())
+    }
 }
 
 impl Drop for Incoming {
@@ -296,7 +312,8 @@ impl Peers {
         if incoming.as_ref().is_ok_and(|current| current.connection_id > connection_id) {
             return Err(Rejection::transient(format!("node {from} has a newer connection")));
         }
-        *incoming = Ok(Incoming { cluster: request.cluster.clone(), origin: origin.clone(), connection_id, socket });
+        let cluster = request.cluster.clone();
+        *incoming = Ok(Incoming { cluster, origin: origin.clone(), connection_id, socket, contested_at: None });
         peer.outgoing[priority as usize].skip_backoff();
         Ok(())
     }
@@ -375,7 +392,10 @@ impl Peer {
                     *incoming = Err("the process was not at the peer's address".to_owned());
                     continue;
                 }
-                Conflict::Duplicate => RejectionKind::Duplicate,
+                Conflict::Duplicate => {
+                    current.contest(request.from)?;
+                    RejectionKind::Duplicate
+                }
                 Conflict::Undecided => RejectionKind::Other,
                 Conflict::SecondIsMember => {
                     *incoming = Err("the process had not joined the cluster".to_owned());
