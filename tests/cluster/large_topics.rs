@@ -1,11 +1,12 @@
 //! Topics with more replicas than a node creates at once.
 
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
-use taffrail::storage::Fault;
+use taffrail::storage::{Fault, Operation, OperationKind, Storage as _};
 use taffrail::{Record, TopicConfig};
 
-use crate::support::cluster::TestCluster;
+use crate::support::cluster::{DIRECTORY, TestCluster};
 
 const LAST_PARTITION: u32 = 259;
 
@@ -59,4 +60,19 @@ fn unfinished_creation_continues_after_a_power_loss() {
         producer.send("large", Record::new("value").partition(partition)).unwrap().wait().unwrap();
         assert_eq!(cluster.values(1, "large", partition), ["value"]);
     }
+}
+
+/// A listing takes longer with each partition of the node.
+#[test]
+fn creation_and_deletion_of_a_topic_do_not_list_the_other_topics() {
+    let cluster = TestCluster::new(1);
+    let storage = cluster.storage(1);
+    cluster.run_for(Duration::from_secs(5));
+    storage.record_history();
+    cluster.create_topic("t", TopicConfig::new().partitions(3));
+    cluster.log(1).delete_topic("t").unwrap();
+    cluster.run_for(Duration::from_secs(5));
+    let is_listing = |operation: &Operation| operation.kind == OperationKind::List && operation.path == *DIRECTORY;
+    assert_eq!(storage.history().into_iter().filter(is_listing).count(), 0);
+    assert!(!storage.list(DIRECTORY.as_ref()).unwrap().iter().any(|entry| entry.name.starts_with("t-")));
 }

@@ -29,7 +29,6 @@ mod node_state;
 mod publisher;
 mod quorum_host;
 mod readiness;
-mod replica_jobs;
 mod replica_loader;
 mod service;
 mod shutdown;

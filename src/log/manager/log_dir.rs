@@ -46,11 +46,14 @@ use crate::storage::directory_names::DirectoryNames;
 use crate::storage::formats;
 use crate::storage::{DirEntry, LockMode, Storage, StorageLock};
 use crate::types::{NodeId, Offset, TopicId, TopicPartition};
+use crate::util::collections::SortedSet;
 use crate::util::sync::Mutex;
 use crate::util::trace;
 
 pub(crate) use crate::storage::directory::META_PROPERTIES_FILE;
 
+/// The directory can have thousands of entries, so up to this many names are quicker to look up than to list.
+const MAX_LOOKUPS: usize = 256;
 const IGNORED_DIRS: &[&str] = &["lost+found", "remote-log-index-cache"];
 /// Suffixes of partition directories that a broker is deleting, is moving, or does not recognize.
 const IGNORED_SUFFIXES: &[&str] = &[DELETE_SUFFIX, "-future", STRAY_SUFFIX];
@@ -235,9 +238,32 @@ impl LogDir {
 
     /// Returns the partitions on disk, excluding the metadata log.
     pub(crate) fn list_partitions(&self) -> Result<Vec<TopicPartition>> {
-        let entries = list(&*self.storage, &self.directory)?;
+        Ok(self.partitions_among(&self.list()?))
+    }
+
+    pub(crate) fn list(&self) -> Result<Vec<DirEntry>> {
+        list(&*self.storage, &self.directory)
+    }
+
+    /// Like [`Self::list`], but may omit the entries that are not among `names`.
+    pub(crate) fn list_at_least(&self, names: &SortedSet<String>) -> Result<Vec<DirEntry>> {
+        if names.len() > MAX_LOOKUPS {
+            return self.list();
+        }
+        let mut entries = Vec::new();
+        for name in names.iter().filter(|name| !self.is_free(name)) {
+            if self.storage.list(&self.path(name)).is_err() {
+                return self.list();
+            }
+            entries.push(DirEntry::directory(name.clone()));
+        }
+        Ok(entries)
+    }
+
+    /// Like [`Self::list_partitions`], for some of the directory's entries.
+    pub(crate) fn partitions_among(&self, entries: &[DirEntry]) -> Vec<TopicPartition> {
         let mut names = Vec::new();
-        for entry in &entries {
+        for entry in entries {
             let Ok(Some(name)) = parse_partition_dir(entry) else { continue };
             // A hidden directory is skipped only if it is known not to be a partition.
             let is_hidden = name.topic.starts_with('.');
@@ -248,7 +274,7 @@ impl LogDir {
                 names.push(name);
             }
         }
-        Ok(names)
+        names
     }
 
     /// Returns `true` if the journal may have records of `topic` that have not been replayed.
@@ -315,13 +341,11 @@ impl LogDir {
 
     /// Checks that the name of each of `partitions` is free, or is that of a directory without a partition's files.
     pub(crate) fn check_paths_available(&self, topic: &str, partitions: Range<u32>) -> Result<()> {
-        // The directory can have thousands of entries, so a few names are quicker to look up than to list.
-        const MAX_LOOKUPS: usize = 256;
-        let is_free = |index| self.is_free(&TopicPartition::from((topic, index)));
+        let is_free = |index| self.is_free(&TopicPartition::from((topic, index)).to_string());
         if partitions.len() <= MAX_LOOKUPS && partitions.clone().all(is_free) {
             return Ok(());
         }
-        for entry in list(&*self.storage, &self.directory)? {
+        for entry in self.list()? {
             let Ok(name) = TopicPartition::from_directory_name(&entry.name) else { continue };
             if !name.topic.eq_ignore_ascii_case(topic) || !partitions.contains(&name.partition) {
                 continue;
@@ -342,8 +366,8 @@ impl LogDir {
     }
 
     /// Returns `true` if nothing has this name, not even a link to a missing target.
-    fn is_free(&self, name: &TopicPartition) -> bool {
-        let path = self.path(&name.to_string());
+    fn is_free(&self, name: &str) -> bool {
+        let path = self.path(name);
         let may_be_link = self.storage.as_file_storage().is_some_and(|files| files.check_ordinary(&path).is_err());
         !may_be_link && matches!(file_exists(&*self.storage, &path), Ok(false))
     }
@@ -449,9 +473,9 @@ impl LogDir {
 
     /// Returns the names of the directories that [`Self::rename_for_removal`] has created, except those that hold only
     /// the files of other programs.
-    pub(crate) fn list_renamed(&self) -> Result<Vec<String>> {
+    pub(crate) fn renamed_among(&self, entries: &[DirEntry]) -> Result<Vec<String>> {
         let mut names = Vec::new();
-        for entry in list(&*self.storage, &self.directory)? {
+        for entry in entries {
             let Some((_, id)) = entry.name.strip_suffix(DELETE_SUFFIX).and_then(|rest| rest.rsplit_once('.')) else {
                 continue;
             };
@@ -460,13 +484,13 @@ impl LogDir {
                 && let Some(files) = list_if_exists(&*self.storage, &self.path(&entry.name))?
                 && (files.is_empty() || files.iter().any(is_own_file))
             {
-                names.push(entry.name);
+                names.push(entry.name.clone());
             }
         }
         Ok(names)
     }
 
-    /// Deletes one of the directories of [`Self::list_renamed`]. Returns early once `should_pause` does.
+    /// Deletes one of the directories of [`Self::renamed_among`]. Returns early once `should_pause` does.
     pub(crate) fn remove_renamed(&self, name: &str, should_pause: &dyn Fn() -> bool) -> Result<()> {
         let directory = self.path(name);
         let entries = list_if_exists(&*self.storage, &directory)?;
@@ -514,9 +538,9 @@ impl LogDir {
     }
 
     /// Returns the partitions whose directory is a symbolic link to a missing target.
-    pub(crate) fn list_dangling_links(&self) -> Result<Vec<TopicPartition>> {
+    pub(crate) fn dangling_links_among(&self, entries: &[DirEntry]) -> Vec<TopicPartition> {
         let mut names = Vec::new();
-        for entry in list(&*self.storage, &self.directory)? {
+        for entry in entries {
             if !entry.is_directory
                 && let Ok(name) = TopicPartition::from_directory_name(&entry.name)
                 && let Err(error) = self.storage.modified(&self.path(&entry.name))
@@ -525,7 +549,7 @@ impl LogDir {
                 names.push(name);
             }
         }
-        Ok(names)
+        names
     }
 
     /// Removes the symbolic link, if any, of a deleted partition whose directory cannot be found. A leftover link would

@@ -35,6 +35,7 @@ use crate::partition::journal::{Journal, Overlap};
 use crate::partition::{
     LogContext, OffsetCheckpoints, Partition, PartitionKind, QuotaShare, QuotaUsage, SYNC_FAILED_FILE,
 };
+use crate::storage::DirEntry;
 use crate::storage::checkpoint::skip_if_disk_full;
 use crate::storage::directory::file_exists;
 use crate::storage::directory_names::DirectoryNames;
@@ -304,7 +305,7 @@ impl LogManager {
     /// searches partitions for hanging transactions and used producer ids only at startup. This method fails for an
     /// internal topic, whose coordinator would otherwise appear to have no state.
     pub(crate) fn exclude_unreachable_topics(&self, image: &MetadataImage) -> Result<()> {
-        for name in self.log_dir.list_dangling_links()? {
+        for name in self.log_dir.dangling_links_among(&self.log_dir.list()?) {
             let Some(topic) = image.topic(&name.topic) else { continue };
             if name.partition >= topic.config.partitions {
                 continue;
@@ -420,10 +421,12 @@ impl LogManager {
     /// Returns the deleted topics whose files are being removed in the background. First waits for those whose names
     /// `image` has reused.
     pub(crate) fn removals_in_progress(&self, image: &MetadataImage) -> SortedSet<TopicId> {
-        for topic in image.topics() {
-            self.removals.wait_for_topic(&topic.name);
+        for name in self.removals.topics().values() {
+            if image.topic_names().any(|other| other.eq_ignore_ascii_case(name)) {
+                self.removals.wait_for_topic(name);
+            }
         }
-        self.removals.topics()
+        self.removals.topics().keys().copied().collect()
     }
 
     /// Durably removes the directories of a closed topic that is not among the [`Self::removals_in_progress`].
@@ -438,14 +441,15 @@ impl LogManager {
         self.checkpoints.save()
     }
 
-    /// Starts to remove the partition directories that are neither open nor `busy`, and satisfy `is_stray`. Adds their
-    /// names to `removals`. A directory that was copied in from another log is moved to a `*-stray` directory instead.
-    /// Makes the earlier removals durable, and continues after an error.
+    /// Starts to remove the partition directories among `entries` that are neither open nor `busy`, and satisfy
+    /// `is_stray`. Adds their names to `removals`. A directory that was copied in from another log is moved to a
+    /// `*-stray` directory instead. Makes the earlier removals durable, and continues after an error.
     ///
     /// A corrupt topic id is first corrected from `image`, so that it is not mistaken for that of another topic.
     pub(crate) fn remove_strays(
         self: &Arc<Self>,
         image: &MetadataImage,
+        entries: &[DirEntry],
         busy: &SortedSet<String>,
         removals: &mut SortedSet<String>,
         is_stray: &dyn Fn(TopicId, &TopicPartition) -> bool,
@@ -453,10 +457,10 @@ impl LogManager {
         let topics = self.topics.snapshot();
         let is_open =
             |name: &TopicPartition| topics.get(&*name.topic).is_some_and(|topic| topic.replica(name.partition).is_ok());
-        let renamed = self.log_dir.list_renamed()?.into_iter().filter(|name| !busy.contains(name));
+        let renamed = self.log_dir.renamed_among(entries)?.into_iter().filter(|name| !busy.contains(name));
         let mut strays: Vec<_> = renamed.map(|name| (name, Removal::Renamed)).collect();
         let mut result = Ok(());
-        for name in self.log_dir.list_partitions()? {
+        for name in self.log_dir.partitions_among(entries) {
             if is_open(&name) || busy.contains(&name.to_string()) {
                 continue;
             }
@@ -479,7 +483,7 @@ impl LogManager {
                 Err(error) => keep_first_error(&mut result, Err(error)),
             }
         }
-        for name in self.log_dir.list_dangling_links()? {
+        for name in self.log_dir.dangling_links_among(entries) {
             // Remove a link only if it belonged to a replica. Any other link may be another program's.
             let is_obsolete = match image.topic(&name.topic) {
                 Some(topic) => is_stray(topic.id, &name),

@@ -33,6 +33,8 @@ struct State {
     /// The keys of `removals` that a thread is working on.
     in_progress: SortedSet<String>,
     has_thread: bool,
+    /// Whether a `*-delete` directory may have been created since [`RemovalQueue::take_has_renamed`] was last called.
+    has_renamed: bool,
 }
 
 #[derive(Clone)]
@@ -73,6 +75,11 @@ impl RemovalQueue {
         if state.removals.contains_key(directory) {
             state.needed_names.insert(directory.to_owned());
         }
+    }
+
+    /// Returns `true` if a removal that has left the queue since the last call may have renamed its directory.
+    pub(crate) fn take_has_renamed(&self) -> bool {
+        std::mem::take(&mut self.state.lock().has_renamed)
     }
 
     /// Works on one directory, and returns its name and the result, or `None` if there is none. After an error, the
@@ -127,6 +134,7 @@ impl RemovalQueue {
         let is_paused = should_pause();
         let mut state = self.state.lock();
         state.in_progress.remove(directory);
+        state.has_renamed |= is_needed;
         if !is_paused {
             state.removals.remove(directory);
             state.needed_names.remove(directory);
@@ -142,12 +150,12 @@ impl RemovalQueue {
     }
 
     /// Returns the topics whose directories no other thread may change yet.
-    pub(crate) fn topics(&self) -> SortedSet<TopicId> {
-        let topic_id = |removal: &Removal| match removal {
-            Removal::Partition(id, _) => Some(*id),
+    pub(crate) fn topics(&self) -> SortedMap<TopicId, String> {
+        let topic = |removal: &Removal| match removal {
+            Removal::Partition(id, name) => Some((*id, name.topic.clone())),
             Removal::Renamed => None,
         };
-        self.state.lock().removals.values().filter_map(topic_id).collect()
+        self.state.lock().removals.values().filter_map(topic).collect()
     }
 
     /// Waits until the queue has no topic with this name. Returns whether it had one.

@@ -375,7 +375,7 @@ impl MetadataImage {
     }
 
     /// Returns the names of all topics, in order. This is quicker than [`Self::topics`].
-    pub(super) fn topic_names(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn topic_names(&self) -> impl Iterator<Item = &str> {
         self.topic_ids.keys().map(Arc::as_ref)
     }
 

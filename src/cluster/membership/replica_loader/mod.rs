@@ -18,16 +18,20 @@
 //! the removal thread deletes their files. A directory is *busy* meanwhile, and a replica of that name waits for a
 //! later round. Only the first image's replicas are opened within the round, because the node serves nothing until then.
 
+mod jobs;
+mod strays;
+
 use std::borrow::Cow;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::jobs::ReplicaJobs;
+use self::strays::Strays;
 use super::MemberContext;
 use super::address_book::Addresses;
 use super::events::report_changes;
 use super::node_state::NodeState;
-use super::replica_jobs::ReplicaJobs;
 use crate::clock::MonotonicTime;
 use crate::cluster::replica::WorkQueue;
 use crate::cluster::replica_manager::ReplicaManager;
@@ -65,8 +69,7 @@ pub(super) struct ReplicaLoader {
     withheld: SortedMap<PartitionId, Withheld>,
     /// The topics with new replicas that the latest round has left for the next one.
     unfinished_topics: SortedSet<TopicId>,
-    /// Whether directories of deleted topics or removed replicas may exist.
-    has_strays: bool,
+    strays: Strays,
     /// The directories that were last seen being removed in the background. One that is left after that is a stray.
     removals: SortedSet<String>,
     opening: ReplicaJobs<Result<Partition>>,
@@ -77,7 +80,8 @@ pub(super) struct ReplicaLoader {
     /// The running time at which each replica that waits for its directory began to wait.
     waiting_since: SortedMap<PartitionId, MonotonicTime>,
     configuring: ReplicaJobs<Result<()>>,
-    closing: ReplicaJobs<()>,
+    /// Each job returns the name of its directory.
+    closing: ReplicaJobs<String>,
     poll_backoff: Backoff,
     /// The topics whose configuration some partition may not have.
     stale_configs: SortedSet<TopicId>,
@@ -112,7 +116,7 @@ impl ReplicaLoader {
             node_epoch: None,
             withheld: SortedMap::new(),
             unfinished_topics: SortedSet::new(),
-            has_strays: true,
+            strays: Strays::Anywhere,
             removals: SortedSet::new(),
             opening: ReplicaJobs::new(scheduler),
             creating: SortedSet::new(),
@@ -217,7 +221,7 @@ impl ReplicaLoader {
         self.poll_backoff.reset();
         let has_stale_state =
             self.has_stale_position || self.state.may_have_lost_data || !self.state.incomplete.is_empty();
-        let has_obsolete_files = self.has_strays || !self.removals.is_empty();
+        let has_obsolete_files = !self.strays.is_none() || !self.removals.is_empty();
         let has_unready_replicas = !self.stale_configs.is_empty() || !self.withheld.is_empty();
         (has_obsolete_files || has_stale_state || has_unready_replicas).then_some(RETRY_INTERVAL)
     }
@@ -341,7 +345,7 @@ impl ReplicaLoader {
             match self.withheld.remove(&id).and_then(|replica| replica.opened) {
                 Some(partition) => self.start_closing(id, partition, None, reason),
                 // The failed attempts to open the replica may have left files.
-                None => self.has_strays = true,
+                None => self.strays = Strays::Anywhere,
             }
         }
     }
@@ -364,12 +368,14 @@ impl ReplicaLoader {
             }
             // Errors do not matter, because the files are about to be deleted or recovered.
             let _ = partition.close_with_reason(reason);
+            partition.name().to_string()
         });
     }
 
     fn finish_closing(&mut self) {
-        let closed = self.closing.take_finished();
-        self.has_strays |= !closed.is_empty();
+        for (_, directory) in self.closing.take_finished() {
+            self.strays.suspect(directory);
+        }
     }
 
     /// Marks the reports in `recorded` as done. If the node epoch has changed, instead marks every withheld replica as
@@ -397,11 +403,11 @@ impl ReplicaLoader {
             }
             self.log_manager.unpublish_topic(&topic.name, topic.id);
             for (index, route) in (0..).zip(&topic.routes) {
+                self.strays.suspect(TopicPartition::from((&*topic.name, index)).to_string());
                 let Some(replica) = &route.replica else { continue };
                 let id = PartitionId::new(topic.id, index);
                 self.start_closing(id, replica.partition().clone(), route.replica.clone(), CloseReason::TopicDeleted);
             }
-            self.has_strays = true;
         }
     }
 
@@ -504,20 +510,30 @@ impl ReplicaLoader {
 
     /// Starts to delete the directories of deleted topics and of unassigned replicas, unless they are open or busy.
     fn remove_strays(&mut self, image: &MetadataImage) {
-        let removal_count = self.removals.len();
-        self.removals.retain(|directory| self.log_manager.removals().contains(directory));
-        if !self.has_strays && self.removals.len() == removal_count {
+        let queue = self.log_manager.removals();
+        let finished: Vec<_> = self.removals.iter().filter(|directory| !queue.contains(directory)).cloned().collect();
+        for directory in finished {
+            self.removals.remove(&directory);
+            self.strays.suspect(directory);
+        }
+        if queue.take_has_renamed() {
+            self.strays = Strays::Anywhere;
+        }
+        if self.strays.is_none() {
             return;
         }
         let busy = self.busy_directories();
         let is_assigned = self.assignment_test();
-        let result = self.log_manager.remove_strays(image, &busy, &mut self.removals, &|id, name| {
+        let is_stray = |id, name: &TopicPartition| {
             let Some(topic) = image.topic_by_id(id) else { return true };
             let partition = image.partition(id, name.partition);
             let id = PartitionId::new(id, name.partition);
             topic.name == name.topic && partition.is_some_and(|partition| !is_assigned(id, partition))
-        });
-        self.has_strays = result.is_err();
+        };
+        let entries = self.strays.list(self.log_manager.log_dir());
+        let result = entries
+            .and_then(|entries| self.log_manager.remove_strays(image, &entries, &busy, &mut self.removals, &is_stray));
+        self.strays = if result.is_ok() { Strays::none() } else { Strays::Anywhere };
         self.report_if_failed("delete a replica", result);
     }
 
@@ -543,7 +559,7 @@ impl ReplicaLoader {
                 remaining.push(id);
             }
         }
-        if self.has_strays { None } else { Some(remaining) }
+        self.strays.is_none().then_some(remaining)
     }
 
     /// Returns the replicas whose directories are not busy. Notes the topics of the rest, and reports a replica that
@@ -650,7 +666,7 @@ impl ReplicaLoader {
             let Some(metadata) = image.topic_by_id(id.topic_id).filter(|_| is_wanted) else {
                 match result {
                     Ok(partition) => self.start_closing(id, partition, None, CloseReason::ReplicaRemoved),
-                    Err(_) => self.has_strays = true,
+                    Err(_) => self.strays = Strays::Anywhere,
                 }
                 continue;
             };
