@@ -1,5 +1,6 @@
 //! Methods that only this repository's tests and benchmarks need. Not part of the public API.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::clock::ClockReading;
@@ -27,6 +28,9 @@ pub trait LogTestExt {
 
     /// Makes each read or write of a replica take up to `max_time` of virtual time, and at least half of that.
     fn slow_down_replicas(&self, max_time: Duration);
+
+    /// Returns how often the node's tasks have been woken and run.
+    fn task_wake_ups(&self) -> u64;
 }
 
 impl LogTestExt for Log {
@@ -44,6 +48,10 @@ impl LogTestExt for Log {
 
     fn slow_down_replicas(&self, max_time: Duration) {
         self.node().scheduler().partition_workers().slow_down(max_time);
+    }
+
+    fn task_wake_ups(&self) -> u64 {
+        self.node().scheduler().executor().polls.load(Ordering::Relaxed)
     }
 }
 

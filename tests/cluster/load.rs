@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use taffrail::consumer::ConsumerRecords;
 use taffrail::storage::OperationKind;
+use taffrail::testkit::LogTestExt as _;
 use taffrail::{Consumer, Record, TopicConfig};
 
 use crate::support::cluster::TestCluster;
@@ -188,6 +189,7 @@ struct RoundCosts {
     fetch_requests: usize,
     interrupts: usize,
     syncs: usize,
+    wake_ups: u64,
 }
 
 fn measure_rounds(partitions: u32) -> RoundCosts {
@@ -206,6 +208,8 @@ fn measure_rounds(partitions: u32) -> RoundCosts {
     };
     run_rounds();
     (1..=3).for_each(|node| cluster.storage(node).record_history());
+    let wake_ups = || (1..=3).map(|node| cluster.log(node).task_wake_ups()).sum::<u64>();
+    let earlier_wake_ups = wake_ups();
     let frames = cluster.count_frames(run_rounds);
     let count = |kind| frames.get(kind).copied().unwrap_or(0);
     RoundCosts {
@@ -213,15 +217,20 @@ fn measure_rounds(partitions: u32) -> RoundCosts {
         fetch_requests: count("ReplicaFetchRequest"),
         interrupts: count("InterruptFetchRequest"),
         syncs: count_operations(&cluster, OperationKind::Sync, ""),
+        wake_ups: wake_ups() - earlier_wake_ups,
     }
 }
 
 #[test]
-fn frames_and_syncs_of_a_round_do_not_depend_on_its_partitions() {
+fn round_has_a_fixed_number_of_frames_syncs_and_wake_ups() {
     for partitions in [12, 60, 180] {
         // Each round has a request to both remote leaders, a fetch on each of the six links, and two syncs on each
         // node. The other fetches follow the updates of the high watermarks.
-        let expected = RoundCosts { produce_requests: 20, fetch_requests: 81, interrupts: 0, syncs: 60 };
+        //
+        // Each partition adds six steps to a round. They count here, because virtual time runs each job of a replica as
+        // a task. A worker thread takes one job after another instead.
+        let wake_ups = 452 + 10 * 6 * u64::from(partitions);
+        let expected = RoundCosts { produce_requests: 20, fetch_requests: 81, interrupts: 0, syncs: 60, wake_ups };
         assert_eq!(measure_rounds(partitions), expected, "{partitions} partitions");
     }
 }

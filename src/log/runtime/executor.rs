@@ -66,6 +66,9 @@ pub(crate) struct Executor {
     /// The number of jobs that `run_scan` has in the blocking pool.
     running_scans: Arc<Mutex<usize>>,
     scan_finished: Notify,
+    /// The number of times that a task has been polled.
+    #[cfg(feature = "internals")]
+    pub(crate) polls: AtomicU64,
 }
 
 #[derive(Default)]
@@ -91,6 +94,8 @@ impl Executor {
             panic_handler: OnceLock::new(),
             running_scans: Arc::default(),
             scan_finished: Notify::default(),
+            #[cfg(feature = "internals")]
+            polls: AtomicU64::new(0),
         })
     }
 
@@ -402,6 +407,8 @@ impl Executor {
         task.is_queued.swap(false, Ordering::AcqRel);
         let future = task.state.lock().future.take();
         let Some(mut future) = future else { return };
+        #[cfg(feature = "internals")]
+        self.polls.fetch_add(1, Ordering::Relaxed);
         let poll = self.catch_panic(|| {
             let waker = Waker::from(Arc::clone(task));
             future.as_mut().poll(&mut Context::from_waker(&waker))
