@@ -1,7 +1,7 @@
 //! Collects validated batches from a segment in a single pass.
 //!
-//! One file read is usually enough. Another is needed only if the target batch is unusually far from its index entry,
-//! or larger than the requested size. The pass stops at the first invalid batch and reports the reason.
+//! A small fetch usually needs one file read. A large one first reads a little to find its first batch, because the
+//! batch before that may be large too. The pass stops at the first invalid batch and reports the reason.
 //!
 //! [`read_batches`] serves fetches. It starts at an index entry, skips the batches before the requested offset, and
 //! collects batches up to a limit. `BatchCollector::step` handles any one batch. Once the next base offset is known
@@ -29,6 +29,8 @@ use crate::types::Offset;
 const MAX_DECOMPRESSED_BYTES_PER_READ: usize = 16 << 20;
 /// Extra bytes to read, to allow for skipping to the target batch and peeking at the next header.
 const READ_AHEAD_BYTES: u64 = 4096;
+/// A fetch of more bytes searches for its first batch in a separate read.
+const MAX_SINGLE_READ_BYTES: u64 = 32 << 10;
 const CACHE_LINE_BYTES: usize = 64;
 /// The most bytes to load into the CPU cache ahead of a search. This covers the default index interval and the start of
 /// the batch after it.
@@ -92,6 +94,8 @@ struct BatchCollector<'a> {
     /// Buffered file contents, starting at byte `chunk_start`.
     chunk: Bytes,
     chunk_start: u64,
+    /// Whether the first chunk is only for finding the requested batch, and has not been replaced yet.
+    is_searching: bool,
     position: u64,
     expected: ExpectedOffset,
     /// The offset of the index entry that the read started from. It is cleared once a batch is found to end there.
@@ -117,11 +121,14 @@ pub(super) fn read_batches(
     expected: ExpectedOffset,
     indexed_offset: Option<Offset>,
 ) -> Result<ReadOutput> {
+    let max_fetched_bytes = request.segment_size.saturating_sub(position).min(request.max_bytes as u64);
+    let may_skip = request.from > indexed_offset.unwrap_or(expected.offset);
     let mut collector = BatchCollector {
         log,
         request,
         chunk: Bytes::new(),
         chunk_start: position,
+        is_searching: may_skip && max_fetched_bytes > MAX_SINGLE_READ_BYTES,
         position,
         expected,
         indexed_offset,
@@ -325,7 +332,9 @@ impl BatchCollector<'_> {
     #[inline(never)]
     fn read_chunk(&mut self, len: u64) -> std::result::Result<(), ReadFailure> {
         let max_skipped = u64::from(self.log.config.index_interval_bytes).min(VERIFY_CHUNK_BYTES);
-        let read_size = (self.request.max_bytes as u64).saturating_add(max_skipped + READ_AHEAD_BYTES).max(len);
+        self.is_searching &= self.chunk.is_empty();
+        let wanted_bytes = if self.is_searching { 0 } else { self.request.max_bytes as u64 };
+        let read_size = wanted_bytes.saturating_add(max_skipped + READ_AHEAD_BYTES).max(len);
         let mut read_end = self.position.saturating_add(read_size).min(self.request.segment_size);
         if let Some(predicted_end) = self.predicted_end.filter(|_| self.chunk.is_empty()) {
             let wanted_end = predicted_end.saturating_add(self.log.lookup_margin.bytes());
@@ -383,7 +392,7 @@ impl BatchCollector<'_> {
         if (exceeds_limit && !self.batches.is_empty()) || !self.fits(&header) {
             return Ok(ControlFlow::Break(ReadEnd::LimitReached));
         }
-        if !self.is_buffered(header.size()) {
+        if self.is_searching || !self.is_buffered(header.size()) {
             // All collected batches must share one chunk.
             if !self.batches.is_empty() {
                 return Ok(ControlFlow::Break(ReadEnd::LimitReached));

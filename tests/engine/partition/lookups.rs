@@ -1,4 +1,4 @@
-//! The read calls that a lookup needs once the index is in a file.
+//! The read calls that lookups and scans need.
 
 use taffrail::storage::{MemoryStorage, OperationKind};
 use taffrail::{Durability, Offset, Partition, PartitionConfig, ReadOptions};
@@ -52,4 +52,34 @@ fn scan_leaves_the_index_in_its_file() {
     storage.record_history();
     partition.get(Offset(100)).unwrap().unwrap();
     assert!(reads_of(&storage, "index") > 0);
+}
+
+#[test]
+fn fetch_is_filled_however_large_the_batch_before_it_is() {
+    const MAX_BYTES: usize = 256 << 10;
+    let mut random = fastrand::Rng::with_seed(1);
+    let storage = MemoryStorage::new(1);
+    let partition = wal::open(&storage, PartitionConfig::new().durability(Durability::Os));
+    let sizes: Vec<_> = (0..40).map(|_| random.choice([10, 3_000, 50_000, 100_000]).unwrap()).collect();
+    for size in &sizes {
+        wal::append_unsynced(&partition, 2, &"v".repeat(size / 2));
+    }
+    let batch_bytes = |index: usize| {
+        let fetched = partition.read(Offset(2 * index as u64), ReadOptions::new().max_bytes(0)).unwrap();
+        fetched.batches().iter().map(|batch| batch.header().size()).sum::<u64>()
+    };
+    let sizes: Vec<_> = (0..sizes.len()).map(batch_bytes).collect();
+    for first in 0..sizes.len() {
+        let fits = |count: &usize| sizes[first..first + count].iter().sum::<u64>() <= MAX_BYTES as u64;
+        let expected = (1..=sizes.len() - first).take_while(fits).count();
+        storage.record_history();
+        let earlier_operations = storage.history().len();
+        let fetched = partition.read(Offset(2 * first as u64), ReadOptions::new().max_bytes(MAX_BYTES)).unwrap();
+        assert_eq!(fetched.batches().iter().count(), expected, "from batch {first}");
+
+        let start: u64 = sizes[..first].iter().sum();
+        let reads = storage.history().split_off(earlier_operations);
+        let skipped_bytes = reads.iter().map(|read| read.range.end.min(start).saturating_sub(read.range.start));
+        assert!(skipped_bytes.sum::<u64>() <= 32 << 10, "from batch {first}: {reads:?}");
+    }
 }
