@@ -1,7 +1,7 @@
 //! `taffrail produce`: writes the lines of stdin as records.
 
 use std::collections::VecDeque;
-use std::io::{self, BufRead as _, Read as _, StdinLock};
+use std::io::{self, BufRead as _, BufReader, Read as _, StdinLock};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
@@ -22,8 +22,10 @@ use crate::{Result, directory};
 /// The limit for one input line. It is large enough for the largest record that a producer accepts by default, even in
 /// hex.
 const MAX_LINE_BYTES: u64 = 128 << 20;
-/// The number of lines that the stdin thread may read ahead.
-const MAX_QUEUED_LINES: usize = 64;
+/// The size of a read from stdin. Its lines are passed on together, because waking a thread costs more than a line.
+const READ_BYTES: usize = 64 << 10;
+/// The number of reads that the stdin thread may be ahead.
+const MAX_QUEUED_READS: usize = 4;
 
 /// Write each line of stdin as a record
 ///
@@ -61,18 +63,25 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let interrupt = Interrupt::register()?;
     let log = directory::builder(&arguments.dir, &arguments.store)?.open()?;
     let producer = log.producer().open()?;
-    let lines = read_lines()?;
+    let input = read_in_background()?;
     let mut outcome = Outcome::default();
     let mut line_number = 0;
-    while outcome.first_failure.is_none() && !interrupt.is_requested() {
-        match lines.recv_timeout(interrupt::CHECK_INTERVAL) {
-            Ok(line) => {
-                line_number += 1;
-                match line.and_then(|line| send_line(&producer, arguments, line)) {
-                    Ok(delivery) => outcome.pending.push_back((line_number, delivery)),
-                    Err(error) => outcome.fail(line_number, &*error),
+    let should_stop = |outcome: &Outcome| outcome.first_failure.is_some() || interrupt.is_requested();
+    while !should_stop(&outcome) {
+        match input.recv_timeout(interrupt::CHECK_INTERVAL) {
+            Ok(Ok(lines)) => {
+                for line in lines.split(|byte| *byte == b'\n') {
+                    line_number += 1;
+                    match send_line(&producer, arguments, line) {
+                        Ok(delivery) => outcome.pending.push_back((line_number, delivery)),
+                        Err(error) => outcome.fail(line_number, &*error),
+                    }
+                    if should_stop(&outcome) {
+                        break;
+                    }
                 }
             }
+            Ok(Err(error)) => outcome.fail(line_number + 1, &*error),
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => break,
         }
@@ -97,12 +106,12 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
 }
 
 /// Reads stdin on another thread, because a blocked read cannot be interrupted.
-fn read_lines() -> io::Result<Receiver<Result<Vec<u8>>>> {
-    let (sender, receiver) = mpsc::sync_channel(MAX_QUEUED_LINES);
+fn read_in_background() -> io::Result<Receiver<Result<Vec<u8>>>> {
+    let (sender, receiver) = mpsc::sync_channel(MAX_QUEUED_READS);
     std::thread::Builder::new().spawn(move || {
-        let mut stdin = io::stdin().lock();
-        while let Some(line) = read_line(&mut stdin).transpose() {
-            if sender.send(line).is_err() {
+        let mut stdin = BufReader::with_capacity(READ_BYTES, io::stdin().lock());
+        while let Some(lines) = read_lines(&mut stdin).transpose() {
+            if sender.send(lines).is_err() {
                 return;
             }
         }
@@ -110,44 +119,48 @@ fn read_lines() -> io::Result<Receiver<Result<Vec<u8>>>> {
     Ok(receiver)
 }
 
-/// Returns the next line without its newline, or `None` at the end of the input.
-fn read_line(stdin: &mut StdinLock<'_>) -> Result<Option<Vec<u8>>> {
-    let mut line = Vec::new();
+/// Waits for the next line, and returns it with the complete lines that have already arrived after it. The last newline
+/// is removed. Returns `None` at the end of the input.
+fn read_lines(stdin: &mut BufReader<StdinLock<'_>>) -> Result<Option<Vec<u8>>> {
+    let mut lines = Vec::new();
     let mut limited = stdin.take(MAX_LINE_BYTES);
-    let length = limited.read_until(b'\n', &mut line).map_err(|error| format!("cannot read stdin: {error}"))?;
+    let length = limited.read_until(b'\n', &mut lines).map_err(|error| format!("cannot read stdin: {error}"))?;
     if length == 0 {
         return Ok(None);
     }
     if length as u64 == MAX_LINE_BYTES {
         return Err("the line is longer than 128 MiB".into());
     }
-    if line.ends_with(b"\n") {
-        line.pop();
+    if let Some(last_newline) = stdin.buffer().iter().rposition(|byte| *byte == b'\n') {
+        lines.extend_from_slice(&stdin.buffer()[..=last_newline]);
+        stdin.consume(last_newline + 1);
     }
-    Ok(Some(line))
+    if lines.ends_with(b"\n") {
+        lines.pop();
+    }
+    Ok(Some(lines))
 }
 
-fn parse(arguments: &Arguments, mut line: Vec<u8>) -> Result<InputRecord> {
+fn parse(arguments: &Arguments, line: &[u8]) -> Result<InputRecord> {
     if arguments.json_input {
-        return record_json::parse(&line);
+        return record_json::parse(line);
     }
     let mut record = InputRecord::default();
     if arguments.tombstones {
-        record.key = Some(line);
+        record.key = Some(line.to_vec());
     } else if let Some(separator) = &arguments.key_separator {
         let position = line.windows(separator.len()).position(|window| window == separator.as_bytes());
         let position = position.ok_or_else(|| format!("the key separator {separator:?} is missing"))?;
-        record.value = Some(line.split_off(position + separator.len()));
-        line.truncate(position);
-        record.key = Some(line);
+        record.key = Some(line[..position].to_vec());
+        record.value = Some(line[position + separator.len()..].to_vec());
     } else {
         record.key = arguments.key.clone().map(String::into_bytes);
-        record.value = Some(line);
+        record.value = Some(line.to_vec());
     }
     Ok(record)
 }
 
-fn send_line(producer: &Producer, arguments: &Arguments, line: Vec<u8>) -> Result<Delivery> {
+fn send_line(producer: &Producer, arguments: &Arguments, line: &[u8]) -> Result<Delivery> {
     let input = parse(arguments, line)?;
     let mut record = match &input.value {
         Some(value) => Record::new(value),

@@ -33,6 +33,18 @@ fn lines_become_records_with_keys_headers_and_tombstones() {
 }
 
 #[test]
+fn lines_of_any_length_survive_the_boundaries_between_reads() {
+    let lengths = [0, 0, 1, 200, 7_000, 65_535, 65_536, 0, 150_000, 3];
+    let lines = (b'a'..=b'z').zip(lengths.iter().cycle()).map(|(letter, length)| vec![letter; *length]);
+    let mut input = lines.collect::<Vec<_>>().join(&b'\n');
+    input.extend_from_slice(b"\n\n\n");
+    let workspace = Workspace::with_orders(0);
+    workspace.run_with_input("produce data orders:0", &input).success();
+    let values = workspace.command("consume data orders --values").output().unwrap().stdout;
+    assert!(values == input, "{} bytes became {}", input.len(), values.len());
+}
+
+#[test]
 fn json_output_can_be_produced_again() {
     let workspace = Workspace::new();
     workspace.ok("create-topic data orders --partitions 2 --retention unlimited --create-log");
