@@ -4,8 +4,11 @@
     tests/interop/drivers/install
     TAFFRAIL_BIN=target/release/taffrail target/interop/venv/bin/python tests/interop/drivers/benchmark.py
 
-Each system runs as three processes. The topic has 200 partitions with three replicas and min.insync.replicas=2, and
-neither system syncs an event before it acknowledges the event. Kafka has the JVM options of its start script.
+Each system runs as three processes. The topic has 200 partitions with three replicas and min.insync.replicas=2.
+taffrail runs with its defaults, which sync every event on every replica before the acknowledgement, and again with
+`--durability auto`. Like Kafka, that does not wait for syncs. Kafka has the JVM options of its start script.
+
+The three setups take turns, and the table gives the medians of their rounds.
 
 The client is `clients/Load.java`, which sends keyed events of 1 KiB and reads them in a consumer group. The servers
 and the client keep running through these phases, so the warm-up compiles the code of both:
@@ -22,10 +25,12 @@ import argparse
 import json
 import os
 import re
+import statistics
 import subprocess
 import sys
 import tempfile
 import time
+from functools import partial
 from pathlib import Path
 
 from servers import ROOT, Kafka, Taffrail, java, spawn
@@ -43,11 +48,6 @@ MODERATE_RATE = 10_000
 MAX_EVENTS = 6_000_000
 
 
-def cpu_seconds(cluster):
-    stats = (Path(f"/proc/{node.process.pid}/stat").read_text().split() for node in cluster.nodes.values())
-    return sum(int(fields[13]) + int(fields[14]) for fields in stats) / os.sysconf("SC_CLK_TCK")
-
-
 def memory_mib(cluster, field):
     statuses = (Path(f"/proc/{node.process.pid}/status").read_text() for node in cluster.nodes.values())
     return sum(int(re.search(rf"{field}:\s+(\d+) kB", status)[1]) for status in statuses) / 1024
@@ -55,13 +55,13 @@ def memory_mib(cluster, field):
 
 def run_phase(cluster, client, rate, seconds):
     """Returns the client's results, and the servers' CPU time per event as `cpu_us`."""
-    cpu_before = cpu_seconds(cluster)
+    cpu_before = cluster.cpu_seconds()
     print(rate, seconds, MAX_EVENTS, file=client.stdin, flush=True)
     line = client.stdout.readline()
     if not line:
         raise RuntimeError(f"the client exited with {client.wait()}")
     result = json.loads(line)
-    result["cpu_us"] = (cpu_seconds(cluster) - cpu_before) / result["events"] * 1e6
+    result["cpu_us"] = (cluster.cpu_seconds() - cpu_before) / result["events"] * 1e6
     print(f"{cluster.name}, {seconds:g} s at the rate {rate or 'unlimited'}: {line}", end="", file=sys.stderr)
     return result
 
@@ -115,15 +115,21 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--warm-up-seconds", type=float, default=90, help="the length of both warm-ups together")
     parser.add_argument("--seconds", type=float, default=30, help="the length of each measurement")
+    parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--directory", type=Path, default=ROOT / "target", help="a directory on the disk to measure")
     options = parser.parse_args()
 
-    kafka = measure(Kafka, options, jvm=KAFKA_JVM)
-    taffrail = measure(Taffrail, options)
-    print("| Measure | taffrail | Kafka | Ratio |\n|---|--:|--:|--:|")
-    for title, ours in taffrail.items():
-        theirs = kafka[title]
-        print(f"| {title} | {format_value(ours)} | {format_value(theirs)} | {ours / theirs:.2f} |")
+    setups = [
+        partial(measure, Taffrail, options),
+        partial(measure, Taffrail, options, arguments=["--durability", "auto"]),
+        partial(measure, Kafka, options, jvm=KAFKA_JVM),
+    ]
+    rounds = [[setup() for setup in setups] for _ in range(options.rounds)]
+    print("| Measure | taffrail | With `Auto` | Kafka | Ratio | Ratio with `Auto` |\n|---|--:|--:|--:|--:|--:|")
+    for title in rounds[0][0]:
+        default, auto, kafka = (statistics.median(run[title] for run in runs) for runs in zip(*rounds))
+        values = " | ".join(map(format_value, (default, auto, kafka)))
+        print(f"| {title} | {values} | {default / kafka:.2f} | {auto / kafka:.2f} |")
 
 
 if __name__ == "__main__":

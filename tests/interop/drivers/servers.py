@@ -141,6 +141,11 @@ class Cluster:
         for node in self._select(ids):
             self._signal(node, signal.SIGKILL)
 
+    def cpu_seconds(self):
+        """Returns the CPU time that the running nodes have used. Needs Linux."""
+        stats = (Path(f"/proc/{node.process.pid}/stat").read_text().split() for node in self.nodes.values())
+        return sum(int(fields[13]) + int(fields[14]) for fields in stats) / os.sysconf("SC_CLK_TCK")
+
     def format(self, *ids):
         pass
 
