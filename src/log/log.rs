@@ -999,6 +999,9 @@ impl Log {
 
     /// Like [`Self::commit_offset`], for `async` code. If the future is dropped, the offset may still be committed.
     ///
+    /// A node sends up to 256 commits of one group at a time, and the others wait in order. A retry can still take
+    /// effect after a later commit, so wait for a partition's commit before you start its next one.
+    ///
     /// # Errors
     ///
     /// Returns the errors of [`Self::commit_offset`], or [`Error::InvalidConfig`] without background threads.

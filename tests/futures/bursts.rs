@@ -8,6 +8,8 @@ use super::fixture::Fixture;
 use crate::support::wait_until;
 
 const OFFSETS_TOPIC: &str = "__consumer_offsets";
+/// The most commits of one group that a node sends at a time.
+const IN_PROGRESS: u64 = 256;
 
 /// Returns the number of records that were ever appended to the offsets topic.
 fn written(log: &Log) -> u64 {
@@ -44,7 +46,6 @@ fn each_commit_of_a_burst_is_written_once() {
 #[test]
 fn commit_of_another_group_overtakes_a_burst() {
     const BURST: u64 = 5_000;
-    const IN_PROGRESS: u64 = 256;
     let fixture = Fixture::local_leader();
     let log = &fixture.log;
     let topic = fixture.topic_with_records(1);
@@ -65,4 +66,29 @@ fn commit_of_another_group_overtakes_a_burst() {
         block_on(commit).unwrap();
     }
     assert_eq!([written_in_stall, written(log) - before], [IN_PROGRESS + 1, BURST + 1]);
+}
+
+#[test]
+fn blocking_commit_does_not_overtake_the_waiting_commits_of_its_group() {
+    const BURST: u64 = 2_000;
+    let fixture = Fixture::local_leader();
+    let log = &fixture.log;
+    let topic = fixture.topic_with_records(1);
+    log.commit_offset("group", (&*topic, 0), Offset(0)).unwrap();
+    let before = written(log);
+
+    let stall = fixture.stall_syncs();
+    let commit = |group| Box::pin(log.commit_offset_async(group, (&*topic, 0), Offset(0)));
+    let mut commits: Vec<_> = (0..BURST).map(|_| commit("group")).chain([commit("other")]).collect();
+    for commit in &mut commits {
+        assert!(poll_once(commit).is_none());
+    }
+    wait_until("the whole burst is waiting", || written(log) > before + IN_PROGRESS);
+    drop(stall);
+    log.commit_offset("group", (&*topic, 0), Offset(1)).unwrap();
+    // At most the commit that got the previous slot is still on its way.
+    assert!(written(log) - before > BURST);
+    for commit in commits {
+        block_on(commit).unwrap();
+    }
 }

@@ -8,6 +8,7 @@ use crate::consumer::{CommittedOffset, PartitionSelector, fetch_with_topic_ids};
 use crate::error::{Error, Result};
 use crate::log::fetch::read_service::{OffsetSpec, PartitionQuery};
 use crate::log::group::client::PendingReply;
+use crate::log::group::commit_slots::CommitSlot;
 use crate::log::group::state_machine::{
     Assignor, GroupProtocol, GroupSnapshot, GroupState, MemberDescription, OffsetCommit, PartitionSet,
     ReconciliationPhase, Subscription,
@@ -169,8 +170,7 @@ pub(crate) fn commit_offset(
     partition: TopicPartition,
     offset: CommittedOffset,
 ) -> Result<()> {
-    let deadline = node.env().api_deadline();
-    let reply = node.scheduler().block_on(begin_commit(node, group, partition, offset, deadline))??;
+    let (reply, _slot) = node.scheduler().block_on(begin_commit(node, group, partition, offset))??;
     reply.wait().map_err(explain_commit_error)
 }
 
@@ -182,10 +182,7 @@ pub(crate) async fn commit_offset_async(
     partition: TopicPartition,
     offset: CommittedOffset,
 ) -> Result<()> {
-    // The commits that hold the slots have earlier deadlines, so the wait ends in time.
-    let deadline = node.env().api_deadline();
-    let _slot = node.groups().commit_slots.acquire(&group).await;
-    let reply = begin_commit(&node, &group, partition, offset, deadline).await?;
+    let (reply, _slot) = begin_commit(&node, &group, partition, offset).await?;
     reply.wait_async().await.map_err(explain_commit_error)
 }
 
@@ -194,11 +191,14 @@ async fn begin_commit(
     group: &str,
     partition: TopicPartition,
     offset: CommittedOffset,
-    deadline: MonotonicTime,
-) -> Result<PendingReply<()>> {
+) -> Result<(PendingReply<()>, CommitSlot)> {
+    // The commits that hold the slots have earlier deadlines, so the wait ends in time.
+    let deadline = node.env().api_deadline();
+    let slot = node.groups().commit_slots.acquire(group).await;
     let topic_id = find_topic_id(node, &partition, offset.position(), deadline).await?;
     let offsets = vec![(partition, offset.into())];
-    node.groups().begin_non_member_commit(group, (offsets, &[topic_id]), deadline).await
+    let reply = node.groups().begin_non_member_commit(group, (offsets, &[topic_id]), deadline).await?;
+    Ok((reply, slot))
 }
 
 /// The coordinator's error tells a consumer to subscribe, but the caller of `Log::commit_offset` has no consumer.

@@ -16,7 +16,6 @@ use std::fmt;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-#[cfg(feature = "async")]
 use super::commit_slots::CommitSlots;
 use super::coordinator::{GroupCoordinator, GroupRequest, LocalMembers};
 use crate::clock::{ClockReading, MonotonicTime};
@@ -53,7 +52,6 @@ pub(crate) struct GroupClient {
     route: Box<dyn CoordinatorRoute>,
     coordinator: Arc<GroupCoordinator>,
     keep_alives: KeepAlives,
-    #[cfg(feature = "async")]
     pub(crate) commit_slots: CommitSlots,
 }
 
@@ -75,7 +73,6 @@ impl GroupClient {
             route,
             coordinator,
             keep_alives: KeepAlives::new(interval),
-            #[cfg(feature = "async")]
             commit_slots: CommitSlots::default(),
         })
     }

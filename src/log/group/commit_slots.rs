@@ -1,4 +1,4 @@
-//! Limits how many asynchronous commits of one group a node sends at a time.
+//! Limits how many commits without a consumer a node sends at a time for one group.
 //!
 //! The requests of all groups share the executor, the links and the partitions of the offsets topic. A caller can start
 //! any number of futures, so the rest of a burst waits here, where it delays no other group.
@@ -15,32 +15,68 @@ const SLOTS_PER_GROUP: usize = 256;
 #[derive(Default)]
 pub(crate) struct CommitSlots(Mutex<Groups>);
 
+/// Lets one commit be in progress until it is dropped.
+pub(crate) struct CommitSlot {
+    _slot: Slot,
+    _queue: Arc<GroupQueue>,
+}
+
 impl CommitSlots {
-    /// Waits for the turn of a commit. The commits of a group get their slots in order.
-    pub(crate) async fn acquire(&self, group: &str) -> Slot {
-        let slots = self.0.lock().slots_of(group);
-        slots.acquire().await
+    /// Waits for the turn of a commit. The calls for one group return in the order in which they were made.
+    pub(crate) async fn acquire(&self, group: &str) -> CommitSlot {
+        let queue = self.0.lock().queue_of(group);
+        let _turn = queue.turn.acquire().await;
+        CommitSlot { _slot: queue.slots.acquire().await, _queue: queue }
     }
+}
+
+struct GroupQueue {
+    /// Admits one commit at a time to `slots`. One sync frees many slots, and a new commit would otherwise take one of
+    /// them before the woken commits have run. Their older offsets would then overwrite its offset.
+    turn: Arc<Slots>,
+    slots: Arc<Slots>,
 }
 
 #[derive(Default)]
 struct Groups {
-    slots: SortedMap<String, Weak<Slots>>,
+    queues: SortedMap<String, Weak<GroupQueue>>,
     /// The idle groups are forgotten when there are this many groups, instead of on every call.
     cleanup_len: usize,
 }
 
 impl Groups {
-    fn slots_of(&mut self, group: &str) -> Arc<Slots> {
-        if let Some(slots) = self.slots.get(group).and_then(Weak::upgrade) {
-            return slots;
+    fn queue_of(&mut self, group: &str) -> Arc<GroupQueue> {
+        if let Some(queue) = self.queues.get(group).and_then(Weak::upgrade) {
+            return queue;
         }
-        if self.slots.len() >= self.cleanup_len {
-            self.slots.retain(|_, slots| slots.strong_count() > 0);
-            self.cleanup_len = 2 * self.slots.len();
+        if self.queues.len() >= self.cleanup_len {
+            self.queues.retain(|_, queue| queue.strong_count() > 0);
+            self.cleanup_len = 2 * self.queues.len();
         }
-        let slots = Slots::new(SLOTS_PER_GROUP);
-        self.slots.insert(group.to_owned(), Arc::downgrade(&slots));
-        slots
+        let queue = Arc::new(GroupQueue { turn: Slots::new(1), slots: Slots::new(SLOTS_PER_GROUP) });
+        self.queues.insert(group.to_owned(), Arc::downgrade(&queue));
+        queue
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::{Context, Poll, Waker};
+
+    use super::*;
+
+    #[test]
+    fn new_commit_does_not_overtake_one_that_was_woken() {
+        let slots = CommitSlots::default();
+        let context = &mut Context::from_waker(Waker::noop());
+        let acquire = || Box::pin(slots.acquire("group"));
+        let holders: Vec<_> = (0..SLOTS_PER_GROUP).map(|_| acquire().as_mut().poll(context)).collect();
+        assert!(holders.iter().all(Poll::is_ready));
+        let (mut older, mut newer) = (acquire(), acquire());
+        assert!(older.as_mut().poll(context).is_pending());
+        drop(holders);
+        assert!(newer.as_mut().poll(context).is_pending());
+        assert!(older.as_mut().poll(context).is_ready());
+        assert!(newer.as_mut().poll(context).is_ready());
     }
 }

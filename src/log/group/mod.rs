@@ -1,7 +1,6 @@
 //! Consumer groups: their state machine, the coordinator that runs it, and the client that reaches the coordinator.
 
 pub(crate) mod client;
-#[cfg(feature = "async")]
 pub(crate) mod commit_slots;
 pub(crate) mod coordinator;
 pub(crate) mod local_route;

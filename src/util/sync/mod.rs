@@ -19,7 +19,7 @@ mod latch;
 mod notify;
 mod process_local;
 mod signal;
-#[cfg(any(feature = "async", feature = "cluster", feature = "tiering"))]
+#[cfg(feature = "log")]
 pub(crate) mod slots;
 
 pub(crate) use arc_cell::ArcCell;

@@ -8,9 +8,14 @@ use super::{Mutex, Notify};
 /// A semaphore that serves its waiters in order, so that a busy one cannot starve the others.
 pub(crate) struct Slots {
     count: usize,
-    /// The tickets of the holders, followed by those of the waiters. Each fires when its waiter gets a slot, so that a
-    /// release does not wake thousands of waiters.
-    tickets: Mutex<VecDeque<Arc<Notify>>>,
+    /// The tickets of the holders, followed by those of the waiters, in the order of their numbers.
+    tickets: Mutex<VecDeque<Arc<Ticket>>>,
+}
+
+struct Ticket {
+    number: u64,
+    /// Fires when this waiter gets a slot, so that a release does not wake thousands of waiters.
+    granted: Notify,
 }
 
 impl Slots {
@@ -19,34 +24,40 @@ impl Slots {
     }
 
     pub(crate) async fn acquire(self: &Arc<Self>) -> Slot {
-        let slot = Slot { slots: Arc::clone(self), ticket: Arc::default() };
-        self.tickets.lock().push_back(Arc::clone(&slot.ticket));
-        slot.ticket.until_true(|| self.is_holder(&slot.ticket)).await;
+        let slot = Slot { slots: Arc::clone(self), ticket: self.take_ticket() };
+        slot.ticket.granted.until_true(|| self.is_holder(&slot.ticket)).await;
         slot
     }
 
-    fn is_holder(&self, ticket: &Arc<Notify>) -> bool {
-        self.tickets.lock().iter().take(self.count).any(|holder| Arc::ptr_eq(holder, ticket))
+    fn take_ticket(&self) -> Arc<Ticket> {
+        let mut tickets = self.tickets.lock();
+        let number = tickets.back().map_or(0, |last| last.number + 1);
+        let ticket = Arc::new(Ticket { number, granted: Notify::default() });
+        tickets.push_back(Arc::clone(&ticket));
+        ticket
+    }
+
+    fn is_holder(&self, ticket: &Ticket) -> bool {
+        self.tickets.lock().get(self.count).is_none_or(|first_waiter| ticket.number < first_waiter.number)
     }
 }
 
 /// Releases a slot, or a place in the queue for one, when dropped.
 pub(crate) struct Slot {
     slots: Arc<Slots>,
-    ticket: Arc<Notify>,
+    ticket: Arc<Ticket>,
 }
 
 impl Drop for Slot {
     fn drop(&mut self) {
         let mut tickets = self.slots.tickets.lock();
-        // The ticket is usually near the front, so this takes no longer in a long queue.
-        if let Some(index) = tickets.iter().position(|ticket| Arc::ptr_eq(ticket, &self.ticket)) {
+        if let Ok(index) = tickets.binary_search_by_key(&self.ticket.number, |ticket| ticket.number) {
             tickets.remove(index);
         }
         let newest_holder = tickets.get(self.slots.count - 1).cloned();
         drop(tickets);
         if let Some(ticket) = newest_holder {
-            ticket.notify();
+            ticket.granted.notify();
         }
     }
 }
