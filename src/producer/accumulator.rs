@@ -32,7 +32,7 @@ pub(super) struct RecordAccumulator {
 
 impl RecordAccumulator {
     pub(super) fn new(context: &Arc<ProducerContext>) -> Arc<Self> {
-        let pacing = context.mode.pacing();
+        let pacing = context.mode.pacing(context.config.delivery_timeout);
         let scheduler = Arc::clone(context.node.scheduler());
         Arc::new_cyclic(|this: &Weak<Self>| Self {
             context: Arc::clone(context),

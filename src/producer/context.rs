@@ -53,10 +53,11 @@ pub(super) enum SendMode {
 }
 
 impl SendMode {
-    pub(super) const fn pacing(&self) -> Pacing {
+    pub(super) fn pacing(&self, delivery_timeout: Duration) -> Pacing {
         match self {
             Self::Standalone => Pacing::Individual,
-            Self::Cluster(_) => Pacing::Rounds,
+            // The wait for a round counts towards the timeout, and must leave most of it for the request.
+            Self::Cluster(_) => Pacing::Rounds { max_interval: delivery_timeout / 10 },
         }
     }
 

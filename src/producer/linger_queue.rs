@@ -71,7 +71,8 @@ const MAX_RECENT_AGE: Duration = Duration::from_millis(500);
 pub(super) enum Pacing {
     /// Each at its own expiry. In a standalone log, batches gain nothing from leaving together.
     Individual,
-    Rounds,
+    /// Together, and at most `max_interval` after the previous round.
+    Rounds { max_interval: Duration },
 }
 
 struct State<Q> {
@@ -179,10 +180,8 @@ impl<Q> LingerQueue<Q> {
         if now.0 < self.compute_deadline(&state) {
             return Vec::new();
         }
-        if self.pacing == Pacing::Individual {
-            return self.expired_in(&state, now);
-        }
-        let is_busy = state.start_interval(now);
+        let Pacing::Rounds { max_interval } = self.pacing else { return self.expired_in(&state, now) };
+        let is_busy = state.start_interval(now, max_interval);
         self.is_busy.store(is_busy, Ordering::Relaxed);
         self.expired_in(&state, MonotonicTime(u64::MAX))
     }
@@ -194,7 +193,7 @@ impl<Q> LingerQueue<Q> {
         if removed.is_none() {
             removed = state.open.remove(&batch_id);
         }
-        if self.pacing == Pacing::Rounds && state.in_flight.is_empty() {
+        if self.pacing != Pacing::Individual && state.in_flight.is_empty() {
             state.shorten_interval(self.scheduler.env().clock().monotonic());
             self.lower_deadline_and_unlock(state);
         } else {
@@ -261,12 +260,13 @@ impl<Q> LingerQueue<Q> {
 
 impl<Q> State<Q> {
     /// Starts the interval after a round that sends all open batches. Returns whether they make the producer busy.
-    fn start_interval(&mut self, now: MonotonicTime) -> bool {
+    fn start_interval(&mut self, now: MonotonicTime, max_interval: Duration) -> bool {
         let recent = self.in_flight.keys().rev().take_while(|batch| now.since(batch.opened_at) < MAX_RECENT_AGE);
         let batches = u32::try_from(self.open.len() + recent.count()).unwrap_or(u32::MAX);
         let interval = INTERVAL_PER_BATCH.saturating_mul(batches);
         self.round_started_at = now;
-        self.earliest_round_at = now.after(interval.clamp(*UNFINISHED_INTERVAL.start(), *UNFINISHED_INTERVAL.end()));
+        let limited = interval.clamp(*UNFINISHED_INTERVAL.start(), *UNFINISHED_INTERVAL.end());
+        self.earliest_round_at = now.after(limited.min(max_interval));
         interval > MIN_INTERVAL
     }
 

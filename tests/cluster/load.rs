@@ -182,6 +182,29 @@ fn each_round_has_one_request_for_each_leader() {
     }
 }
 
+#[test]
+fn wait_for_a_round_does_not_use_up_a_short_delivery_timeout() {
+    const PARTITIONS: u32 = 180;
+    let cluster = TestCluster::new(3);
+    cluster.create_topic("t", TopicConfig::new().partitions(PARTITIONS).replication_factor(1));
+    cluster.set_round_trip(MILLISECOND);
+    let (lost, healthy): (Vec<_>, Vec<_>) = (0..PARTITIONS).partition(|index| cluster.leader("t", *index) == 3);
+    let producer = cluster.log(1).producer().delivery_timeout(12 * MILLISECOND).open().unwrap();
+    let send = |index: u32| producer.send("t", Record::new("event").partition(index)).unwrap();
+    send(healthy[0]).wait().unwrap();
+    cluster.block(3, 1);
+    let mut deliveries = Vec::new();
+    for _ in 0..40 {
+        lost.iter().for_each(|index| drop(send(*index)));
+        deliveries.push(send(healthy[0]));
+        cluster.run_for(2 * MILLISECOND);
+    }
+    cluster.run_for(100 * MILLISECOND);
+    for delivery in deliveries {
+        delivery.try_wait().unwrap().unwrap();
+    }
+}
+
 /// What ten rounds cost, each of which has one record for every partition.
 #[derive(Debug, PartialEq, Eq)]
 struct RoundCosts {
