@@ -274,7 +274,7 @@ impl ConsumerBuilder {
     /// Sets the maximum number of records that one poll returns. Must be at least 1.
     ///
     /// Set it if processing 500 records can take longer than [`max_poll_interval`](Self::max_poll_interval), or if the
-    /// application needs a fixed limit.
+    /// application needs a fixed limit, for example because it passes each poll to one bulk insert.
     ///
     /// The position advances only past the returned records, even in the middle of a batch. The rest of the fetch stays
     /// in memory until the partition's next turn (see [`max_bytes`](Self::max_bytes)). Until those records are returned
