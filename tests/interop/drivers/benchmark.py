@@ -114,7 +114,7 @@ def format_value(value):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--warm-up-seconds", type=float, default=90, help="the length of both warm-ups together")
-    parser.add_argument("--seconds", type=float, default=30, help="the length of each measurement")
+    parser.add_argument("--seconds", type=float, default=15, help="the length of each measurement")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--directory", type=Path, default=ROOT / "target", help="a directory on the disk to measure")
     options = parser.parse_args()
