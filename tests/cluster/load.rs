@@ -195,7 +195,9 @@ fn wait_for_a_round_does_not_use_up_a_short_delivery_timeout() {
     cluster.block(3, 1);
     let mut deliveries = Vec::new();
     for _ in 0..40 {
-        lost.iter().for_each(|index| drop(send(*index)));
+        for index in &lost {
+            let _ = send(*index);
+        }
         deliveries.push(send(healthy[0]));
         cluster.run_for(2 * MILLISECOND);
     }

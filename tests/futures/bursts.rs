@@ -27,7 +27,9 @@ fn each_commit_of_a_burst_is_written_once() {
     let log = &fixture.log;
     let topic = fixture.topic_with_records(1);
     let commit = |group| Box::pin(log.commit_offset_async(group, (&*topic, 0), Offset(1)));
-    groups.iter().for_each(|group| block_on(commit(group)).unwrap());
+    for group in &groups {
+        block_on(commit(group)).unwrap();
+    }
     let expected = written(log) + 15_000;
 
     let stall = fixture.stall_syncs();
@@ -50,7 +52,9 @@ fn commit_of_another_group_overtakes_a_burst() {
     let log = &fixture.log;
     let topic = fixture.topic_with_records(1);
     let commit = |group| Box::pin(log.commit_offset_async(group, (&*topic, 0), Offset(1)));
-    ["busy", "other"].into_iter().for_each(|group| block_on(commit(group)).unwrap());
+    for group in ["busy", "other"] {
+        block_on(commit(group)).unwrap();
+    }
     let before = written(log);
 
     let stall = fixture.stall_syncs();
