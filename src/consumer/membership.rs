@@ -298,13 +298,21 @@ impl LocalMember for MembershipManager {
         if responses.is_empty() {
             return;
         }
+        let previous_id = member.identity().map(|identity| identity.member_id);
         for (sequence, response) in responses {
             if let Err(error) = &response {
                 trace::debug!(self.node.env(), group = self.group.as_str(), error = error, "a heartbeat failed");
             }
             member.handle_response(now, sequence, response);
         }
+        let current_id = member.identity().map(|identity| identity.member_id);
         drop(member);
+        if current_id != previous_id
+            && let Some(id) = current_id
+        {
+            let group = self.group.as_str();
+            trace::info!(self.node.env(), group = group, "a consumer has joined group {group:?} as member {id}");
+        }
         self.schedule();
         self.signal.raise();
     }

@@ -283,6 +283,7 @@ fn encode_member(member: MemberDescription) -> DescribedMember {
         revoking: encode_partitions(&member.revoking),
         state: member.phase as i8,
         is_replaced: member.is_replaced,
+        node: member.node,
         ..DescribedMember::default()
     }
 }
@@ -300,6 +301,7 @@ fn decode_member(member: DescribedMember) -> Result<MemberDescription> {
     Ok(MemberDescription {
         member_id: member.member_id,
         details: Some(details),
+        node: member.node,
         epoch: decode_epoch(member.member_epoch),
         phase: ReconciliationPhase::from_code(member.state)
             .ok_or_else(|| Error::invalid_request("unknown member state"))?,

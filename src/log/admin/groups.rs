@@ -15,7 +15,7 @@ use crate::log::group::state_machine::{
 };
 use crate::log::manager::local_topics::TopicNames;
 use crate::log::node::Node;
-use crate::types::{IsolationLevel, Offset, Timestamp, TopicId, TopicPartition, named_variants};
+use crate::types::{IsolationLevel, NodeId, Offset, Timestamp, TopicId, TopicPartition, named_variants};
 use crate::util::collections::SortedMap;
 use crate::util::trace;
 
@@ -59,6 +59,8 @@ pub struct GroupDescription {
 pub struct GroupMember {
     /// The member id, which is never reused.
     pub id: String,
+    /// The node whose process runs the member. `None` in a standalone log, and for a Kafka client.
+    pub node: Option<NodeId>,
     /// The `group.instance.id` of a static member (KIP-345), which keeps its partitions when it leaves temporarily.
     pub instance_id: Option<String>,
     /// The member's `client.rack`.
@@ -380,7 +382,8 @@ pub(crate) fn group_description(
 }
 
 fn group_member(description: MemberDescription, names: &TopicNames<'_>) -> GroupMember {
-    let MemberDescription { member_id, details, epoch, phase, is_replaced, assigned, revoking, target } = description;
+    let MemberDescription { member_id, details, node, epoch, phase, is_replaced, assigned, revoking, target } =
+        description;
     let details = details.unwrap_or_default();
     let Subscription { topics: subscribed, pattern, .. } = details.subscription;
     let state = if is_replaced {
@@ -397,6 +400,7 @@ fn group_member(description: MemberDescription, names: &TopicNames<'_>) -> Group
     let partitions = |assignment: &PartitionSet| names.resolve(assignment.iter()).into_iter().collect();
     GroupMember {
         id: member_id,
+        node,
         instance_id: details.instance_id,
         rack: details.rack,
         client_id: details.client_id,

@@ -6,7 +6,7 @@ use super::common::{OffsetCommitRequestTopic, RequestedPartitions, TopicErrors};
 use crate::error::Error;
 use crate::ids::NodeEpoch;
 use crate::protocol::{ProcessDescription, TopicPartitions, structs};
-use crate::types::{LeaderEpoch, Offset, Timestamp, TopicId};
+use crate::types::{LeaderEpoch, NodeId, Offset, Timestamp, TopicId};
 
 structs! {
     struct ConsumerGroupHeartbeatRequest {
@@ -112,6 +112,8 @@ structs! {
         state: i8 [tag 10001],
         /// Whether another member has taken over this static member's instance id.
         is_replaced: bool [tag 10002],
+        /// The node whose process runs the member.
+        node: Option<NodeId> [tag 10003],
     }
 
     struct DescribedAssignment {

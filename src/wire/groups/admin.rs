@@ -173,6 +173,7 @@ async fn describe_consumer(context: &RequestContext, group: &str) -> Result<Desc
         member.revoking = Vec::new();
         member.state = 0;
         member.is_replaced = false;
+        member.node = None;
 
         member.member_type = CONSUMER_MEMBER;
         member.subscribed_topic_regex.get_or_insert_default();

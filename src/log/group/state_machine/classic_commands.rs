@@ -137,6 +137,7 @@ fn describe_member(
     MemberDescription {
         member_id: member.member_id,
         details: Some(details),
+        node: None,
         epoch: Some(generation),
         phase: ReconciliationPhase::Stable,
         is_replaced: false,

@@ -75,9 +75,11 @@ fn describe(state: &GroupCoordinatorShard, group: String) -> CommandResult {
     let consumer_group = &entry.consumer_group;
     let members = consumer_group.members().map(|(member_id, member)| {
         let current = member.current.clone();
+        let process = member.details.as_ref().and_then(|details| details.process.as_ref());
         MemberDescription {
             member_id: member_id.clone(),
             details: member.details.as_deref().cloned(),
+            node: process.map(|process| process.node),
             epoch: current.as_ref().and_then(super::CurrentAssignment::epoch),
             phase: current.as_ref().map_or_default(|current| current.phase),
             is_replaced: consumer_group.is_replaced(member_id),

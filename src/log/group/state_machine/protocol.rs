@@ -9,7 +9,7 @@ use super::partition_set::PartitionSet;
 use super::process::NodeProcess;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::Error;
-use crate::types::{Offset, TopicId, TopicPartition, named_variants};
+use crate::types::{NodeId, Offset, TopicId, TopicPartition, named_variants};
 use crate::util::collections::SortedSet;
 
 /// A group epoch, a target assignment epoch or a member epoch (KIP-848). The initial value is 0.
@@ -328,6 +328,8 @@ pub(crate) struct MemberDescription {
     pub(crate) member_id: String,
     /// `None` if the member's metadata record is corrupt.
     pub(crate) details: Option<MemberDetails>,
+    /// The node whose process runs the member. `None` in a standalone log, and for a Kafka client.
+    pub(crate) node: Option<NodeId>,
     /// `None` for a static member that left temporarily.
     pub(crate) epoch: Option<Epoch>,
     pub(crate) phase: ReconciliationPhase,
