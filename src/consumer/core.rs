@@ -13,11 +13,11 @@ use super::group_session::{GroupSession, Wait};
 use super::position::{FetchPosition, Position};
 use super::position_initializer::PositionInitializer;
 use super::prefetch::background_call::BackgroundCall;
-use super::processing_manager::{AwaitedRecord, ProcessingManager};
+use super::processing_manager::{AwaitedRecord, Drained, ProcessingManager};
 use super::subscription_state::{PartitionSelector, TopicPartitionState};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, MembershipProblem, OtherError, Result};
-use crate::log::group::state_machine::{GroupSnapshot, PartitionSet, TransactionOffsets};
+use crate::log::group::state_machine::{GroupSnapshot, PartitionSet, PendingRevocation, TransactionOffsets};
 use crate::types::TopicPartition;
 use crate::util::sync::signal_waker;
 
@@ -33,6 +33,8 @@ pub(super) enum InputOutcome {
 /// A call of `Consumer::close_gracefully` that is in progress.
 pub(super) struct GracefulStop {
     pub(super) deadline: MonotonicTime,
+    /// When the partitions whose work has ended stop waiting for the others. `None` once that time has passed.
+    pub(super) separate_at: Option<MonotonicTime>,
     /// The first error that has occurred during the stop.
     pub(super) result: Result<()>,
 }
@@ -188,25 +190,39 @@ impl ConsumerCore {
         self.processing.confirm_all();
     }
 
-    /// Stops reading the `revoked` partitions, and waits until the handlers have finished their work.
-    pub(super) fn poll_handover(&mut self, revoked: &PartitionSet) -> Poll<()> {
-        let time_left = self.session.membership().map_or(Duration::MAX, |membership| membership.revocation_time_left());
-        let on_failure = |error| {
-            if let Some(stop) = &mut self.stop {
-                stop.record_error(error);
-            }
+    /// Stops reading the revoked partitions, and returns those whose work has ended.
+    pub(super) fn poll_handover(&mut self, revocation: Option<&PendingRevocation>) -> PartitionSet {
+        let Some(revocation) = revocation else {
+            self.processing.end_handover(&mut self.fetcher);
+            return PartitionSet::default();
         };
-        let handover = self.processing.poll_handover(&mut self.fetcher, revoked, time_left, on_failure);
-        if handover.is_pending() {
-            // A seek can reopen a handover whose final commit was made, and that commit must then be made again.
-            self.commits.end_revocation();
+        // A graceful stop has a timeout of its own.
+        let timeout = if self.stop.is_some() { Duration::MAX } else { self.processing.max_poll_interval() };
+        let Drained { partitions, first_error } = self.processing.poll_handover(&mut self.fetcher, revocation, timeout);
+        if let (Some(stop), Some(error)) = (&mut self.stop, first_error) {
+            stop.record_error(error);
         }
-        handover
+        partitions
+    }
+
+    /// Asks the group to revoke all partitions once a graceful stop has lasted for some time, so that each one moves
+    /// when its own work has ended. Returns the time until this must be called again.
+    pub(super) fn separate_stuck_partitions(&mut self) -> Duration {
+        let now = self.now();
+        let Some(stop) = &mut self.stop else { return Duration::MAX };
+        let Some(separate_at) = stop.separate_at else { return Duration::MAX };
+        if now < separate_at {
+            return separate_at.since(now);
+        }
+        stop.separate_at = None;
+        self.session.give_up_partitions();
+        Duration::MAX
     }
 
     /// Returns a record that a graceful stop must still wait for.
     pub(super) fn awaited_record(&self) -> Option<AwaitedRecord> {
-        AwaitedRecord::find(&self.fetcher, |_| true)
+        let handling = self.fetcher.handling();
+        self.fetcher.assignment().states().iter().find_map(|state| AwaitedRecord::of(state, handling))
     }
 
     /// Fails if the consumer cannot read because its heartbeats fail.

@@ -176,6 +176,15 @@ impl GroupSession {
         Ok(())
     }
 
+    /// Makes the group revoke all partitions, except from a static member, whose successor takes them over.
+    pub(super) fn give_up_partitions(&self) {
+        if let Some(GroupSubscription { settings, membership: Some(membership), .. }) = &self.subscription
+            && settings.details.instance_id.is_none()
+        {
+            membership.subscribe(Subscription::default());
+        }
+    }
+
     /// Returns `true` if partitions are assigned manually.
     pub(super) const fn is_manual(&self) -> bool {
         self.subscription.is_none()

@@ -137,6 +137,9 @@ const MIN_AUTO_COMMIT_WAIT: Duration = Duration::from_millis(100);
 /// The time that a graceful stop gives its final commit, even if the handlers have used up its timeout.
 const MIN_FINAL_COMMIT_TIME: Duration = Duration::from_secs(1);
 
+/// A graceful stop that ends within this time hands over all partitions together, which takes only one rebalance.
+const JOINT_STOP_TIME: Duration = Duration::from_secs(1);
+
 impl Consumer {
     pub(super) fn new(core: ConsumerCore, listener: Option<Box<dyn RebalanceListener>>) -> Self {
         let rebalancer = ProcessLocal::new(Rebalancer::new(listener));
@@ -561,7 +564,7 @@ impl Consumer {
 /// Seeking and pausing.
 ///
 /// These methods apply to the partitions of this consumer, not to those of other members. To move a whole group, use
-/// [`Log::reset_group_offsets`](crate::Log::reset_group_offsets).
+/// [`Log::reset_running_group`](crate::Log::reset_running_group).
 ///
 /// If the consumer has not joined its group yet, all but `seek_to_committed`, `resume` and `paused` join it first,
 /// which can fail like [`Consumer::poll`]. In a cluster, they wait for up to
@@ -820,6 +823,9 @@ impl Consumer {
     /// may be waiting for its key, or for another attempt. When it becomes ready, this call passes it to `dispatch`,
     /// which must start its handler just as the poll loop did. Keep the handlers running until this returns.
     ///
+    /// After a second, the partitions whose work has ended move to other members without waiting for the rest, unless
+    /// the consumer is a static member.
+    ///
     /// The records of one key are finished one after another. If a busy key has 300 such records, and its handler takes
     /// 50 ms, the stop takes 15 s. [`max_pending_records`](super::ConsumerBuilder::max_pending_records) limits that.
     ///
@@ -847,7 +853,8 @@ impl Consumer {
     /// Makes all partitions leave, including those that the group assigns from now on.
     pub(super) fn begin_stop(&mut self, deadline: MonotonicTime) {
         let core = &mut *self.core;
-        core.stop = Some(GracefulStop { deadline, result: Ok(()) });
+        core.stop =
+            Some(GracefulStop { deadline, separate_at: Some(core.now().after(JOINT_STOP_TIME)), result: Ok(()) });
         core.fetcher.assignment_mut().leave_all();
         core.fetcher.set_handling(Handling::Concurrent);
     }
@@ -859,7 +866,8 @@ impl Consumer {
         if time_left.is_zero() || !is_open || self.core.awaited_record().is_none() {
             return None;
         }
-        let result = poll_waiter::poll(&mut ConcurrentPoll { consumer: self, goal: Goal::Handover }, time_left);
+        let timeout = time_left.min(self.core.separate_stuck_partitions());
+        let result = poll_waiter::poll(&mut ConcurrentPoll { consumer: self, goal: Goal::Handover }, timeout);
         if let Err(error) = result {
             self.core.stop.as_mut()?.record_error(error);
         }

@@ -19,7 +19,7 @@ use crate::log::group::client::PendingReply;
 use crate::log::group::coordinator::{LocalMember, LocalMemberId};
 use crate::log::group::state_machine::{
     AssignmentChanges, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, MemberConfig, MemberIdentity,
-    MemberStateMachine, OffsetsOwner, PartitionSet, Subscription,
+    MemberStateMachine, OffsetsOwner, PartitionSet, PendingRevocation, Subscription,
 };
 use crate::log::node::Node;
 use crate::log::runtime::scheduler::COMPLETION_POLL_INTERVAL;
@@ -123,9 +123,11 @@ impl MembershipManager {
         self.member.lock().pending_changes(now)
     }
 
-    /// Returns the time until the group removes this member for not revoking its partitions.
-    pub(super) fn revocation_time_left(&self) -> Duration {
-        self.member.lock().revocation_time_left(self.now()).unwrap_or(Duration::MAX)
+    /// Returns the partitions that the consumer must give up, as far as it knows.
+    pub(super) fn pending_revocation(&self) -> Option<PendingRevocation> {
+        let now = self.now();
+        self.process_responses(now);
+        self.member.lock().pending_revocation(now)
     }
 
     /// Returns `false` if the group could have reassigned this member's partitions by now.

@@ -1,7 +1,8 @@
 //! Applies assignment changes at the start of each poll.
 //!
 //! 1. If partitions are being revoked, stop fetching them, wait for their pending records and commits, make their final
-//!    commit and call `on_partitions_revoked`. This can take several polls, in which the other partitions continue.
+//!    commit and call `on_partitions_revoked`. This can take several polls, in which the other partitions continue. No
+//!    partition waits for the records of another.
 //! 2. Report the poll to the membership manager, which returns the changes.
 //! 3. Call `on_partitions_lost`, then unassign the lost and revoked partitions.
 //! 4. Assign new partitions, initialize their positions and call `on_partitions_assigned`.
@@ -23,7 +24,7 @@ use super::position::Position;
 use super::subscription_state::PartitionSelector;
 use crate::error::{Error, Result};
 use crate::log::close_timer::CloseTimer;
-use crate::log::group::state_machine::{AssignmentChanges, PartitionSet};
+use crate::log::group::state_machine::{AssignmentChanges, PartitionSet, PendingRevocation};
 use crate::types::TopicPartition;
 use crate::util::trace;
 
@@ -241,9 +242,9 @@ impl Rebalancer {
     /// Applies any pending assignment changes.
     pub(super) fn rebalance(&mut self, core: &mut ConsumerCore) -> Result<()> {
         let Some(membership) = core.session.ensure_joined(&mut core.fetcher)? else { return Ok(()) };
-        let to_revoke = membership.pending_changes().revoked;
-        let (revoked, revoke_result) = match self.prepare_revocation(core, &to_revoke) {
-            Poll::Ready(result) => (to_revoke, result),
+        let revocation = membership.pending_revocation();
+        let (revoked, revoke_result) = match self.prepare_revocation(core, revocation.as_ref()) {
+            Poll::Ready(prepared) => prepared,
             // Commits are still in flight, so leave the revocation to a later poll.
             Poll::Pending => (PartitionSet::default(), Ok(())),
         };
@@ -267,22 +268,20 @@ impl Rebalancer {
         apply_result
     }
 
-    /// Finishes the pending records and the commits, and notifies the listener, before `revoked` is released.
-    fn prepare_revocation(&mut self, core: &mut ConsumerCore, revoked: &PartitionSet) -> Poll<Result<()>> {
-        if revoked.is_empty() {
-            core.fetcher.assignment_mut().set_leaving(revoked);
-            core.processing.end_handover();
-            core.commits.end_revocation();
-            return Poll::Ready(Ok(()));
-        }
-        ready!(core.poll_handover(revoked));
-        let partitions = core.fetcher.assigned_among(revoked);
+    /// Commits the revoked partitions whose work has ended, and notifies the listener. Returns those partitions, which
+    /// are released even if that has failed.
+    fn prepare_revocation(
+        &mut self,
+        core: &mut ConsumerCore,
+        revocation: Option<&PendingRevocation>,
+    ) -> Poll<(PartitionSet, Result<()>)> {
+        let drained = core.poll_handover(revocation);
+        let partitions = core.fetcher.assigned_among(&drained);
         // Finish their commits first, because a commit that is retried after the release could overwrite the next
         // owner's offsets.
         let commit_result = ready!(core.commits.commit_for_revocation(&mut core.fetcher, &core.session, &partitions));
-        core.processing.end_handover();
         let listener_result = self.notify_listener(core, RebalanceEvent::Revoked, &partitions);
-        Poll::Ready(commit_result.and(listener_result))
+        Poll::Ready((drained, commit_result.and(listener_result)))
     }
 
     /// Applies `changes`. The listener already knows about `revoked`, so those partitions are not reported as lost.

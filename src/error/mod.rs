@@ -1152,10 +1152,7 @@ pub enum Error {
         partition: Option<u32>,
     },
     /// A seek has selected all partitions of a consumer that has none.
-    #[error(
-        "this consumer has no partitions to seek in; poll until it has some, or close the group's consumers and call \
-         `Log::reset_group_offsets`"
-    )]
+    #[error("this consumer has no partitions to seek in; poll until it has some, or call `Log::reset_running_group`")]
     NothingAssigned,
     /// A consumer's transaction would commit records that it has not polled.
     #[error(

@@ -131,8 +131,7 @@ pub struct PartitionLag {
 
 /// The reason a committed offset cannot be fetched from.
 ///
-/// To recover, seek the consumer, or call [`Log::reset_group_offsets`](crate::Log::reset_group_offsets) if the group
-/// has no members.
+/// To recover, seek the consumer, or call [`Log::reset_running_group`](crate::Log::reset_running_group).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum InvalidOffset {

@@ -13,6 +13,7 @@ use crate::config::{CleanerConfig, CorruptionPolicy, DiskQuota, GroupConfig, Jou
 use crate::consumer::{CommittedOffset, ConsumerBuilder, PartitionSelector, Position, ReaderBuilder};
 use crate::error::{CloseReason, Error, Result};
 use crate::lag::{GroupLag, LagMonitorBuilder, MonitorRegistry, group_lag};
+use crate::log::group::client::RunningMembers;
 use crate::log::manager::disk_reserve::DEFAULT_RESERVE_BYTES;
 use crate::log::manager::scrubber::ScrubOptions;
 use crate::log::metadata::state_machine::{Command, Reply, is_internal};
@@ -1094,8 +1095,7 @@ impl Log {
     ///
     /// No offset is changed after these errors:
     ///
-    /// - [`Error::GroupNotEmpty`] if the group has members. Close its consumers first, and remove the static ones with
-    ///   [`Log::remove_static_member`].
+    /// - [`Error::GroupNotEmpty`] if the group has members. Use [`Log::reset_running_group`] then.
     /// - [`Error::NoCommittedOffset`] if the target is a shift and a partition has no committed offset.
     /// - [`Error::UnknownGroup`] if the selector is `All` and the group does not exist, or [`Error::InvalidConfig`] if
     ///   it has no offsets.
@@ -1114,7 +1114,56 @@ impl Log {
         selector: impl Into<PartitionSelector<'a>>,
         target: OffsetResetTarget,
     ) -> Result<Vec<(TopicPartition, Offset)>> {
-        groups::reset_offsets(self.node(), name, selector.into(), target)
+        groups::reset_offsets(self.node(), name, selector.into(), target, RunningMembers::Refuse)
+    }
+
+    /// Like [`Log::reset_group_offsets`], for a group that may have members. Use it to replay records, or to skip one
+    /// that is stuck, while the consumers keep running.
+    ///
+    /// The call stores the offsets, and revokes their partitions. It does not wait for the members. Each of them gives
+    /// up these partitions in its first poll after its next heartbeat, and the group then assigns them again. A member's
+    /// commits for them succeed until then, but store nothing, so they cannot undo the reset. The group's other
+    /// partitions are not interrupted.
+    ///
+    /// The [pending records](crate::consumer::PendingRecord) of these partitions are lost. A member waits up to five
+    /// seconds for their handlers, and then continues without them, even with later records of the same keys.
+    ///
+    /// A shift counts from the committed offset, which can advance at any time. To skip a record, name the offset after
+    /// it. The later records that were done already are then processed again.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use taffrail::admin::OffsetResetTarget;
+    /// use taffrail::{Log, Offset, Record, TopicConfig};
+    /// # let directory = tempfile::tempdir()?;
+    /// # let log = Log::open(directory.path().join("data"))?;
+    /// # log.ensure_topic("orders", TopicConfig::new())?;
+    /// # let producer = log.producer().open()?;
+    /// # for _ in 0..10 { producer.send("orders", Record::new("placed"))?.wait()?; }
+    /// let mut consumer = log.consumer("billing").subscribe(["orders"]).open()?;
+    /// assert_eq!(consumer.poll(Duration::from_secs(30))?.len(), 10);
+    ///
+    /// log.reset_running_group("billing", ("orders", 0), OffsetResetTarget::Offset(Offset(7)))?;
+    /// assert_eq!(consumer.poll(Duration::from_secs(30))?.len(), 3);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Log::reset_group_offsets`]. [`Error::GroupNotEmpty`] means that the members are
+    /// Kafka clients with `group.protocol=classic`, from which no partition can be taken, or that the group's
+    /// coordinator runs an earlier release.
+    #[doc(alias = "replay")]
+    #[doc(alias = "skip")]
+    pub fn reset_running_group<'a>(
+        &self,
+        name: &str,
+        selector: impl Into<PartitionSelector<'a>>,
+        target: OffsetResetTarget,
+    ) -> Result<Vec<(TopicPartition, Offset)>> {
+        groups::reset_offsets(self.node(), name, selector.into(), target, RunningMembers::Move)
     }
 
     /// Deletes a group's committed offsets for `partitions` (KIP-496). Partitions without one are ignored.

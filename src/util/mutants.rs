@@ -79,6 +79,8 @@ pub(crate) const OFFSET_COMMIT_NOT_DURABLE: &str = "offset-commit-not-durable";
 pub(crate) const GROUP_IGNORES_TXN_MARKER: &str = "group-ignores-txn-marker";
 /// A fenced member is allowed to commit offsets.
 pub(crate) const FENCED_MEMBER_COMMITS: &str = "fenced-member-commits";
+/// A member's commit overwrites an offset that was reset while the member owned its partition.
+pub(crate) const CLUSTER_COMMIT_UNDOES_RESET: &str = "cluster-commit-undoes-reset";
 /// A recreated topic inherits the committed offsets of the deleted topic.
 pub(crate) const OFFSETS_OUTLIVE_TOPIC: &str = "offsets-outlive-topic";
 /// A restart of a node removes all group members of its earlier processes, even if those may still be running.
@@ -191,6 +193,7 @@ const ALL: &[&str] = &[
     OFFSET_COMMIT_NOT_DURABLE,
     GROUP_IGNORES_TXN_MARKER,
     FENCED_MEMBER_COMMITS,
+    CLUSTER_COMMIT_UNDOES_RESET,
     OFFSETS_OUTLIVE_TOPIC,
     LOST_RECORD_RELEASES_KEY,
     HANDOVER_IGNORES_GAPS,

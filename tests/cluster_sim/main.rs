@@ -19,7 +19,7 @@
 //! `simulation` runs the main loop, and `world` holds the state that the actors share.
 //!
 //! - Actors: `producers`, `transactions`, `readers`, `groups`, `admin`, `reassignments` and `voters`.
-//!   Two of every seven seeds also run `appenders`, as do all from 10,000,000,000 on.
+//!   A third of the seeds also run `resets`. Two of every seven seeds also run `appenders`, as do all from 10,000,000,000 on.
 //! - Faults: `faults`, `corruption` and `rollback`. `protection` keeps them from destroying the last copy of a
 //!   record. `scenarios` adds directed faults, also beyond that limit. `outage` restarts only a majority at the end.
 //!   `stray` runs a node of an older cluster with the same id.
@@ -93,6 +93,7 @@ mod quorum_observer;
 mod readers;
 mod reassignments;
 mod replicas;
+mod resets;
 mod retries;
 #[path = "../sim/rng.rs"]
 mod rng;
@@ -155,6 +156,7 @@ const COMMON_EVENTS: &[&str] = &[
     "transactional offset commits",
     "offset commits",
     "partitions assigned",
+    "resets of a running group",
     "records finished out of order",
     "polls that reached the end",
     "metadata snapshots",

@@ -65,6 +65,13 @@ impl AppenderPlan {
     }
 }
 
+/// Whether a run has a group whose offsets are reset while it runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Resets {
+    None,
+    OfRunningGroup,
+}
+
 /// The session timeout of the group members. The nodes allow up to the default of 45 seconds.
 pub(crate) const MEMBER_SESSION_TIMEOUT: Duration = Duration::from_millis(700);
 
@@ -93,6 +100,7 @@ pub(crate) struct Plan {
     pub(crate) changes_voters: bool,
     /// Whether an actor reassigns partitions.
     pub(crate) moves_replicas: bool,
+    pub(crate) resets: Resets,
     /// The number of racks. If there are any, consumers fetch from a replica in their own rack.
     pub(crate) racks: u32,
     /// The number of metadata entries between snapshots.
@@ -135,6 +143,9 @@ impl Plan {
         if HINTED_SEEDS.contains(&seed) {
             return plan;
         }
+        if seed % 3 == 1 {
+            plan.resets = Resets::OfRunningGroup;
+        }
         let mut rng = Rng::seeded(seed.rotate_left(8));
         let is_free = seed >= FIRST_FREE_SEED;
         let percent_with_defaults = match plan.durability {
@@ -174,6 +185,7 @@ impl Plan {
             initial_voters: if cfg!(feature = "raft") { voters } else { 1 },
             changes_voters: (rng.one_in(2) || voters == 1) && cfg!(feature = "raft"),
             moves_replicas: rng.below(4) < if data_node_count > replication_factor { 3 } else { 1 },
+            resets: Resets::None,
             racks: rng.pick(&[0, 0, 2, 3]),
             snapshot_interval: rng.pick(&[3, 10, 1_000]),
             replication_factor,

@@ -20,7 +20,7 @@ use crate::groups::{Member, SharedGroup};
 use crate::hints::HintInjector;
 use crate::lasting_faults::{self, LastingFaultInjector};
 use crate::model::{Process, SharedModel};
-use crate::plan::{CLEANED, EVENTS, INTERNAL_TOPICS, Plan, WAL, millis};
+use crate::plan::{CLEANED, EVENTS, INTERNAL_TOPICS, Plan, Resets, WAL, millis};
 use crate::producers::ProducerActor;
 use crate::readers::ReaderActor;
 use crate::reassignments::ReassignmentAdmin;
@@ -36,7 +36,7 @@ use crate::tier::{
 use crate::transactions::TransactionActor;
 use crate::voters::VoterAdmin;
 use crate::world::{Actor, World};
-use crate::{groups, liveness, observer, outage, quorum_observer, scenarios, transactions};
+use crate::{groups, liveness, observer, outage, quorum_observer, resets, scenarios, transactions};
 
 /// The time within which everything must recover after the faults.
 pub(crate) const RECOVERY_TIME: Duration = Duration::from_secs(12);
@@ -239,6 +239,9 @@ fn create_actors(world: &World, group: &SharedGroup) -> Vec<Mutex<Scheduled>> {
     }
     if let Some(age) = plan.time.and_then(|time| time.cleaned_age) {
         actors.push(("the checker of ages", Box::new(AgeChecker::new(age))));
+    }
+    if plan.resets == Resets::OfRunningGroup {
+        actors.extend(resets::actors());
     }
     let schedule =
         |(name, actor)| Scheduled { name, actor, rng: Rng::seeded(rng.next_seed()), next_step: MonotonicTime(0) };

@@ -18,7 +18,8 @@ pub(super) async fn call(router: &Router, to: NodeId, request: GroupRequest, dea
     // are known to be in range, and may exceed the size of a commit.
     let creates_group = matches!(request.command, Command::CreateGroup { .. });
     let keeps_existing = matches!(request.command, Command::InitializeOffsets { .. });
-    let is_reset = matches!(request.command, Command::ResetOffsets { .. });
+    let moves_members = matches!(request.command, Command::ResetRunningGroup { .. });
+    let is_reset = moves_members || matches!(request.command, Command::ResetOffsets { .. });
     if !creates_group && !keeps_existing {
         check_offsets(request.group(), request.new_offsets())?;
     }
@@ -78,7 +79,8 @@ pub(super) async fn call(router: &Router, to: NodeId, request: GroupRequest, dea
         }
         Command::CreateGroup { group: group_id, offsets }
         | Command::InitializeOffsets { group: group_id, offsets }
-        | Command::ResetOffsets { group: group_id, offsets } => {
+        | Command::ResetOffsets { group: group_id, offsets }
+        | Command::ResetRunningGroup { group: group_id, offsets } => {
             let topics = messages::encode_new_offsets(offsets, topic_ids);
             let request = OffsetCommitRequest {
                 group_id,
@@ -87,6 +89,7 @@ pub(super) async fn call(router: &Router, to: NodeId, request: GroupRequest, dea
                 is_reset,
                 creates_group,
                 keeps_existing,
+                moves_members,
                 ..OffsetCommitRequest::default()
             };
             router.call(to, &request, deadline).await?;

@@ -11,8 +11,8 @@ use crate::ids::PartitionId;
 use crate::log::group::state_machine::{
     Assignor, CommittedOffsets, Epoch, GroupList, GroupProtocol, GroupSnapshot, GroupState, GroupSummary,
     HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, Incarnation, MemberDescription, MemberDetails, MemberReport,
-    OffsetAndMetadata, OffsetCommit, PartitionSet, ReconciliationPhase, Reply, Subscription, decode_partitions,
-    encode_partitions,
+    OffsetAndMetadata, OffsetCommit, PartitionSet, ReconciliationPhase, Reply, Revocation, Subscription,
+    decode_partitions, encode_partitions,
 };
 use crate::protocol::{
     Assignment, ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, CoordinatorIncarnation,
@@ -55,6 +55,7 @@ pub(crate) fn encode_heartbeat(heartbeat: HeartbeatRequest) -> ConsumerGroupHear
         client_id: details.client_id,
         client_host: details.client_host,
         process: details.process.map(Into::into),
+        is_draining: report.revocation == Revocation::Draining,
     }
 }
 
@@ -86,7 +87,9 @@ pub(crate) fn decode_heartbeat(request: ConsumerGroupHeartbeatRequest) -> Result
         process: request.process.map(Into::into),
     };
     let last_incarnation = request.last_incarnation.as_ref().map(decode_incarnation);
-    let report = MemberReport { sequence: request.sequence, last_incarnation, owned: decode_partitions(&owned) };
+    let revocation = if request.is_draining { Revocation::Draining } else { Revocation::OneByOne };
+    let report =
+        MemberReport { sequence: request.sequence, last_incarnation, owned: decode_partitions(&owned), revocation };
     Ok(HeartbeatRequest { group: request.group_id, member_id: request.member_id, intent, details, report })
 }
 
@@ -105,6 +108,7 @@ pub(crate) fn encode_heartbeat_reply(reply: Reply) -> ConsumerGroupHeartbeatResp
         incarnation: Some(encode_incarnation(response.incarnation)),
         session_timeout: round_down_to_millis(response.session_timeout),
         revocation_timeout: response.revocation_timeout.map(round_down_to_millis),
+        reset: encode_partitions(&response.reset),
         ..defaults
     }
 }
@@ -120,6 +124,7 @@ pub(crate) fn decode_heartbeat_reply(sequence: u64, response: ConsumerGroupHeart
         session_timeout: response.session_timeout,
         assignment: response.assignment.map(|assignment| decode_partitions(&assignment.topic_partitions)),
         revocation_timeout: response.revocation_timeout,
+        reset: decode_partitions(&response.reset),
     })
 }
 

@@ -211,15 +211,14 @@ impl CommitManager {
         session: &GroupSession,
         partitions: &[TopicPartition],
     ) -> Poll<Result<()>> {
-        // The group also revokes partitions that the consumer has never opened, such as those of a deleted topic.
+        // A seek can give a partition new work after its final commit, which must then be made again.
+        self.final_commit.take_if(|commit| commit.partitions != partitions);
         if partitions.is_empty() {
-            self.end_revocation();
             return Poll::Ready(Ok(()));
         }
         // Wait first, so that the final commit includes the offsets of any earlier commits that fail.
         ready!(self.poll_commits_of(fetcher, partitions));
-        let has_final_commit = self.final_commit.as_ref().is_some_and(|commit| commit.partitions == partitions);
-        if !has_final_commit && self.needs_final_commit(fetcher) {
+        if self.final_commit.is_none() && self.needs_final_commit(fetcher) {
             let id = self.begin_auto_commit(fetcher, session);
             self.final_commit = Some(FinalCommit { partitions: partitions.to_vec(), id });
             ready!(self.poll_commits_of(fetcher, partitions));

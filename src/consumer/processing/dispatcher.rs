@@ -3,11 +3,6 @@
 //! The consumer's thread adds the fetched records, polls take the ready ones, and the handlers' threads mark them as
 //! done or drop them. One lock covers all partitions, because they share the limits. Whenever a handler ends, the
 //! dispatcher wakes the poll, and tells it to try that partition.
-//!
-//! A partition that leaves may have many records of one key in its gaps, and each of them passes through the
-//! application's queue on its own. If the other partitions keep that queue long, the handover could miss its deadline.
-//! Once a handover is *slow*, the other partitions therefore have only a few records in that queue, for as long as the
-//! handover makes progress.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -34,9 +29,6 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Kafka: `retry.backoff.max.ms`.
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
-
-/// During a slow handover, the limit on records is divided by this number, and applies to the ready and pending ones.
-const SLOW_HANDOVER_DIVISOR: usize = 32;
 
 /// A consumer's settings for concurrent handlers.
 #[derive(Clone, Copy, Debug)]
@@ -105,7 +97,6 @@ struct State {
     backoffs: SortedSet<(MonotonicTime, RecordId)>,
     /// `None` if partitions are assigned manually.
     membership: Option<Weak<MembershipManager>>,
-    slow_handover: Option<SlowHandover>,
 }
 
 struct Slot {
@@ -114,12 +105,6 @@ struct Slot {
     waker: Waker,
     /// The numbers of the ready records that the gate has stopped. They are not in [`State::ready`].
     stopped: Vec<u64>,
-}
-
-struct SlowHandover {
-    /// The number of handlers of other partitions that may end before the handover counts as stuck. A stuck handover
-    /// gains nothing from slowing them down.
-    patience: usize,
 }
 
 impl Dispatcher {
@@ -134,7 +119,6 @@ impl Dispatcher {
             next_ticket: Ticket::default(),
             backoffs: SortedSet::new(),
             membership: None,
-            slow_handover: None,
         };
         Self { shared: Arc::new(Shared { clock, state: Mutex::new(state) }) }
     }
@@ -157,15 +141,6 @@ impl Dispatcher {
         state.membership = membership.map(Arc::downgrade);
     }
 
-    /// Slows the partitions that stay, until [`Self::end_handover`] is called.
-    pub(in crate::consumer) fn mark_handover_as_slow(&self) {
-        self.shared.state.lock().slow_handover.get_or_insert(SlowHandover { patience: 0 });
-    }
-
-    pub(in crate::consumer) fn end_handover(&self) {
-        self.shared.state.lock().slow_handover = None;
-    }
-
     /// Returns `true` if no record is unfinished or lost.
     pub(in crate::consumer) fn is_empty(&self) -> bool {
         self.shared.state.lock().limits.is_unused()
@@ -173,8 +148,7 @@ impl Dispatcher {
 
     /// Returns `false` if no partition can take another record.
     pub(in crate::consumer) fn has_room(&self) -> bool {
-        let state = self.shared.state.lock();
-        !state.limits.total_room().is_exhausted() && state.handover_room() > 0
+        !self.shared.state.lock().limits.total_room().is_exhausted()
     }
 
     /// Makes the records ready whose backoffs have ended, and returns when the next backoff ends.
@@ -218,7 +192,6 @@ impl Dispatcher {
         let Some(id) = state.pending.remove(&ticket) else { return };
         let Some(slot) = state.partitions.get_mut(&id.partition) else { return };
         let waker = slot.waker.clone();
-        let gate = slot.queue.gate;
         let bytes = slot.queue.record(id.number).map_or(0, |record| record.view().content_bytes());
         let failed_attempts = match outcome {
             Outcome::Done => None,
@@ -231,7 +204,6 @@ impl Dispatcher {
             state.update_queue(id.partition, |queue| queue.remove(id.number));
         }
         state.pending_bytes -= bytes;
-        state.count_for_handover(gate, outcome);
         drop(state);
         waker.wake();
     }
@@ -312,24 +284,6 @@ impl State {
         self.pending_bytes += attempt.record.view().content_bytes();
         Some((ticket, attempt))
     }
-
-    /// Returns how many more records a slow handover lets the other partitions fetch.
-    fn handover_room(&self) -> usize {
-        if self.slow_handover.as_ref().is_none_or(|handover| handover.patience == 0) {
-            return usize::MAX;
-        }
-        let limit = self.options.limit.records.div_ceil(SLOW_HANDOVER_DIVISOR);
-        limit.saturating_sub(self.pending.len() + self.ready.len())
-    }
-
-    fn count_for_handover(&mut self, gate: Gate, outcome: Outcome) {
-        let Some(handover) = &mut self.slow_handover else { return };
-        if gate == Gate::Leaving && outcome == Outcome::Done {
-            handover.patience = self.options.limit.records;
-        } else {
-            handover.patience = handover.patience.saturating_sub(1);
-        }
-    }
 }
 
 /// Returns the delay after a record has been dropped for the `attempts`th time.
@@ -362,10 +316,7 @@ impl QueueHandle {
         if slot.queue.is_too_far_ahead() {
             return Amount::default();
         }
-        let room = state.limits.room(slot.queue.used());
-        // The handover's room can shrink after `has_room`. A partition without records must still get some, because
-        // only the end of one of its own handlers gives it another turn.
-        Amount { records: room.records.min(state.handover_room().max(1)), ..room }
+        state.limits.room(slot.queue.used())
     }
 
     /// Adds fetched records. Each one is copied, because it would otherwise keep a whole batch, response or segment in
@@ -424,9 +375,16 @@ impl QueueHandle {
         self.read(|queue| queue.first_gap().or_else(|| queue.offset_in_handler()))
     }
 
-    /// Returns `true` if polls have returned the first unfinished record at least `attempts` times.
-    pub(in crate::consumer) fn first_has_attempts(&self, attempts: u32) -> bool {
-        self.read(|queue| queue.first_if_attempted(attempts).is_some())
+    /// Stops counting the lost records, and frees their keys, although their handlers are still running.
+    pub(in crate::consumer) fn forget_handlers(&self) {
+        let state = self.dispatcher.shared.state.lock();
+        let Some(slot) = state.partitions.get(&self.partition) else { return };
+        let is_lost = |id: &RecordId| id.partition == self.partition && slot.queue.is_lost(id.number);
+        let tickets: Vec<_> = state.pending.iter().filter(|(_, id)| is_lost(id)).map(|(ticket, _)| *ticket).collect();
+        drop(state);
+        for ticket in tickets {
+            self.dispatcher.end_attempt(ticket, Outcome::Dropped);
+        }
     }
 
     fn read<R: Default>(&self, read: impl FnOnce(&PartitionQueue) -> R) -> R {

@@ -72,9 +72,8 @@ use crate::record::Record;
 /// [`auto_commit`](crate::consumer::ConsumerBuilder::auto_commit). The next owner therefore repeats nothing that was
 /// done. If a record is dropped meanwhile, and no later one is pending or done, it goes to the next owner.
 ///
-/// The group allows `max_poll_interval` for a handover. While one partition is stuck, the consumer keeps reading the
-/// others that move with it. Shortly before the time is up, it reports the record that it still waits for, commits up
-/// to the first unfinished one, and releases the partition. That partition's pending records are then
+/// No partition waits for another one. If a partition's first unfinished record stays so for `max_poll_interval`, the
+/// consumer reports it, commits up to it, and releases the partition. That partition's pending records are then
 /// [lost](Self::is_lost), as they are when the member is removed from its group. As after a crash, the next owner
 /// repeats the records from the last commit, even those that were done.
 ///

@@ -1,52 +1,39 @@
 //! Decides how long the partitions that are being revoked wait for their unfinished records.
 //!
-//! The group moves these partitions only when the member has released all of them. If one of them is stuck, the others
-//! would have no reader for minutes. They therefore resume, and finish their work a second time at the end.
-//!
-//! ```text
-//!  Draining ──a record is stuck──► Waiting ──it is done, or time is short──► DrainingAgain
-//! ```
-//!
-//! Each time limit here is a number of *tenths* of the maximum poll interval. The last tenth is for the final commit.
+//! Each partition drains on its own, and has one deadline. That deadline starts again whenever the partition finishes
+//! its first unfinished record, so a slow partition repeats no work, and a stuck one is given up.
 
 use std::time::Duration;
 
+use super::report_unfinished;
 use crate::clock::MonotonicTime;
 use crate::consumer::fetcher::{Fetcher, Handling};
+use crate::consumer::processing::QueueHandle;
 use crate::consumer::subscription_state::TopicPartitionState;
 use crate::error::Error;
 use crate::ids::PartitionId;
-use crate::log::group::state_machine::PartitionSet;
+use crate::log::group::state_machine::{PartitionSet, PendingRevocation};
+use crate::log::runtime::next_deadline::earlier;
 use crate::types::{Offset, TopicPartition};
+use crate::util::collections::SortedMap;
 
-/// A record is stuck once this many of its attempts have begun, or once it has been awaited for a tenth.
-const ATTEMPTS_WHEN_STUCK: u32 = 4;
+/// How long a partition whose offset was reset waits for its handlers. One of them may be the reason for the reset.
+const RESET_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A record that a leaving partition must finish before the next owner starts.
 pub(in crate::consumer) struct AwaitedRecord {
-    id: PartitionId,
     partition: TopicPartition,
     offset: Offset,
-    is_failing: bool,
 }
 
 impl AwaitedRecord {
-    /// Returns the first such record of the selected partitions.
-    pub(in crate::consumer) fn find(
-        fetcher: &Fetcher,
-        is_selected: impl Fn(&TopicPartitionState) -> bool,
-    ) -> Option<Self> {
-        let mut selected = fetcher.assignment().states().iter().filter(|state| is_selected(state));
-        selected.find_map(|state| Self::of(state, fetcher.handling()))
-    }
-
-    fn of(state: &TopicPartitionState, handling: Handling) -> Option<Self> {
+    /// Returns the first such record of a partition.
+    pub(in crate::consumer) fn of(state: &TopicPartitionState, handling: Handling) -> Option<Self> {
         let queue = state.queue.as_ref()?;
         // An ordinary poll cannot return the records in the gaps, and a deleted partition has no next owner.
         let fills_gaps = handling == Handling::Concurrent && !state.is_deleted();
         let offset = if fills_gaps { queue.offset_before_handover()? } else { queue.offset_in_handler()? };
-        let is_failing = queue.first_has_attempts(ATTEMPTS_WHEN_STUCK);
-        Some(Self { id: state.partition_id(), partition: state.topic_partition(), offset, is_failing })
+        Some(Self { partition: state.topic_partition(), offset })
     }
 
     pub(in crate::consumer) fn into_error(self, reason: &'static str) -> Error {
@@ -54,127 +41,86 @@ impl AwaitedRecord {
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Phase {
-    Draining,
-    /// The partitions that have finished their work are read again, while the others keep waiting.
-    Waiting,
-    /// The partitions that were read again finish their new work.
-    DrainingAgain,
+/// The revoked partitions that wait for nothing more.
+pub(in crate::consumer) struct Drained {
+    pub(in crate::consumer) partitions: PartitionSet,
+    /// Set if a partition has just given up its records.
+    pub(in crate::consumer) first_error: Option<Error>,
 }
 
-/// The result of [`Handover::poll`].
-pub(super) enum Progress {
-    Finished,
-    /// The handover must be polled again by this time.
-    WaitsUntil(MonotonicTime),
-    /// Other partitions are leaving now. The handover must be polled again once they are marked.
-    PartitionsChanged,
-    /// The leaving partitions have given up their unfinished records. The handover must be polled again.
-    GaveUp(Error),
-}
-
-/// One revocation, from the poll that notices it until its partitions are released.
+/// The partitions that are being revoked, and that have or had a record to wait for.
+#[derive(Default)]
 pub(super) struct Handover {
-    max_poll_interval: Duration,
-    started_at: MonotonicTime,
-    phase: Phase,
-    /// The partitions that are or were read again.
-    resumed: PartitionSet,
-    /// The partitions that have given up their records, and whose handlers are no longer waited for.
-    abandoned: PartitionSet,
-    /// The record that was awaited last, and since when.
-    last_awaited: Option<((PartitionId, Offset), MonotonicTime)>,
+    drains: SortedMap<PartitionId, Drain>,
+    next_deadline: Option<MonotonicTime>,
+}
+
+#[derive(Clone, Copy)]
+enum Drain {
+    Waiting { first_unfinished: Option<Offset>, since: MonotonicTime },
+    GivenUp,
 }
 
 impl Handover {
-    pub(super) fn new(now: MonotonicTime, max_poll_interval: Duration) -> Self {
-        Self {
-            max_poll_interval,
-            started_at: now,
-            phase: Phase::Draining,
-            resumed: PartitionSet::default(),
-            abandoned: PartitionSet::default(),
-            last_awaited: None,
-        }
+    /// Returns when [`Self::poll`] must be called again even if no handler ends.
+    pub(super) const fn next_deadline(&self) -> Option<MonotonicTime> {
+        self.next_deadline
     }
 
-    fn tenth(&self) -> Duration {
-        self.max_poll_interval / 10
-    }
-
-    /// Returns `true` if the handover has taken so long that it should get ahead of the other partitions.
-    pub(super) fn is_slow(&self, now: MonotonicTime) -> bool {
-        now.since(self.started_at) >= self.tenth()
-    }
-
-    /// Returns those of the `revoked` partitions that must not be read now.
-    pub(super) fn leaving(&self, revoked: &PartitionSet) -> PartitionSet {
-        if self.phase == Phase::Waiting { revoked.difference(&self.resumed) } else { revoked.clone() }
-    }
-
-    /// Checks the partitions that are marked as leaving. `time_to_removal` is the time until the group removes this
-    /// member for not releasing them.
-    pub(super) fn poll(&mut self, fetcher: &mut Fetcher, time_to_removal: Duration) -> Progress {
+    /// Gives up the records of the partitions that have made no progress for `timeout`, and of all partitions if there
+    /// is no `time_left`.
+    pub(super) fn poll(
+        &mut self,
+        fetcher: &mut Fetcher,
+        revocation: &PendingRevocation,
+        timeout: Duration,
+        time_left: Duration,
+    ) -> Drained {
         let now = fetcher.now();
-        let is_awaited = |state: &TopicPartitionState| state.is_leaving && !state.is_in(&self.abandoned);
-        let Some(awaited) = AwaitedRecord::find(fetcher, is_awaited) else { return self.end_phase() };
-
-        let time_left = self.max_poll_interval.saturating_sub(now.since(self.started_at)).min(time_to_removal);
-        let is_stuck = self.observe(&awaited, now);
-        if self.phase == Phase::Draining && is_stuck {
-            self.phase = Phase::Waiting;
-        }
-        // A partition that resumes needs a tenth of its own to finish its work again.
-        if self.phase == Phase::Waiting && time_left > 3 * self.tenth() {
-            let resumed_before = self.resumed.count();
-            self.resume_finished_partitions(fetcher);
-            if self.resumed.count() > resumed_before {
-                return Progress::PartitionsChanged;
+        let previous = std::mem::take(self).drains;
+        let mut waiting = PartitionSet::default();
+        let mut expired = PartitionSet::default();
+        let mut first_error = None;
+        for state in fetcher.assignment().states_in(&revocation.partitions) {
+            let Some(awaited) = AwaitedRecord::of(state, fetcher.handling()) else { continue };
+            let id = state.partition_id();
+            let first_unfinished = state.queue.as_ref().and_then(QueueHandle::first_offset);
+            let since = match previous.get(&id) {
+                Some(Drain::GivenUp) => {
+                    self.drains.insert(id, Drain::GivenUp);
+                    continue;
+                }
+                Some(&Drain::Waiting { first_unfinished: before, since }) if before == first_unfinished => since,
+                _ => now,
+            };
+            let is_reset = state.is_in(&revocation.reset);
+            let deadline = since.after(if is_reset { RESET_TIMEOUT } else { timeout }).min(now.after(time_left));
+            if now < deadline {
+                self.drains.insert(id, Drain::Waiting { first_unfinished, since });
+                self.next_deadline = earlier(self.next_deadline, Some(deadline));
+                waiting.insert(id.topic_id, id.index);
+                continue;
             }
+            self.drains.insert(id, Drain::GivenUp);
+            expired.insert(id.topic_id, id.index);
+            let error = give_up(state, awaited, is_reset);
+            report_unfinished(fetcher, &error);
+            first_error.get_or_insert(error);
         }
-        let reserve = if self.has_resumed_partitions() { 2 * self.tenth() } else { self.tenth() };
-        if time_left > reserve {
-            return Progress::WaitsUntil(now.after(time_left.saturating_sub(reserve).min(self.tenth())));
-        }
-
-        for state in fetcher.assignment().states().iter().filter(|state| state.is_leaving) {
-            self.abandoned.insert(state.topic_id(), state.partition_index);
-        }
-        fetcher.assignment_mut().discard_unfinished_of(&|state| state.is_leaving);
-        let reason = "its partition could not wait for it any longer, so the next owner starts at or before it";
-        Progress::GaveUp(awaited.into_error(reason))
+        fetcher.assignment_mut().discard_unfinished_of(&|state| state.is_in(&expired));
+        Drained { partitions: revocation.partitions.difference(&waiting), first_error }
     }
+}
 
-    fn has_resumed_partitions(&self) -> bool {
-        self.phase == Phase::Waiting && !self.resumed.is_empty()
+/// Stops waiting for `awaited`, and returns the error to report.
+fn give_up(state: &TopicPartitionState, awaited: AwaitedRecord, is_reset: bool) -> Error {
+    if !is_reset {
+        return awaited
+            .into_error("its partition could not wait for it any longer, so the next owner starts at or before it");
     }
-
-    /// Continues once no leaving partition has anything left to wait for.
-    fn end_phase(&mut self) -> Progress {
-        if !self.has_resumed_partitions() {
-            return Progress::Finished;
-        }
-        self.phase = Phase::DrainingAgain;
-        Progress::PartitionsChanged
+    // The partition usually returns to this consumer, where a handler that hangs would hold its key for ever.
+    if let Some(queue) = &state.queue {
+        queue.forget_handlers();
     }
-
-    /// Records that the handover waits for `awaited`, and returns whether that record is stuck.
-    fn observe(&mut self, awaited: &AwaitedRecord, now: MonotonicTime) -> bool {
-        let record = (awaited.id, awaited.offset);
-        let since = match self.last_awaited {
-            Some((last, since)) if last == record => since,
-            _ => now,
-        };
-        self.last_awaited = Some((record, since));
-        awaited.is_failing || now.since(since) >= self.tenth()
-    }
-
-    fn resume_finished_partitions(&mut self, fetcher: &Fetcher) {
-        for state in fetcher.assignment().states() {
-            if state.is_leaving && AwaitedRecord::of(state, fetcher.handling()).is_none() {
-                self.resumed.insert(state.topic_id(), state.partition_index);
-            }
-        }
-    }
+    awaited.into_error("its handler is still running after a reset of the group, which continues without it")
 }

@@ -3,11 +3,10 @@
 mod handover;
 
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 
-pub(super) use self::handover::AwaitedRecord;
-use self::handover::{Handover, Progress};
+use self::handover::Handover;
+pub(super) use self::handover::{AwaitedRecord, Drained};
 use super::consumer_record::ConsumerRecord;
 use super::consumer_records::{ConsumerRecords, PartitionRecords};
 use super::fetcher::{FetchOutcome, Fetcher, Handling};
@@ -15,7 +14,7 @@ use super::processing::{Dispatcher, Gate, PendingOptions, ProcessingTracker, Que
 use super::subscription_state::TopicPartitionState;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
-use crate::log::group::state_machine::PartitionSet;
+use crate::log::group::state_machine::{PartitionSet, PendingRevocation};
 use crate::log::runtime::background_errors::report_error;
 use crate::log::runtime::next_deadline::earlier;
 use crate::types::TopicPartition;
@@ -41,8 +40,7 @@ pub(super) struct ProcessingManager {
     next_report: MonotonicTime,
     /// The oldest pending record, and since when it is known to be the oldest.
     oldest_pending: Option<(Ticket, MonotonicTime)>,
-    handover: Option<Handover>,
-    next_handover_check: Option<MonotonicTime>,
+    handover: Handover,
 }
 
 impl ProcessingManager {
@@ -55,8 +53,7 @@ impl ProcessingManager {
             next_backoff_end: None,
             next_report: fetcher.now(),
             oldest_pending: None,
-            handover: None,
-            next_handover_check: None,
+            handover: Handover::default(),
         }
     }
 
@@ -109,7 +106,7 @@ impl ProcessingManager {
     /// Returns when a poll must call [`Self::update`] or [`Self::poll_handover`] even if nothing wakes it.
     pub(super) fn next_check(&self) -> Option<MonotonicTime> {
         let next_report = if self.has_queues() { Some(self.next_report) } else { None };
-        earlier(earlier(self.next_backoff_end, self.next_handover_check), next_report)
+        earlier(earlier(self.next_backoff_end, self.handover.next_deadline()), next_report)
     }
 
     /// Applies the changes of the assignment, ends the backoffs that are due, and reports the records that are stuck.
@@ -189,44 +186,26 @@ impl ProcessingManager {
         }
     }
 
-    /// Stops reading the `revoked` partitions, and waits until they have finished their work. `time_to_removal` is the
-    /// time until the group removes this member for not releasing them. If a partition gives up on its records before
-    /// that, `on_failure` receives the error, which is also reported as a background error.
+    /// Stops reading the revoked partitions, and returns those whose work has ended. A partition gives up its records
+    /// if it finishes none for `timeout`.
     pub(super) fn poll_handover(
         &mut self,
         fetcher: &mut Fetcher,
-        revoked: &PartitionSet,
-        time_to_removal: Duration,
-        mut on_failure: impl FnMut(Error),
-    ) -> Poll<()> {
-        let mut handover = self.handover.take().unwrap_or_else(|| Handover::new(fetcher.now(), self.max_poll_interval));
-        self.next_handover_check = loop {
-            fetcher.assignment_mut().set_leaving(&handover.leaving(revoked));
-            self.update(fetcher);
-            match handover.poll(fetcher, time_to_removal) {
-                Progress::Finished => break None,
-                Progress::WaitsUntil(time) => break Some(time),
-                Progress::PartitionsChanged => {}
-                Progress::GaveUp(error) => {
-                    report_unfinished(fetcher, &error);
-                    on_failure(error);
-                }
-            }
-        };
-        if handover.is_slow(fetcher.now()) {
-            self.dispatcher.mark_handover_as_slow();
-        }
-        self.handover = Some(handover);
-        if self.next_handover_check.is_some() { Poll::Pending } else { Poll::Ready(()) }
+        revocation: &PendingRevocation,
+        timeout: Duration,
+    ) -> Drained {
+        fetcher.assignment_mut().set_leaving(&revocation.partitions);
+        fetcher.assignment_mut().discard_unfinished_of(&|state| state.is_in(&revocation.reset));
+        self.update(fetcher);
+        // A coordinator of an earlier release does not extend the revocation, and the final commit needs time too.
+        let time_left = revocation.time_left.saturating_sub(self.max_poll_interval / 10);
+        self.handover.poll(fetcher, revocation, timeout, time_left)
     }
 
     /// Records that no partition is being revoked.
-    pub(super) fn end_handover(&mut self) {
-        if self.handover.is_some() {
-            self.handover = None;
-            self.next_handover_check = None;
-            self.dispatcher.end_handover();
-        }
+    pub(super) fn end_handover(&mut self, fetcher: &mut Fetcher) {
+        fetcher.assignment_mut().set_leaving(&PartitionSet::default());
+        self.handover = Handover::default();
     }
 }
 

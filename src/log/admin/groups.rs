@@ -7,7 +7,7 @@ use crate::clock::MonotonicTime;
 use crate::consumer::{CommittedOffset, PartitionSelector, fetch_with_topic_ids};
 use crate::error::{Error, Result};
 use crate::log::fetch::read_service::{OffsetSpec, PartitionQuery};
-use crate::log::group::client::PendingReply;
+use crate::log::group::client::{PendingReply, RunningMembers};
 use crate::log::group::commit_slots::CommitSlot;
 use crate::log::group::state_machine::{
     Assignor, GroupProtocol, GroupSnapshot, GroupState, MemberDescription, OffsetCommit, PartitionSet,
@@ -77,7 +77,7 @@ pub struct GroupMember {
     pub state: MemberState,
     /// The partitions currently assigned to the member.
     pub assigned: Vec<TopicPartition>,
-    /// The partitions that the member must revoke before it receives new ones.
+    /// The partitions that the member still owns, but must revoke.
     pub revoking: Vec<TopicPartition>,
     /// The target assignment.
     pub target: Vec<TopicPartition>,
@@ -227,12 +227,13 @@ pub(crate) async fn committed_offset(
     Ok(offsets.pop().map(|(_, commit)| CommittedOffset::from_stored(commit.value, Some(topic_id))))
 }
 
-/// Implements `Log::reset_group_offsets`: computes the new offset of each selected partition, and commits them all.
+/// Computes the new offset of each selected partition, and commits them all.
 pub(crate) fn reset_offsets(
     node: &Node,
     name: &str,
     selector: PartitionSelector<'_>,
     target: OffsetResetTarget,
+    members: RunningMembers,
 ) -> Result<Vec<(TopicPartition, Offset)>> {
     let deadline = node.env().api_deadline();
     let current_offsets = node.groups().committed_offsets(name, deadline)?;
@@ -271,7 +272,7 @@ pub(crate) fn reset_offsets(
     for (partition, offset) in &new_offsets {
         commits.push((partition.clone(), CommittedOffset::from(*offset).into()));
     }
-    node.groups().reset_offsets(name, (commits, &topic_ids), deadline)?;
+    node.groups().reset_offsets(name, members, (commits, &topic_ids), deadline)?;
     Ok(new_offsets)
 }
 

@@ -43,6 +43,14 @@ const MIN_KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(100);
 /// Offsets to commit, and the expected topic id of each.
 type NewOffsets<'a> = (Vec<(TopicPartition, OffsetAndMetadata)>, &'a [TopicId]);
 
+/// What a reset of a group's offsets does if the group has members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RunningMembers {
+    Refuse,
+    /// The members give up the partitions, and then continue at the new offsets.
+    Move,
+}
+
 /// The client side of the group coordinator.
 pub(crate) struct GroupClient {
     this: Weak<Self>,
@@ -340,14 +348,19 @@ impl GroupClient {
         self.route.local_group_count(self)
     }
 
-    /// Overwrites the offsets of a group that has no members.
+    /// Overwrites the offsets of a group.
     pub(crate) fn reset_offsets(
         &self,
         group: &str,
+        members: RunningMembers,
         (offsets, topic_ids): NewOffsets<'_>,
         deadline: MonotonicTime,
     ) -> Result<()> {
-        let reset = Command::ResetOffsets { group: group.to_owned(), offsets };
+        let group = group.to_owned();
+        let reset = match members {
+            RunningMembers::Refuse => Command::ResetOffsets { group, offsets },
+            RunningMembers::Move => Command::ResetRunningGroup { group, offsets },
+        };
         self.call(GroupRequest { topic_ids: topic_ids.to_vec(), ..reset.into() }, deadline)?;
         Ok(())
     }
@@ -417,7 +430,8 @@ impl GroupClient {
                 | Command::CommitOffsets { .. }
                 | Command::CreateGroup { .. }
                 | Command::InitializeOffsets { .. }
-                | Command::ResetOffsets { .. } => Some(runtime.state_topic(deadline).await?),
+                | Command::ResetOffsets { .. }
+                | Command::ResetRunningGroup { .. } => Some(runtime.state_topic(deadline).await?),
                 _ => runtime.existing_state_topic(deadline).await?,
             };
             match topic {

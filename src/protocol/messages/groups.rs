@@ -29,6 +29,8 @@ structs! {
         client_id: String [tag 10003],
         client_host: String [tag 10004],
         process: Option<ProcessDescription> [tag 10005],
+        /// Whether the member is finishing the work of its revoked partitions, and asks for more time.
+        is_draining: bool [tag 10006],
     }
 
     /// Tells a coordinator that a node has restarted, so that it removes the members whose processes have ended.
@@ -62,6 +64,8 @@ structs! {
         session_timeout: Duration [tag 10001],
         /// The time that the member has left to revoke the partitions outside its assignment.
         revocation_timeout: Option<Duration> [tag 10002],
+        /// The partitions that the member must revoke because their offsets were reset.
+        reset: Vec<TopicPartitions> [tag 10003],
     }
 
     struct Assignment {
@@ -105,7 +109,7 @@ structs! {
         assignment: DescribedAssignment,
         target_assignment: DescribedAssignment,
         member_type: i8 [versions 1..=i16::MAX] = -1,
-        /// The partitions that the member must revoke before it receives new ones.
+        /// The partitions that the member still owns, but must revoke.
         revoking: Vec<TopicPartitions> [tag 10000],
         /// 0 if the member is stable, 1 if it has yet to revoke partitions, and 2 if it waits for other members to
         /// release partitions.
@@ -205,6 +209,8 @@ structs! {
         creates_group: bool [tag 10002],
         /// Whether each offset is ignored if the group already has one for its partition.
         keeps_existing: bool [tag 10003],
+        /// Whether a reset takes the partitions from the group's members, instead of requiring an empty group.
+        moves_members: bool [tag 10004],
     }
 
     struct OffsetCommitResponse {

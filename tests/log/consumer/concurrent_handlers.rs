@@ -40,7 +40,7 @@ local_and_remote!(
     handover_gives_up_before_the_member_is_removed,
     stuck_partition_does_not_stop_those_that_move_with_it,
     handover_does_not_wait_for_a_deleted_topic,
-    slow_handover_gets_ahead_of_the_other_partitions,
+    slow_handover_repeats_nothing,
     record_of_a_removed_member_is_lost,
     graceful_stop_repeats_nothing,
     graceful_stop_reports_its_timeout,
@@ -51,7 +51,7 @@ local_and_remote!(
 const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3600);
 
-fn send(fixture: &ClientFixture, partition: u32, keys: &str) {
+pub(super) fn send(fixture: &ClientFixture, partition: u32, keys: &str) {
     let producer = fixture.log.producer().linger(HOUR).open().unwrap();
     for key in keys.as_bytes().chunks(1) {
         let record = Record::new("v").partition(partition);
@@ -62,31 +62,31 @@ fn send(fixture: &ClientFixture, partition: u32, keys: &str) {
 }
 
 /// Creates the topic `t`, and sends the same keys to each of its partitions.
-fn setup(mode: Mode, partitions: u32, keys: &str) -> ClientFixture {
+pub(super) fn setup(mode: Mode, partitions: u32, keys: &str) -> ClientFixture {
     let fixture = ClientFixture::with_topic(mode, "t", partitions);
     (0..partitions).for_each(|partition| send(&fixture, partition, keys));
     fixture
 }
 
-fn member(fixture: &ClientFixture) -> Consumer {
+pub(super) fn member(fixture: &ClientFixture) -> Consumer {
     fixture.member("t").open().unwrap()
 }
 
 /// Returns all records that polls return now, sorted by partition and offset.
-fn drain(fixture: &ClientFixture, consumer: &mut Consumer) -> Vec<PendingRecord> {
+pub(super) fn drain(fixture: &ClientFixture, consumer: &mut Consumer) -> Vec<PendingRecord> {
     drain_pending(fixture, consumer).unwrap()
 }
 
-fn offsets(records: &[PendingRecord]) -> Vec<u64> {
+pub(super) fn offsets(records: &[PendingRecord]) -> Vec<u64> {
     records.iter().map(|record| record.offset().0).collect()
 }
 
-fn finish(records: impl IntoIterator<Item = PendingRecord>) {
+pub(super) fn finish(records: impl IntoIterator<Item = PendingRecord>) {
     records.into_iter().for_each(PendingRecord::done);
 }
 
 /// Finishes all records until there are no more, and returns their partitions and offsets in the order of their polls.
-fn finish_all(fixture: &ClientFixture, consumer: &mut Consumer) -> Vec<(u32, u64)> {
+pub(super) fn finish_all(fixture: &ClientFixture, consumer: &mut Consumer) -> Vec<(u32, u64)> {
     let mut finished = Vec::new();
     loop {
         let mut records = consumer.poll_pending(Duration::ZERO).unwrap();
@@ -102,7 +102,7 @@ fn finish_all(fixture: &ClientFixture, consumer: &mut Consumer) -> Vec<(u32, u64
 }
 
 /// Polls each of `consumers` twice per second, and returns the records that each one has received.
-fn poll_for<const N: usize>(
+pub(super) fn poll_for<const N: usize>(
     fixture: &ClientFixture,
     mut consumers: [&mut Consumer; N],
     seconds: u32,
@@ -463,7 +463,7 @@ fn handover_gives_up_before_the_member_is_removed(mode: Mode) {
 
 /// Finishes the records that `consumer` returns for some seconds, except that it drops those with the key `x`. Returns
 /// the partitions of the finished ones.
-fn finish_all_but_x(fixture: &ClientFixture, consumer: &mut Consumer, seconds: u32) -> Vec<u32> {
+pub(super) fn finish_all_but_x(fixture: &ClientFixture, consumer: &mut Consumer, seconds: u32) -> Vec<u32> {
     let mut partitions = Vec::new();
     for _ in 0..seconds {
         let [mut records] = poll_for(fixture, [&mut *consumer], 1);
@@ -482,17 +482,16 @@ fn stuck_partition_does_not_stop_those_that_move_with_it(mode: Mode) {
     finish_all_but_x(&fixture, &mut first, 2);
     let mut second = member(&fixture);
     poll_for(&fixture, [&mut second], 1);
-    finish_all_but_x(&fixture, &mut first, 10);
-    assert_eq!(first.assignment().len(), 4);
-    (0..4).for_each(|partition| send(&fixture, partition, "a"));
-    let served = finish_all_but_x(&fixture, &mut first, 1);
-    assert!(served.contains(&0) && served.contains(&2), "{served:?}");
+    finish_all_but_x(&fixture, &mut first, 3);
+    let [received] = poll_for(&fixture, [&mut second], 3);
+    assert!(received.is_empty(), "{received:?}");
+    assert_eq!(first.assignment().len(), 3);
+    assert!(matches!(&second.assignment()[..], [moved] if moved.partition % 2 == 0));
 
-    while first.assignment().len() == 4 {
+    while first.assignment().len() == 3 {
         finish_all_but_x(&fixture, &mut first, 1);
     }
     let [received] = poll_for(&fixture, [&mut second], 10);
-    assert!(second.assignment().iter().any(|moved| moved.partition % 2 == 0));
     assert!(!received.is_empty() && received.iter().all(|record| record.partition() % 2 == 1), "{received:?}");
 }
 
@@ -507,9 +506,9 @@ fn handover_does_not_wait_for_a_deleted_topic(mode: Mode) {
 }
 
 /// Each partition has 30 records of one key in its gap, and the one that stays then has a backlog without keys. One
-/// handler finishes 50 records per second in the order of their polls. Behind a full queue, the gap would take over a
-/// minute.
-fn slow_handover_gets_ahead_of_the_other_partitions(mode: Mode) {
+/// handler finishes 50 records per second in the order of their polls. Behind a full queue, the gap takes longer than
+/// `max_poll_interval`.
+fn slow_handover_repeats_nothing(mode: Mode) {
     let fixture = setup(mode, 2, &format!("{}b", "a".repeat(30)));
     let mut first = fixture.member("t").max_pending_records(320).max_poll_interval(50 * SECOND).open().unwrap();
     let (mut queue, second_key): (VecDeque<_>, VecDeque<_>) =

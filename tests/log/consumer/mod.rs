@@ -16,8 +16,10 @@ mod polls;
 mod processing;
 mod rebalance_listeners;
 mod revocations;
+mod running_resets;
 mod seeks;
 mod start_offsets;
+mod stuck_handovers;
 mod subscriptions;
 
 #[cfg(feature = "slow-tests")]

@@ -51,7 +51,9 @@ async fn heartbeat(
 
 async fn commit_offsets(groups: Coordinator, request: OffsetCommitRequest) -> Result<OffsetCommitResponse> {
     let (offsets, topic_ids) = messages::decode_new_offsets(request.topics)?;
-    let command = if request.is_reset {
+    let command = if request.moves_members {
+        Command::ResetRunningGroup { group: request.group_id, offsets }
+    } else if request.is_reset {
         Command::ResetOffsets { group: request.group_id, offsets }
     } else if request.creates_group {
         Command::CreateGroup { group: request.group_id, offsets }

@@ -448,6 +448,7 @@ impl GroupRequest {
             | Command::CreateGroup { group, .. }
             | Command::InitializeOffsets { group, .. }
             | Command::ResetOffsets { group, .. }
+            | Command::ResetRunningGroup { group, .. }
             | Command::DeleteOffsets { group, .. }
             | Command::DeleteGroup { group }
             | Command::Describe { group } => group,
@@ -461,7 +462,8 @@ impl GroupRequest {
             Command::CommitOffsets { offsets, .. }
             | Command::CreateGroup { offsets, .. }
             | Command::InitializeOffsets { offsets, .. }
-            | Command::ResetOffsets { offsets, .. } => offsets,
+            | Command::ResetOffsets { offsets, .. }
+            | Command::ResetRunningGroup { offsets, .. } => offsets,
             _ => &[],
         }
     }

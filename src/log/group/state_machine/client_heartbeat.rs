@@ -8,7 +8,8 @@ use super::consumer_group::ConsumerGroup;
 use super::heartbeat::{self, add_member, check_ids, fenced_epoch_error, fenced_instance_error};
 use super::partition_set::PartitionSet;
 use super::protocol::{
-    ClientHeartbeat, Epoch, HeartbeatIntent, HeartbeatRequest, MemberDetails, MemberReport, PatternScope, Subscription,
+    ClientHeartbeat, Epoch, HeartbeatIntent, HeartbeatRequest, MemberDetails, MemberReport, PatternScope, Revocation,
+    Subscription,
 };
 use super::reconcile::CurrentAssignment;
 use super::state::GroupCoordinatorShard;
@@ -35,7 +36,8 @@ pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, reque
         Some(timers) => timers.last_sequence + 1,
         None => 1,
     };
-    let report = MemberReport { sequence, last_incarnation: Some(state.transient.incarnation), owned: owned.clone() };
+    let last_incarnation = Some(state.transient.incarnation);
+    let report = MemberReport { sequence, last_incarnation, owned: owned.clone(), revocation: Revocation::AllAtOnce };
     let request = HeartbeatRequest { group, member_id, intent, details, report };
     // A client keeps its member id when it joins again, so its join is never treated as a duplicate.
     let (events, mut reply) =
@@ -111,7 +113,7 @@ fn client_owned_partitions(
     current: Option<&CurrentAssignment>,
 ) -> PartitionSet {
     let Some(current) = current else { return reported.unwrap_or_default() };
-    let held = current.assigned.union(&current.revoking);
+    let held = current.held();
     let Some(reported) = reported else { return held };
     let is_at_current_epoch = current.epoch().is_some_and(|epoch| intent == HeartbeatIntent::KeepAlive(epoch));
     if is_at_current_epoch {

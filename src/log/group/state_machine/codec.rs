@@ -124,6 +124,7 @@ record_structs! {
         state: i8,
         assigned: Vec<TopicPartitions>,
         revoking: Vec<TopicPartitions>,
+        reset: Vec<TopicPartitions> [tag 10000],
     }
 }
 
@@ -343,6 +344,7 @@ fn encode_current_assignment(current: &CurrentAssignment) -> Vec<u8> {
         state,
         assigned: encode_partitions(&current.assigned),
         revoking: encode_partitions(&current.revoking),
+        reset: encode_partitions(&current.reset),
     };
     GROUP_FORMAT.encode_record(&stored, GROUP_RECORD_VERSION)
 }
@@ -360,7 +362,8 @@ fn decode_current_assignment(value: &[u8]) -> DecodeResult<CurrentAssignment> {
         ReconciliationPhase::from_code(stored.state).ok_or_else(|| format!("unknown member state {}", stored.state))?;
     let assigned = decode_partitions(&stored.assigned);
     let revoking = decode_partitions(&stored.revoking).difference(&assigned);
-    Ok(CurrentAssignment { presence, previous_epoch, phase, assigned, revoking })
+    let reset = decode_partitions(&stored.reset).intersection(&revoking);
+    Ok(CurrentAssignment { presence, previous_epoch, phase, assigned, revoking, reset })
 }
 
 pub(crate) fn encode_partitions(partitions: &PartitionSet) -> Vec<TopicPartitions> {

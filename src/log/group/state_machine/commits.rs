@@ -4,12 +4,14 @@
 
 use super::heartbeat::{fenced_epoch_error, unfenced_member, unknown_member_error};
 use super::offsets::{OffsetAndMetadata, OffsetCommit, OffsetUsage};
+use super::partition_set::PartitionSet;
 use super::protocol::{Epoch, MemberIdentity};
 use super::state::{GroupCoordinatorShard, GroupEntry, TopicIds};
+use super::topics::TopicsSnapshot;
 use super::validation::check_group_id;
 use super::{CommandResult, Event, MAX_OFFSET_METADATA_BYTES, Reply};
 use crate::clock::ClockReading;
-use crate::error::{Error, MembershipProblem, Result};
+use crate::error::{Error, MembershipProblem, OtherError, Result};
 use crate::types::{Offset, TopicPartition, check_topic_name};
 use crate::util::collections::SortedSet;
 use crate::util::mutants;
@@ -25,7 +27,7 @@ pub(super) fn commit(
     group: &str,
     member: Option<&MemberIdentity>,
     is_transactional: bool,
-    offsets: Vec<(TopicPartition, OffsetAndMetadata)>,
+    mut offsets: Vec<(TopicPartition, OffsetAndMetadata)>,
 ) -> CommandResult {
     check_group_id(group)?;
     match state.transient.classic.get_mut(group) {
@@ -36,7 +38,29 @@ pub(super) fn commit(
         },
     }
     check_offsets(group, &offsets)?;
+    if let Some(reset) = member.and_then(|member| reset_partitions(state, group, member)) {
+        let topics = known_topics(state, group)?;
+        offsets.retain(|(name, _)| !topics.id(&name.topic).is_some_and(|id| reset.contains(id, name.partition)));
+    }
     Ok((commit_events(state, now, group, offsets), Reply::Done))
+}
+
+/// Returns the partitions whose offsets were reset while `member` owned them, if it has yet to release any.
+fn reset_partitions<'a>(
+    state: &'a GroupCoordinatorShard,
+    group: &str,
+    member: &MemberIdentity,
+) -> Option<&'a PartitionSet> {
+    mutants::inject!(CLUSTER_COMMIT_UNDOES_RESET, return None);
+    let current = state.group(group)?.consumer_group.member(&member.member_id)?.current.as_ref()?;
+    if current.reset.is_empty() { None } else { Some(&current.reset) }
+}
+
+fn known_topics<'a>(state: &'a GroupCoordinatorShard, group: &str) -> Result<&'a TopicsSnapshot> {
+    match &state.transient.resolver {
+        Some(resolver) => Ok(resolver.topics()),
+        None => Err(Error::Other(OtherError::CoordinatorLoading { group: group.to_owned() })),
+    }
 }
 
 pub(super) fn create_group(
@@ -97,6 +121,35 @@ pub(super) fn reset(
     check_empty(state, group)?;
     check_offsets(group, &offsets)?;
     Ok((commit_events(state, now, group, offsets), Reply::Done))
+}
+
+pub(super) fn reset_running(
+    state: &GroupCoordinatorShard,
+    now: ClockReading,
+    group: &str,
+    offsets: Vec<(TopicPartition, OffsetAndMetadata)>,
+) -> CommandResult {
+    let consumer_group = state.group(group).map(|entry| &entry.consumer_group);
+    // A classic group must be empty, because its coordinator cannot take a partition from a member.
+    let Some(consumer_group) = consumer_group.filter(|consumer_group| consumer_group.has_members()) else {
+        return reset(state, now, group, offsets);
+    };
+    check_offsets(group, &offsets)?;
+    let topics = known_topics(state, group)?;
+    let mut partitions = PartitionSet::default();
+    for (name, _) in &offsets {
+        if let Some(id) = topics.id(&name.topic) {
+            partitions.insert(id, name.partition);
+        }
+    }
+    let mut events = vec![Event::GroupEpoch { group: group.to_owned(), epoch: Some(consumer_group.next_epoch()) }];
+    for (member_id, member) in consumer_group.members() {
+        let Some(next) = member.current.as_ref().and_then(|current| current.after_reset(&partitions)) else { continue };
+        let member_id = member_id.clone();
+        events.push(Event::CurrentAssignment { group: group.to_owned(), member_id, current: Some(next) });
+    }
+    events.extend(commit_events(state, now, group, offsets));
+    Ok((events, Reply::Done))
 }
 
 pub(super) fn fetch(

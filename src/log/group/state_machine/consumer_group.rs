@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::Event;
 use super::partition_set::PartitionSet;
-use super::protocol::{Assignor, Epoch, GroupState, MemberDetails, ReconciliationPhase};
+use super::protocol::{Assignor, Epoch, GroupState, MemberDetails, ReconciliationPhase, Revocation};
 use super::reconcile::{CurrentAssignment, Presence, TargetAssignment};
 use super::topics::TopicResolver;
 use crate::types::{Offset, Timestamp};
@@ -48,6 +48,10 @@ impl ConsumerGroupMember {
 
     pub(super) fn target(&self) -> PartitionSet {
         self.target.clone().unwrap_or_default()
+    }
+
+    pub(super) fn with_assignment(&self, current: CurrentAssignment) -> Self {
+        Self { current: Some(current), ..self.clone() }
     }
 
     pub(super) fn instance_id(&self) -> Option<&String> {
@@ -169,18 +173,43 @@ impl ConsumerGroup {
 
     /// Returns the member's assignment after one step towards its target, or `None` if nothing changes. `owned` holds
     /// the partitions that the member has reported as its own, if it sent that list.
-    pub(super) fn next_assignment(&self, member_id: &str, owned: Option<&PartitionSet>) -> Option<CurrentAssignment> {
+    pub(super) fn next_assignment(
+        &self,
+        member_id: &str,
+        owned: Option<&PartitionSet>,
+        revocation: Revocation,
+    ) -> Option<CurrentAssignment> {
         let member = self.members.get(member_id)?;
         let current = member.current.as_ref()?;
         let partitions = member.target();
         let target = TargetAssignment { epoch: self.target_epoch.unwrap_or_default(), partitions: &partitions };
-        let next = current.reconcile(target, owned, |candidates| self.free_partitions(member_id, candidates))?;
+        let next =
+            current.reconcile(target, owned, revocation, |candidates| self.free_partitions(member_id, candidates))?;
         // Corrupt records can leave a partition with two owners, so check only those that this step adds.
         debug_invariant!(
             !self.is_held_by_others(member_id, &next.assigned.difference(&current.assigned)),
             "a member receives only partitions that no other member holds: {next:?}"
         );
         Some(next)
+    }
+
+    /// Returns the events that give a member the assignment `next`.
+    ///
+    /// Each release advances the member's epoch, which cannot pass the group epoch. If the member has caught up and
+    /// still has partitions to release, the group epoch advances far enough for all of them. The other members then
+    /// change their epochs once, instead of once for each partition.
+    pub(super) fn assignment_events(&self, group: &str, member_id: &str, next: CurrentAssignment) -> Vec<Event> {
+        let mut events = Vec::new();
+        if let Some(member_epoch) = next.epoch()
+            && !next.revoking.is_empty()
+            && Some(member_epoch) >= self.epoch
+        {
+            let epoch = member_epoch.plus(next.revoking.count()).max(self.next_epoch());
+            events.push(Event::GroupEpoch { group: group.to_owned(), epoch: Some(epoch) });
+        }
+        let member_id = member_id.to_owned();
+        events.push(Event::CurrentAssignment { group: group.to_owned(), member_id, current: Some(next) });
+        events
     }
 
     /// Returns the tombstones that delete the group, excluding those for its members and offsets.

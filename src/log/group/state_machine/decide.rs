@@ -38,6 +38,7 @@ pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, comma
         Command::InitializeOffsets { group, offsets } => commits::initialize_offsets(state, now, &group, offsets),
         Command::CreateGroup { group, offsets } => commits::create_group(state, now, &group, offsets),
         Command::ResetOffsets { group, offsets } => commits::reset(state, now, &group, offsets),
+        Command::ResetRunningGroup { group, offsets } => commits::reset_running(state, now, &group, offsets),
         Command::DeleteOffsets { group, partitions } => commits::delete_offsets(state, &group, &partitions),
         Command::DeleteGroup { group } => commits::delete_group(state, &group),
         Command::Describe { group } => describe(state, group),

@@ -18,7 +18,7 @@ use super::member_size::member_bytes;
 use super::partition_set::PartitionSet;
 use super::protocol::{
     Epoch, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, MemberDetails, MemberReport, PatternScope,
-    ReconciliationPhase, Subscription,
+    ReconciliationPhase, Revocation, Subscription,
 };
 use super::reconcile::{CurrentAssignment, Presence};
 use super::staged_group::StagedGroup;
@@ -98,7 +98,7 @@ pub(super) fn add_member(
         staged.bump_group_epoch();
     }
     staged.update_target_assignment(resolver);
-    staged.reconcile(&member_id, Some(&PartitionSet::default()));
+    staged.reconcile(&member_id, Some(&PartitionSet::default()), report.revocation);
     let update = MemberUpdate::from_staged(staged, &member_id);
 
     if let Some(removed_member_id) = outcome.removed_member_id {
@@ -266,7 +266,7 @@ fn keep_alive(
     let sent_epoch = check_epoch(&group, &member_id, current, epoch, &report)?;
     // A member can report partitions that are not assigned to it only if it received them before the group was deleted
     // and recreated. Epochs restart in a recreated group, so the epoch check alone does not detect this.
-    let owns_unassigned = !report.owned.is_subset(&current.assigned.union(&current.revoking));
+    let owns_unassigned = !report.owned.is_subset(&current.held());
     if old_details.instance_id != details.instance_id || owns_unassigned {
         return Err(fenced_epoch_error(&group, &member_id, epoch));
     }
@@ -289,8 +289,12 @@ fn keep_alive(
         update
     } else if !details_changed && consumer_group.is_target_current() {
         // Only this member's current assignment can change, so avoid staging, which copies the group.
-        match consumer_group.next_assignment(&member_id, owned) {
-            Some(assignment) => MemberUpdate::reassigned(&group, &member_id, member, assignment),
+        match consumer_group.next_assignment(&member_id, owned, report.revocation) {
+            Some(next) => MemberUpdate {
+                member: Some(member.with_assignment(next.clone())),
+                assignment_changed: true,
+                events: consumer_group.assignment_events(&group, &member_id, next),
+            },
             None => MemberUpdate::unchanged(member),
         }
     } else {
@@ -309,7 +313,7 @@ fn keep_alive(
         if let Some(resolver) = &mut state.transient.resolver {
             staged.update_target_assignment(resolver);
         }
-        staged.reconcile(&member_id, owned);
+        staged.reconcile(&member_id, owned, report.revocation);
         MemberUpdate::from_staged(staged, &member_id)
     };
 
@@ -368,17 +372,6 @@ impl MemberUpdate {
         Self { member: Some(member.clone()), assignment_changed: false, events: Vec::new() }
     }
 
-    fn reassigned(group: &str, member_id: &str, member: &ConsumerGroupMember, assignment: CurrentAssignment) -> Self {
-        let mut member = member.clone();
-        member.current = Some(assignment.clone());
-        let event = Event::CurrentAssignment {
-            group: group.to_owned(),
-            member_id: member_id.to_owned(),
-            current: Some(assignment),
-        };
-        Self { member: Some(member), assignment_changed: true, events: vec![event] }
-    }
-
     fn from_staged(staged: StagedGroup, member_id: &str) -> Self {
         Self {
             member: staged.consumer_group.member(member_id).cloned(),
@@ -408,7 +401,7 @@ fn check_epoch(
         return Ok(SentEpoch::Current);
     }
     let is_previous_epoch = epoch < current_epoch && epoch == current.previous_epoch;
-    if is_previous_epoch && report.owned.is_subset(&current.assigned) {
+    if is_previous_epoch && report.owned.is_subset(&current.held()) {
         return Ok(SentEpoch::Previous);
     }
     Err(fenced_epoch_error(group, member_id, epoch))
@@ -431,6 +424,7 @@ fn leave(state: &mut GroupCoordinatorShard, now: ClockReading, request: &Heartbe
             phase: ReconciliationPhase::Stable,
             assigned: current.assigned.clone(),
             revoking: PartitionSet::default(),
+            reset: PartitionSet::default(),
         };
         staged.push(Event::CurrentAssignment {
             group: group.clone(),
@@ -468,9 +462,10 @@ fn finish_heartbeat(
         // deadline must not precede the session deadline.
         let deadline = timers.session_deadline.max(elapsed + rebalance_timeout);
         let is_revoking = member.is_some_and(ConsumerGroupMember::is_revoking);
+        let starts_again = update.assignment_changed || report.revocation == Revocation::Draining;
         if !is_revoking {
             timers.revocation_deadline = None;
-        } else if update.assignment_changed || timers.revocation_deadline.is_none() {
+        } else if starts_again || timers.revocation_deadline.is_none() {
             timers.revocation_deadline = Some(deadline);
         }
     }
@@ -498,6 +493,7 @@ fn build_response(
         session_timeout: session_timeout.unwrap_or(Duration::ZERO),
         assignment: if assigned == report.owned { None } else { Some(assigned) },
         revocation_timeout: revocation_deadline.map(|deadline| deadline.saturating_sub(elapsed)),
+        reset: current.map_or_default(|current| current.reset.clone()),
     })
 }
 

@@ -18,8 +18,8 @@
 //! than the interval would always arrive after the next retry and be ignored.
 //!
 //! The consumer calls [`MemberStateMachine::on_poll`] at the start of each poll, applies the returned changes, and
-//! reads only from [`MemberStateMachine::readable`]. [`MemberStateMachine::pending_changes`] announces revocations, so
-//! that the consumer can commit offsets first.
+//! reads only from [`MemberStateMachine::readable`]. [`MemberStateMachine::pending_revocation`] announces revocations,
+//! so that the consumer can commit offsets first.
 //!
 //! Only a poll revokes a partition. A heartbeat reports the partitions owned at the last poll plus those that the next
 //! poll may acquire. If the coordinator assigns a partition and revokes it again between two polls, the consumer never
@@ -35,7 +35,7 @@ use super::OFFSETS_TOPIC;
 use super::partition_set::PartitionSet;
 use super::protocol::{
     Epoch, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, Incarnation, MemberDetails, MemberIdentity,
-    MemberReport, Subscription,
+    MemberReport, Revocation, Subscription,
 };
 use crate::clock::{MonotonicTime, SteppedClock};
 use crate::error::{Error, MembershipProblem, Result};
@@ -84,6 +84,16 @@ pub(crate) struct AssignmentChanges {
     pub(crate) assigned: PartitionSet,
 }
 
+/// The partitions that a consumer must give up.
+#[derive(Debug)]
+pub(crate) struct PendingRevocation {
+    pub(crate) partitions: PartitionSet,
+    /// The partitions whose offsets were reset, so that their unfinished records no longer matter.
+    pub(crate) reset: PartitionSet,
+    /// The time until the group removes the member, unless a heartbeat gains it more.
+    pub(crate) time_left: Duration,
+}
+
 /// Whether the coordinator's responses are known to reach a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Contact {
@@ -115,6 +125,10 @@ pub(crate) struct MemberStateMachine {
     owned: PartitionSet,
     /// The assignment from the latest response. Polls bring `owned` in line with it.
     offered: PartitionSet,
+    /// The partitions that the latest response has revoked because their offsets were reset.
+    reset: PartitionSet,
+    /// `Draining` if the last poll has kept any revoked partition.
+    revocation: Revocation,
     /// Caches `owned != offered`.
     has_pending_changes: bool,
     /// Lost partitions not yet reported to the consumer.
@@ -200,6 +214,8 @@ impl MemberStateMachine {
             heartbeat_error: None,
             owned: PartitionSet::default(),
             offered: PartitionSet::default(),
+            reset: PartitionSet::default(),
+            revocation: Revocation::OneByOne,
             has_pending_changes: false,
             lost: PartitionSet::default(),
             expedited_deadline: None,
@@ -318,7 +334,7 @@ impl MemberStateMachine {
     }
 
     /// Records a poll and applies pending assignment changes. Revokes only the partitions in `ready_to_revoke`, which
-    /// the consumer got from [`Self::pending_changes`]. Revocations that arrived after that call wait for the next
+    /// the consumer got from [`Self::pending_revocation`]. Revocations that arrived after that call wait for the next
     /// poll.
     ///
     /// After an error the member owns nothing. A failed member stays failed until [`Self::subscribe`] is called.
@@ -331,6 +347,7 @@ impl MemberStateMachine {
             State::Joining | State::Joined(_) => {}
         }
         let AssignmentChanges { revoked, assigned, .. } = self.assignment_diff(now);
+        self.revocation = if revoked.is_subset(ready_to_revoke) { Revocation::OneByOne } else { Revocation::Draining };
         let revoked = revoked.intersection(ready_to_revoke);
         // Report a revocation at once, and abandon any heartbeat in flight, which still lists the partitions as owned.
         if !revoked.is_empty() {
@@ -385,10 +402,16 @@ impl MemberStateMachine {
         }
     }
 
-    /// Returns the time until the group removes the member for not revoking its partitions, if it must revoke any.
-    pub(crate) fn revocation_time_left(&mut self, now: MonotonicTime) -> Option<Duration> {
+    /// Returns the partitions that a poll at `now` would revoke, or `None` if there are none.
+    pub(crate) fn pending_revocation(&mut self, now: MonotonicTime) -> Option<PendingRevocation> {
+        let partitions = self.assignment_diff(now).revoked;
+        if partitions.is_empty() {
+            return None;
+        }
         self.clock.step(now);
-        Some(self.revocation_deadline?.saturating_sub(self.clock.elapsed()))
+        let elapsed = self.clock.elapsed();
+        let time_left = self.revocation_deadline.map_or(Duration::MAX, |deadline| deadline.saturating_sub(elapsed));
+        Some(PendingRevocation { partitions, reset: self.reset.clone(), time_left })
     }
 
     /// Returns the fatal error that ended the membership, if any.
@@ -484,7 +507,12 @@ impl MemberStateMachine {
             member_id: self.id.clone(),
             intent,
             details: self.config.details.clone(),
-            report: MemberReport { sequence: self.sequence, last_incarnation: self.last_incarnation, owned },
+            report: MemberReport {
+                sequence: self.sequence,
+                last_incarnation: self.last_incarnation,
+                owned,
+                revocation: self.revocation,
+            },
         }
     }
 
@@ -498,6 +526,7 @@ impl MemberStateMachine {
         self.lease = Some(Lease::granted_by(&response, sent_at));
         self.clock.step(now);
         self.revocation_deadline = response.revocation_timeout.map(|remaining| self.clock.elapsed() + remaining);
+        self.reset = response.reset;
         self.offered = response.assignment.unwrap_or_else(|| reported.clone());
         self.has_pending_changes = self.owned != self.offered;
         self.next_heartbeat = sent_at.after(self.heartbeat_interval);

@@ -16,6 +16,8 @@
 //!  Stable ── partitions held by others ──► Unreleased, at the target epoch ── freed ──► Stable
 //! ```
 //!
+//! An `Unrevoked` member's epoch is below the group epoch, and advances whenever it releases some of its partitions.
+//!
 //! # Exclusive ownership
 //!
 //! A partition is given to a member only if no other member has it assigned or pending revocation. A partition is
@@ -58,6 +60,11 @@
 //! A commit must carry the member's current epoch. Non-members can commit only while the group is empty. Transactional
 //! commits stay pending until [`StateMachine::end_transaction`]. Offsets never expire for a subscribed topic, during a
 //! rebalance, or while the group has pending transactional offsets.
+//!
+//! [`Command::ResetRunningGroup`] stores new offsets, and revokes their partitions in the same batch. The owner's
+//! commits for such a partition are ignored until it has released it, as if they had come before the reset. The release
+//! advances its epoch, which fences the commits that are still in the network. A transactional offset that is already
+//! pending precedes the new offset in the log, and so cannot replace it.
 //!
 //! In a cluster, a coordinator can miss the deletion of a topic. Each offset therefore stores its topic id, and is
 //! ignored and deleted if the topic now has another id. A stored topic id that the coordinator does not know always
@@ -124,7 +131,9 @@ pub(crate) use classic::{
 };
 pub(crate) use codec::{decode_partitions, encode_partitions};
 pub(crate) use expire::MAX_GRACE_PERIOD;
-pub(crate) use member::{AssignmentChanges, Contact, DEFAULT_MAX_POLL_INTERVAL, MemberConfig, MemberStateMachine};
+pub(crate) use member::{
+    AssignmentChanges, Contact, DEFAULT_MAX_POLL_INTERVAL, MemberConfig, MemberStateMachine, PendingRevocation,
+};
 pub(crate) use offsets::{CommittedOffsets, OffsetAndMetadata, OffsetCommit};
 pub(crate) use partition_set::PartitionSet;
 pub(crate) use process::{NodeProcess, Restart};
@@ -132,7 +141,7 @@ pub use protocol::{Assignor, GroupProtocol, GroupState};
 pub(crate) use protocol::{
     ClientHeartbeat, Epoch, GroupList, GroupSnapshot, GroupSummary, HeartbeatIntent, HeartbeatRequest,
     HeartbeatResponse, MemberDescription, MemberDetails, MemberIdentity, MemberReport, OffsetsOwner,
-    ReconciliationPhase, Subscription, TransactionOffsets,
+    ReconciliationPhase, Revocation, Subscription, TransactionOffsets,
 };
 pub(crate) use reconcile::{AwaitedAction, AwaitedMember, CurrentAssignment};
 pub(crate) use state::GroupCoordinatorShard;
@@ -190,6 +199,8 @@ pub(crate) enum Command {
     InitializeOffsets { group: String, offsets: Vec<(TopicPartition, OffsetAndMetadata)> },
     /// Overwrites offsets of an empty group.
     ResetOffsets { group: String, offsets: Vec<(TopicPartition, OffsetAndMetadata)> },
+    /// Overwrites offsets, and takes their partitions from the members that own them.
+    ResetRunningGroup { group: String, offsets: Vec<(TopicPartition, OffsetAndMetadata)> },
     /// Deletes offsets of topics that no member subscribes to.
     DeleteOffsets { group: String, partitions: Vec<TopicPartition> },
     /// Deletes an empty group and its offsets.

@@ -24,6 +24,11 @@ impl Epoch {
         if self.0 < Self::MAX { Self(self.0 + 1) } else { self }
     }
 
+    pub(crate) fn plus(self, steps: usize) -> Self {
+        let steps = u32::try_from(steps).unwrap_or(Self::MAX);
+        Self(self.0.saturating_add(steps).min(Self::MAX))
+    }
+
     pub(crate) const fn to_i32(self) -> i32 {
         self.0.cast_signed()
     }
@@ -169,6 +174,20 @@ pub(crate) struct MemberReport {
     pub(crate) last_incarnation: Option<Incarnation>,
     /// The partitions owned at the last poll, plus those that the next poll may acquire.
     pub(crate) owned: PartitionSet,
+    pub(crate) revocation: Revocation,
+}
+
+/// How a member gives up partitions.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Revocation {
+    /// It releases each partition when that one's work has ended.
+    #[default]
+    OneByOne,
+    /// Like `OneByOne`, and its last poll has left some work unfinished. The consumer has a deadline of its own for
+    /// that work, so the time allowed for the revocation starts again.
+    Draining,
+    /// It is a Kafka client, which releases all revoked partitions together.
+    AllAtOnce,
 }
 
 /// The coordinator's response to a [`HeartbeatRequest`].
@@ -186,6 +205,8 @@ pub(crate) struct HeartbeatResponse {
     pub(crate) assignment: Option<PartitionSet>,
     /// Time left to revoke partitions outside the assignment, measured from when the request was sent.
     pub(crate) revocation_timeout: Option<Duration>,
+    /// The partitions that the member must revoke because their offsets were reset.
+    pub(crate) reset: PartitionSet,
 }
 
 /// Identifies the member that commits offsets, for fencing.

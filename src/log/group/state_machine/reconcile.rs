@@ -1,14 +1,19 @@
 //! Reconciles a member to its target assignment one step at a time, like Kafka's `CurrentAssignmentBuilder`.
 //!
-//! - If the member owns partitions outside its target, it becomes `Unrevoked` and keeps its epoch. It receives no new
-//!   partitions until it has revoked all those outside its target.
+//! - If the member owns partitions outside its target, it becomes `Unrevoked`.
 //! - Otherwise it moves to the target epoch and receives the target partitions that are free. It becomes `Unreleased`
 //!   if other members still hold some, and `Stable` if not.
+//!
+//! As in Kafka, an `Unrevoked` Kafka client stays as it is until it has revoked all those partitions. One of this
+//! crate's members can need minutes for a partition with a stuck record. It therefore releases each partition on its
+//! own, and receives new ones meanwhile.
+//!
+//! Each release advances the member's epoch, so that a delayed commit cannot overwrite the next owner's offsets.
 
 use std::time::Duration;
 
 use super::partition_set::PartitionSet;
-use super::protocol::{Epoch, ReconciliationPhase};
+use super::protocol::{Epoch, ReconciliationPhase, Revocation};
 use crate::util::mutants;
 
 /// A member's persisted epoch and current assignment.
@@ -22,6 +27,8 @@ pub(crate) struct CurrentAssignment {
     pub(crate) assigned: PartitionSet,
     /// Partitions pending revocation, which the member still owns.
     pub(crate) revoking: PartitionSet,
+    /// Those of `revoking` whose offsets were reset while the member owned them. Its commits for them are ignored.
+    pub(crate) reset: PartitionSet,
 }
 
 /// Whether a member is active or has left temporarily.
@@ -72,6 +79,7 @@ impl CurrentAssignment {
             phase: ReconciliationPhase::Stable,
             assigned,
             revoking: PartitionSet::default(),
+            reset: PartitionSet::default(),
         }
     }
 
@@ -83,6 +91,11 @@ impl CurrentAssignment {
         }
     }
 
+    /// Returns the partitions that are assigned or pending revocation.
+    pub(super) fn held(&self) -> PartitionSet {
+        self.assigned.union(&self.revoking)
+    }
+
     /// Returns whether any of `partitions` is assigned or pending revocation.
     pub(super) fn holds_any(&self, partitions: &PartitionSet) -> bool {
         partitions.intersects(&self.assigned) || partitions.intersects(&self.revoking)
@@ -90,6 +103,23 @@ impl CurrentAssignment {
 
     pub(super) fn is_reconciled_to(&self, target: Epoch) -> bool {
         self.phase == ReconciliationPhase::Stable && self.presence == Presence::Active(target)
+    }
+
+    /// Returns the assignment once the offsets of `partitions` have been reset, or `None` if the member reads none of
+    /// them. It must release them, and starts at the new offsets if it receives them again.
+    pub(super) fn after_reset(&self, partitions: &PartitionSet) -> Option<Self> {
+        let affected = self.held().intersection(partitions);
+        if affected.is_empty() || self.presence == Presence::TemporarilyLeft {
+            return None;
+        }
+        Some(Self {
+            presence: self.presence,
+            previous_epoch: self.previous_epoch,
+            phase: ReconciliationPhase::Unrevoked,
+            assigned: self.assigned.difference(&affected),
+            revoking: self.revoking.union(&affected),
+            reset: self.reset.union(&affected),
+        })
     }
 
     /// Returns the assignment after one reconciliation step, or `None` if nothing changes.
@@ -100,41 +130,45 @@ impl CurrentAssignment {
         &self,
         target: TargetAssignment<'_>,
         owned: Option<&PartitionSet>,
+        revocation: Revocation,
         filter_free: impl Fn(&PartitionSet) -> PartitionSet,
     ) -> Option<Self> {
         let Presence::Active(epoch) = self.presence else { return None };
-        // Nothing changes if the member has reached its target, or has yet to finish a revocation. The partitions are
-        // compared as well as the epoch, because corrupt records can make them differ from the target.
-        let has_reached_target = self.is_reconciled_to(target.epoch) && self.assigned == *target.partitions;
-        if has_reached_target || may_own_any(owned, &self.revoking) {
+        // The partitions are compared as well as the epoch, because corrupt records can make them differ from the
+        // target.
+        if self.is_reconciled_to(target.epoch) && self.assigned == *target.partitions {
+            return None;
+        }
+        if revocation == Revocation::AllAtOnce && !revocation.unreleased(&self.revoking, owned).is_empty() {
             return None;
         }
         let retained = self.assigned.intersection(target.partitions);
-        let revoking = self.assigned.difference(target.partitions);
-        let next = if may_own_any(owned, &revoking) {
-            Self {
-                presence: self.presence,
-                previous_epoch: epoch,
-                phase: ReconciliationPhase::Unrevoked,
-                assigned: retained,
-                revoking,
-            }
+        let leaving = self.held().difference(&retained);
+        let revoking = revocation.unreleased(&leaving, owned);
+
+        let missing = target.partitions.difference(&retained);
+        let mut granted = PartitionSet::default();
+        if revoking.is_empty() || revocation != Revocation::AllAtOnce {
+            // A partition that was reset returns only in a later step. A Kafka client that is just acquiring it would
+            // otherwise never see it go, and keep the old offset.
+            let candidates = missing.difference(&revoking).difference(&self.reset);
+            granted = filter_free(&candidates);
+            mutants::inject!(ASSIGNED_BEFORE_REVOKED, granted = candidates);
+        }
+        let (phase, next_epoch) = if revoking.is_empty() {
+            let is_complete = granted == missing;
+            (if is_complete { ReconciliationPhase::Stable } else { ReconciliationPhase::Unreleased }, target.epoch)
         } else {
-            let missing = target.partitions.difference(&retained);
-            let mut granted = filter_free(&missing);
-            mutants::inject!(ASSIGNED_BEFORE_REVOKED, granted.clone_from(&missing));
-            let phase = if granted.count() < missing.count() {
-                ReconciliationPhase::Unreleased
-            } else {
-                ReconciliationPhase::Stable
-            };
-            Self {
-                presence: Presence::Active(target.epoch),
-                previous_epoch: epoch,
-                phase,
-                assigned: retained.union(&granted),
-                revoking: PartitionSet::default(),
-            }
+            let releases_some = revoking != leaving;
+            (ReconciliationPhase::Unrevoked, if releases_some { epoch.next() } else { epoch })
+        };
+        let next = Self {
+            presence: Presence::Active(next_epoch),
+            previous_epoch: epoch,
+            phase,
+            assigned: retained.union(&granted),
+            reset: self.reset.intersection(&revoking),
+            revoking,
         };
         let is_unchanged = next.presence == self.presence
             && next.phase == self.phase
@@ -144,10 +178,10 @@ impl CurrentAssignment {
     }
 }
 
-/// Returns whether a member that reported `owned` may still own any of `partitions`. Without a report, it may own all.
-fn may_own_any(owned: Option<&PartitionSet>, partitions: &PartitionSet) -> bool {
-    match owned {
-        Some(owned) => owned.intersects(partitions),
-        None => !partitions.is_empty(),
+impl Revocation {
+    /// Returns those of the `leaving` partitions that a member has not released, given that it has reported `owned`.
+    fn unreleased(self, leaving: &PartitionSet, owned: Option<&PartitionSet>) -> PartitionSet {
+        let Some(owned) = owned else { return leaving.clone() };
+        if self == Self::AllAtOnce && leaving.intersects(owned) { leaving.clone() } else { leaving.intersection(owned) }
     }
 }

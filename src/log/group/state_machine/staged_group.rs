@@ -7,7 +7,7 @@ use super::Event;
 use super::assign::{self, MemberSubscription};
 use super::consumer_group::ConsumerGroup;
 use super::partition_set::PartitionSet;
-use super::protocol::MemberDetails;
+use super::protocol::{MemberDetails, Revocation};
 use super::topics::TopicResolver;
 use crate::types::{Offset, Timestamp};
 
@@ -92,13 +92,10 @@ impl StagedGroup {
     }
 
     /// Stages the member's next reconciliation step, if any.
-    pub(super) fn reconcile(&mut self, member_id: &str, owned: Option<&PartitionSet>) {
-        if let Some(current) = self.consumer_group.next_assignment(member_id, owned) {
-            self.push(Event::CurrentAssignment {
-                group: self.group_id(),
-                member_id: member_id.to_owned(),
-                current: Some(current),
-            });
+    pub(super) fn reconcile(&mut self, member_id: &str, owned: Option<&PartitionSet>, revocation: Revocation) {
+        let Some(next) = self.consumer_group.next_assignment(member_id, owned, revocation) else { return };
+        for event in self.consumer_group.assignment_events(&self.group, member_id, next) {
+            self.push(event);
         }
     }
 }

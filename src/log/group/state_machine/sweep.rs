@@ -295,6 +295,7 @@ impl GroupCoordinatorShard {
             | Command::DeleteGroup { group }
             | Command::DeleteOffsets { group, .. }
             | Command::ResetOffsets { group, .. }
+            | Command::ResetRunningGroup { group, .. }
             | Command::CreateGroup { group, .. }
             | Command::CommitOffsets { group, member: None, .. } => group,
             // A join fails if the group is full, or has members that use another protocol.

@@ -71,6 +71,7 @@ impl TestClient {
             session_timeout: SESSION_TIMEOUT,
             assignment,
             revocation_timeout,
+            reset: PartitionSet::default(),
         };
         self.member.handle_response(self.now, sequence, Ok(response));
     }

@@ -112,6 +112,7 @@ fn membership_records_match_kafka() {
         phase: ReconciliationPhase::Unrevoked,
         assigned: PartitionSet::default(),
         revoking: partition_set("orders", 1..3),
+        reset: PartitionSet::default(),
     };
     assert!(matches!(round_trip(current, Some(&bytes)), Event::CurrentAssignment { current: Some(current), .. }
             if current == expected));
@@ -226,7 +227,7 @@ fn any_current_assignment() -> impl Strategy<Value = CurrentAssignment> {
     (presence, any_epoch(), phase, any_partitions(), any_partitions()).prop_map(
         |(presence, previous_epoch, phase, assigned, revoking)| {
             let revoking = revoking.difference(&assigned);
-            CurrentAssignment { presence, previous_epoch, phase, assigned, revoking }
+            CurrentAssignment { presence, previous_epoch, phase, assigned, revoking, reset: PartitionSet::default() }
         },
     )
 }

@@ -302,6 +302,7 @@ impl TestMember {
                 sequence: self.sequence,
                 last_incarnation: self.last_incarnation,
                 owned: self.owned.clone(),
+                revocation: Revocation::OneByOne,
             },
         }
     }

@@ -192,7 +192,7 @@ fn decode_current_assignment(mut value: Bytes) -> CurrentAssignment {
     let revoking = read_partitions(value);
     expect_end(value);
     let presence = if epoch == -2 { Presence::TemporarilyLeft } else { Presence::Active(Epoch(unsigned(epoch))) };
-    CurrentAssignment { presence, previous_epoch, phase, assigned, revoking }
+    CurrentAssignment { presence, previous_epoch, phase, assigned, revoking, reset: PartitionSet::default() }
 }
 
 fn read_partitions(input: &mut Bytes) -> PartitionSet {

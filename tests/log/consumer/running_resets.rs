@@ -1,0 +1,152 @@
+//! Tests resets of a group whose consumers keep running.
+
+use std::time::Duration;
+
+use taffrail::admin::OffsetResetTarget;
+use taffrail::consumer::PendingRecord;
+use taffrail::{Consumer, Error, Offset, Record};
+
+use super::concurrent_handlers::{drain, finish, finish_all, finish_all_but_x, member, offsets, poll_for, send, setup};
+use super::processing::committed;
+use crate::support::clients::{ClientFixture, Mode, local_and_remote};
+
+local_and_remote!(
+    group_replays_one_partition_and_keeps_the_others,
+    commit_of_the_previous_owner_does_not_undo_a_reset,
+    partition_has_no_second_owner_until_the_first_has_polled,
+    transaction_does_not_undo_a_reset,
+    record_that_keeps_failing_is_skipped_at_once,
+    record_whose_handler_hangs_is_skipped_and_frees_its_key,
+    replay_waits_for_a_running_handler,
+    successor_of_a_static_member_starts_at_the_new_offset,
+    group_without_members_is_reset_too,
+);
+
+fn reset(fixture: &ClientFixture, partition: u32, offset: u64) {
+    let target = OffsetResetTarget::Offset(Offset(offset));
+    let stored = fixture.log.reset_running_group("g", ("t", partition), target).unwrap();
+    assert_eq!(stored, [(("t", partition).into(), Offset(offset))]);
+}
+
+/// Returns the partitions and offsets that `consumer` reads within some seconds.
+fn read(fixture: &ClientFixture, consumer: &mut Consumer) -> Vec<(u32, u64)> {
+    let mut received = Vec::new();
+    for _ in 0..8 {
+        fixture.advance(Duration::from_millis(500));
+        let records = fixture.try_poll(consumer).unwrap();
+        received.extend(records.iter().map(|record| (record.partition(), record.offset().0)));
+    }
+    received
+}
+
+fn group_replays_one_partition_and_keeps_the_others(mode: Mode) {
+    let fixture = setup(mode, 2, "----");
+    let mut consumer = fixture.member("t").auto_commit(Duration::from_secs(1)).open().unwrap();
+    assert_eq!(read(&fixture, &mut consumer).len(), 8);
+    let member_id = consumer.member_id();
+    let refused = fixture.log.reset_group_offsets("g", "t", OffsetResetTarget::Earliest);
+    assert!(matches!(refused, Err(Error::GroupNotEmpty { .. })), "{refused:?}");
+
+    reset(&fixture, 1, 2);
+    assert_eq!(read(&fixture, &mut consumer), [(1, 2), (1, 3)]);
+    assert_eq!(committed(&fixture), [4, 4]);
+    assert_eq!(consumer.member_id(), member_id);
+}
+
+fn commit_of_the_previous_owner_does_not_undo_a_reset(mode: Mode) {
+    let fixture = setup(mode, 2, "----");
+    let mut consumer = member(&fixture);
+    assert_eq!(fixture.join_and_drain(&mut consumer).len(), 8);
+    reset(&fixture, 0, 1);
+    consumer.commit().unwrap();
+    assert_eq!(committed(&fixture), [1, 4]);
+    consumer.commit_offsets([(("t", 0), Offset(3))]).unwrap();
+    consumer.close().unwrap();
+    assert_eq!(committed(&fixture), [1, 4]);
+}
+
+fn partition_has_no_second_owner_until_the_first_has_polled(mode: Mode) {
+    let fixture = setup(mode, 2, "--");
+    let mut first = member(&fixture);
+    assert_eq!(fixture.join_and_drain(&mut first).len(), 4);
+    fixture.log.reset_running_group("g", "t", OffsetResetTarget::Offset(Offset(1))).unwrap();
+    let mut second = member(&fixture);
+    assert_eq!(read(&fixture, &mut second), []);
+    assert!(second.assignment().is_empty());
+
+    let mut replayed = read(&fixture, &mut first);
+    replayed.extend(read(&fixture, &mut second));
+    replayed.sort_unstable();
+    assert_eq!(replayed, [(0, 1), (1, 1)]);
+}
+
+fn transaction_does_not_undo_a_reset(mode: Mode) {
+    let fixture = setup(mode, 1, "----");
+    fixture.create_topic("output", 1);
+    let mut consumer = member(&fixture);
+    let mut producer = fixture.log.transactional_producer("p").open().unwrap();
+    let mut transaction = consumer.begin_transaction(&mut producer).unwrap();
+    assert_eq!(transaction.poll(Duration::from_secs(10)).unwrap().len(), 4);
+    transaction.send("output", Record::new("v")).unwrap();
+    reset(&fixture, 0, 3);
+    transaction.commit().unwrap();
+    assert_eq!(read(&fixture, &mut consumer), [(0, 3)]);
+}
+
+fn record_that_keeps_failing_is_skipped_at_once(mode: Mode) {
+    let fixture = setup(mode, 1, "axb");
+    let mut consumer = member(&fixture);
+    finish_all_but_x(&fixture, &mut consumer, 2);
+    reset(&fixture, 0, 2);
+    assert_eq!(finish_all_but_x(&fixture, &mut consumer, 4), [0]);
+    consumer.commit().unwrap();
+    assert_eq!(committed(&fixture), [3]);
+}
+
+fn record_whose_handler_hangs_is_skipped_and_frees_its_key(mode: Mode) {
+    let fixture = setup(mode, 1, "xx");
+    let mut consumer = member(&fixture);
+    let hung = drain(&fixture, &mut consumer);
+    reset(&fixture, 0, 1);
+    let [received] = poll_for(&fixture, [&mut consumer], 8);
+    assert_eq!(offsets(&received), [1]);
+    assert!(hung[0].is_lost());
+
+    // The late end of the old handler affects no other record.
+    send(&fixture, 0, "x");
+    finish(hung);
+    assert!(drain(&fixture, &mut consumer).is_empty());
+    finish(received);
+    assert_eq!(finish_all(&fixture, &mut consumer), [(0, 2)]);
+}
+
+fn replay_waits_for_a_running_handler(mode: Mode) {
+    let fixture = setup(mode, 1, "ab");
+    let mut consumer = member(&fixture);
+    let mut running = drain(&fixture, &mut consumer);
+    running.remove(0).done();
+    reset(&fixture, 0, 0);
+    let [received] = poll_for(&fixture, [&mut consumer], 3);
+    assert!(received.is_empty());
+    assert!(running.iter().all(PendingRecord::is_lost));
+    finish(running);
+    let [received] = poll_for(&fixture, [&mut consumer], 2);
+    assert_eq!(offsets(&received), [0, 1]);
+}
+
+fn successor_of_a_static_member_starts_at_the_new_offset(mode: Mode) {
+    let fixture = setup(mode, 1, "----");
+    let open = || fixture.member("t").instance_id("i").open().unwrap();
+    let mut consumer = open();
+    assert_eq!(fixture.join_and_drain(&mut consumer).len(), 4);
+    consumer.commit().unwrap();
+    consumer.close().unwrap();
+    reset(&fixture, 0, 3);
+    assert_eq!(read(&fixture, &mut open()), [(0, 3)]);
+}
+
+fn group_without_members_is_reset_too(mode: Mode) {
+    let fixture = setup(mode, 1, "----");
+    reset(&fixture, 0, 3);
+    assert_eq!(read(&fixture, &mut member(&fixture)), [(0, 3)]);
+}
