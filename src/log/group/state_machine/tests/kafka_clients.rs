@@ -49,6 +49,18 @@ fn omitted_fields_are_unchanged_and_release_nothing() {
 }
 
 #[test]
+fn partition_returns_to_a_client_only_after_it_has_seen_the_reset() {
+    let mut harness = Harness::new(&[("orders", 1)]);
+    send(&mut harness, heartbeat(HeartbeatIntent::Join)).unwrap();
+    running_resets::reset(&mut harness, 3).unwrap();
+    let keep_alive = |epoch| heartbeat(HeartbeatIntent::KeepAlive(Epoch(epoch)));
+    assert_eq!(send(&mut harness, keep_alive(1)).unwrap(), (1, Some(0)));
+    let owned = Some(PartitionSet::default());
+    assert_eq!(send(&mut harness, ClientHeartbeat { owned, ..keep_alive(1) }).unwrap(), (2, Some(0)));
+    assert_eq!(send(&mut harness, keep_alive(2)).unwrap(), (2, Some(1)));
+}
+
+#[test]
 fn a_client_joins_again_with_the_same_id() {
     for instance_id in [None, Some("i".to_owned())] {
         let mut harness = Harness::new(&[("orders", 4)]);

@@ -17,6 +17,7 @@ mod kafka_clients;
 mod offset_commits;
 mod reconciliation;
 mod reference_codec;
+mod running_resets;
 mod simulation;
 mod static_membership;
 mod timing;

@@ -17,8 +17,15 @@ impl Simulation {
             18..=20 => self.restart_coordinator(),
             21 => self.end_transactions(),
             22 => self.suspend_process(),
+            23 => self.reset_offsets(),
             _ => {}
         }
+    }
+
+    fn reset_offsets(&mut self) {
+        let offsets = vec![(partition("orders"), offset_and_metadata(3))];
+        let result = self.submit(Command::ResetRunningGroup { group: GROUP.to_owned(), offsets });
+        assert!(result.is_ok() || self.needs_topics, "{result:?}");
     }
 
     pub(super) fn change_topics(&mut self) {

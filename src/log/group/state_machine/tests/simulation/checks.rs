@@ -6,7 +6,7 @@ use crate::ids::PartitionId;
 
 /// Scenarios that at least one seed must reach for the simulation to be meaningful. A group is *homogeneous* if all
 /// members have the same subscription.
-pub(super) const REQUIRED_SCENARIOS: [&str; 26] = [
+pub(super) const REQUIRED_SCENARIOS: [&str; 29] = [
     "packet dropped",
     "duplicate heartbeat",
     "stale heartbeat",
@@ -29,6 +29,9 @@ pub(super) const REQUIRED_SCENARIOS: [&str; 26] = [
     "coordinator loading",
     "unrevoked partitions",
     "unreleased partitions",
+    "released some partitions",
+    "received partitions while revoking",
+    "offsets reset while owned",
     "uniform, homogeneous",
     "uniform, heterogeneous",
     "range",
@@ -53,6 +56,28 @@ impl Simulation {
                 !released.intersects(&client.owned),
                 "{released:?} was released before the consumer of {id} polled"
             );
+        }
+    }
+
+    /// Asserts that a member cannot commit with the epoch at which it had a partition that it has released.
+    pub(super) fn check_releases_advance_epochs(&mut self, before: &consumer_group::ConsumerGroup) {
+        let after = self.harness.coordinator.group(GROUP).map_or_default(|group| group.consumer_group.clone());
+        for (id, member) in after.members() {
+            let old = before.member(id).and_then(|member| member.current.as_ref());
+            let (Some(old), Some(new)) = (old, &member.current) else { continue };
+            let Presence::Active(epoch) = new.presence else { continue };
+            let kept = new.assigned.union(&new.revoking);
+            let has_released = !old.assigned.is_subset(&kept) || !old.revoking.is_subset(&new.revoking);
+            assert!(!has_released || Some(epoch) > old.epoch(), "{id} has kept its epoch: {old:?}, then {new:?}");
+            if has_released && !new.revoking.is_empty() {
+                self.mark_covered("released some partitions");
+            }
+            if !new.revoking.is_empty() && !new.assigned.is_subset(&old.assigned) {
+                self.mark_covered("received partitions while revoking");
+            }
+            if !new.reset.is_empty() {
+                self.mark_covered("offsets reset while owned");
+            }
         }
     }
 

@@ -27,8 +27,10 @@ impl Simulation {
         let client = &mut self.clients[index];
         client.next_poll = now.after(poll_delay);
         let Some(member) = &mut client.member else { return };
-        let pending = member.pending_changes(now);
-        match member.on_poll_all_prepared(now) {
+        let mut pending = member.pending_changes(now);
+        // The other partitions still have work to finish.
+        pending.revoked = pending.revoked.iter().filter(|_| self.faults_stopped || !self.random.one_in(3)).collect();
+        match member.on_poll(now, &pending.revoked) {
             Ok(changes) => {
                 assert!(
                     pending == changes || pending.lost.is_subset(&changes.lost),

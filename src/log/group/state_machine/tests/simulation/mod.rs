@@ -145,6 +145,7 @@ impl Simulation {
     /// until the events commit.
     fn submit(&mut self, command: Command) -> Result<Reply> {
         let before = checks::held_partitions(&self.harness.coordinator);
+        let group_before = self.harness.coordinator.group(GROUP).map_or_default(|group| group.consumer_group.clone());
         let timers = match &command {
             Command::Tick => self.harness.coordinator.transient.timers.get(GROUP).cloned(),
             _ => None,
@@ -153,6 +154,7 @@ impl Simulation {
         self.record_timeout_coverage(&timers.unwrap_or_default());
         self.batch_boundaries.insert(self.harness.log.len());
         self.check_released(&before);
+        self.check_releases_advance_epochs(&group_before);
         self.record_error_coverage(&reply);
         let consumer_group = self.harness.coordinator.group(GROUP).map(|group| &group.consumer_group);
         if consumer_group.is_some_and(|consumer_group| {
