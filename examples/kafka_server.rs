@@ -1,17 +1,14 @@
-//! Serves an embedded log to Kafka clients, from the application's own listener.
+//! Serves an embedded log to Kafka clients, from inside the application.
 //!
 //! ```text
-//! cargo run --features wire --example kafka_server                   # fetches from itself, and exits
-//! cargo run --features wire --example kafka_server 127.0.0.1:9092    # then try: kcat -b 127.0.0.1:9092 -t orders
+//! cargo run --features tcp,wire --example kafka_server                   # fetches from itself, and exits
+//! cargo run --features tcp,wire --example kafka_server 127.0.0.1:9092    # then try: kcat -b 127.0.0.1:9092 -t orders
 //! ```
 
-use std::io::{ErrorKind, Read, Write};
+use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::process::ExitCode;
-use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker};
-use std::thread::{self, Thread};
-use std::time::Duration;
+use std::thread;
 
 use taffrail::bytes::{BufMut, Bytes};
 use taffrail::record::Batches;
@@ -22,8 +19,6 @@ type AppResult<T> = Result<T, Box<dyn std::error::Error>>;
 
 const TOPIC: &str = "orders";
 const ORDERS: [&str; 3] = ["placed", "paid", "shipped"];
-/// A connection notices that it has timed out, or must make room for another, only when it is polled.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 fn main() -> ExitCode {
     let address = std::env::args().nth(1);
@@ -35,8 +30,9 @@ fn main() -> ExitCode {
 }
 
 fn run(requested_address: Option<&str>) -> AppResult<()> {
-    let listener = TcpListener::bind(requested_address.unwrap_or("127.0.0.1:0"))?;
-    let address = listener.local_addr()?;
+    // With a fixed port, `listen(address)` binds the socket itself.
+    let socket = TcpListener::bind(requested_address.unwrap_or("127.0.0.1:0"))?;
+    let address = socket.local_addr()?;
     let directory = tempfile::tempdir()?;
     let log = Log::builder(directory.path()).advertised_address(address.ip().to_string(), address.port()).open()?;
 
@@ -48,12 +44,13 @@ fn run(requested_address: Option<&str>) -> AppResult<()> {
     }
 
     // Kafka clients use it through the listener.
-    let server = Server::builder(&log).build()?;
+    let _listener = Server::builder(&log).listen_on(socket)?;
     println!("listening on {address}");
     if requested_address.is_some() {
-        accept_clients(&server, &listener);
+        loop {
+            thread::park();
+        }
     }
-    thread::spawn(move || accept_clients(&server, &listener));
 
     let values = fetch(address)?;
     log.close()?;
@@ -62,65 +59,6 @@ fn run(requested_address: Option<&str>) -> AppResult<()> {
     }
     println!("a Kafka fetch request returned {values:?}");
     Ok(())
-}
-
-/// Serves each client on its own thread, until the process exits.
-fn accept_clients(server: &Server, listener: &TcpListener) -> ! {
-    loop {
-        let socket = match listener.accept() {
-            Ok((socket, _)) => socket,
-            Err(error) => {
-                eprintln!("cannot accept a client: {error}");
-                thread::sleep(Duration::from_millis(100));
-                continue;
-            }
-        };
-        let server = server.clone();
-        thread::spawn(move || {
-            if let Err(error) = serve(&server, &socket) {
-                eprintln!("disconnected: {error}");
-            }
-        });
-    }
-}
-
-/// Moves bytes between a socket and its connection, until the client leaves.
-fn serve(server: &Server, mut socket: &TcpStream) -> AppResult<()> {
-    let mut connection = server.accept(socket.peer_addr()?.ip().to_string())?;
-    socket.set_nodelay(true)?;
-    socket.set_read_timeout(Some(POLL_INTERVAL))?;
-    loop {
-        let read_result = block_on(|context| connection.poll_input(context).map_ok(|buffer| socket.read(buffer)))?;
-        match read_result {
-            Ok(0) => return Ok(()),
-            Ok(count) => connection.advance_input(count),
-            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {}
-            Err(error) => return Err(error.into()),
-        }
-        while let Some(mut output) = block_on(|context| connection.poll_output(context))? {
-            socket.set_write_timeout(Some(connection.timeout()))?;
-            output.write_to(socket)?;
-        }
-    }
-}
-
-/// Calls `poll` until it is ready: after each wake-up, and at the poll interval.
-fn block_on<T>(mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> T {
-    let waker = Waker::from(Arc::new(ThreadWaker(thread::current())));
-    loop {
-        match poll(&mut Context::from_waker(&waker)) {
-            Poll::Ready(value) => return value,
-            Poll::Pending => thread::park_timeout(POLL_INTERVAL),
-        }
-    }
-}
-
-struct ThreadWaker(Thread);
-
-impl Wake for ThreadWaker {
-    fn wake(self: Arc<Self>) {
-        self.0.unpark();
-    }
 }
 
 /// Stands in for a Kafka client: sends a `Fetch` request for the start of partition 0, and returns the values.

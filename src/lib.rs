@@ -68,7 +68,8 @@
 //! - `async`: [futures and streams][guide::async_services] for producers and consumers, which work on any executor.
 //! - `raft`: several voters, so that a cluster survives the loss of its controller.
 //! - `tcp`: `TcpTransport`, which connects nodes in different processes. `tls` adds mutual TLS to it.
-//! - `wire`: serves Kafka's protocol, so that [Kafka clients][guide::kafka_clients] and tools can use the log.
+//! - `wire`: serves Kafka's protocol, so that [Kafka clients][guide::kafka_clients] and tools can use the log. With
+//!   `tcp`, one call opens a port for them, and `tls` protects that port.
 //! - `serde`: reads [`TopicConfig`] and `config::Settings` from configuration files, and serializes ids, offsets,
 //!   positions and enums.
 //! - `metrics`: topic and consumer group statistics through the `metrics` crate.

@@ -37,6 +37,7 @@ pub mod transports {}
 #[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("segments.md"))]
 pub mod segments {}
 
+#[cfg(any(not(doctest), all(feature = "tls", feature = "wire")))]
 #[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("kafka_clients.md"))]
 pub mod kafka_clients {}
 

@@ -58,6 +58,8 @@ pub use self::file::{FileStorage, ReadMode};
 #[cfg(any(test, feature = "testkit"))]
 pub use self::memory::{Fault, MemoryStorage, Operation, OperationKind};
 pub(crate) use self::mmap::ForkDetector;
+#[cfg(all(feature = "tcp", feature = "wire"))]
+pub(crate) use self::platform::open_file_limit;
 use crate::types::Timestamp;
 
 /// A directory entry, returned by [`Storage::list`].

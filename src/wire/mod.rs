@@ -1,8 +1,11 @@
 //! Serves Kafka's protocol, so that Kafka clients and tools can use a [`Log`](crate::Log).
 //!
-//! This module performs no network I/O. The application accepts sockets, gets a [`Connection`] for each from its
-//! [`Server`], and moves bytes between the two. The [guide](crate::guide::kafka_clients) lists the supported requests.
-//! An [`AdminClient`] administers a cluster through such a connection.
+//! With the feature `tcp`, `Server::builder(&log).listen(address)` opens a port for them and for the `taffrail` command.
+//! The [guide](crate::guide::kafka_clients) shows how, and lists the supported requests.
+//!
+//! Everything else in this module performs no network I/O. An application that has its own sockets gets a [`Connection`]
+//! for each from its [`Server`], and moves bytes between the two. An [`AdminClient`] administers a cluster through such a
+//! connection.
 //!
 //! ```
 //! use std::task::{Context, Poll, Waker};
@@ -40,6 +43,8 @@ mod disconnect;
 mod fetch;
 mod groups;
 mod header;
+#[cfg(feature = "tcp")]
+mod listener;
 mod metadata;
 mod offsets;
 pub(crate) mod operator;
@@ -55,6 +60,12 @@ mod transactions;
 
 pub use connection::{Connection, Output};
 pub use disconnect::Disconnect;
+#[cfg(feature = "tcp")]
+pub use listener::handle::Listener;
+#[cfg(feature = "tcp")]
+pub use listener::protection::Protection;
+#[cfg(feature = "tls")]
+pub use listener::tls::ServerTls;
 pub use operator::client::{AdminClient, AdminError};
 pub use operator::status::{ReplicaStatus, ServerStatus};
 pub use sasl::mechanism::SaslMechanism;

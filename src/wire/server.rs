@@ -10,6 +10,8 @@ use super::context::quotas::QuotaUsage;
 use super::context::user_state::UserState;
 use super::context::{ANONYMOUS, ServerConfig, ServerState, Session};
 use super::disconnect::Disconnect;
+#[cfg(feature = "tcp")]
+use super::listener::settings::Settings;
 use super::pool::Pool;
 use super::sasl::users::Users;
 use super::security::{Authenticator, Authorizer};
@@ -19,14 +21,20 @@ use crate::config::TopicConfig;
 use crate::error::{Error, Result};
 use crate::log::log::Log;
 use crate::log::node::Node;
+#[cfg(feature = "tcp")]
+use crate::log::runtime::environment::Environment;
 use crate::log::transaction::state_machine::ConnectionId;
 use crate::partition::{LARGE_SLOTS, SMALL_SLOTS};
 use crate::util::sync::{Mutex, RwLock};
 
 /// The number of requests that may copy or search the log's state at once.
 const SCAN_PERMITS: usize = 9;
+pub(super) const DEFAULT_CONNECTIONS: usize = 1024;
 
-/// Serves a [`Log`] to Kafka clients, like a broker without its sockets. Clones share their limits.
+/// Serves a [`Log`] to Kafka clients, like a broker. Clones share their limits.
+///
+/// With the feature `tcp`, the builder's `listen` opens a port. Otherwise, call [`accept`](Self::accept) for each of the
+/// application's own sockets.
 ///
 /// A server does not keep its log open. Once the log is closed, all connections end with [`Disconnect::LogStopped`].
 #[derive(Clone)]
@@ -52,10 +60,16 @@ impl Server {
             max_state_bytes: 128 << 20,
             max_request_bytes: 100 << 20,
             max_buffered_bytes: 256 << 20,
-            max_connections: 1024,
+            max_connections: DEFAULT_CONNECTIONS,
             idle_timeout: Duration::from_secs(600),
         };
-        ServerBuilder { node: Arc::clone(log.node()), config }
+        ServerBuilder {
+            node: Arc::clone(log.node()),
+            config,
+            max_connections: None,
+            #[cfg(feature = "tcp")]
+            listener: Settings::default(),
+        }
     }
 
     /// Creates the connection for a new client. `host` is the client's IP address, which is passed to the
@@ -88,6 +102,11 @@ impl Server {
     #[must_use]
     pub fn is_stalled(&self) -> bool {
         ClusterMember::of(self.state.node.controller()).is_some_and(|member| member.has_blocked_clients())
+    }
+
+    #[cfg(feature = "tcp")]
+    pub(super) fn env(&self) -> &Environment {
+        self.state.node.env()
     }
 
     fn session(&self, host: String) -> Session {
@@ -124,6 +143,10 @@ impl fmt::Debug for Server {
 pub struct ServerBuilder {
     node: Arc<Node>,
     config: ServerConfig,
+    /// The limit that was asked for. A listener has a default of its own.
+    pub(super) max_connections: Option<usize>,
+    #[cfg(feature = "tcp")]
+    pub(super) listener: Settings,
 }
 
 impl ServerBuilder {
@@ -191,6 +214,9 @@ impl ServerBuilder {
 
     /// Sets the maximum number of connections. Default: 1,024. Kafka: `max.connections`.
     ///
+    /// For a listener, the default is at most an eighth of the process's soft limit on open files (`ulimit -n`), so that
+    /// clients cannot take the descriptors that the application needs. A limit of 1,024 files allows 128 connections.
+    ///
     /// A [user](Connection::user) may have seven eighths of the connections that the other users leave.
     ///
     /// At the limit, a new connection evicts one that has yet to log in or, without passwords, to send a request: the
@@ -198,7 +224,7 @@ impl ServerBuilder {
     /// if there is none, or while the application holds `count` evicted ones.
     #[doc(alias = "max.connections")]
     pub const fn max_connections(mut self, count: usize) -> Self {
-        self.config.max_connections = count;
+        self.max_connections = Some(count);
         self
     }
 
@@ -218,22 +244,34 @@ impl ServerBuilder {
         self
     }
 
-    /// Creates the server.
+    #[cfg(feature = "tcp")]
+    pub(super) fn requires_login(&self) -> bool {
+        self.config.authenticator.is_some() || self.config.users.read().is_some()
+    }
+
+    /// Creates a server for the application's own sockets.
     ///
     /// # Errors
     ///
     /// Returns [`Error::InvalidConfig`] if the log has no advertised address, or if a setting is invalid.
     pub fn build(self) -> Result<Server> {
-        let Self { node, mut config } = self;
+        let Self { node, mut config, .. } = self;
         let invalid = |setting, reason: &str| Err(Error::InvalidConfig { setting, reason: reason.to_owned() });
         if !(1..=255).contains(&config.host.len()) || config.port == 0 {
             return invalid("advertised_address", "open the log with the host and port that clients connect to");
+        }
+        #[cfg(feature = "tcp")]
+        if self.listener.has_tls() {
+            return invalid("tls", "applies only to `listen`; add TLS to the application's own sockets instead");
         }
         if config.max_buffered_bytes / 2 < config.max_request_bytes {
             return invalid("max_buffered_bytes", "must be at least twice `max_request_bytes`");
         }
         if config.idle_timeout.is_zero() {
             return invalid("idle_timeout", "must not be zero");
+        }
+        if let Some(count) = self.max_connections {
+            config.max_connections = count;
         }
         config.topic_defaults.validate()?;
         config.topic_defaults = config.topic_defaults.to_defaults()?;

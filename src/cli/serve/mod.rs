@@ -1,10 +1,10 @@
 //! `taffrail serve`: serves a log to Kafka clients, alone or as a node of a cluster.
 //!
-//! The main thread opens the log and accepts sockets. The library's [`Server`] handles the requests, and the
-//! `connections` module connects it to the sockets.
+//! The library's listener serves the clients. This module adds what belongs to a whole process: options, signals,
+//! logging, the limit on open files and the allocator's settings.
 
+mod capacity;
 mod cluster;
-mod connections;
 mod grants;
 mod logging;
 mod memory;
@@ -13,7 +13,6 @@ pub(crate) mod recover;
 mod reload;
 mod security;
 mod tiering;
-mod tls;
 pub(crate) mod users;
 
 use std::net::{IpAddr, SocketAddr, TcpListener, ToSocketAddrs as _};
@@ -21,25 +20,29 @@ use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::time::Duration;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use serde_json::json;
-use taffrail::TopicConfig;
 use taffrail::config::{Durability, GroupConfig};
 use taffrail::storage::FileStorage;
 use taffrail::wire::Server;
+use taffrail::{Log, TopicConfig};
 
-use self::connections::{Capacity, Connections};
+use self::capacity::Capacity;
+use self::security::TlsFiles;
 use crate::Result;
 use crate::arguments::address::Address;
 use crate::arguments::duration::parse_duration;
 use crate::arguments::settings::Settings;
 use crate::directory;
-use crate::interrupt::Interrupt;
+use crate::interrupt::{CHECK_INTERVAL, Interrupt};
 use crate::output::{Output, plural};
 
 /// Without `--max-connections`, the server warns if it has room for fewer clients than this.
 const EXPECTED_CONNECTIONS: usize = 1024;
+/// The interval at which free memory is released. Memory that is needed again causes page faults.
+const RELEASE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Serve a log to Kafka clients
 ///
@@ -187,14 +190,15 @@ fn open_and_serve(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let defaults = arguments.topic_defaults()?;
     let groups = arguments.group_config()?;
     let mut reloader = reload::Reloader::register()?;
-    let tls = security.tls(&mut reloader)?;
+    let tls_files = security.tls_files();
+    let (tls, validities) = tls_files.as_ref().map(TlsFiles::load).transpose()?.unzip();
     let users = security.users()?;
     let permissions = security.permissions(&mut reloader)?;
     let cannot_listen = |error| format!("cannot listen on {listen}: {error}; choose another address with --listen");
     let addresses: Vec<_> = listen.to_socket_addrs().map_err(cannot_listen)?.collect();
     security.check_exposure(&addresses)?;
-    let listener = TcpListener::bind(&addresses[..]).map_err(cannot_listen)?;
-    let address = listener.local_addr()?;
+    let socket = TcpListener::bind(&addresses[..]).map_err(cannot_listen)?;
+    let address = socket.local_addr()?;
     let Address { host, port } = arguments.advertised_address(address)?;
 
     let capacity = Capacity::acquire(arguments.max_connections);
@@ -214,7 +218,11 @@ fn open_and_serve(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         .auto_create_topics(arguments.auto_create_topics)
         .topic_defaults(defaults)
         .max_connections(capacity.connections)
-        .idle_timeout(arguments.idle_timeout);
+        .idle_timeout(arguments.idle_timeout)
+        .allow_insecure(security.insecure);
+    if let Some(tls) = tls {
+        server = server.tls(tls);
+    }
     if let Some(users) = users {
         security.warn_about_unknown_admins(&users);
         server = server.users(users);
@@ -222,10 +230,12 @@ fn open_and_serve(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     if let Some(permissions) = permissions {
         server = server.authorizer(permissions);
     }
-    let server = server.build()?;
-    security.make_users_reloadable(server.clone(), &mut reloader);
+    let listener = Arc::new(server.listen_on(socket)?);
+    if let Some((files, validities)) = tls_files.zip(validities) {
+        files.make_reloadable(validities, Arc::clone(&listener), &mut reloader);
+    }
+    security.make_users_reloadable(listener.server().clone(), &mut reloader);
     reloader.start()?;
-    let connections = Connections::start(listener, server, tls, &capacity)?;
     if capacity.connections < arguments.max_connections.map_or(EXPECTED_CONNECTIONS, NonZeroUsize::get) {
         let clients = plural(capacity.connections, "client");
         tracing::warn!("the limit on open files allows only {clients}; see `ulimit -Hn`");
@@ -239,12 +249,27 @@ fn open_and_serve(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         out.text(format_args!("listening on {address}"))?;
         out.json(&json!({"listening": address.to_string()}))?;
     }
-    let accepted = connections.accept(&log, &interrupt);
+    let waited = wait_for_interrupt(&log, &interrupt);
     tracing::info!("shutting down");
+    // Clients are still served while the node hands over its partitions.
     let closed = log.close();
-    accepted?;
+    waited?;
     closed?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns once the process is interrupted, or fails once a fatal error has stopped the log.
+fn wait_for_interrupt(log: &Log, interrupt: &Interrupt) -> Result<()> {
+    let mut released_at = Instant::now();
+    while !interrupt.is_requested() {
+        log.check_open()?;
+        if released_at.elapsed() >= RELEASE_INTERVAL {
+            memory::release_free_pages();
+            released_at = Instant::now();
+        }
+        thread::sleep(CHECK_INTERVAL);
+    }
+    Ok(())
 }
 
 fn parse_advertised(text: &str) -> Result<Address> {

@@ -1,15 +1,14 @@
 //! The options for TLS, passwords and permissions on the connections of clients.
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use parking_lot::RwLock;
-use taffrail::wire::{Server, Users};
+use taffrail::wire::{Listener, Protection, Server, ServerTls, Users};
 
 use super::grants::{Grants, Permissions};
 use super::reload::{Reloader, Validities};
-use super::tls::Tls;
 use super::users;
 use crate::Result;
 use crate::directory::read;
@@ -46,13 +45,15 @@ impl SecurityArguments {
         self.users.is_some() || self.tls_client_ca.is_some()
     }
 
-    /// Fails if other machines could use the log without authenticating, or read the traffic.
+    /// Fails if other machines could use the log without authenticating, or read the traffic. The listener
+    /// applies the same rule, but only after the log has been created.
     pub(super) fn check_exposure(&self, addresses: &[SocketAddr]) -> Result<()> {
-        let is_protected = self.authenticates_clients() && self.tls_cert.is_some();
-        if self.insecure || is_protected {
+        if self.insecure {
             return Ok(());
         }
-        match addresses.iter().find(|address| !address.ip().is_loopback()) {
+        let protection =
+            Protection::default().tls(self.tls_cert.is_some()).authentication(self.authenticates_clients());
+        match addresses.iter().find(|&&address| !protection.is_enough_for(address)) {
             Some(address) => Err(format!(
                 "{address} is not a loopback address; add --tls-cert, --tls-key and either --users or --tls-client-ca, or --insecure"
             )
@@ -94,18 +95,38 @@ impl SecurityArguments {
         Ok(Some(Permissions { admins: self.admins.clone(), grants }))
     }
 
-    pub(super) fn tls(&self, reloader: &mut Reloader) -> Result<Option<Tls>> {
-        let (Some(chain), Some(key)) = (self.tls_cert.clone(), self.tls_key.clone()) else { return Ok(None) };
-        let client_authorities = self.tls_client_ca.clone();
-        let (tls, validities) = load_tls(&chain, &key, client_authorities.as_deref())?;
-        let current = tls.clone();
+    pub(super) fn tls_files(&self) -> Option<TlsFiles> {
+        let (Some(chain), Some(key)) = (self.tls_cert.clone(), self.tls_key.clone()) else { return None };
+        Some(TlsFiles { chain, key, client_authorities: self.tls_client_ca.clone() })
+    }
+}
+
+/// The files with the certificates of the clients' port.
+pub(super) struct TlsFiles {
+    chain: PathBuf,
+    key: PathBuf,
+    client_authorities: Option<PathBuf>,
+}
+
+impl TlsFiles {
+    pub(super) fn load(&self) -> Result<(ServerTls, Validities)> {
+        let mut validities = Validities::default();
+        let tls = ServerTls::from_pem(validities.read(&self.chain)?, read(&self.key)?);
+        let tls = tls.map_err(|error| format!("cannot use --tls-cert with --tls-key: {error}"))?;
+        let Some(path) = &self.client_authorities else { return Ok((tls, validities)) };
+        let tls = tls.client_authorities(validities.read(path)?);
+        let tls = tls.map_err(|error| format!("cannot use --tls-client-ca: {error}"))?;
+        Ok((tls.authorities_name("--tls-client-ca"), validities))
+    }
+
+    /// `validities` belong to the certificates that `listener` was started with.
+    pub(super) fn make_reloadable(self, validities: Validities, listener: Arc<Listener>, reloader: &mut Reloader) {
         reloader.add_certificates("--tls-cert", validities, move || {
-            let (new, validities) = load_tls(&chain, &key, client_authorities.as_deref())?;
+            let (tls, validities) = self.load()?;
             validities.check_own()?;
-            current.replace(&new);
+            listener.set_tls(tls)?;
             Ok(validities)
         });
-        Ok(Some(tls))
     }
 }
 
@@ -118,16 +139,4 @@ fn reloadable_grants(path: PathBuf, reloader: &mut Reloader) -> Result<Arc<RwLoc
         Ok(())
     });
     Ok(grants)
-}
-
-fn load_tls(chain: &Path, key: &Path, client_authorities: Option<&Path>) -> Result<(Tls, Validities)> {
-    let mut validities = Validities::default();
-    let chain = validities.read(chain)?;
-    let key = read(key)?;
-    let client_authorities = match client_authorities {
-        Some(path) => Some(validities.read(path)?),
-        None => None,
-    };
-    let tls = Tls::new(&chain, &key, client_authorities.as_deref())?;
-    Ok((tls, validities))
 }

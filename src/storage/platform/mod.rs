@@ -8,10 +8,11 @@ mod os;
 use std::io;
 use std::time::Duration;
 
+pub(crate) use self::os::open_file_limit;
 pub(super) use self::os::{
     CAN_REPLACE_OPEN_FILES, CreationMode, Directory, FileExt, IO_ERROR_CODE, Location, Lock, address_space_limit,
-    boot_id, copy_permissions, file_info, id_and_len_at, open_file_limit, read_into_spare_capacity, restrict,
-    sync_data, write_at, write_vectored_at,
+    boot_id, copy_permissions, file_info, id_and_len_at, read_into_spare_capacity, restrict, sync_data, write_at,
+    write_vectored_at,
 };
 pub(super) use self::os::{Classes, check_linkable, is_sparse, make_private, restrict_entries};
 

@@ -8,13 +8,10 @@ mod repeat_limit;
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::error::Error;
-use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
 use std::panic::{self, PanicHookInfo};
 use std::sync::Arc;
 use std::{fmt, thread};
 
-use taffrail::wire::Disconnect;
 use tracing::Level;
 use tracing::field::Field;
 use tracing_subscriber::filter::Targets;
@@ -94,28 +91,4 @@ fn report_panic(panic: &PanicHookInfo<'_>) {
     } else {
         tracing::error!("thread {name} {panic}");
     }
-}
-
-/// Logs why a client's connection ended, unless that is routine.
-pub(super) fn connection_ended(peer: SocketAddr, result: Result<()>) {
-    let Err(error) = result else { return };
-    // These are two kinds of event, so that the limit on one cannot hide the other.
-    if matches!(error.downcast_ref(), Some(Disconnect::Unauthenticated)) {
-        tracing::warn!("authentication failed for the client at {peer}");
-    } else if !is_routine(&*error) {
-        tracing::warn!(%error, "closed the connection from {peer}");
-    }
-}
-
-fn is_routine(error: &(dyn Error + 'static)) -> bool {
-    if let Some(error) = error.downcast_ref::<io::Error>() {
-        return matches!(
-            error.kind(),
-            ErrorKind::BrokenPipe
-                | ErrorKind::ConnectionAborted
-                | ErrorKind::ConnectionReset
-                | ErrorKind::UnexpectedEof
-        );
-    }
-    matches!(error.downcast_ref::<Disconnect>(), Some(Disconnect::TimedOut | Disconnect::LogStopped(_)))
 }

@@ -1,11 +1,7 @@
 //! Tests of `taffrail serve` with many connections.
 
-#[path = "../../serve/connections/queue.rs"]
-mod queue;
-
 use std::io::Write;
 use std::net::TcpStream;
-use std::sync::{Arc, mpsc};
 use std::time::Duration;
 use std::{fs, thread};
 
@@ -14,7 +10,6 @@ use taffrail::{BatchBuilder, Record};
 
 use super::serve::{call, connect, connect_with_tls, receive, serve, tls_options};
 use super::{Running, Workspace};
-use crate::support::WATCHDOG;
 use crate::wire::{Request, fetch_request, produce_request, produce_result};
 
 /// Opens `count` connections, and sends `bytes` on each.
@@ -131,36 +126,4 @@ fn clients_that_alternate_between_busy_and_idle_get_every_response() {
         }
     });
     assert_eq!(produce(&mut connect(&address)), 3000);
-}
-
-/// Starts a worker that reports its first job, and never finishes it.
-fn add_blocking_worker(queue: &Arc<queue::Queue<&'static str>>, started: &mpsc::Sender<&'static str>) {
-    let queue = Arc::clone(queue);
-    let started = started.clone();
-    thread::spawn(move || {
-        let add_worker = || {
-            add_blocking_worker(&queue, &started);
-            Ok(())
-        };
-        queue.work(add_worker, |user| {
-            started.send(user).unwrap();
-            thread::sleep(Duration::MAX);
-        });
-    });
-}
-
-#[test]
-fn user_with_blocked_requests_cannot_hold_all_workers() {
-    let queue = Arc::new(queue::Queue::new(8));
-    for _ in 0..100 {
-        queue.push("eve".into(), "eve");
-    }
-    let (sender, started) = mpsc::channel();
-    add_blocking_worker(&queue, &sender);
-    for _ in 0..7 {
-        assert_eq!(started.recv_timeout(WATCHDOG), Ok("eve"));
-    }
-    assert!(queue.has_backlog());
-    queue.push("ann".into(), "ann");
-    assert_eq!(started.recv_timeout(WATCHDOG), Ok("ann"));
 }

@@ -7,9 +7,53 @@ use std::time::Duration;
 use mio::{Events, Poll, Registry, Token, Waker};
 
 use super::task::Task;
+use crate::util::sync::Mutex;
 
 const SOCKET: Token = Token(0);
 const WAKER: Token = Token(1);
+
+/// A limited number of pollers, which are opened on demand.
+pub(super) struct Pollers {
+    limit: usize,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    unused: Vec<Poller>,
+    borrowed: usize,
+}
+
+impl Pollers {
+    pub(super) fn new(limit: usize) -> Self {
+        Self { limit, state: Mutex::default() }
+    }
+
+    /// Returns `None` at the limit, or if the process is out of file descriptors. The client then waits in the
+    /// dispatcher, which is only slower.
+    pub(super) fn borrow(&self) -> Option<Poller> {
+        let mut state = self.state.lock();
+        if state.borrowed == self.limit {
+            return None;
+        }
+        let poller = match state.unused.pop() {
+            Some(poller) => poller,
+            None => Poller::new().ok()?,
+        };
+        state.borrowed += 1;
+        Some(poller)
+    }
+
+    pub(super) fn give_back(&self, poller: Poller) {
+        let mut state = self.state.lock();
+        state.borrowed -= 1;
+        state.unused.push(poller);
+    }
+
+    pub(super) fn close_unused(&self) {
+        self.state.lock().unused.clear();
+    }
+}
 
 pub(super) struct Poller {
     poll: Poll,
@@ -18,7 +62,7 @@ pub(super) struct Poller {
 }
 
 impl Poller {
-    pub(super) fn new() -> io::Result<Self> {
+    fn new() -> io::Result<Self> {
         let poll = Poll::new()?;
         let waker = Arc::new(Waker::new(poll.registry(), WAKER)?);
         Ok(Self { poll, events: Events::with_capacity(4), waker })

@@ -8,7 +8,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use mio::event::Event;
 use mio::net::TcpStream;
 use mio::{Interest, Registry, Token};
-use parking_lot::RwLock;
+
+use crate::util::sync::RwLock;
+
+/// A [`Socket`], which may be wrapped in TLS.
+pub(super) trait Stream: Read + Write + Send {}
+
+impl<T: Read + Write + Send> Stream for T {}
 
 /// Clones refer to the same socket.
 #[derive(Clone)]

@@ -10,15 +10,16 @@ use std::io::{self, Read, Write};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mio::net::TcpStream;
-use rustls::{ServerConnection, StreamOwned};
-use taffrail::wire::{Connection, Disconnect, Output};
 
-use super::socket::Socket;
-use crate::Result;
-use crate::serve::tls::{self, ClientCertificate, Tls};
+use super::failure::Failure;
+use super::socket::{Socket, Stream};
+use super::tls::{ClientCertificate, Session, SharedTls};
+use crate::clock::{Clock as _, MonotonicTime, SystemClock};
+use crate::wire::connection::{Connection, Output};
+use crate::wire::disconnect::Disconnect;
 
 /// A client is busy if its last two outputs are at most this old.
 pub(super) const BUSY_INTERVAL: Duration = Duration::from_millis(50);
@@ -39,7 +40,7 @@ pub(super) enum Step {
     Continue,
     /// Wait for the socket, the waker or the timeout.
     Wait,
-    /// The client has left.
+    /// The client has left, or the listener is stopping.
     Close,
 }
 
@@ -65,26 +66,26 @@ pub(super) struct Client {
     /// Whether the client has closed its sending side.
     is_half_closed: bool,
     /// The times of the last two outputs, oldest first.
-    output_times: [Option<Instant>; 2],
+    output_times: [Option<MonotonicTime>; 2],
 }
 
 struct Handshake {
-    tls: Tls,
-    session: ServerConnection,
-    deadline: Instant,
+    session: Session,
+    deadline: MonotonicTime,
 }
 
-trait Stream: Read + Write + Send {}
-
-impl<T: Read + Write + Send> Stream for T {}
-
 impl Client {
-    pub(super) fn new(stream: TcpStream, peer: SocketAddr, connection: Connection, tls: Option<&Tls>) -> Result<Self> {
+    pub(super) fn new(
+        stream: TcpStream,
+        peer: SocketAddr,
+        connection: Connection,
+        tls: Option<&SharedTls>,
+    ) -> io::Result<Self> {
         stream.set_nodelay(true)?;
         let socket = Socket::new(stream);
-        let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
+        let deadline = SystemClock.monotonic().after(HANDSHAKE_TIMEOUT);
         let handshake = match tls {
-            Some(tls) => Some(Box::new(Handshake { tls: tls.clone(), session: tls.session()?, deadline })),
+            Some(tls) => Some(Box::new(Handshake { session: tls.session()?, deadline })),
             None => None,
         };
         Ok(Self {
@@ -115,20 +116,20 @@ impl Client {
     }
 
     pub(super) fn is_busy(&self) -> bool {
-        self.output_times[0].is_some_and(|time| time.elapsed() < BUSY_INTERVAL)
+        self.output_times[0].is_some_and(|time| SystemClock.monotonic().since(time) < BUSY_INTERVAL)
     }
 
     /// Returns how long the client may wait for its next step.
     pub(super) fn timeout(&self) -> Duration {
         let timeout = self.connection.timeout();
         match &self.handshake {
-            Some(handshake) => timeout.min(handshake.deadline.saturating_duration_since(Instant::now())),
+            Some(handshake) => timeout.min(handshake.deadline.since(SystemClock.monotonic())),
             None => timeout,
         }
     }
 
     /// Does a bounded amount of work. This can block on the disk, but only if the identity is a user.
-    pub(super) fn step(&mut self, load: Load, context: &mut Context<'_>) -> Result<Step> {
+    pub(super) fn step(&mut self, load: Load, context: &mut Context<'_>) -> Result<Step, Failure> {
         if let Some(handshake) = self.handshake.take() {
             return self.continue_handshake(handshake, context);
         }
@@ -151,30 +152,34 @@ impl Client {
     }
 
     /// At the end of the handshake, the subject of the client's certificate becomes the connection's principal.
-    fn continue_handshake(&mut self, mut handshake: Box<Handshake>, context: &mut Context<'_>) -> Result<Step> {
+    fn continue_handshake(
+        &mut self,
+        mut handshake: Box<Handshake>,
+        context: &mut Context<'_>,
+    ) -> Result<Step, Failure> {
         // Stop if the log is closed, or if the connection was evicted or has timed out.
         if let Poll::Ready(Err(reason)) = self.connection.poll_input(context) {
             return Err(reason.into());
         }
-        if Instant::now() >= handshake.deadline {
+        if SystemClock.monotonic() >= handshake.deadline {
             return Err(Disconnect::TimedOut.into());
         }
-        let transferred = unless_blocked(handshake.session.complete_io(&mut self.socket)).map_err(tls::explain)?;
+        let transferred = unless_blocked(handshake.session.transfer(&mut self.socket))?;
         if handshake.session.is_handshaking() {
             self.handshake = Some(handshake);
-            let has_progressed = transferred.is_some_and(|(read, written)| read + written > 0);
+            let has_progressed = transferred.is_some_and(|bytes| bytes > 0);
             return Ok(if has_progressed { Step::Continue } else { Step::Wait });
         }
-        self.certificate = handshake.tls.client_certificate(&handshake.session)?;
+        self.certificate = handshake.session.client_certificate()?;
         if let Some(certificate) = &self.certificate {
             self.connection.set_principal(certificate.subject());
         }
-        self.stream = Box::new(StreamOwned::new(handshake.session, self.socket.clone()));
+        self.stream = handshake.session.into_stream(self.socket.clone());
         Ok(Step::Continue)
     }
 
     /// Reads everything that the connection accepts, so that produce requests share an fsync. Returns the size.
-    fn receive(&mut self, context: &mut Context<'_>) -> Result<usize> {
+    fn receive(&mut self, context: &mut Context<'_>) -> Result<usize, Failure> {
         let mut total = 0;
         while let Poll::Ready(buffer) = self.connection.poll_input(context)?
             && !self.is_half_closed
@@ -187,7 +192,7 @@ impl Client {
         Ok(total)
     }
 
-    fn respond(&mut self, context: &mut Context<'_>) -> Result<Step> {
+    fn respond(&mut self, context: &mut Context<'_>) -> Result<Step, Failure> {
         if self.unsent.is_some() {
             self.send()?;
             return Ok(if self.unsent.is_some() { Step::Wait } else { Step::Continue });
@@ -198,7 +203,7 @@ impl Client {
         };
         self.unsent = Some(output);
         self.send()?;
-        self.output_times = [self.output_times[1], Some(Instant::now())];
+        self.output_times = [self.output_times[1], Some(SystemClock.monotonic())];
         // Taking an output allows the next request to start, so continue even if the socket is full. If that request
         // started only after the wait, it would renew the idle timeout of a client that is not reading its responses.
         Ok(Step::Continue)

@@ -3,14 +3,14 @@
 use std::mem;
 use std::sync::Arc;
 use std::task::Wake;
-use std::time::Instant;
 
 use mio::Token;
-use parking_lot::Mutex;
 
 use super::client::{Client, Identity};
 use super::queue::Queue;
 use super::socket::Socket;
+use crate::clock::{Clock as _, MonotonicTime, SystemClock};
+use crate::util::sync::Mutex;
 
 pub(super) struct Queues {
     pub(super) logins: Queue<Job>,
@@ -34,7 +34,7 @@ pub(super) struct Task {
 enum State {
     Parked {
         client: Box<Client>,
-        deadline: Option<Instant>,
+        deadline: MonotonicTime,
     },
     /// The client is in a queue, or a worker has it.
     Running,
@@ -66,7 +66,7 @@ impl Task {
 
     /// Keeps the client until the task is woken.
     pub(super) fn park(&self, client: Box<Client>) -> ParkOutcome {
-        let deadline = Instant::now().checked_add(client.timeout());
+        let deadline = SystemClock.monotonic().after(client.timeout());
         let mut state = self.state.lock();
         if matches!(*state, State::Woken) {
             *state = State::Running;
@@ -86,8 +86,8 @@ impl Task {
         *self.state.lock() = State::Woken;
     }
 
-    pub(super) fn has_timed_out(&self, now: Instant) -> bool {
-        matches!(*self.state.lock(), State::Parked { deadline: Some(deadline), .. } if deadline <= now)
+    pub(super) fn has_timed_out(&self, now: MonotonicTime) -> bool {
+        matches!(*self.state.lock(), State::Parked { deadline, .. } if deadline <= now)
     }
 }
 

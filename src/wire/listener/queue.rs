@@ -17,7 +17,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use crate::util::sync::{Condvar, Mutex, MutexGuard, wait_for};
+use crate::util::trace::{self, Fields};
 
 /// A thread exits after it has had no job for this long, unless it is the only idle thread.
 const MAX_IDLE_TIME: Duration = Duration::from_secs(2);
@@ -37,6 +38,7 @@ struct State<T> {
     users: BTreeMap<Arc<str>, Jobs<T>>,
     /// The users who have waiting jobs, in the order of their turns.
     turns: VecDeque<Arc<str>>,
+    is_closed: bool,
 }
 
 struct Jobs<T> {
@@ -47,8 +49,14 @@ struct Jobs<T> {
 impl<T> Queue<T> {
     /// Creates a queue that runs up to `workers` jobs at once. The caller must start the first thread that calls
     /// [`Self::work`], which the queue already counts as idle.
-    pub(super) const fn new(workers: usize) -> Self {
-        let state = State { free_workers: workers, idle_threads: 1, users: BTreeMap::new(), turns: VecDeque::new() };
+    pub(super) fn new(workers: usize) -> Self {
+        let state = State {
+            free_workers: workers,
+            idle_threads: 1,
+            users: BTreeMap::new(),
+            turns: VecDeque::new(),
+            is_closed: false,
+        };
         Self { state: Mutex::new(state), has_job: Condvar::new(), has_backlog: AtomicBool::new(false) }
     }
 
@@ -67,14 +75,27 @@ impl<T> Queue<T> {
         self.publish(state);
     }
 
+    /// Makes the workers exit once they find no job.
+    pub(super) fn close(&self) {
+        self.state.lock().is_closed = true;
+        self.has_job.notify_all();
+    }
+
     /// Makes the calling thread a worker, which passes each job that it takes to `run`. Returns once the thread is no
     /// longer needed. `add_worker` must start another thread that calls this method.
     pub(super) fn work(&self, add_worker: impl Fn() -> io::Result<()>, mut run: impl FnMut(T)) {
         let mut state = self.state.lock();
         loop {
             let Some((user, job)) = state.start_job() else {
-                let has_timed_out = self.has_job.wait_for(&mut state, MAX_IDLE_TIME).timed_out();
-                if has_timed_out && state.idle_threads > 1 && state.turns.is_empty() {
+                if state.is_closed {
+                    return;
+                }
+                if state.idle_threads == 1 {
+                    self.has_job.wait(&mut state);
+                    continue;
+                }
+                let was_notified = wait_for(&self.has_job, &mut state, MAX_IDLE_TIME);
+                if !was_notified && state.idle_threads > 1 && state.turns.is_empty() {
                     state.idle_threads -= 1;
                     return;
                 }
@@ -85,7 +106,9 @@ impl<T> Queue<T> {
                 match add_worker() {
                     Ok(()) => state.idle_threads += 1,
                     // This can fail again for every request, so a warning would flood the server's log.
-                    Err(error) => tracing::debug!(%error, "cannot start another worker for the clients"),
+                    Err(error) => {
+                        trace::debug!(Fields::default(), error = &error, "cannot start another worker for the clients");
+                    }
                 }
             }
             self.publish(state);
@@ -142,5 +165,48 @@ impl<T> State<T> {
         if jobs.running == 0 && jobs.waiting.is_empty() {
             self.users.remove(user);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{Arc, mpsc};
+    use std::thread;
+    use std::time::Duration;
+
+    use super::Queue;
+
+    const WATCHDOG: Duration = Duration::from_secs(60);
+
+    /// Starts a worker that reports its first job, and never finishes it.
+    fn add_blocking_worker(queue: &Arc<Queue<&'static str>>, started: &mpsc::Sender<&'static str>) {
+        let queue = Arc::clone(queue);
+        let started = started.clone();
+        thread::spawn(move || {
+            let add_worker = || {
+                add_blocking_worker(&queue, &started);
+                Ok(())
+            };
+            queue.work(add_worker, |user| {
+                started.send(user).unwrap();
+                thread::sleep(Duration::MAX);
+            });
+        });
+    }
+
+    #[test]
+    fn user_with_blocked_requests_cannot_hold_all_workers() {
+        let queue = Arc::new(Queue::new(8));
+        for _ in 0..100 {
+            queue.push("eve".into(), "eve");
+        }
+        let (sender, started) = mpsc::channel();
+        add_blocking_worker(&queue, &sender);
+        for _ in 0..7 {
+            assert_eq!(started.recv_timeout(WATCHDOG), Ok("eve"));
+        }
+        assert!(queue.has_backlog());
+        queue.push("ann".into(), "ann");
+        assert_eq!(started.recv_timeout(WATCHDOG), Ok("ann"));
     }
 }

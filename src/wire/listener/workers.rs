@@ -4,32 +4,28 @@
 //! also does the waiting, on a [`Poller`], so that its requests do not pass from one thread to another. There are at
 //! most half as many pollers as workers.
 
+use std::io;
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::Arc;
 use std::task::{Context, Waker};
-use std::{io, thread};
 
-use parking_lot::Mutex;
-
-use super::capacity::Capacity;
 use super::client::{BUSY_INTERVAL, Client, Identity, Load, Step};
 use super::dispatcher::Dispatcher;
+use super::failure::Failure;
 use super::poller::Poller;
 use super::queue::Queue;
 use super::task::{Job, ParkOutcome, Queues, Task};
-use crate::Result;
-use crate::serve::logging;
+use super::threads::Spawner;
 
-pub(super) fn start(dispatcher: &Arc<Dispatcher>, capacity: &Capacity) -> io::Result<()> {
-    let pollers = (0..capacity.pollers).map(|_| Poller::new()).collect::<io::Result<_>>()?;
-    let workers = Arc::new(Workers { dispatcher: Arc::clone(dispatcher), free_pollers: Mutex::new(pollers) });
+pub(super) fn start(dispatcher: &Arc<Dispatcher>, spawner: &Spawner) -> io::Result<()> {
+    let workers = Arc::new(Workers { dispatcher: Arc::clone(dispatcher), spawner: spawner.clone() });
     workers.add("taffrail-login", |queues| &queues.logins)?;
     workers.add("taffrail-client", |queues| &queues.requests)
 }
 
 struct Workers {
     dispatcher: Arc<Dispatcher>,
-    free_pollers: Mutex<Vec<Poller>>,
+    spawner: Spawner,
 }
 
 impl Workers {
@@ -37,8 +33,7 @@ impl Workers {
     fn add(self: &Arc<Self>, name: &'static str, queue: fn(&Queues) -> &Queue<Job>) -> io::Result<()> {
         let workers = Arc::clone(self);
         let work = move || queue(&workers.dispatcher.queues).work(|| workers.add(name, queue), |job| workers.run(job));
-        thread::Builder::new().name(name.to_owned()).spawn(work)?;
-        Ok(())
+        self.spawner.spawn(name, work)
     }
 
     /// Runs a client until it is queued again, parked or disconnected.
@@ -47,7 +42,7 @@ impl Workers {
         let context = &mut Context::from_waker(&waker);
         loop {
             let last_step = match client.identity() {
-                Identity::Unauthenticated { .. } => take_step(&mut client, Load::Normal, context),
+                Identity::Unauthenticated { .. } => self.take_step(&mut client, Load::Normal, context),
                 Identity::User(_) => self.serve_user(&task, &mut client, context),
             };
             client = match last_step {
@@ -56,8 +51,8 @@ impl Workers {
                     ParkOutcome::Parked => return,
                     ParkOutcome::AlreadyWoken(client) => client,
                 },
-                Ok(Step::Close) => return self.disconnect(&task, client, Ok(())),
-                Err(error) => return self.disconnect(&task, client, Err(error)),
+                Ok(Step::Close) => return self.disconnect(&task, client, None),
+                Err(failure) => return self.disconnect(&task, client, Some(failure)),
             };
             let may_keep_worker = matches!(client.identity(), Identity::User(_)) && self.load() == Load::Normal;
             if !may_keep_worker {
@@ -67,7 +62,7 @@ impl Workers {
     }
 
     /// Takes steps for as long as the client may keep this worker, and returns the last one.
-    fn serve_user(&self, task: &Task, client: &mut Client, context: &mut Context<'_>) -> Result<Step> {
+    fn serve_user(&self, task: &Task, client: &mut Client, context: &mut Context<'_>) -> Result<Step, Failure> {
         let mut borrowed_poller = None;
         let last_step = self.take_steps(task, client, context, &mut borrowed_poller);
         let returned = match borrowed_poller {
@@ -85,9 +80,9 @@ impl Workers {
         client: &mut Client,
         context: &mut Context<'_>,
         borrowed_poller: &mut Option<Poller>,
-    ) -> Result<Step> {
+    ) -> Result<Step, Failure> {
         loop {
-            let step = take_step(client, self.load(), context)?;
+            let step = self.take_step(client, self.load(), context)?;
             match (step, self.load()) {
                 (Step::Continue, Load::Normal) => continue,
                 (Step::Wait, Load::Normal) if client.is_busy() => {}
@@ -97,7 +92,7 @@ impl Workers {
             if let Some(poller) = borrowed_poller {
                 poller.wait(task, BUSY_INTERVAL)?;
             } else {
-                *borrowed_poller = self.free_pollers.lock().pop();
+                *borrowed_poller = self.dispatcher.pollers.borrow();
                 let Some(poller) = borrowed_poller else { return Ok(Step::Wait) };
                 // The client may have been woken before this call, so it takes another step before it waits.
                 poller.attach(task, &self.dispatcher.registry)?;
@@ -107,12 +102,14 @@ impl Workers {
 
     fn return_poller(&self, task: &Task, poller: Poller) -> io::Result<()> {
         let result = poller.detach(task, &self.dispatcher.registry);
-        self.free_pollers.lock().push(poller);
+        self.dispatcher.pollers.give_back(poller);
         result
     }
 
-    fn disconnect(&self, task: &Task, client: Box<Client>, result: Result<()>) {
-        logging::connection_ended(client.peer(), result);
+    fn disconnect(&self, task: &Task, client: Box<Client>, failure: Option<Failure>) {
+        if let Some(failure) = failure {
+            self.dispatcher.failures.report(client.peer(), &failure);
+        }
         // Free the connection's slot before the client learns that it should connect again.
         drop(client);
         self.dispatcher.remove(task);
@@ -121,10 +118,13 @@ impl Workers {
     fn load(&self) -> Load {
         if self.dispatcher.queues.requests.has_backlog() { Load::Backlog } else { Load::Normal }
     }
-}
 
-/// A panic ends only the client's connection, and not the worker.
-fn take_step(client: &mut Client, load: Load, context: &mut Context<'_>) -> Result<Step> {
-    let result = panic::catch_unwind(AssertUnwindSafe(|| client.step(load, context)));
-    result.unwrap_or_else(|_| Err("a request caused a panic".into()))
+    /// A panic ends only the client's connection, and not the worker.
+    fn take_step(&self, client: &mut Client, load: Load, context: &mut Context<'_>) -> Result<Step, Failure> {
+        if self.dispatcher.is_stopping() {
+            return Ok(Step::Close);
+        }
+        let result = panic::catch_unwind(AssertUnwindSafe(|| client.step(load, context)));
+        result.unwrap_or(Err(Failure::Panic))
+    }
 }
