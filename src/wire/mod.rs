@@ -1,11 +1,11 @@
 //! Serves Kafka's protocol, so that Kafka clients and tools can use a [`Log`](crate::Log).
 //!
-//! With the feature `tcp`, `Server::builder(&log).listen(address)` opens a port for them and for the `taffrail` command.
-//! The [guide](crate::guide::kafka_clients) shows how, and lists the supported requests.
+//! With the feature `tcp`, `Server::builder(&log).listen(address)` opens a port for them and for the `taffrail`
+//! command. The [guide](crate::guide::kafka_clients) shows how, and lists the supported requests.
 //!
-//! Everything else in this module performs no network I/O. An application that has its own sockets gets a [`Connection`]
-//! for each from its [`Server`], and moves bytes between the two. An [`AdminClient`] administers a cluster through such a
-//! connection.
+//! Everything else in this module performs no network I/O. An application that has its own sockets gets a
+//! [`Connection`] for each from its [`Server`], and moves bytes between the two. An [`AdminClient`] administers a
+//! cluster through such a connection.
 //!
 //! ```
 //! use std::task::{Context, Poll, Waker};

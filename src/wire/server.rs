@@ -33,8 +33,8 @@ pub(super) const DEFAULT_CONNECTIONS: usize = 1024;
 
 /// Serves a [`Log`] to Kafka clients, like a broker. Clones share their limits.
 ///
-/// With the feature `tcp`, the builder's `listen` opens a port. Otherwise, call [`accept`](Self::accept) for each of the
-/// application's own sockets.
+/// With the feature `tcp`, the builder's `listen` opens a port. Otherwise, call [`accept`](Self::accept) for each of
+/// the application's own sockets.
 ///
 /// A server does not keep its log open. Once the log is closed, all connections end with [`Disconnect::LogStopped`].
 #[derive(Clone)]
@@ -214,8 +214,9 @@ impl ServerBuilder {
 
     /// Sets the maximum number of connections. Default: 1,024. Kafka: `max.connections`.
     ///
-    /// For a listener, the default is at most an eighth of the process's soft limit on open files (`ulimit -n`), so that
-    /// clients cannot take the descriptors that the application needs. A limit of 1,024 files allows 128 connections.
+    /// For a listener, the default is at most an eighth of the process's soft limit on open files (`ulimit -n`), so
+    /// that clients cannot take the descriptors that the application needs. A limit of 1,024 files allows 128
+    /// connections.
     ///
     /// A [user](Connection::user) may have seven eighths of the connections that the other users leave.
     ///

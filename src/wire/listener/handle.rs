@@ -51,12 +51,12 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 ///
 /// # Resources
 ///
-/// An idle listener has three threads and at most five file descriptors. Each client takes one more descriptor, and no thread.
-/// Threads start as requests need them, up to a [limit](crate::guide::limits#memory-threads-and-files), and exit when
-/// they are idle. See also [`max_connections`](crate::wire::ServerBuilder::max_connections).
+/// An idle listener has three threads and at most five file descriptors. Each client takes one more descriptor, and no
+/// thread. Threads start as requests need them, up to a [limit](crate::guide::limits#memory-threads-and-files), and
+/// exit when they are idle. See also [`max_connections`](crate::wire::ServerBuilder::max_connections).
 ///
-/// A panic in an [`Authorizer`](crate::wire::Authorizer) or an [`Authenticator`](crate::wire::Authenticator) closes only
-/// the connection that has caused it.
+/// A panic in an [`Authorizer`](crate::wire::Authorizer) or an [`Authenticator`](crate::wire::Authenticator) closes
+/// only the connection that has caused it.
 #[must_use = "dropping a listener closes its port; keep it with `let _listener = ...`"]
 pub struct Listener {
     address: SocketAddr,

@@ -6,8 +6,8 @@
 //! ```
 //!
 //! The acceptor and the dispatcher share one thread. A client needs a worker only while it can make progress, and not
-//! while it waits for its socket, for records or for other clients. Clients that have yet to authenticate have their own
-//! few workers, because anyone can make the server compute signatures and password hashes.
+//! while it waits for its socket, for records or for other clients. Clients that have yet to authenticate have their
+//! own few workers, because anyone can make the server compute signatures and password hashes.
 //!
 //! A listener stops in three steps. The thread that drops it, or that closes the log, closes the port. The dispatcher
 //! then shuts down every socket and wakes its client. The workers drop the clients, and exit after the last one.
