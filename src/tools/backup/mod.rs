@@ -594,7 +594,7 @@ impl Backup<'_> {
         let report = BackupReport {
             end_offsets: end_offsets.into_iter().collect(),
             size_bytes: files.iter().map(|file| file.copy.len).sum(),
-            copied_bytes: self.staging.copied_bytes(),
+            copied_bytes: files.iter().map(|file| self.staging.copied_bytes(file.copy)).sum(),
             ..gaps.into_report()
         };
         Ok((files, report))

@@ -96,6 +96,6 @@ pub struct BackupReport {
     pub omitted_offsets: BTreeMap<TopicPartition, Range<Offset>>,
     /// The size of the whole backup in bytes.
     pub size_bytes: u64,
-    /// The number of bytes that this call copied.
+    /// How many of those bytes this call has copied. The others are from the earlier backup, or are hard links.
     pub copied_bytes: u64,
 }

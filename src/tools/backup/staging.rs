@@ -10,6 +10,7 @@ use crate::error::{Error, Result};
 use crate::log::manager::backup_dir::{BackupDir, BackupFile, COPY_BYTES, FileCopy};
 use crate::storage::checkpoint::read_all;
 use crate::tools::progress::Progress;
+use crate::util::collections::SortedMap;
 
 /// Combines consecutive appends to a staged file into large writes.
 pub(super) struct Staging<'a> {
@@ -17,6 +18,8 @@ pub(super) struct Staging<'a> {
     pub(super) options: &'a BackupOptions,
     progress: Progress,
     file_count: u64,
+    /// The bytes written to each staged file, by its number.
+    written_bytes: SortedMap<u64, u64>,
     buffer: Vec<u8>,
     /// The number of the staged file that `buffer` belongs to, and its byte position there.
     destination: Destination,
@@ -39,14 +42,18 @@ impl<'a> Staging<'a> {
             options,
             progress,
             file_count: 0,
+            written_bytes: SortedMap::new(),
             buffer: Vec::new(),
             destination: Destination::default(),
             failure: None,
         }
     }
 
-    pub(super) const fn copied_bytes(&self) -> u64 {
-        self.progress.copied_bytes
+    /// Returns how many bytes of `copy` were written, rather than reused or linked. Its staged file can be longer,
+    /// because it also has the batches after the cut.
+    pub(super) fn copied_bytes(&self, copy: FileCopy) -> u64 {
+        let written = self.written_bytes.get(&copy.staged).copied().unwrap_or(0);
+        written.min(copy.len.saturating_sub(copy.reused))
     }
 
     /// Returns a copy that reuses the bytes of `existing`, and has a new staged file for the bytes that are appended.
@@ -98,6 +105,7 @@ impl<'a> Staging<'a> {
         });
         self.failure = written.clone().err();
         self.progress.copied_bytes += self.buffer.len() as u64;
+        *self.written_bytes.entry(file_number).or_default() += self.buffer.len() as u64;
         self.buffer.clear();
         self.notify();
         written

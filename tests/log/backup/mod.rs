@@ -309,6 +309,25 @@ fn restore_rejects_a_corrupt_backup_and_changes_nothing() {
 }
 
 #[test]
+fn report_counts_only_the_copied_bytes_that_the_backup_keeps() {
+    let storage = MemoryStorage::new(1);
+    let log = source(builder(&storage, "data"));
+    log.commit_offset("g", ("t", 0), Offset(0)).unwrap();
+    let written_bytes = Arc::new(Mutex::new(0));
+    let (writer, written) = (log.clone(), Arc::clone(&written_bytes));
+    // A backup reports progress when it turns to another file, so each pass finds new records. The commits of the
+    // last pass are after the cut.
+    let options = BackupOptions::new().on_progress(move |progress| {
+        append_numbers(&writer, "t", 0..1);
+        writer.commit_offset("g", ("t", 0), Offset(1)).unwrap();
+        *written.lock().unwrap() = progress.copied_bytes;
+    });
+    let report = log.backup_with("backup", &options).unwrap();
+    assert!(*written_bytes.lock().unwrap() > report.size_bytes, "nothing was copied in vain");
+    assert_eq!(report.copied_bytes, report.size_bytes);
+}
+
+#[test]
 fn repeated_backup_copies_only_the_changes() {
     let storage = MemoryStorage::new(1);
     let log = source(builder(&storage, "data"));
