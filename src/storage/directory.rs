@@ -117,6 +117,33 @@ pub(crate) fn lock_if_log(storage: &dyn Storage, directory: &Path) -> Result<Opt
     Ok(Some(lock))
 }
 
+/// Returns `true` if a process is seen to hold the lock file at `path` exclusively. Unlike [`lock_if_log`], this takes
+/// no lock, so it cannot make a start fail. It can miss a holder, for example one in another container.
+#[cfg(feature = "tools")]
+pub(crate) fn is_seen_locked(storage: &dyn Storage, path: &Path) -> bool {
+    let Some(owner) = read_lock_owner(storage, path) else { return false };
+    storage.as_file_storage().is_some() && is_in_lock_table(path, owner)
+}
+
+/// Searches the kernel's table, whose lines look like `1: FLOCK  ADVISORY  WRITE 4711 08:01:1234 0 EOF`. The device
+/// number is ignored, because some file systems report another one to `stat`.
+#[cfg(all(feature = "tools", target_os = "linux"))]
+fn is_in_lock_table(path: &Path, owner: u32) -> bool {
+    use std::os::unix::fs::MetadataExt as _;
+
+    let (Ok(file), Ok(table)) = (std::fs::metadata(path), std::fs::read_to_string("/proc/locks")) else { return false };
+    let (owner, inode) = (owner.to_string(), format!(":{}", file.ino()));
+    table.lines().any(|line| {
+        let fields: Vec<_> = line.split_whitespace().collect();
+        matches!(fields[..], [_, "FLOCK", _, "WRITE", process, id, ..] if process == owner && id.ends_with(&inode))
+    })
+}
+
+#[cfg(all(feature = "tools", not(target_os = "linux")))]
+const fn is_in_lock_table(_path: &Path, _owner: u32) -> bool {
+    false
+}
+
 /// Locks the directory of a partition that is opened on its own. Fails if a log has it open, even if `directory` is a
 /// symbolic link from outside that log.
 pub(crate) fn lock_unmanaged_partition(

@@ -23,5 +23,6 @@ pub use backup::{BackupOptions, BackupReport};
 pub use kafka_export::{ExportReport, KafkaExport};
 pub use kafka_import::{ImportReport, ImportedTopic, KafkaImport, SkippedSetting};
 pub use progress::Progress;
+pub use read_only::freshness::{DirectoryState, Freshness};
 pub use read_only::log::ReadOnlyLog;
 pub use read_only::stored_log::StoredTopic;

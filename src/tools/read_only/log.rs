@@ -18,6 +18,7 @@ use crate::partition::{LogSource, ReadOnlyPartition};
 #[cfg(feature = "tiering")]
 use crate::tiering::bucket::Bucket;
 use crate::tools::backup::{BackupOptions, BackupReport, Gaps, backup};
+use crate::tools::read_only::freshness::{Freshness, freshness};
 use crate::tools::read_only::lag::{StoredLag, StoredProgress};
 use crate::tools::read_only::stored_log::{StoredLog, StoredTopic};
 use crate::tools::restore::restore;
@@ -124,6 +125,16 @@ impl ReadOnlyLog {
     #[must_use]
     pub const fn is_cluster_node(&self) -> bool {
         self.log.is_cluster_node
+    }
+
+    /// Returns how current the directory is. A log that has crashed still shows its last members and lag, so check this
+    /// before you act on them.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`list_topics`](Self::list_topics) or [`backup_info`](Self::backup_info).
+    pub fn freshness(&self) -> Result<Freshness> {
+        freshness(&self.log, self.clock.wall())
     }
 
     /// Returns the id of the cluster that the directory belongs to or was restored from, or the id that the application
