@@ -54,6 +54,7 @@ impl<'a> LagTarget<'a> {
             offset: self.committed.map_or(Offset::ZERO, |commit| commit.offset),
             last_epoch: self.committed.and_then(|commit| commit.leader_epoch),
             cached_offset: cache.get(&self.cache_key()).map(|cached| cached.resume_offset),
+            lists_segments: false,
         };
         PartitionQuery::new(self.topic.id, self.partition.partition, Some(spec))
     }

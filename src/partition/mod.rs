@@ -138,7 +138,7 @@ pub(crate) use self::{
     open::LogContext,
     producers::state::{AppendOrigin, OpenTransaction},
     read::fetch::FetchSplitter,
-    read::offset_location::AppendTotals,
+    read::offset_location::{AppendTotals, list_segments},
     read::raw_fetch::RawFetch,
     retention::rules::{AgeLimit, GroupProgress},
     write::batch_limits::BatchLimits,

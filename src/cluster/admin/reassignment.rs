@@ -150,7 +150,7 @@ async fn add_progress(
         progress.remaining_offsets = Some(leader.stats.log_end_offset.0.saturating_sub(offset.0));
         with_progress.push(progress);
         // Setting `cached_offset` makes the leader skip the timestamp lookup, which is not needed here.
-        let spec = Some(LocateSpec { offset, last_epoch: None, cached_offset: Some(offset) });
+        let spec = Some(LocateSpec { offset, last_epoch: None, cached_offset: Some(offset), lists_segments: false });
         size_queries.push(PartitionQuery { spec, ..*query });
     }
     let size_results = node.partitions().stats(&size_queries, RetryPolicy::BestEffort).await;

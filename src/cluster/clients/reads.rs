@@ -293,6 +293,7 @@ fn stats_request(queries: &[PartitionQuery<Option<LocateSpec>>]) -> PartitionSta
         committed_offset: query.spec.map(|spec| spec.offset),
         committed_leader_epoch: query.spec.and_then(|spec| spec.last_epoch),
         cached_offset: query.spec.and_then(|spec| spec.cached_offset),
+        lists_segments: query.spec.is_some_and(|spec| spec.lists_segments),
     });
     PartitionStatsRequest { partitions: partitions.collect() }
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use crate::error::{Error, Result};
 use crate::log::fetch::read_service::LeaderStats;
 use crate::log::manager::retention_loss::{RecentLoss, RetentionLoss};
-use crate::partition::{AppendTotals, PartitionStats};
-use crate::protocol::{LossData, PartitionStatsData, check_error_field};
+use crate::partition::{AppendTotals, PartitionStats, SegmentSummary};
+use crate::protocol::{LossData, PartitionStatsData, SegmentData, check_error_field};
 
 impl From<LeaderStats> for PartitionStatsData {
     fn from(leader: LeaderStats) -> Self {
@@ -20,7 +20,11 @@ impl From<LeaderStats> for PartitionStatsData {
             location,
             upload_error,
             awaits_manifest,
+            segments,
         } = leader;
+        let segments = segments.into_iter().map(|(SegmentSummary { base_offset, end_offset, bytes }, modified)| {
+            SegmentData { base_offset, end_offset, bytes, modified }
+        });
         let losses = losses.into_iter().map(|RecentLoss { group, loss, age }| LossData {
             group,
             start_offset: loss.offsets.start,
@@ -47,6 +51,7 @@ impl From<LeaderStats> for PartitionStatsData {
             location,
             upload_error,
             awaits_manifest,
+            segment_list: segments.collect(),
             ..Self::default()
         };
         #[cfg(feature = "tiering")]
@@ -73,6 +78,9 @@ impl TryFrom<PartitionStatsData> for LeaderStats {
         let losses = data.losses.into_iter().map(|LossData { group, start_offset, end_offset, bytes, age_ms }| {
             let loss = RetentionLoss { offsets: start_offset..end_offset, bytes };
             RecentLoss { group, loss, age: Duration::from_millis(age_ms) }
+        });
+        let segments = data.segment_list.into_iter().map(|SegmentData { base_offset, end_offset, bytes, modified }| {
+            (SegmentSummary { base_offset, end_offset, bytes }, modified)
         });
         Ok(Self {
             stats: PartitionStats {
@@ -102,6 +110,7 @@ impl TryFrom<PartitionStatsData> for LeaderStats {
             copied_offset: data.copied_offset,
             losses: losses.filter(|recent| !recent.loss.offsets.is_empty()).collect(),
             location: data.location,
+            segments: segments.collect(),
         })
     }
 }

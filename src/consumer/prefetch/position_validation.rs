@@ -69,7 +69,7 @@ pub(in crate::consumer) fn is_known_valid(state: &TopicPartitionState, position:
 async fn validate(node: Arc<Node>, partition: TopicPartition, query: PartitionQuery<Position>) -> Result<()> {
     let Position { offset, leader_epoch, .. } = query.spec;
     // `cached_offset` spares the leader from reading the timestamp of the next record, which is not needed.
-    let spec = LocateSpec { offset, last_epoch: leader_epoch, cached_offset: Some(offset) };
+    let spec = LocateSpec { offset, last_epoch: leader_epoch, cached_offset: Some(offset), lists_segments: false };
     let queries = [PartitionQuery::new(query.topic_id, query.partition, Some(spec))];
     let mut results = node.partitions().stats(&queries, RetryPolicy::Until(node.env().api_deadline())).await;
     let result = results.pop().ok_or(Error::Internal { reason: "a position check has no result" })?;

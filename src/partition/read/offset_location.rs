@@ -7,7 +7,8 @@ use crate::error::Result;
 use crate::partition::Partition;
 use crate::partition::metadata::leader_epochs::divergent_offset;
 use crate::partition::published::LogSegments;
-use crate::types::{LeaderEpoch, Offset, OffsetLocation};
+use crate::partition::retention::rules::SegmentSummary;
+use crate::types::{LeaderEpoch, Offset, OffsetLocation, Timestamp};
 
 /// Accumulates append totals by sampling the end of the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -96,6 +97,19 @@ impl OffsetLocation {
             Ok(location)
         })
     }
+}
+
+/// Returns the local segments, oldest first, each with the time of its last write.
+pub(crate) fn list_segments(partition: &Partition) -> Result<Vec<(SegmentSummary, Timestamp)>> {
+    partition.with_consistent_view(|view, offsets| {
+        let mut segments = Vec::new();
+        for (index, segment) in view.segments.iter().enumerate() {
+            let end_offset = view.next_base(index).unwrap_or(offsets.log_end);
+            let summary = SegmentSummary { base_offset: segment.base_offset(), end_offset, bytes: segment.size() };
+            segments.push((summary, segment.modified()?));
+        }
+        Ok(segments)
+    })
 }
 
 /// Returns the number of log bytes before `offset`, rounded down to an index entry.

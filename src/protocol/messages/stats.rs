@@ -3,7 +3,7 @@
 use crate::error::Error;
 use crate::protocol::schema::layout;
 use crate::protocol::structs;
-use crate::types::{LeaderEpoch, Offset, OffsetLocation, TopicId};
+use crate::types::{LeaderEpoch, Offset, OffsetLocation, Timestamp, TopicId};
 
 structs! {
     struct PartitionStatsRequest {
@@ -20,6 +20,8 @@ structs! {
         /// An offset for which the client has cached `OffsetLocation::next_timestamp`. The leader need not read that
         /// timestamp from its log again.
         cached_offset: Option<Offset>,
+        /// Whether to return the segments together with the location.
+        lists_segments: bool [tag 0],
     }
 
     struct PartitionStatsResponse {
@@ -57,6 +59,14 @@ structs! {
         upload_lag_ms: u64 [tag 6],
         upload_error: Option<Error> [tag 7],
         awaits_manifest: bool [tag 8],
+        segment_list: Vec<SegmentData> [tag 9],
+    }
+
+    struct SegmentData {
+        base_offset: Offset,
+        end_offset: Offset,
+        bytes: u64,
+        modified: Timestamp,
     }
 
     /// Records that retention deleted before `group` read them, although the topic is configured to keep records for

@@ -83,7 +83,12 @@ async fn partition_stats(reads: Arc<ReadService>, request: PartitionStatsRequest
     for query in request.partitions {
         let last_epoch = query.committed_leader_epoch;
         let cached_offset = query.cached_offset;
-        let spec = query.committed_offset.map(|offset| LocateSpec { offset, last_epoch, cached_offset });
+        let spec = query.committed_offset.map(|offset| LocateSpec {
+            offset,
+            last_epoch,
+            cached_offset,
+            lists_segments: query.lists_segments,
+        });
         let leader_epoch = query.current_leader_epoch;
         queries.push(PartitionQuery { topic_id: query.topic_id, partition: query.partition, leader_epoch, spec });
     }

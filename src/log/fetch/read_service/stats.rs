@@ -2,7 +2,7 @@
 
 use crate::error::{Error, Result};
 use crate::log::manager::retention_loss::RecentLoss;
-use crate::partition::{AppendTotals, Partition, PartitionStats, ReadOptions};
+use crate::partition::{AppendTotals, Partition, PartitionStats, ReadOptions, SegmentSummary, list_segments};
 use crate::types::{LeaderEpoch, Offset, OffsetLocation, Timestamp};
 
 /// The maximum size of the aborted batches and transaction markers to skip when searching for the next visible record.
@@ -17,6 +17,8 @@ pub(crate) struct LocateSpec {
     pub(crate) last_epoch: Option<LeaderEpoch>,
     /// An offset for which the client already knows [`OffsetLocation::next_timestamp`], so that it is not read again.
     pub(crate) cached_offset: Option<Offset>,
+    /// Whether to fill in [`LeaderStats::segments`] too.
+    pub(crate) lists_segments: bool,
 }
 
 /// The state of a partition on its leader.
@@ -39,11 +41,17 @@ pub(crate) struct LeaderStats {
     /// During a reassignment, the offset up to which all target replicas have copied the log.
     pub(crate) copied_offset: Option<Offset>,
     pub(crate) location: OffsetLocation,
+    /// The local segments, oldest first, each with the time of its last write. A leader of an earlier release leaves
+    /// this empty.
+    pub(crate) segments: Vec<(SegmentSummary, Timestamp)>,
 }
 
 impl LeaderStats {
     pub(super) fn read(partition: &Partition, locate: Option<LocateSpec>) -> Result<Self> {
         match locate {
+            Some(spec) if spec.lists_segments => {
+                Ok(Self { segments: list_segments(partition)?, ..Self::locate(partition, spec)? })
+            }
             Some(spec) => Self::locate(partition, spec),
             None => Ok(Self {
                 stats: partition.stats(),
@@ -56,7 +64,7 @@ impl LeaderStats {
         }
     }
 
-    fn locate(partition: &Partition, LocateSpec { offset, last_epoch, cached_offset }: LocateSpec) -> Result<Self> {
+    fn locate(partition: &Partition, LocateSpec { offset, last_epoch, cached_offset, .. }: LocateSpec) -> Result<Self> {
         let mut location = OffsetLocation::find(partition, offset, last_epoch)?;
         // The group resumes at its committed offset, unless truncation or retention has removed that offset.
         let resume_offset = location.truncated_at.unwrap_or(offset).max(location.log_start_offset);
