@@ -176,6 +176,11 @@ impl Producer {
         Ok(Self { context, accumulator, metadata: ProcessLocal::new(metadata), close_guard, failure_cursor })
     }
 
+    /// Returns the id of a producer that is idempotent but not transactional.
+    pub(crate) fn id(&self) -> Option<ProducerId> {
+        self.context.producer_id
+    }
+
     fn start_thread(node: &Node) -> Result<ClientThread<()>> {
         ClientThread::start(node.scheduler(), "taffrail-send", || Some(()))
     }
