@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use super::alert_tracker::MarginZone;
-use super::sampler::Throughput;
+use super::sampler::{RateSampler, Throughput};
 use super::{GroupLag, InvalidOffset, PartitionLag, Rate, RetentionMargin, TotalLag};
+use crate::clock::ClockReading;
 use crate::config::TopicConfig;
+use crate::partition::AppendTotals;
 use crate::types::{Offset, OffsetLocation, Timestamp, TopicPartition};
 use crate::util::metrics::to_f64;
 
@@ -23,11 +25,11 @@ pub(crate) struct LagInputs {
 /// The retention limits that apply at an offset.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RetentionLimits {
-    pub(super) age: Option<Duration>,
-    pub(super) bytes: Option<u64>,
+    pub(crate) age: Option<Duration>,
+    pub(crate) bytes: Option<u64>,
     /// Byte limit of the retention hold, if one covers this offset. A hold keeps records past the other limits until
     /// certain groups have read them.
-    pub(super) max_held_bytes: Option<u64>,
+    pub(crate) max_held_bytes: Option<u64>,
 }
 
 impl RetentionLimits {
@@ -207,6 +209,26 @@ pub(crate) fn compute_partition_lag(
         invalid_offset,
     };
     (lag, headroom)
+}
+
+/// Computes a group's lag for a caller without a monitor, whose own queries supply the samples for the rates.
+/// `appended_bytes` is a running total for the partition.
+pub(crate) fn sample_partition_lag(
+    sampler: &mut RateSampler,
+    group: &str,
+    inputs: &LagInputs,
+    appended_bytes: u64,
+    now: ClockReading,
+) -> PartitionLag {
+    let LagInputs { partition, committed, location, .. } = inputs;
+    let totals = AppendTotals { records: location.log_end_offset.0, bytes: appended_bytes };
+    sampler.record_produced(now.monotonic, partition, totals);
+    if let Some(committed) = *committed {
+        sampler.record_consumed(now.monotonic, group, partition, committed, location.lag_bytes, totals);
+    }
+    let throughput = sampler.throughput(group, partition, now.monotonic);
+    let (lag, _headroom) = compute_partition_lag(inputs, throughput, now.wall);
+    lag
 }
 
 /// Returns the offset from which the group can resume, accounting for truncated and deleted records.

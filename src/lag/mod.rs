@@ -46,7 +46,7 @@ use crate::types::{Offset, TopicPartition};
 pub use alert::{LagAlert, RetentionMargin};
 pub(crate) use monitor::MonitorRegistry;
 pub use monitor::{LagMonitor, LagMonitorBuilder};
-pub(crate) use query::group_lag;
+pub(crate) use query::{group_lag, lag_inputs};
 
 /// The lag of a consumer group. Extends the information shown by `kafka-consumer-groups --describe`.
 #[derive(Clone, Debug, PartialEq)]

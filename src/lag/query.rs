@@ -2,7 +2,7 @@
 
 use super::GroupLag;
 use super::collector::{LagTarget, collect};
-use super::compute::{aggregate_group_lag, compute_partition_lag};
+use super::compute::{LagInputs, aggregate_group_lag, compute_partition_lag};
 use super::monitor::MonitorRegistry;
 use crate::error::Result;
 use crate::log::manager::local_topics::TopicNames;
@@ -12,6 +12,19 @@ use crate::util::collections::{SortedMap, SortedSet};
 
 /// Computes the current lag of `group`, using the rates sampled by `monitors`.
 pub(crate) fn group_lag(node: &Node, monitors: &MonitorRegistry, group: &str) -> Result<GroupLag> {
+    let all_inputs = lag_inputs(node, group)?;
+    let now = node.clock().now();
+    let mut lags = Vec::with_capacity(all_inputs.len());
+    for inputs in &all_inputs {
+        let throughput = monitors.throughput(group, &inputs.partition, now.monotonic);
+        let (lag, _headroom) = compute_partition_lag(inputs, throughput, now.wall);
+        lags.push(lag);
+    }
+    Ok(aggregate_group_lag(group, lags))
+}
+
+/// Locates `group` in each partition in which it has a committed offset or a member.
+pub(crate) fn lag_inputs(node: &Node, group: &str) -> Result<Vec<LagInputs>> {
     node.check_open()?;
     let deadline = node.env().api_deadline();
     let commits = node.groups().fetch_offsets(group, None, /* require_stable */ false, deadline)?;
@@ -45,13 +58,5 @@ pub(crate) fn group_lag(node: &Node, monitors: &MonitorRegistry, group: &str) ->
             targets.push(target);
         }
     }
-    let all_inputs = node.scheduler().block_on(collect(node, &targets, deadline))??;
-    let now = node.clock().now();
-    let mut lags = Vec::with_capacity(all_inputs.len());
-    for inputs in &all_inputs {
-        let throughput = monitors.throughput(group, &inputs.partition, now.monotonic);
-        let (lag, _headroom) = compute_partition_lag(inputs, throughput, now.wall);
-        lags.push(lag);
-    }
-    Ok(aggregate_group_lag(group, lags))
+    node.scheduler().block_on(collect(node, &targets, deadline))?
 }

@@ -10,6 +10,9 @@ use crate::partition::AppendTotals;
 use crate::types::{LeaderEpoch, Offset, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 
+/// The window of a caller that has no monitor, and samples with its own queries.
+pub(crate) const QUERY_RATE_WINDOW: Duration = Duration::from_secs(60);
+
 /// A partition's produce rate and one group's consume rate.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Throughput {
@@ -74,7 +77,7 @@ impl RateSampler {
     }
 
     /// Discards a partition's samples from other leader epochs, because each leader has its own counters.
-    pub(super) fn set_leader_epoch(&mut self, partition: &TopicPartition, epoch: LeaderEpoch) {
+    pub(crate) fn set_leader_epoch(&mut self, partition: &TopicPartition, epoch: LeaderEpoch) {
         let previous_epoch = self.leader_epochs.insert(partition.clone(), epoch);
         if previous_epoch != Some(epoch) {
             self.produced.remove(partition);

@@ -6,7 +6,7 @@ use super::cluster::{disabled, log_dirs, nodes, quotas, reassignments, users};
 use super::context::RequestContext;
 use super::disconnect::Disconnect;
 use super::operator::handlers::respond;
-use super::operator::messages;
+use super::operator::{data, messages};
 use super::outcome::Outcome;
 use super::{codes, configs, fetch, groups, metadata, offsets, produce, topics, transactions};
 use crate::log::runtime::executor::BoxFuture;
@@ -102,6 +102,18 @@ fn operator_apis() -> Vec<Api> {
         Api::new(respond::<messages::VerifyReplica>),
         Api::new(respond::<messages::AcknowledgeCorruption>),
         Api::new(respond::<messages::AttachStore>),
+        Api::new(data::respond::<messages::GetTopics>),
+        Api::new(data::respond::<messages::GetPartitions>),
+        Api::new(data::respond::<messages::GetSegments>),
+        Api::new(data::respond::<messages::FindOffset>),
+        Api::new(data::respond::<messages::DeleteRecords>),
+        Api::with_outcome(data::fetch),
+        Api::new(data::respond::<messages::ProduceRecords>),
+        Api::new(data::respond::<messages::GetGroups>),
+        Api::new(data::respond::<messages::GetGroup>),
+        Api::new(data::respond::<messages::GetLag>),
+        Api::new(data::respond::<messages::ResetGroup>),
+        Api::new(data::respond::<messages::DeleteGroup>),
     ]
 }
 

@@ -30,7 +30,7 @@ const MAX_RESPONSE_BYTES: usize = 16 << 20;
 /// A response may take one part in this many of the memory that its user has left, so that many can be unsent at once.
 const MEMORY_PARTS: usize = 8;
 /// The delay of a response that has no records for lack of memory.
-const MEMORY_BACKOFF: Duration = Duration::from_millis(100);
+pub(super) const MEMORY_BACKOFF: Duration = Duration::from_millis(100);
 const FIRST_VERSION_WITH_TOPIC_IDS: i16 = 13;
 
 pub(super) async fn fetch(context: RequestContext, mut request: FetchRequest) -> Outcome {
@@ -45,7 +45,7 @@ pub(super) async fn fetch(context: RequestContext, mut request: FetchRequest) ->
     };
 
     let quota = context.quota(QuotaType::Fetch);
-    let max_bytes = response_limit(&context, &request, quota);
+    let max_bytes = response_limit(&context, byte_count(request.max_bytes), quota);
     let (read, reservation) = wait_for_records(&context, &request, max_bytes, &mut session).await;
     let ReadAttempt { results, first_skipped, bytes, .. } = read;
 
@@ -84,8 +84,7 @@ async fn wait_for_records(
     let user = context.session.user();
     let mut reservation = Reservation::empty(memory);
     loop {
-        let affordable_bytes = FREE_BYTES + memory.available(user) / MEMORY_PARTS;
-        let read = read_ready_partitions(context, request, max_bytes.min(affordable_bytes), session);
+        let read = read_ready_partitions(context, request, max_bytes.min(affordable_bytes(context)), session);
         if !read.should_respond && context.executor().now() < deadline {
             // Drop the records, because holding them would keep deleted segments on disk during the wait.
             drop(read);
@@ -104,10 +103,15 @@ async fn wait_for_records(
     }
 }
 
+/// Returns the size of the records for which the user has memory.
+pub(super) fn affordable_bytes(context: &RequestContext) -> usize {
+    FREE_BYTES + context.session.server.record_memory.available(context.session.user()) / MEMORY_PARTS
+}
+
 /// Returns the size limit of the records. It is zero for a client that is already above its quota, so that opening
 /// another connection gains nothing.
-fn response_limit(context: &RequestContext, request: &FetchRequest, quota: Option<Quota>) -> usize {
-    let limit = byte_count(request.max_bytes).clamp(1, MAX_RESPONSE_BYTES);
+pub(super) fn response_limit(context: &RequestContext, requested: usize, quota: Option<Quota>) -> usize {
+    let limit = requested.clamp(1, MAX_RESPONSE_BYTES);
     let Some(quota) = quota else { return limit };
     let throttle_time = context.charge(quota, /* bytes */ 0);
     if throttle_time.is_zero() { limit.min(quota.burst_bytes()) } else { 0 }

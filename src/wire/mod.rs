@@ -66,8 +66,8 @@ pub use listener::handle::Listener;
 pub use listener::protection::Protection;
 #[cfg(feature = "tls")]
 pub use listener::tls::ServerTls;
-pub use operator::client::{AdminClient, AdminError};
-pub use operator::status::{ReplicaStatus, ServerStatus};
+pub use operator::client::{AdminClient, AdminError, ProduceReport};
+pub use operator::status::{PartitionInfo, ReplicaStatus, ServerStatus, TopicInfo};
 pub use sasl::mechanism::SaslMechanism;
 pub use sasl::users::Users;
 pub use security::{Access, Authenticator, Authorizer, Operation, Resource};

@@ -31,7 +31,7 @@ use crate::error::{Error, OtherError, Result};
 use crate::log::manager::local_topics::Topic;
 use crate::log::metadata::state_machine::is_internal;
 use crate::log::replica::Replica;
-use crate::partition::DecompressionSlots;
+use crate::partition::{DecompressionSlots, Partition};
 use crate::protocol::{
     BatchIndexAndErrorMessage, PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceData,
     TopicProduceResponse, decode_acks,
@@ -128,11 +128,7 @@ impl AppendLimits for RequestContext {
         {
             self.reserve_state(Item::Producer(options.topic_id, index, producer), /* growth */ 0)?;
         }
-        let latest_segment_bytes = partition.log_state().sealed_segment_sizes().next();
-        if latest_segment_bytes.is_some_and(|size| size <= MAX_SMALL_SEGMENT_BYTES) {
-            self.reserve_state(Item::Segments(options.topic_id, index), SEGMENT_BYTES)?;
-        }
-        Ok(())
+        reserve_segment(self, options.topic_id, partition)
     }
 
     async fn decompress<T: Send>(
@@ -152,6 +148,15 @@ impl AppendLimits for RequestContext {
     fn pause(&self) -> impl Future<Output = ()> + Send {
         self.yield_if_due()
     }
+}
+
+/// Counts another segment against the user's limit, if the latest sealed segment of `partition` is small.
+pub(super) fn reserve_segment(context: &RequestContext, topic_id: TopicId, partition: &Partition) -> Result<()> {
+    let latest_segment_bytes = partition.log_state().sealed_segment_sizes().next();
+    if latest_segment_bytes.is_some_and(|size| size <= MAX_SMALL_SEGMENT_BYTES) {
+        context.reserve_state(Item::Segments(topic_id, partition.name().partition), SEGMENT_BYTES)?;
+    }
+    Ok(())
 }
 
 /// Checks every batch of a request, and prepares the appends of those that pass.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::connection::{Connection, Shared};
+use super::context::blocking_calls::BlockingCalls;
 use super::context::offset_connections::OffsetConnections;
 use super::context::quotas::QuotaUsage;
 use super::context::user_state::UserState;
@@ -119,6 +120,7 @@ impl Server {
             host,
             rejected_batches: Arc::default(),
             cached_matches: Arc::default(),
+            producer: Arc::default(),
         }
     }
 }
@@ -280,6 +282,7 @@ impl ServerBuilder {
         let fetch_sessions = Arc::new(SessionCache::new(node.env(), &executor, node.log_manager().topics()));
         let shared = Arc::new(Shared::new(&config));
         let state = Arc::new(ServerState {
+            blocking_calls: BlockingCalls::new(&node),
             node,
             fetch_sessions,
             record_memory: Pool::new(config.max_buffered_bytes),

@@ -18,6 +18,7 @@ mod fuzzing;
 mod groups;
 mod limits;
 mod operator;
+mod operator_data;
 mod permissions;
 mod quotas;
 mod records;

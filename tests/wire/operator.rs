@@ -16,7 +16,7 @@ use super::client::{Client, Request};
 use super::{Broker, Cluster};
 use crate::support::wait_until;
 
-const REQUEST_COUNT: u8 = 17;
+const REQUEST_COUNT: u8 = 29;
 const ORDERS: (&str, u32) = ("orders", 0);
 
 /// A stream whose responses come from a function.

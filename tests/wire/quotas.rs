@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use taffrail::Log;
 use taffrail::wire::{Access, Operation, Server};
+use taffrail::{Log, Offset, ReadOptions, Record};
 
 use super::client::{Client, Request, Response};
 use super::{Broker, Cluster, Fetched, batch, fetch_request, produce, produce_request};
@@ -202,4 +202,17 @@ fn rejected_or_validated_quotas_are_not_stored() {
     assert_eq!(alter(&restricted, &[USER], PRODUCE, Some(1.0)), 31);
     assert_eq!(describe(&restricted, &[], false), Err(31));
     assert_eq!(describe(&broker.server, &[], false), Ok(Vec::new()));
+}
+
+#[test]
+fn records_of_an_admin_client_count_against_its_quotas() {
+    let broker = Broker::new();
+    for key in [PRODUCE, FETCH] {
+        assert_eq!(alter(&broker.server, &[USER], key, Some(100.0)), 0);
+    }
+    let connect = || super::operator::connect(&broker.server);
+    connect().produce("orders", &[Record::new("v".repeat(1130))]).unwrap();
+    assert_eq!(send_bytes(&broker, "other", 0), 2000);
+    connect().fetch(("orders", 0), Offset(0), ReadOptions::new()).unwrap();
+    assert_eq!(broker.connect().call(&fetch_request("orders", 0, 0)).i32(), 2000);
 }

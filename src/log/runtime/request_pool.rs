@@ -148,7 +148,7 @@ impl RequestPool {
             state.retry_spawn_at = Some(now.after(SPAWN_RETRY_DELAY));
             drop(state);
             let error = Error::io("start a thread for", env.directory(), error);
-            report_error!(env, &error, "failed to send a request to the object store");
+            report_error!(env, &error, "failed to start a thread for a request");
             self.scheduler.wake();
             return;
         }

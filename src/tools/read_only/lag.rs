@@ -1,20 +1,15 @@
 //! Computes lag for a log that is open read-only, using only its files. Each query also records a sample for the
 //! produce and consume rates.
 
-use std::time::Duration;
-
 use crate::clock::ClockReading;
 use crate::error::Result;
 use crate::lag::GroupLag;
-use crate::lag::compute::{LagInputs, RetentionLimits, aggregate_group_lag, compute_partition_lag, resume_offset};
-use crate::lag::sampler::RateSampler;
-use crate::partition::{AppendTotals, ReadOnlyPartition};
+use crate::lag::compute::{LagInputs, RetentionLimits, aggregate_group_lag, resume_offset, sample_partition_lag};
+use crate::lag::sampler::{QUERY_RATE_WINDOW, RateSampler};
+use crate::partition::ReadOnlyPartition;
 use crate::tools::read_only::stored_log::{StoredLog, StoredTopic};
 use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 use crate::util::collections::{Entry, SortedMap};
-
-/// The sliding window over which rates are averaged.
-const RATE_WINDOW: Duration = Duration::from_secs(60);
 
 /// A group's progress in one partition.
 pub(crate) struct StoredProgress {
@@ -36,7 +31,7 @@ pub(crate) struct StoredLag {
 
 impl StoredLag {
     pub(crate) fn new() -> Self {
-        Self { sampler: RateSampler::new(RATE_WINDOW), partitions: SortedMap::new() }
+        Self { sampler: RateSampler::new(QUERY_RATE_WINDOW), partitions: SortedMap::new() }
     }
 
     /// Returns the group's lag in the partitions of `progress`. Skips partitions that are not in the log directory.
@@ -58,17 +53,10 @@ impl StoredLag {
                 Entry::Vacant(entry) => entry.insert(log.partition(topic, partition.partition)?),
             };
             let location = reader.locate(committed.unwrap_or_default(), leader_epoch)?;
-            let totals = AppendTotals { records: location.log_end_offset.0, bytes: reader.appended_bytes() };
-            self.sampler.record_produced(now.monotonic, &partition, totals);
-            if let Some(committed) = committed {
-                self.sampler.record_consumed(now.monotonic, group, &partition, committed, location.lag_bytes, totals);
-            }
             let is_held = held_from.is_some_and(|offset| offset <= resume_offset(committed, &location));
             let limits = RetentionLimits::new(&topic.config, group, is_held);
-            let throughput = self.sampler.throughput(group, &partition, now.monotonic);
             let inputs = LagInputs { partition, committed, location, limits };
-            let (lag, _headroom) = compute_partition_lag(&inputs, throughput, now.wall);
-            lags.push(lag);
+            lags.push(sample_partition_lag(&mut self.sampler, group, &inputs, reader.appended_bytes(), now));
         }
         Ok(aggregate_group_lag(group, lags))
     }

@@ -21,11 +21,11 @@ use crate::protocol::{
 use crate::util::collections::SortedSet;
 
 // Resource types.
-const TOPIC: i8 = 2;
+pub(super) const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
 
 // The operations of `IncrementalAlterConfigs`.
-const SET: i8 = 0;
+pub(super) const SET: i8 = 0;
 const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;

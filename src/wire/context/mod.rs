@@ -1,10 +1,12 @@
 //! The server, client and request state that is passed to a handler.
 
 pub(super) mod audit;
+pub(super) mod blocking_calls;
 pub(super) mod offset_connections;
 mod patterns;
 pub(super) mod quotas;
 mod time_limit;
+pub(super) mod topic_producer;
 pub(super) mod user_state;
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -13,10 +15,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use self::audit::AuditLimits;
+use self::blocking_calls::BlockingCalls;
 use self::offset_connections::OffsetConnections;
 use self::patterns::CachedMatches;
 use self::quotas::{Quota, QuotaType, QuotaUsage};
 use self::time_limit::{DEFAULT_TIMEOUT, MAX_TIMEOUT, TimeLimit};
+use self::topic_producer::TopicProducer;
 use self::user_state::{Item, UserState};
 use super::codes;
 use super::disconnect::Disconnect;
@@ -78,6 +82,7 @@ pub(super) struct ServerState {
     /// No slot is held across an `await`, because a client can keep its connection from being polled.
     pub(super) small_slots: Arc<Pool>,
     pub(super) large_slots: Arc<Pool>,
+    pub(super) blocking_calls: BlockingCalls,
     pub(super) quota_usage: QuotaUsage,
     pub(super) user_state: UserState,
     pub(super) offset_connections: Mutex<OffsetConnections>,
@@ -96,6 +101,7 @@ pub(super) struct Session {
     pub(super) host: String,
     pub(super) rejected_batches: Arc<Mutex<RejectedBatches>>,
     pub(super) cached_matches: Arc<Mutex<Option<CachedMatches>>>,
+    pub(super) producer: Arc<Mutex<Option<TopicProducer>>>,
 }
 
 impl Session {
@@ -210,6 +216,24 @@ impl RequestContext {
     /// Like [`Self::run_step`], but waits only as long as a coordinator may take.
     pub(super) async fn call_coordinator<T>(&self, call: impl Future<Output = Result<T>> + Send) -> Result<T> {
         self.run_step(with_client_timeout(self.executor(), call)).await
+    }
+
+    /// Runs a blocking call of the library as one [step](Self::run_step). The call continues after the deadline.
+    pub(super) async fn call_blocking<T: Send + 'static>(
+        &self,
+        call: impl FnOnce(&Arc<Node>) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        self.run_step(self.finish_blocking(call)).await
+    }
+
+    /// Like [`Self::call_blocking`], but waits for the result of a call that has started. The call must limit its time.
+    pub(super) async fn finish_blocking<T: Send + 'static>(
+        &self,
+        call: impl FnOnce(&Arc<Node>) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let calls = &self.session.server.blocking_calls;
+        let slot = self.acquire_one(&calls.slots).await?;
+        calls.run(self.node(), slot, call).await
     }
 
     /// Waits until few other requests copy or search the log's state, and counts this one among them until it ends.

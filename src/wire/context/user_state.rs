@@ -33,6 +33,8 @@ const MIN_MEASURED_BYTES: usize = 1 << 20;
 const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
 /// The time for which an item counts although it does not exist, because its request may yet create it.
 const CREATION_TIME: Duration = Duration::from_secs(120);
+/// The time for which offsets count that this node cannot measure.
+const REMOTE_OFFSETS_TIME: Duration = Duration::from_hours(24);
 
 /// The accounts of a server's users.
 pub(in crate::wire) struct UserState {
@@ -135,6 +137,17 @@ pub(in crate::wire) enum Item {
     },
     /// The small segments of a partition. Settings and timestamps can start a segment for every batch.
     Segments(TopicId, u32),
+    /// The small segments of a partition that has no replica on this node, as its leader has reported them.
+    RemoteSegments {
+        topic: TopicId,
+        index: u32,
+        count: usize,
+    },
+    /// The offsets of a group whose coordinator may be another node.
+    RemoteOffsets {
+        group: String,
+        bytes: usize,
+    },
     /// The offsets of a group.
     Offsets(String),
     /// The members of a group, with their assignments.
@@ -148,8 +161,8 @@ impl Item {
     const fn kind(&self) -> Kind {
         match self {
             Self::Topic(_) | Self::TopicChange { .. } => Kind::Topics,
-            Self::Segments(..) => Kind::Segments,
-            Self::Offsets(_) => Kind::Offsets,
+            Self::Segments(..) | Self::RemoteSegments { .. } => Kind::Segments,
+            Self::Offsets(_) | Self::RemoteOffsets { .. } => Kind::Offsets,
             Self::Members(_) => Kind::Members,
             Self::TransactionalId(_) => Kind::TransactionalIds,
             Self::Producer(..) => Kind::Producers,
@@ -163,6 +176,8 @@ impl Item {
             Self::Topic(name) | Self::TransactionalId(name) => 256 + COPIES * name.len(),
             Self::Segments(..) | Self::Producer(..) => 256,
             Self::TopicChange { bytes, .. } => *bytes,
+            Self::RemoteSegments { count, .. } => SEGMENT_BYTES.saturating_mul(*count),
+            Self::RemoteOffsets { group, bytes } => 1024 + COPIES * group.len() + *bytes,
         }
     }
 
@@ -171,7 +186,8 @@ impl Item {
         let groups = node.groups().local_coordinator().for_clients();
         match self {
             Self::Topic(name) => Some(topic_bytes(&node.metadata().image().topic(name)?.config)),
-            Self::TopicChange { .. } => None,
+            Self::TopicChange { .. } | Self::RemoteSegments { .. } => None,
+            Self::RemoteOffsets { .. } => (age < REMOTE_OFFSETS_TIME).then_some(0),
             Self::Segments(topic, index) => {
                 let topic = node.local_topics().get_by_id(*topic).ok()?;
                 let state = topic.replica(*index).ok()?.partition().log_state();

@@ -1,44 +1,67 @@
 //! [`AdminClient`], which administers a running server.
 
-use std::fmt;
 use std::io::{self, Read, Write};
 use std::ops::Range;
+use std::time::Duration;
+use std::{fmt, mem};
 
 use bytes::Bytes;
 
-use super::messages::{self, OperatorRequest, Plan};
-use super::status::{ReplicaStatus, ServerStatus};
+use super::messages::{self, Failure, OperatorRequest, Plan, ResetTarget, Response};
+use super::status::{PartitionInfo, ReplicaStatus, ServerStatus, TopicInfo};
+use crate::clock::{Clock as _, ClockReading, SystemClock};
 use crate::cluster::admin::description::DataLoss;
 #[cfg(doc)]
 use crate::cluster::admin::handle::Cluster;
 use crate::cluster::admin::reassignment::{ReassignmentPlan, ReassignmentProgress};
-use crate::protocol::{ApiVersionsRequest, Field, Format, Request, SaslAuthenticateRequest, SaslHandshakeRequest};
+use crate::cluster::rpc::group_messages::decode_description;
+use crate::consumer::{PartitionSelector, Position};
+use crate::error::Error;
+use crate::lag::GroupLag;
+use crate::lag::compute::{LagInputs, RetentionLimits, aggregate_group_lag, sample_partition_lag};
+use crate::lag::sampler::{QUERY_RATE_WINDOW, RateSampler};
+use crate::log::admin::groups::{GroupDescription, GroupListing, OffsetResetTarget, group_description};
+use crate::log::manager::local_topics::TopicNames;
+use crate::partition::{FetchData, RawFetch, ReadOptions, SegmentSummary};
+use crate::protocol::{
+    AlterableConfig, ApiVersionsRequest, ConfigEntry, CreatableTopic, CreateTopicsRequest, DeleteTopicState,
+    DeleteTopicsRequest, Field, Format, IncrementalAlterConfigsRequest, IncrementalAlterConfigsResource, Message as _,
+    Request, SaslAuthenticateRequest, SaslHandshakeRequest, decode_error,
+};
+use crate::record::builder::{BatchBuilder, Record};
 #[cfg(feature = "tiering")]
 use crate::tiering::{AttachMode, AttachReport};
-use crate::types::{NodeId, Offset, TopicPartition};
-use crate::wire::codes;
+use crate::types::{NodeId, Offset, Timestamp, TopicId, TopicPartition};
 use crate::wire::sasl::mechanism::SaslMechanism;
 use crate::wire::sasl::scram::ScramClient;
+use crate::wire::security::Operation;
+use crate::wire::{codes, configs};
 
 /// The size of the largest response. It is below the sizes that a TLS record or HTTP appear to have.
 const MAX_RESPONSE_BYTES: u32 = 256 << 20;
 
+/// The timeout in Kafka's requests. It equals that of the server for taffrail's own requests.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
+
 type Result<T> = std::result::Result<T, AdminError>;
 
-/// Administers a cluster from another process, through the [`Server`](crate::wire::Server) of any node. The command
-/// `taffrail cluster` is built on it.
+/// Administers a log from another process, through the [`Server`](crate::wire::Server) of any node. The command's
+/// option `--server` is built on it.
 ///
 /// The application supplies a blocking stream, and with it TLS and timeouts. The server waits at most 25 seconds for
-/// the controller. The requests are taffrail's own, so a Kafka broker does not understand them.
+/// other nodes. Most requests are taffrail's own, so a Kafka broker does not understand them. A server that does not
+/// know a request closes the connection.
 ///
-/// Methods that only read need [`Operation::Describe`](crate::wire::Operation::Describe) on the cluster, which reveals
-/// the names of all topics. The others need [`Operation::Alter`](crate::wire::Operation::Alter) on the cluster. A
-/// standalone server supports [`status`](Self::status) and the methods for one replica.
+/// The methods for topics, records and groups work on any server, and name the permissions that they need. Of the
+/// methods for the cluster, those that only read need [`Operation::Describe`](crate::wire::Operation::Describe) on the
+/// cluster, which reveals the names of all topics. The others need [`Operation::Alter`](crate::wire::Operation::Alter)
+/// on the cluster. Of these, a standalone server supports [`status`](Self::status) and the methods for one replica.
 ///
 /// # Errors
 ///
 /// Every method returns [`AdminError::Rejected`] if the server reports an error. After any other error, the outcome is
-/// unknown, and the client must be replaced. All requests are safe to repeat.
+/// unknown, and the client must be replaced. All requests are safe to repeat, except for
+/// [`produce`](Self::produce) and a reset that shifts offsets.
 ///
 /// # Examples
 ///
@@ -55,13 +78,21 @@ type Result<T> = std::result::Result<T, AdminError>;
 pub struct AdminClient<S> {
     stream: S,
     correlation_id: i32,
+    /// The pause that a quota demands before the next request.
+    throttle_time: Duration,
+    lag_samples: RateSampler,
 }
 
 #[expect(clippy::missing_errors_doc, reason = "the type documents the errors, which all methods share")]
 impl<S: Read + Write> AdminClient<S> {
     /// Creates a client, and checks that the other end of `stream` speaks Kafka's protocol.
     pub fn connect(stream: S) -> Result<Self> {
-        let mut client = Self { stream, correlation_id: 0 };
+        let mut client = Self {
+            stream,
+            correlation_id: 0,
+            throttle_time: Duration::ZERO,
+            lag_samples: RateSampler::new(QUERY_RATE_WINDOW),
+        };
         client.exchange(&ApiVersionsRequest::default(), 0)?;
         Ok(client)
     }
@@ -73,7 +104,7 @@ impl<S: Read + Write> AdminClient<S> {
         let handshake = self.exchange(&SaslHandshakeRequest { mechanism: mechanism.to_string() }, 1)?;
         if let Some(error) = handshake.error {
             let message = format!("the server does not accept passwords with SASL/{mechanism}");
-            return Err(AdminError::Rejected { code: codes::of(&error), message });
+            return Err(AdminError::Rejected { code: codes::of(&error), message, cause: None });
         }
         let Some(hash) = mechanism.scram_hash() else {
             self.exchange_token(&format!("\0{user}\0{password}"))?;
@@ -210,23 +241,20 @@ impl<S: Read + Write> AdminClient<S> {
     }
 
     fn call<R: OperatorRequest>(&mut self, request: &R) -> Result<R::Value> {
-        let response = self.exchange(request, R::VERSION)?;
-        match response.failure {
-            Some(messages::Failure { code, message }) => Err(AdminError::Rejected { code, message }),
-            None => Ok(response.value),
-        }
+        into_result(self.exchange(request, R::VERSION)?)
     }
 
     fn exchange_token(&mut self, token: &str) -> Result<Bytes> {
         let response = self.exchange(&SaslAuthenticateRequest { auth_bytes: token.to_owned().into() }, 1)?;
         if let Some(error) = response.error {
             let message = "wrong user name or password".to_owned();
-            return Err(AdminError::Rejected { code: codes::of(&error), message });
+            return Err(AdminError::Rejected { code: codes::of(&error), message, cause: None });
         }
         Ok(response.auth_bytes)
     }
 
     fn exchange<R: Request>(&mut self, request: &R, version: i16) -> Result<R::Response> {
+        std::thread::sleep(mem::take(&mut self.throttle_time));
         self.correlation_id = self.correlation_id.wrapping_add(1);
         self.send(R::API_KEY, &R::FORMAT, version, request)?;
         let body = self.receive(R::FORMAT.is_flexible(version))?;
@@ -277,6 +305,256 @@ impl<S: Read + Write> AdminClient<S> {
     }
 }
 
+/// Topics and records.
+#[expect(clippy::missing_errors_doc, reason = "the type documents the errors, which all methods share")]
+impl<S: Read + Write> AdminClient<S> {
+    /// Returns the topics on which the user has `Describe`, including internal ones, sorted by name.
+    pub fn topics(&mut self) -> Result<Vec<TopicInfo>> {
+        self.call(&messages::GetTopics { name: None })
+    }
+
+    /// Returns one topic. Needs `Describe` on it.
+    pub fn topic(&mut self, name: &str) -> Result<TopicInfo> {
+        only(self.call(&messages::GetTopics { name: Some(name.to_owned()) })?)
+    }
+
+    /// Returns the state of each partition of `topic`, in order. A partition whose leader does not respond within two
+    /// seconds has an error. Needs `Describe` on the topic.
+    pub fn partitions(&mut self, topic: &str) -> Result<Vec<Result<PartitionInfo>>> {
+        let partitions = self.call(&messages::GetPartitions { topic: topic.to_owned(), index: None })?;
+        Ok(partitions.into_iter().map(into_result).collect())
+    }
+
+    /// Returns the state of one partition, and waits for a leader if it has none. Needs `Describe` on the topic.
+    pub fn partition(&mut self, partition: impl Into<TopicPartition>) -> Result<PartitionInfo> {
+        let TopicPartition { topic, partition } = partition.into();
+        into_result(only(self.call(&messages::GetPartitions { topic, index: Some(partition) })?)?)
+    }
+
+    /// Returns the segments on the leader's disk, oldest first, each with the time of its last write. Needs `Describe`
+    /// on the topic.
+    pub fn segments(&mut self, partition: impl Into<TopicPartition>) -> Result<Vec<(SegmentSummary, Timestamp)>> {
+        self.call(&messages::GetSegments { partition: partition.into() })
+    }
+
+    /// Returns the first offset whose timestamp is at or after `time`, or the last stable offset if every record below
+    /// that is older. Needs `Describe` on the topic.
+    pub fn offset_for_timestamp(&mut self, partition: impl Into<TopicPartition>, time: Timestamp) -> Result<Offset> {
+        self.call(&messages::FindOffset { partition: partition.into(), time })
+    }
+
+    /// Reads like [`Log::fetch`](crate::Log::fetch), but does not wait for new records. Only the isolation level and
+    /// the size limit of `options` apply. Needs `Read` on the topic, and counts against the user's quota.
+    pub fn fetch(
+        &mut self,
+        partition: impl Into<TopicPartition>,
+        position: impl Into<Position>,
+        options: ReadOptions,
+    ) -> Result<(FetchData, Position)> {
+        let position = position.into();
+        let ReadOptions { isolation_level: isolation, max_bytes, .. } = options;
+        let request = messages::FetchRecords { partition: partition.into(), position, isolation, max_bytes };
+        loop {
+            let response = self.call(&request)?;
+            self.throttle_time = response.throttle_time;
+            let Some(next) = response.next else { continue };
+            let raw = RawFetch {
+                records: response.batches,
+                next_offset: next.offset,
+                leader_epoch: next.leader_epoch,
+                high_watermark: response.high_watermark,
+                last_stable_offset: next.offset,
+                log_start_offset: response.log_start_offset,
+                ..RawFetch::default()
+            };
+            let fetched = FetchData::from_raw(raw, position.offset, isolation, response.max_decompressed_bytes);
+            let fetched = fetched.map_err(|error| AdminError::from_failure(Failure::new(&error)))?;
+            // Decoding stops early if the batches exceed the limit for their decompressed size.
+            let is_partial = fetched.next_offset() < next.offset;
+            let rest = Position { offset: fetched.next_offset(), leader_epoch: fetched.leader_epoch(), ..next };
+            return Ok((fetched, if is_partial { rest } else { next }));
+        }
+    }
+
+    /// Writes records in order, and waits for their results. Needs `Write` on the topic, and counts against the user's
+    /// quota. Send at most 20,000 records in one call.
+    ///
+    /// The server uses an idempotent [`Producer`](crate::Producer) with the default partitioner, which retries for up
+    /// to 20 seconds. A record without a timestamp gets the server's time.
+    ///
+    /// If the call returns [`AdminError::Rejected`], no record was written. After any other error, some may have been.
+    pub fn produce(&mut self, topic: &str, records: &[Record<'_>]) -> Result<ProduceReport> {
+        let reject = |error| AdminError::from_failure(Failure::new(&error));
+        let mut batch = BatchBuilder::new();
+        let mut choices = Vec::with_capacity(records.len());
+        let mut invalid_record = None;
+        for record in records {
+            if let Err(error) = batch.push(record) {
+                invalid_record = Some((choices.len(), reject(error)));
+                break;
+            }
+            choices.push(messages::RecordChoices {
+                partition: record.partition,
+                has_timestamp: record.timestamp.is_some(),
+            });
+        }
+        if batch.is_empty() {
+            return Ok(ProduceReport { acknowledged: 0, first_failure: invalid_record });
+        }
+        let batch = Bytes::copy_from_slice(batch.encode().map_err(reject)?);
+        let produced = self.call(&messages::ProduceRecords { topic: topic.to_owned(), batch, choices })?;
+        self.throttle_time = produced.throttle_time;
+        let failure = produced.first_failure.map(|(index, failure)| (index, AdminError::from_failure(failure)));
+        Ok(ProduceReport { acknowledged: produced.acknowledged, first_failure: failure.or(invalid_record) })
+    }
+
+    /// Deletes records like [`Log::delete_records`](crate::Log::delete_records). Needs `Delete` on the topic.
+    pub fn delete_records(&mut self, partition: impl Into<TopicPartition>, before: Offset) -> Result<Offset> {
+        self.call(&messages::DeleteRecords { partition: partition.into(), before })
+    }
+
+    /// Creates a topic, and returns its id. `settings` has Kafka's names and values. The server's
+    /// [defaults](crate::wire::ServerBuilder::topic_defaults) apply to everything that is not given. Needs `Create` on
+    /// the topic or the cluster.
+    pub fn create_topic(
+        &mut self,
+        name: &str,
+        partitions: Option<u32>,
+        replication_factor: Option<u32>,
+        settings: &[(&str, &str)],
+    ) -> Result<TopicId> {
+        let entry =
+            |&(name, value): &(&str, &str)| ConfigEntry { name: name.to_owned(), value: Some(value.to_owned()) };
+        let topic = CreatableTopic {
+            name: name.to_owned(),
+            num_partitions: partitions,
+            replication_factor: replication_factor.map_or(-1, |factor| factor.try_into().unwrap_or(i16::MAX)),
+            assignments: Vec::new(),
+            configs: settings.iter().map(entry).collect(),
+        };
+        let request = CreateTopicsRequest { topics: vec![topic], timeout: REQUEST_TIMEOUT, validate_only: false };
+        let result = only(self.exchange(&request, CreateTopicsRequest::VERSION)?.topics)?;
+        check_topic_result(name, Operation::Create, result.error, result.error_message)?;
+        result.topic_id.ok_or(AdminError::InvalidResponse)
+    }
+
+    /// Changes some settings of a topic, which have Kafka's names and values. Needs `AlterConfigs` on the topic.
+    pub fn configure_topic(&mut self, name: &str, settings: &[(&str, &str)]) -> Result<()> {
+        self.alter_topic(name, settings, /* validate_only */ false)
+    }
+
+    /// Checks that the server would accept [`configure_topic`](Self::configure_topic), and changes nothing.
+    pub fn check_topic_settings(&mut self, name: &str, settings: &[(&str, &str)]) -> Result<()> {
+        self.alter_topic(name, settings, /* validate_only */ true)
+    }
+
+    /// Deletes a topic like [`Log::delete_topic`](crate::Log::delete_topic). Needs `Delete` on it.
+    pub fn delete_topic(&mut self, name: &str) -> Result<()> {
+        let topics = vec![DeleteTopicState { name: Some(name.to_owned()), topic_id: None }];
+        let request = DeleteTopicsRequest { topics, topic_names: Vec::new(), timeout: REQUEST_TIMEOUT };
+        let result = only(self.exchange(&request, DeleteTopicsRequest::VERSION)?.responses)?;
+        check_topic_result(name, Operation::Delete, result.error, result.error_message)
+    }
+
+    fn alter_topic(&mut self, name: &str, settings: &[(&str, &str)], validate_only: bool) -> Result<()> {
+        let changes = settings.iter().map(|&(name, value)| AlterableConfig {
+            name: name.to_owned(),
+            config_operation: configs::SET,
+            value: Some(value.to_owned()),
+        });
+        let resource = IncrementalAlterConfigsResource {
+            resource_type: configs::TOPIC,
+            resource_name: name.to_owned(),
+            configs: changes.collect(),
+        };
+        let request = IncrementalAlterConfigsRequest { resources: vec![resource], validate_only };
+        let result = only(self.exchange(&request, IncrementalAlterConfigsRequest::VERSION)?.responses)?;
+        check_topic_result(name, Operation::AlterConfigs, result.error, result.error_message)
+    }
+}
+
+/// Groups.
+#[expect(clippy::missing_errors_doc, reason = "the type documents the errors, which all methods share")]
+impl<S: Read + Write> AdminClient<S> {
+    /// Returns the groups on which the user has `Describe`, sorted by name. `Describe` on the cluster shows them all.
+    pub fn list_groups(&mut self) -> Result<Vec<GroupListing>> {
+        let mut groups = Vec::new();
+        for messages::GroupEntry { name, state } in self.call(&messages::GetGroups {})? {
+            groups.push(GroupListing { name, state: state.parse().map_err(|_| AdminError::InvalidResponse)? });
+        }
+        Ok(groups)
+    }
+
+    /// Describes a group like [`Log::describe_group`](crate::Log::describe_group). Needs `Describe` on the group, and
+    /// on the topics that its members have. Omits the offsets of the topics that the user may not describe.
+    pub fn describe_group(&mut self, name: &str) -> Result<GroupDescription> {
+        let group = self.call(&messages::GetGroup { group: name.to_owned() })?;
+        let snapshot = decode_description(group.description).map_err(|_| AdminError::InvalidResponse)?;
+        let names = TopicNames(group.topic_names.iter().map(|(id, name)| (*id, name.as_str())).collect());
+        Ok(group_description(snapshot, &names, group.offsets))
+    }
+
+    /// Returns the lag of a group, like [`Log::lag`](crate::Log::lag). Needs `Describe` on the group, and omits the
+    /// topics that the user may not describe.
+    ///
+    /// Rates are averaged over this client's calls of the last minute, so the first call has none.
+    pub fn lag(&mut self, group: &str) -> Result<GroupLag> {
+        let response = self.call(&messages::GetLag { group: group.to_owned() })?;
+        let now = ClockReading { wall: response.server_time, monotonic: SystemClock.monotonic() };
+        self.lag_samples.prune(now.monotonic);
+        let mut lags = Vec::new();
+        for entry in response.partitions {
+            let messages::LagEntry { partition, committed, location, max_held_bytes, .. } = entry;
+            if let Some(epoch) = entry.leader_epoch {
+                self.lag_samples.set_leader_epoch(&partition, epoch);
+            }
+            let age = entry.retention_ms.map(Duration::from_millis);
+            let limits = RetentionLimits { age, bytes: entry.retention_bytes, max_held_bytes };
+            let inputs = LagInputs { partition, committed, location, limits };
+            lags.push(sample_partition_lag(&mut self.lag_samples, group, &inputs, entry.appended_bytes, now));
+        }
+        Ok(aggregate_group_lag(group, lags))
+    }
+
+    /// Moves a group without members, like [`Log::reset_group_offsets`](crate::Log::reset_group_offsets). Needs `Read`
+    /// on the group and on the selected topics.
+    pub fn reset_group_offsets<'a>(
+        &mut self,
+        group: &str,
+        selector: impl Into<PartitionSelector<'a>>,
+        target: OffsetResetTarget,
+    ) -> Result<Vec<(TopicPartition, Offset)>> {
+        self.call(&reset_request(group, selector.into(), target))
+    }
+
+    /// Moves a group that may have members, like [`Log::reset_running_group`](crate::Log::reset_running_group). Needs
+    /// `Read` on the group and on the selected topics.
+    pub fn reset_running_group<'a>(
+        &mut self,
+        group: &str,
+        selector: impl Into<PartitionSelector<'a>>,
+        target: OffsetResetTarget,
+    ) -> Result<Vec<(TopicPartition, Offset)>> {
+        self.call(&messages::ResetGroup { is_running: true, ..reset_request(group, selector.into(), target) })
+    }
+
+    /// Deletes a group like [`Log::delete_group`](crate::Log::delete_group). Needs `Delete` on it.
+    pub fn delete_group(&mut self, name: &str) -> Result<()> {
+        self.call(&messages::DeleteGroup { group: name.to_owned() })?;
+        Ok(())
+    }
+}
+
+fn reset_request(group: &str, selector: PartitionSelector<'_>, target: OffsetResetTarget) -> messages::ResetGroup {
+    let (topic, index) = match selector {
+        PartitionSelector::All => (None, None),
+        PartitionSelector::Topic(topic) => (Some(topic.to_owned()), None),
+        PartitionSelector::Partition(topic, index) => (Some(topic.to_owned()), Some(index)),
+    };
+    let target = ResetTarget::encode(target);
+    messages::ResetGroup { group: group.to_owned(), topic, index, target, is_running: false }
+}
+
 impl<S> fmt::Debug for AdminClient<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("AdminClient").finish_non_exhaustive()
@@ -301,5 +579,51 @@ pub enum AdminError {
         code: i16,
         /// A description of the problem.
         message: String,
+        /// The error that the server's log has returned. This is `None` if the server itself has refused the request,
+        /// and for the changes to topics, which use Kafka's requests. Its paths are those of the server.
+        cause: Option<Box<Error>>,
     },
+}
+
+impl AdminError {
+    fn from_failure(Failure { code, message, details }: Failure) -> Self {
+        let cause = decode_error(NodeId(0), &details).ok();
+        // The details of an error that describes the server's own state, such as its shutdown, do not travel.
+        let cause = cause.filter(|cause| !matches!(cause, Error::Other(_)));
+        Self::Rejected { code, message, cause: cause.map(Box::new) }
+    }
+}
+
+/// The result of [`AdminClient::produce`].
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct ProduceReport {
+    /// The number of records that were acknowledged.
+    pub acknowledged: usize,
+    /// The index and the error of the first record that failed. All earlier records were acknowledged. Later ones can
+    /// have been acknowledged too, because a record is sent without waiting for the earlier ones.
+    pub first_failure: Option<(usize, AdminError)>,
+}
+
+fn into_result<T>(response: Response<T>) -> Result<T> {
+    match response.failure {
+        Some(failure) => Err(AdminError::from_failure(failure)),
+        None => Ok(response.value),
+    }
+}
+
+/// Checks the error fields of Kafka's response for a topic, on which the request needs the permission `operation`.
+fn check_topic_result(topic: &str, operation: Operation, error: Option<Error>, message: Option<String>) -> Result<()> {
+    let Some(error) = error else { return Ok(()) };
+    let code = codes::of(&error);
+    let message = if code == codes::of(&codes::TOPIC_AUTHORIZATION_FAILED) {
+        format!("the user lacks the permission {operation:?} on topic {topic:?}")
+    } else {
+        message.unwrap_or_else(|| format!("the request for topic {topic:?} has failed with Kafka's error code {code}"))
+    };
+    Err(AdminError::Rejected { code, message, cause: None })
+}
+
+fn only<T>(mut entries: Vec<T>) -> Result<T> {
+    entries.pop().ok_or(AdminError::InvalidResponse)
 }

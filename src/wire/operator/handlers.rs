@@ -1,13 +1,13 @@
-//! Handles the requests for remote administration. [`respond`] authorizes each one before its handler runs.
+//! Handles the requests that administer the cluster. [`respond`] authorizes each one before its handler runs.
 
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
 use super::messages::{
-    AcknowledgeCorruption, AcknowledgeDataLoss, AttachStore, CancelReassignments, Done, ElectPreferredLeaders,
-    ElectUncleanLeader, Failure, GetReplicaStatus, GetStatus, ListReassignments, LostOffsets, NodeAddress,
-    OperatorRequest, PartitionEntry, Plan, PlanDrain, PlanRebalance, PlanReplicationFactor, Reassign, Response,
+    AcknowledgeCorruption, AcknowledgeDataLoss, AttachStore, CancelReassignments, ClusterRequest, Done,
+    ElectPreferredLeaders, ElectUncleanLeader, GetReplicaStatus, GetStatus, ListReassignments, LostOffsets,
+    NodeAddress, PartitionEntry, Plan, PlanDrain, PlanRebalance, PlanReplicationFactor, Reassign, Response,
     SetCordoned, SetVoter, Status, UnregisterNode, VerifyReplica,
 };
 use super::status::ReplicaStatus;
@@ -25,7 +25,7 @@ use crate::wire::context::audit::{Scope, audited};
 use crate::wire::security::{Operation, Resource};
 use crate::wire::{admin, codes};
 
-pub(in crate::wire) trait Handle: OperatorRequest + fmt::Debug {
+pub(in crate::wire) trait Handle: ClusterRequest + fmt::Debug {
     /// Returns the partition that the request's audit event names.
     fn partition(&self) -> Option<&TopicPartition> {
         None
@@ -45,13 +45,7 @@ pub(in crate::wire) async fn respond<R: Handle>(context: RequestContext, request
         let scope = partition.as_ref().map_or(Scope::Cluster, |name| Scope::Partition(&name.topic, name.partition));
         audited(&context, scope, format!("{request:?}"), request.handle(&context)).await
     };
-    match result {
-        Ok(value) => Response { failure: None, value },
-        Err(error) => {
-            let failure = Failure { code: codes::of(&error), message: codes::message(&error).unwrap_or_default() };
-            Response { failure: Some(failure), ..Response::default() }
-        }
-    }
+    Response::new(result)
 }
 
 impl Handle for GetStatus {

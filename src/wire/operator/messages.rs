@@ -5,16 +5,31 @@
 
 use std::fmt::Debug;
 use std::ops::Range;
+use std::time::Duration;
 
-use super::status::ReplicaStatus;
+use bytes::Bytes;
+
+use super::status::{PartitionInfo, ReplicaStatus, TopicInfo};
 use crate::cluster::admin::description::{ClusterDescription, DataLoss, NodeDescription};
 use crate::cluster::admin::quorum::{QuorumDescription, QuorumMember};
 use crate::cluster::admin::reassignment::{ReassignmentPlan, ReassignmentProgress};
+use crate::config::TopicConfig;
+use crate::consumer::CommittedOffset;
+use crate::error::{Error, OtherError};
+use crate::log::admin::groups::{GroupOffset, OffsetResetTarget};
+use crate::log::fetch::position::Position;
+use crate::partition::SegmentSummary;
 #[cfg(feature = "internals")]
 use crate::protocol::MessageType;
 use crate::protocol::schema::layout;
-use crate::protocol::{DecodeError, Decoder, Encoder, Field, Format, Initial, Message, Request, structs};
-use crate::types::{NodeId, Offset, PartitionState, TopicPartition};
+use crate::protocol::{
+    DecodeError, Decoder, DescribedGroup, Encoder, Field, Format, Initial, Message, Nullable, Request, encode_error,
+    structs,
+};
+use crate::types::{
+    IsolationLevel, LeaderEpoch, NodeId, Offset, OffsetLocation, PartitionState, Timestamp, TopicId, TopicPartition,
+};
+use crate::wire::codes;
 use crate::wire::security::Operation;
 
 /// The first API key of these requests. Kafka's keys are all lower.
@@ -23,15 +38,20 @@ const FORMAT: Format = Format { versions: 0..=0, flexible_since: Some(0) };
 
 /// A request for remote administration.
 pub(crate) trait OperatorRequest: Request<Response = Response<Self::Value>> {
-    /// The permission that the client needs on the cluster.
-    const OPERATION: Operation;
     /// The result of a successful request.
     type Value: Initial;
 }
 
-/// Implements [`OperatorRequest`] for each row of the form `key: Request => Value, Operation;`.
+/// A request that concerns the cluster as a whole.
+pub(crate) trait ClusterRequest: OperatorRequest {
+    /// The permission that the client needs on the cluster.
+    const OPERATION: Operation;
+}
+
+/// Implements [`OperatorRequest`] for each row of the form `key: Request => Value;`. A row that ends in an operation is
+/// a [`ClusterRequest`] too.
 macro_rules! requests {
-    ($($key:literal: $request:ident => $value:ty, $operation:ident;)*) => {
+    ($($key:literal: $request:ident => $value:ty $(, $operation:ident)?;)*) => {
         $(
             impl Message for $request {
                 const FORMAT: Format = FORMAT;
@@ -43,9 +63,12 @@ macro_rules! requests {
             }
 
             impl OperatorRequest for $request {
-                const OPERATION: Operation = Operation::$operation;
                 type Value = $value;
             }
+
+            $(impl ClusterRequest for $request {
+                const OPERATION: Operation = Operation::$operation;
+            })?
         )*
 
         /// Every request, followed by its response.
@@ -76,6 +99,19 @@ requests! {
     10514: VerifyReplica => Vec<Range<Offset>>, Alter;
     10515: AcknowledgeCorruption => Done, Alter;
     10516: AttachStore => Vec<LostOffsets>, Alter;
+    // The handlers of these requests authorize each topic and group.
+    10517: GetTopics => Vec<TopicInfo>;
+    10518: GetPartitions => Vec<Response<PartitionInfo>>;
+    10519: GetSegments => Vec<(SegmentSummary, Timestamp)>;
+    10520: FindOffset => Offset;
+    10521: DeleteRecords => Offset;
+    10522: FetchRecords => Fetched;
+    10523: ProduceRecords => Produced;
+    10524: GetGroups => Vec<GroupEntry>;
+    10525: GetGroup => Group;
+    10526: GetLag => Lag;
+    10527: ResetGroup => Vec<(TopicPartition, Offset)>;
+    10528: DeleteGroup => Done;
 }
 
 structs! {
@@ -99,7 +135,12 @@ structs! {
 
     struct Done {}
     struct LostOffsets { partition: TopicPartition, offsets: Vec<Range<Offset>> }
-    struct Failure { code: i16, message: String }
+    struct Failure {
+        code: i16,
+        message: String,
+        /// The encoded `Error`, unless the server has only a code and a message.
+        details: Bytes [tag 10000],
+    }
 
     struct Status {
         node: NodeId,
@@ -116,6 +157,81 @@ structs! {
     struct Target { partition: TopicPartition, replicas: Vec<NodeId> }
 }
 
+structs! {
+    /// Without a name, lists the topics that the user may describe.
+    struct GetTopics { name: Option<String> }
+    /// Without an index, covers all partitions, and does not wait for an election.
+    struct GetPartitions { topic: String, index: Option<u32> }
+    struct GetSegments { partition: TopicPartition }
+    struct FindOffset { partition: TopicPartition, time: Timestamp }
+    struct DeleteRecords { partition: TopicPartition, before: Offset }
+
+    struct FetchRecords { partition: TopicPartition, position: Position, isolation: IsolationLevel, max_bytes: usize }
+    struct Fetched {
+        /// `None` if the client is above its quota, and must repeat the request after `throttle_time`.
+        next: Option<Position>,
+        /// The stored batches, without those of aborted transactions.
+        batches: Bytes,
+        max_decompressed_bytes: usize,
+        log_start_offset: Offset,
+        high_watermark: Offset,
+        throttle_time: Duration,
+    }
+
+    struct ProduceRecords {
+        topic: String,
+        /// The records, as one uncompressed batch.
+        batch: Bytes,
+        /// One entry for each record.
+        choices: Vec<RecordChoices>,
+    }
+    /// What a batch cannot say about a record: whether the producer chooses its partition and its timestamp.
+    struct RecordChoices { partition: Option<u32>, has_timestamp: bool }
+    struct Produced { acknowledged: usize, first_failure: Option<(usize, Failure)>, throttle_time: Duration }
+
+    struct GetGroups {}
+    struct GroupEntry { name: String, state: String }
+    struct GetGroup { group: String }
+    struct Group {
+        description: DescribedGroup,
+        offsets: Vec<GroupOffset>,
+        /// The names of the topics in the members' assignments.
+        topic_names: Vec<(TopicId, String)>,
+    }
+    struct GetLag { group: String }
+    struct Lag { server_time: Timestamp, partitions: Vec<LagEntry> }
+    /// The inputs for the lag in one partition. The client computes the lag, because it has the samples for the rates.
+    struct LagEntry {
+        partition: TopicPartition,
+        committed: Option<Offset>,
+        location: OffsetLocation,
+        retention_ms: Option<u64>,
+        retention_bytes: Option<u64>,
+        max_held_bytes: Option<u64>,
+        leader_epoch: Option<LeaderEpoch>,
+        appended_bytes: u64,
+    }
+    struct ResetGroup {
+        group: String,
+        topic: Option<String>,
+        index: Option<u32>,
+        target: ResetTarget,
+        is_running: bool,
+    }
+    struct ResetTarget { kind: i8, value: i64 }
+    struct DeleteGroup { group: String }
+}
+
+layout!(TopicInfo: name, id, partitions, is_internal, imported, owns_remote_records, config);
+layout!(PartitionInfo:
+    log_start_offset, last_stable_offset, high_watermark, log_end_offset, segments, size_bytes, leader_epoch,
+    appended_bytes, local_log_start_offset, tiered_offset, remote_bytes);
+layout!(SegmentSummary: base_offset, end_offset, bytes);
+layout!(GroupOffset: partition, committed, timestamp);
+layout!(CommittedOffset: offset, leader_epoch, metadata, topic_id);
+layout!(Position: offset, leader_epoch, topic_id);
+impl Nullable for TopicConfig {}
+
 layout!(Range<Offset>: start, end);
 layout!(ClusterDescription:
     controller, quorum, nodes, under_replicated, under_min_isr, offline, possible_loss, slow_node [tag 10000],
@@ -126,6 +242,44 @@ layout!(QuorumMember: id, lag);
 layout!(DataLoss: partition, topic_id, leader_epoch, first_offset, end_offset);
 layout!(ReassignmentProgress: partition, original, target, throttle, remaining_offsets, remaining_bytes);
 layout!(ReplicaStatus: is_repairing, has_loss, lost_offsets);
+
+impl Failure {
+    pub(super) fn new(error: &Error) -> Self {
+        let has_details = !matches!(error.last_attempt(), Error::Other(OtherError::Remote { .. }));
+        let details = if has_details { encode_error(error).into() } else { Bytes::new() };
+        Self { code: codes::of(error), message: codes::message(error).unwrap_or_default(), details }
+    }
+}
+
+impl ResetTarget {
+    const EARLIEST: i8 = 0;
+    const LATEST: i8 = 1;
+    const TIME: i8 = 2;
+    const SHIFT: i8 = 3;
+    const OFFSET: i8 = 4;
+
+    pub(super) fn encode(target: OffsetResetTarget) -> Self {
+        let (kind, value) = match target {
+            OffsetResetTarget::Earliest => (Self::EARLIEST, 0),
+            OffsetResetTarget::Latest => (Self::LATEST, 0),
+            OffsetResetTarget::Time(time) => (Self::TIME, time.0),
+            OffsetResetTarget::Shift(delta) => (Self::SHIFT, delta),
+            OffsetResetTarget::Offset(offset) => (Self::OFFSET, offset.0.cast_signed()),
+        };
+        Self { kind, value }
+    }
+
+    pub(super) fn decode(&self) -> Result<OffsetResetTarget, Error> {
+        match self.kind {
+            Self::EARLIEST => Ok(OffsetResetTarget::Earliest),
+            Self::LATEST => Ok(OffsetResetTarget::Latest),
+            Self::TIME => Ok(OffsetResetTarget::Time(Timestamp(self.value))),
+            Self::SHIFT => Ok(OffsetResetTarget::Shift(self.value)),
+            Self::OFFSET => Ok(OffsetResetTarget::Offset(Offset(self.value.cast_unsigned()))),
+            _ => Err(Error::invalid_request("the server does not know this kind of reset")),
+        }
+    }
+}
 
 impl Plan {
     pub(super) fn new(plan: &ReassignmentPlan) -> Self {
@@ -149,9 +303,22 @@ pub(crate) struct Response<T> {
     pub(super) value: T,
 }
 
+impl<T: Initial> Response<T> {
+    pub(super) fn new(result: Result<T, Error>) -> Self {
+        match result {
+            Ok(value) => Self { failure: None, value },
+            Err(error) => Self { failure: Some(Failure::new(&error)), value: T::INITIAL },
+        }
+    }
+}
+
+impl<T: Initial> Initial for Response<T> {
+    const INITIAL: Self = Self { failure: None, value: T::INITIAL };
+}
+
 impl<T: Initial> Default for Response<T> {
     fn default() -> Self {
-        Self { failure: None, value: T::INITIAL }
+        Self::INITIAL
     }
 }
 

@@ -1,0 +1,45 @@
+//! Runs the library's blocking calls for a request. They can wait for other nodes and for a group's members, which the
+//! thread that polls a connection must never do.
+
+use std::sync::Arc;
+
+use crate::error::Result;
+use crate::log::node::Node;
+use crate::log::runtime::request_pool::RequestPool;
+use crate::wire::pool::{Pool, Reservation};
+
+/// The number of calls that can run at once. This also bounds the batches that they decompress.
+const MAX_CALLS: usize = 16;
+
+/// A server's threads for blocking calls, which start on demand.
+pub(in crate::wire) struct BlockingCalls {
+    /// One for each thread, so that every user has a share of them.
+    pub(super) slots: Arc<Pool>,
+    threads: Arc<RequestPool>,
+}
+
+impl BlockingCalls {
+    pub(in crate::wire) fn new(node: &Node) -> Self {
+        Self { slots: Pool::new(MAX_CALLS), threads: RequestPool::new(node.scheduler(), "taffrail-admin", MAX_CALLS) }
+    }
+
+    /// Runs `call`, which keeps its `slot` until it returns, even if the client disconnects.
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        node: &Arc<Node>,
+        slot: Reservation,
+        call: impl FnOnce(&Arc<Node>) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        if !node.scheduler().has_background_threads() {
+            // Such a log starts no thread. Its blocking calls run the work that they wait for.
+            return call(node);
+        }
+        let node = Arc::clone(node);
+        let job = move || {
+            let result = call(&node);
+            drop(slot);
+            result
+        };
+        self.threads.call(job).await
+    }
+}

@@ -1,0 +1,181 @@
+//! Describes, moves and deletes groups, wherever their coordinators are.
+
+use super::request::{Handle, authorize, may_describe};
+use super::topics::leader_stats;
+use crate::cluster::rpc::group_messages::encode_description;
+use crate::consumer::{CommittedOffset, PartitionSelector, fetch_with_topic_ids};
+use crate::error::Result;
+use crate::lag::compute::LagInputs;
+use crate::lag::lag_inputs;
+use crate::log::admin::groups;
+use crate::log::fetch::partition_client::RetryPolicy;
+use crate::log::fetch::read_service::PartitionQuery;
+use crate::log::group::client::RunningMembers;
+use crate::log::group::state_machine::{GroupCoordinatorShard, OffsetAndMetadata, check_group_id};
+use crate::types::{Offset, TopicPartition};
+use crate::util::collections::{SortedMap, SortedSet};
+use crate::wire::admin;
+use crate::wire::context::RequestContext;
+use crate::wire::context::audit::{Scope, audited};
+use crate::wire::context::user_state::Item;
+use crate::wire::operator::messages::{
+    DeleteGroup, Done, GetGroup, GetGroups, GetLag, Group, GroupEntry, Lag, LagEntry, ResetGroup,
+};
+use crate::wire::security::{Operation, Resource};
+
+impl Handle for GetGroups {
+    async fn handle(self, context: &RequestContext) -> Result<Vec<GroupEntry>> {
+        let mut groups = context.call_blocking(|node| node.groups().list()).await?;
+        if !context.is_allowed(Operation::Describe, Resource::Cluster) {
+            groups.retain(|summary| context.is_allowed(Operation::Describe, Resource::Group(&summary.group)));
+        }
+        let entries = groups.into_iter().map(|group| GroupEntry { name: group.group, state: group.state.to_string() });
+        Ok(entries.collect())
+    }
+}
+
+impl Handle for GetGroup {
+    async fn handle(self, context: &RequestContext) -> Result<Group> {
+        check_group(context, Operation::Describe, &self.group)?;
+        let deadline = context.deadline();
+        let call = context.call_blocking(move |node| {
+            let snapshot = node.groups().describe(&self.group, deadline)?;
+            Ok((snapshot, fetch_with_topic_ids(node, &self.group, None, deadline)?))
+        });
+        let (snapshot, commits) = call.await?;
+
+        let mut topic_ids = SortedSet::new();
+        for member in &snapshot.members {
+            for partitions in [&member.assigned, &member.revoking, &member.target] {
+                topic_ids.extend(partitions.topics().map(|(id, _)| id));
+            }
+        }
+        let topics = context.node().local_topics();
+        if topic_ids.iter().any(|id| topics.get_by_id(*id).is_err()) {
+            admin::sync_metadata(context).await;
+        }
+        let mut topic_names = Vec::new();
+        for id in topic_ids {
+            let Ok(topic) = topics.get_by_id(id) else { continue };
+            authorize(context, Operation::Describe, Resource::Topic(&topic.name))?;
+            topic_names.push((id, topic.name.to_string()));
+        }
+
+        let mut offsets = Vec::new();
+        for (partition, commit, topic_id) in commits {
+            if may_describe(context, &partition.topic) {
+                offsets.push(groups::group_offset(partition, commit, topic_id));
+            }
+        }
+        Ok(Group { description: encode_description(snapshot), offsets, topic_names })
+    }
+}
+
+impl Handle for GetLag {
+    async fn handle(self, context: &RequestContext) -> Result<Lag> {
+        check_group(context, Operation::Describe, &self.group)?;
+        let all_inputs = context.call_blocking(move |node| lag_inputs(node, &self.group)).await?;
+        let mut visible = Vec::new();
+        let mut queries = Vec::new();
+        for inputs in all_inputs {
+            if may_describe(context, &inputs.partition.topic)
+                && let Ok(topic) = context.node().local_topics().get(&inputs.partition.topic)
+            {
+                queries.push(PartitionQuery::new(topic.id, inputs.partition.partition, None));
+                visible.push(inputs);
+            }
+        }
+        let totals = leader_stats(context, queries, RetryPolicy::Until(context.deadline())).await?;
+        let mut partitions = Vec::new();
+        for (LagInputs { partition, committed, location, limits }, leader) in visible.into_iter().zip(totals) {
+            let leader = leader?;
+            partitions.push(LagEntry {
+                partition,
+                committed,
+                location,
+                retention_ms: limits.age.and_then(|age| age.as_millis().try_into().ok()),
+                retention_bytes: limits.bytes,
+                max_held_bytes: limits.max_held_bytes,
+                leader_epoch: leader.leader_epoch,
+                appended_bytes: leader.appended.bytes,
+            });
+        }
+        Ok(Lag { server_time: context.node().clock().wall(), partitions })
+    }
+}
+
+impl Handle for ResetGroup {
+    async fn handle(self, context: &RequestContext) -> Result<Vec<(TopicPartition, Offset)>> {
+        let Self { group, topic, index, target, is_running } = self;
+        check_group(context, Operation::Read, &group)?;
+        let target = target.decode()?;
+        let topics = match &topic {
+            Some(topic) => SortedSet::from([topic.clone()]),
+            None => committed_topics(context, &group).await?,
+        };
+        for name in &topics {
+            authorize(context, Operation::Read, Resource::Topic(name))?;
+        }
+        admin::sync_metadata(context).await;
+        reserve_offsets(context, &group, &topics)?;
+
+        let kind = if is_running { "running group" } else { "group" };
+        let partition = index.map_or_default(|index| format!(" (partition {index})"));
+        let action = format!("reset {kind} {group:?} in {topics:?}{partition} to {target:?}");
+        let members = if is_running { RunningMembers::Move } else { RunningMembers::Refuse };
+        let name = group.clone();
+        let reset = context.call_blocking(move |node| {
+            let selector = match (&topic, index) {
+                (None, _) => PartitionSelector::All,
+                (Some(topic), None) => PartitionSelector::Topic(topic),
+                (Some(topic), Some(index)) => PartitionSelector::Partition(topic, index),
+            };
+            groups::reset_offsets(node, &name, selector, target, members)
+        });
+        audited(context, Scope::Group(&group), action, reset).await
+    }
+}
+
+async fn committed_topics(context: &RequestContext, group: &str) -> Result<SortedSet<String>> {
+    let group = group.to_owned();
+    let deadline = context.deadline();
+    let offsets: SortedMap<_, _> =
+        context.call_blocking(move |node| node.groups().committed_offsets(&group, deadline)).await?;
+    Ok(offsets.into_keys().map(|partition| partition.topic).collect())
+}
+
+/// Counts an offset for each partition of `topics` against the user's limit.
+fn reserve_offsets(context: &RequestContext, group: &str, topics: &SortedSet<String>) -> Result<()> {
+    let node = context.node();
+    let mut offsets: Vec<(TopicPartition, OffsetAndMetadata)> = Vec::new();
+    for name in topics {
+        for index in 0..node.find_known_topic(name, None)?.partition_count() {
+            offsets.push(((name, index).into(), CommittedOffset::from(Offset::ZERO).into()));
+        }
+    }
+    let estimate =
+        |shard: &mut GroupCoordinatorShard| shard.commit_growth(group, &offsets, /* transactional */ false);
+    let growth = node.groups().local_coordinator().for_clients().estimate(group, estimate);
+    if growth == 0 {
+        Ok(())
+    } else if node.env().cluster().is_some() {
+        context.reserve_state(Item::RemoteOffsets { group: group.to_owned(), bytes: growth }, /* growth */ 0)
+    } else {
+        context.reserve_state(Item::Offsets(group.to_owned()), growth)
+    }
+}
+
+impl Handle for DeleteGroup {
+    async fn handle(self, context: &RequestContext) -> Result<Done> {
+        check_group(context, Operation::Delete, &self.group)?;
+        let name = self.group.clone();
+        let deletion = context.call_blocking(move |node| node.groups().delete_group(&name));
+        audited(context, Scope::Group(&self.group), format!("delete group {:?}", self.group), deletion).await?;
+        Ok(Done {})
+    }
+}
+
+fn check_group(context: &RequestContext, operation: Operation, group: &str) -> Result<()> {
+    authorize(context, operation, Resource::Group(group))?;
+    check_group_id(group)
+}
