@@ -16,7 +16,7 @@ use taffrail::tools::ReadOnlyLog;
 use taffrail::{Error, Log, LogBuilder, Offset, TopicPartition};
 
 use crate::Result;
-use crate::output::{describe_error, format_time, note};
+use crate::output::{describe_error, format_duration, format_time, note, time_since};
 use crate::path_kind::{METADATA_DIR, RESERVE_FILE};
 use crate::store::{self, Store};
 
@@ -29,18 +29,6 @@ const SESSION_TIMEOUT: Duration = Duration::from_millis(100);
 const PAUSED_UPLOAD_TIMEOUT: Duration = Duration::from_millis(600);
 /// The number of steps in which the clock advances to that timeout.
 const PAUSED_UPLOAD_STEPS: u32 = 600;
-
-/// Opens a log for reading, and tells the user if it is a backup or only part of a cluster.
-pub(crate) fn open_read_only(directory: &Path, store: &Store) -> Result<ReadOnlyLog> {
-    let log = store.add_to(Log::builder(directory))?.open_read_only()?;
-    if log.is_cluster_node() {
-        note(
-            "note: this is one node of a cluster; only its replicas are shown, and their last 10 seconds may be missing",
-        );
-    }
-    note_backup(&log)?;
-    Ok(log)
-}
 
 /// Warns that a command has left out `offsets`, because they are above the high watermarks of a cluster's node.
 pub(crate) fn warn_of_unconfirmed(offsets: &BTreeMap<TopicPartition, Range<Offset>>) {
@@ -60,7 +48,8 @@ pub(crate) fn warn_of_unconfirmed(offsets: &BTreeMap<TopicPartition, Range<Offse
 pub(crate) fn note_backup(log: &ReadOnlyLog) -> Result<()> {
     if let Some(backup) = log.backup_info()? {
         let later = if backup.was_interrupted { "; a later backup was interrupted or is still running" } else { "" };
-        note(format_args!("note: this is a backup from {}{later}", format_time(backup.created)));
+        let (time, age) = (format_time(backup.created), format_duration(time_since(backup.created)));
+        note(format_args!("note: this is a backup from {time}, {age} ago{later}"));
     }
     Ok(())
 }
@@ -72,7 +61,7 @@ pub(crate) fn note_backup(log: &ReadOnlyLog) -> Result<()> {
 pub(crate) fn preview(directory: &Path, store: &Store) -> Result<ReadOnlyLog> {
     let log = store.add_to(Log::builder(directory))?.open_read_only()?;
     let reason = if log.is_cluster_node() {
-        "it belongs to a cluster, which only a running node can change; use the application's `Log` or Kafka's tools"
+        "it belongs to a cluster, which only a running node can change; replace the directory with `--server HOST:PORT`"
     } else if log.backup_info()?.is_some() {
         "it is a backup; make a log from it with `taffrail restore`"
     } else if !directory.join(METADATA_DIR).is_dir() {

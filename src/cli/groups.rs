@@ -1,88 +1,111 @@
-//! `taffrail groups`: shows the lag of consumer groups, and resets their offsets.
+//! `taffrail groups`: shows the lag of consumer groups, resets their offsets, and deletes them.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use taffrail::admin::{GroupDescription, OffsetResetTarget};
+use serde_json::json;
+use taffrail::admin::{GroupDescription, GroupMember, GroupProtocol, OffsetResetTarget};
 use taffrail::consumer::PartitionSelector;
 use taffrail::lag::{GroupLag, InvalidOffset, PartitionLag};
-use taffrail::partition::ReadOnlyPartition;
-use taffrail::tools::ReadOnlyLog;
 use taffrail::{Error, Offset, TopicPartition};
 
 use crate::Result;
 use crate::arguments::duration::parse_duration;
 use crate::arguments::selection::{POSITION_HELP, Position, Selector};
-use crate::directory::{self, PausedLog};
-use crate::output::{Cell, Output, Row, describe_error, exit_code, note, note_dry_run};
-use crate::store::Store;
+use crate::output::{Cell, Output, Row, describe_error, exit_code, note, note_dry_run, plural};
+use crate::target::{Access, Location, Reset, Target};
 
-/// Show the lag of consumer groups, or reset a group's offsets
+/// Show the lag of consumer groups, reset a group's offsets, or delete a group
 ///
 /// TIME LAG is the age of the next unread record, and TIME TO DELETION the time until retention can delete it. The
-/// exit status is 1 if unread records were deleted, or a committed offset is invalid.
+/// exit status is 1 if unread records were deleted, or a committed offset is invalid. NODE is the node whose
+/// process runs the member.
 #[derive(Debug, clap::Args)]
 #[command(after_help = POSITION_HELP)]
 pub(crate) struct Arguments {
-    /// The log's directory
-    dir: PathBuf,
-    /// The group to show by partition, or to reset
+    #[command(flatten)]
+    location: Location,
+    /// The group to show by partition, to reset or to delete
     group: Option<String>,
     /// Measure rates for this long, such as 10s; needed to estimate TIME TO CATCH UP, and TIME TO DELETION by size
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration, conflicts_with = "reset")]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, conflicts_with = "change")]
     measure: Option<Duration>,
     /// Move the group to a position, or shift it by +N or -N offsets
-    #[arg(long, value_name = "POSITION", requires = "group", allow_negative_numbers = true, value_parser = parse_target)]
-    reset: Option<Target>,
+    #[arg(long, value_name = "POSITION", group = "change", requires = "group")]
+    #[arg(allow_negative_numbers = true, value_parser = parse_target)]
+    reset: Option<ResetTarget>,
     /// Reset this topic or partition, instead of all topics that have committed offsets
-    #[arg(long, value_name = "TOPIC[:PARTITION]", requires = "reset")]
+    #[arg(long, value_name = "TOPIC[:PARTITION]", requires = "reset", conflicts_with = "delete")]
     topic: Option<Selector>,
-    /// Apply the reset; this also removes the members that a stopped application left in any group
-    #[arg(long, requires = "reset")]
+    /// Reset the group even if it has members; they give up their partitions, and continue at the new offsets
+    #[arg(long, requires = "reset", conflicts_with = "delete")]
+    running: bool,
+    /// Delete the group and its committed offsets; it must have no running members
+    #[arg(long, group = "change", requires = "group")]
+    delete: bool,
+    /// Apply the change; in a directory, this also removes the members that a stopped application left in any group
+    #[arg(long, requires = "change")]
     write: bool,
-    #[command(flatten)]
-    store: Store,
 }
 
 /// The value of `--reset`: a position, or a number of offsets relative to the committed offset.
 #[derive(Clone, Copy, Debug)]
-enum Target {
+enum ResetTarget {
     Position(Position),
     Shift(i64),
 }
 
-fn parse_target(text: &str) -> Result<Target> {
-    if text.starts_with(['+', '-']) {
-        return Ok(Target::Shift(text.parse()?));
+impl ResetTarget {
+    /// Returns `true` for an offset or a shift, which mean nothing in a partition that the group has never read.
+    const fn is_numeric(self) -> bool {
+        matches!(self, Self::Shift(_) | Self::Position(Position::Offset(_)))
     }
-    Ok(Target::Position(text.parse()?))
+}
+
+impl From<ResetTarget> for OffsetResetTarget {
+    fn from(target: ResetTarget) -> Self {
+        match target {
+            ResetTarget::Position(Position::Earliest) => Self::Earliest,
+            ResetTarget::Position(Position::Latest) => Self::Latest,
+            ResetTarget::Position(Position::Offset(offset)) => Self::Offset(offset),
+            ResetTarget::Position(Position::Time(time)) => Self::Time(time),
+            ResetTarget::Shift(delta) => Self::Shift(delta),
+        }
+    }
+}
+
+fn parse_target(text: &str) -> Result<ResetTarget> {
+    if text.starts_with(['+', '-']) {
+        return Ok(ResetTarget::Shift(text.parse()?));
+    }
+    Ok(ResetTarget::Position(text.parse()?))
 }
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     match (&arguments.group, arguments.reset) {
         (Some(group), Some(target)) => reset(arguments, group, target, out),
+        (Some(group), None) if arguments.delete => delete(arguments, group, out),
         _ => show(arguments, out),
     }
 }
 
 fn show(arguments: &Arguments, out: Output) -> Result<ExitCode> {
-    let log = directory::open_read_only(&arguments.dir, &arguments.store)?;
+    let log = &mut *arguments.location.open(Access::ReadState)?;
     let names = match &arguments.group {
         Some(name) => vec![log.describe_group(name)?.name],
-        None => log.list_groups()?.into_iter().map(|group| group.name).collect(),
+        None => log.group_names()?,
     };
     if let Some(duration) = arguments.measure {
-        measure_rates(&log, &names, duration);
+        measure_rates(log, &names, duration);
     }
     let mut rows = Vec::new();
     let mut problems = Vec::new();
     for name in &names {
-        let (group, lag) = match describe_with_lag(&log, name) {
+        let (group, lag) = match describe_with_lag(log, name) {
             Ok(described) => described,
             Err(error) => {
-                problems.push((name, describe_error(&error)));
+                problems.push((name, describe_error(&*error)));
                 continue;
             }
         };
@@ -101,25 +124,25 @@ fn show(arguments: &Arguments, out: Output) -> Result<ExitCode> {
             row.retain(|(name, _)| *name != "time_to_catch_up_ms");
         }
     }
-    out.rows(&rows)?;
     if rows.is_empty() && problems.is_empty() {
         out.text(if arguments.group.is_some() { "no committed offsets" } else { "no groups" })?;
     }
+    out.rows_with_staleness(rows, log.staleness()?)?;
     for (name, problem) in &problems {
         note(format_args!("problem: group {name:?}: {problem}"));
     }
     Ok(exit_code(problems.is_empty()))
 }
 
-fn describe_with_lag(log: &ReadOnlyLog, name: &str) -> taffrail::Result<(GroupDescription, GroupLag)> {
+fn describe_with_lag(log: &mut dyn Target, name: &str) -> Result<(GroupDescription, GroupLag)> {
     let group = log.describe_group(name)?;
     let lag = log.lag(name)?;
     Ok((group, lag))
 }
 
 /// Queries the lag once per second until the time `remaining` has passed. The results are discarded: the queries only
-/// give `ReadOnlyLog::lag` the history from which it derives rates.
-fn measure_rates(log: &ReadOnlyLog, groups: &[String], mut remaining: Duration) {
+/// give [`Target::lag`] the history from which it derives rates.
+fn measure_rates(log: &mut dyn Target, groups: &[String], mut remaining: Duration) {
     while !remaining.is_zero() {
         for group in groups {
             // Ignore errors here, because the caller queries the lag again and reports them.
@@ -146,7 +169,10 @@ fn group_row(group: &GroupDescription, lag: &GroupLag) -> Row {
 }
 
 fn partition_row(group: &GroupDescription, lag: &PartitionLag) -> Row {
-    let member = group.members.iter().find(|member| member.assigned.contains(&lag.partition));
+    // A member that is stuck keeps a partition while it is asked to revoke it.
+    let owns_partition =
+        |member: &&GroupMember| member.assigned.iter().chain(&member.revoking).any(|name| *name == lag.partition);
+    let member = group.members.iter().find(owns_partition);
     let member_name = member.map(|member| member.instance_id.as_ref().unwrap_or(&member.id));
     let lost_records = lag.lost.as_ref().map_or(0, |offsets| offsets.end.0 - offsets.start.0);
     vec![
@@ -161,6 +187,7 @@ fn partition_row(group: &GroupDescription, lag: &PartitionLag) -> Row {
         ("time_to_deletion_ms", lag.time_to_deletion.into()),
         ("lost", Cell::Number(lost_records)),
         ("member", member_name.map(Cell::text).into()),
+        ("node", member.and_then(|member| member.node).into()),
     ]
 }
 
@@ -177,33 +204,38 @@ fn describe_problem(lag: &PartitionLag) -> Option<String> {
     Some(format!("{}: {problem}; move the group with --reset", lag.partition))
 }
 
-fn reset(arguments: &Arguments, group: &str, target: Target, out: Output) -> Result<ExitCode> {
-    let log = directory::preview_partitions(&arguments.dir, &arguments.store, arguments.write)?;
+fn reset(arguments: &Arguments, group: &str, target: ResetTarget, out: Output) -> Result<ExitCode> {
+    let log = &mut *arguments.location.open(Access::Plan { write: arguments.write })?;
     let selector = arguments.topic.as_ref();
     let committed: BTreeMap<_, _> = match log.describe_group(group) {
-        Ok(found) => found.offsets.into_iter().map(|offset| (offset.partition, offset.committed.offset)).collect(),
-        Err(Error::UnknownGroup { .. }) if selector.is_some() => {
+        Ok(found) => {
+            check_movable(log, &found, arguments.running)?;
+            found.offsets.into_iter().map(|offset| (offset.partition, offset.committed.offset)).collect()
+        }
+        Err(error) if selector.is_some() && matches!(error.downcast_ref(), Some(Error::UnknownGroup { .. })) => {
             note(format_args!("note: the group {group:?} does not exist, so the reset creates it"));
             BTreeMap::new()
         }
-        Err(error) => return Err(error.into()),
+        Err(error) => return Err(error),
     };
     let partitions = match selector {
-        Some(selector) => selector.open(&log)?,
-        None if matches!(target, Target::Shift(_) | Target::Position(Position::Offset(_))) => {
-            committed.keys().map(|name| log.partition(name)).collect::<Result<_, _>>()?
-        }
-        None => open_topics_of(&log, &committed)?,
+        Some(selector) => log.select(selector)?,
+        None if target.is_numeric() => committed.keys().cloned().collect(),
+        None => select_topics_of(log, &committed)?,
     };
     // Predict the new offsets even with `--write`, so that an invalid target fails before the log is changed.
     let mut offsets = Vec::new();
-    for mut partition in partitions {
-        let name = partition.name().clone();
-        let offset = resolve_target(target, &mut partition, committed.get(&name).copied())?;
+    for name in partitions {
+        let offset = resolve_target(log, &name, target, committed.get(&name).copied())?;
         offsets.push((name, offset));
     }
     if arguments.write {
-        offsets = apply_reset(arguments, group, selector, target)?;
+        let selector = match selector {
+            None => PartitionSelector::All,
+            Some(Selector { topic, partition: None }) => PartitionSelector::Topic(topic),
+            Some(Selector { topic, partition: Some(index) }) => PartitionSelector::Partition(topic, *index),
+        };
+        offsets = log.reset_group(Reset { group, selector, target: target.into(), is_running: arguments.running })?;
     }
     let mut rows = Vec::new();
     for (name, offset) in offsets {
@@ -221,61 +253,74 @@ fn reset(arguments: &Arguments, group: &str, target: Target, out: Output) -> Res
     Ok(ExitCode::SUCCESS)
 }
 
-/// Opens all partitions of the topics in which a group has committed offsets.
-fn open_topics_of(log: &ReadOnlyLog, committed: &BTreeMap<TopicPartition, Offset>) -> Result<Vec<ReadOnlyPartition>> {
+/// Fails if the members of `group` would keep the log from resetting it.
+fn check_movable(log: &dyn Target, group: &GroupDescription, may_be_running: bool) -> Result<()> {
+    if !has_running_members(log, group) {
+        return Ok(());
+    }
+    let advice = match group.protocol {
+        GroupProtocol::Consumer if may_be_running => return Ok(()),
+        GroupProtocol::Consumer => "add --running to move it while its consumers run",
+        _ => "stop its consumers first, because Kafka's classic protocol cannot take their partitions",
+    };
+    Err(format!("group {:?} has {}; {advice}", group.name, plural(group.members.len(), "member")).into())
+}
+
+fn has_running_members(log: &dyn Target, group: &GroupDescription) -> bool {
+    log.has_running_members() && !group.members.is_empty()
+}
+
+/// Returns all partitions of the topics in which a group has committed offsets.
+fn select_topics_of(log: &mut dyn Target, committed: &BTreeMap<TopicPartition, Offset>) -> Result<Vec<TopicPartition>> {
     let mut topics: Vec<_> = committed.keys().map(|name| name.topic.clone()).collect();
     topics.dedup();
     let mut partitions = Vec::new();
     for topic in topics {
-        partitions.extend(Selector { topic, partition: None }.open(log)?);
+        partitions.extend(log.select(&Selector { topic, partition: None })?);
     }
     Ok(partitions)
 }
 
 /// Returns the offset that a reset to `target` would commit, limited to the readable offsets of the partition.
-fn resolve_target(target: Target, partition: &mut ReadOnlyPartition, committed: Option<Offset>) -> Result<Offset> {
-    let status = partition.status()?;
+fn resolve_target(
+    log: &mut dyn Target,
+    name: &TopicPartition,
+    target: ResetTarget,
+    committed: Option<Offset>,
+) -> Result<Offset> {
+    let status = log.status(name)?;
     let (start, end) = (status.log_start_offset, status.last_stable_offset);
     let wanted = match target {
-        Target::Position(position) => i128::from(position.resolve(partition)?.0),
-        Target::Shift(delta) => {
-            let current = committed.ok_or_else(|| format!("{} has no committed offset to shift", partition.name()))?;
+        ResetTarget::Position(position) => i128::from(log.resolve(name, position)?.0),
+        ResetTarget::Shift(delta) => {
+            let current = committed.ok_or_else(|| format!("{name} has no committed offset to shift"))?;
             i128::from(current.0) + i128::from(delta)
         }
     };
     let offset = wanted.min(end.0.into()).max(start.0.into());
     // Other targets are outside only if a writer has moved the bounds, or a transaction is open.
-    if offset != wanted && matches!(target, Target::Shift(_) | Target::Position(Position::Offset(_))) {
-        let name = partition.name();
+    if offset != wanted && target.is_numeric() {
         note(format_args!("warning: offset {wanted} is outside {name} ({start}..{end}), so the reset uses {offset}"));
     }
     Ok(Offset(offset.try_into()?))
 }
 
-/// Opens the log for writing, resets the offsets, and returns the new ones.
-fn apply_reset(
-    arguments: &Arguments,
-    group: &str,
-    selector: Option<&Selector>,
-    target: Target,
-) -> Result<Vec<(TopicPartition, Offset)>> {
-    let selector = match selector {
-        None => PartitionSelector::All,
-        Some(Selector { topic, partition: None }) => PartitionSelector::Topic(topic),
-        Some(Selector { topic, partition: Some(index) }) => PartitionSelector::Partition(topic, *index),
-    };
-    let target = match target {
-        Target::Position(Position::Earliest) => OffsetResetTarget::Earliest,
-        Target::Position(Position::Latest) => OffsetResetTarget::Latest,
-        Target::Position(Position::Offset(offset)) => OffsetResetTarget::Offset(offset),
-        Target::Position(Position::Time(time)) => OffsetResetTarget::Time(time),
-        Target::Shift(delta) => OffsetResetTarget::Shift(delta),
-    };
-    let paused = PausedLog::open(&arguments.dir, &arguments.store)?;
-    if paused.log.describe_group(group).is_ok_and(|group| !group.members.is_empty()) {
-        paused.expire_members();
+fn delete(arguments: &Arguments, name: &str, out: Output) -> Result<ExitCode> {
+    let log = &mut *arguments.location.open(Access::Plan { write: arguments.write })?;
+    let group = log.describe_group(name)?;
+    if has_running_members(log, &group) {
+        let members = plural(group.members.len(), "member");
+        return Err(format!("group {name:?} has {members}; stop its consumers before you delete it").into());
     }
-    let offsets = paused.log.reset_group_offsets(group, selector, target)?;
-    paused.close()?;
-    Ok(offsets)
+    if arguments.write {
+        log.delete_group(name)?;
+    }
+    let action = if arguments.write { "deleted" } else { "would delete" };
+    let offsets = group.offsets.len();
+    out.text(format_args!("{action} group {name:?} with {}", plural(offsets, "committed offset")))?;
+    out.json(&json!({"group": name, "offsets": offsets}))?;
+    if !arguments.write {
+        note_dry_run();
+    }
+    Ok(ExitCode::SUCCESS)
 }

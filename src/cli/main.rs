@@ -2,6 +2,7 @@
 //!
 //! Each command has a module with its `Arguments` and a `run` function. The commands share these modules:
 //!
+//! - `target` is the log that a command works on, which is a directory or a server.
 //! - `directory` opens a log for reading or writing.
 //! - `path_kind` finds out what a path holds, for the advice in error messages.
 //! - `store` opens the object store of a tiered log.
@@ -13,7 +14,6 @@
 mod arguments;
 mod backup;
 mod cluster;
-mod configure;
 mod consume;
 mod deletion;
 mod directory;
@@ -27,13 +27,14 @@ mod produce;
 mod recovery;
 mod serve;
 mod store;
+mod target;
 mod top;
 mod topics;
 mod verify;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use migration::{export, import};
 use output::Output;
@@ -43,6 +44,7 @@ type Result<T, E = Box<dyn std::error::Error + Send + Sync>> = std::result::Resu
 
 const AFTER_HELP: &str = "\
 Commands that only read work while the log is running. Commands that write to its directory need it to be closed.
+With --server instead of the directory, the commands for topics, records and groups work on a running log or cluster.
 Commands that can discard data or committed offsets are dry runs unless you pass --write.
 
 The exit status is 0 on success, 1 after an error or if a problem was found, and 2 for invalid arguments.";
@@ -69,7 +71,7 @@ enum Command {
     Consume(consume::Arguments),
     Produce(produce::Arguments),
     CreateTopic(topics::create::Arguments),
-    Configure(configure::Arguments),
+    Configure(topics::configure::Arguments),
     DeleteRecords(deletion::records::Arguments),
     DeleteTopic(deletion::topic::Arguments),
     Dump(dump::Arguments),
@@ -84,22 +86,24 @@ enum Command {
 }
 
 impl Command {
-    /// Returns Kafka's tool that makes the same change through a running server.
-    const fn kafka_tool(&self) -> Option<&'static str> {
-        match self {
-            Self::Groups(_) => Some("kafka-consumer-groups.sh --reset-offsets"),
-            Self::Produce(_) => Some("kafka-console-producer.sh"),
-            Self::CreateTopic(_) => Some("kafka-topics.sh --create"),
-            Self::Configure(_) => Some("kafka-configs.sh --alter"),
-            Self::DeleteRecords(_) => Some("kafka-delete-records.sh"),
-            Self::DeleteTopic(_) => Some("kafka-topics.sh --delete"),
-            _ => None,
-        }
+    /// Returns whether the command can make its change through a running server instead.
+    const fn accepts_server(&self) -> bool {
+        matches!(
+            self,
+            Self::Groups(_)
+                | Self::Produce(_)
+                | Self::CreateTopic(_)
+                | Self::Configure(_)
+                | Self::DeleteRecords(_)
+                | Self::DeleteTopic(_)
+        )
     }
 }
 
 fn main() -> ExitCode {
-    let Cli { json, command } = Cli::parse();
+    let words: Vec<_> = std::env::args_os().collect();
+    let matches = target::location::adapt_syntax(Cli::command(), &words).get_matches_from(&words);
+    let Cli { json, command } = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let out = Output { json };
     let result = match &command {
         Command::Topics(arguments) => topics::run(arguments, out),
@@ -111,7 +115,7 @@ fn main() -> ExitCode {
         Command::Consume(arguments) => consume::run(arguments, out),
         Command::Produce(arguments) => produce::run(arguments, out),
         Command::CreateTopic(arguments) => topics::create::run(arguments, out),
-        Command::Configure(arguments) => configure::run(arguments, out),
+        Command::Configure(arguments) => topics::configure::run(arguments, out),
         Command::DeleteRecords(arguments) => deletion::records::run(arguments, out),
         Command::DeleteTopic(arguments) => deletion::topic::run(arguments, out),
         Command::Dump(arguments) => dump::run(arguments, out),
@@ -124,5 +128,5 @@ fn main() -> ExitCode {
         Command::Import(arguments) => import::run(arguments, out),
         Command::Export(arguments) => export::run(arguments, out),
     };
-    result.unwrap_or_else(|error| output::report_error(&*error, command.kafka_tool()))
+    result.unwrap_or_else(|error| output::report_error(&*error, command.accepts_server()))
 }

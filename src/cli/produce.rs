@@ -1,40 +1,43 @@
 //! `taffrail produce`: writes the lines of stdin as records.
 
-use std::collections::VecDeque;
 use std::io::{self, BufRead as _, BufReader, Read as _, StdinLock};
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::time::Duration;
 
 use clap::builder::NonEmptyStringValueParser;
 use serde_json::json;
-use taffrail::producer::Delivery;
-use taffrail::{Producer, Record};
+use taffrail::producer::{DefaultPartitioner, Partitioner as _, PartitionerContext};
 
+use crate::Result;
 use crate::arguments::selection::Selector;
 use crate::arguments::settings;
 use crate::interrupt::{self, Interrupt, Interrupted};
 use crate::output::record_json::{self, InputRecord};
-use crate::output::{Output, describe_error, plural};
-use crate::store::{self, Store};
-use crate::{Result, directory};
+use crate::output::{Output, plural};
+use crate::target::outcome::{Failure, Outcome};
+use crate::target::{Access, Location, Topic};
 
 /// The limit for one input line. It is large enough for the largest record that a producer accepts by default, even in
 /// hex.
 const MAX_LINE_BYTES: u64 = 128 << 20;
 /// The size of a read from stdin. Its lines are passed on together, because waking a thread costs more than a line.
 const READ_BYTES: usize = 64 << 10;
-/// The number of reads that the stdin thread may be ahead.
-const MAX_QUEUED_READS: usize = 4;
+/// The number of reads that the stdin thread may be ahead. They fill one request to a server.
+const MAX_QUEUED_READS: usize = 16;
 
 /// Write each line of stdin as a record
 ///
-/// The command opens the log as an application does, so retention and compaction run in the meantime. It stops at the
-/// end of the input, at the first error or on Ctrl-C, and then prints how many records were acknowledged.
+/// The command stops at the end of the input, at the first error or on Ctrl-C, and then prints how many records were
+/// acknowledged. It opens a directory as an application does, so retention and compaction run in the meantime.
+///
+/// With --json-input, a record keeps its partition number. If it comes from a topic with another name, and its key
+/// belongs in another partition, the command stops and asks for --by-key or --keep-partitions.
 #[derive(Debug, clap::Args)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag of the command line")]
 pub(crate) struct Arguments {
-    /// The log's directory
-    dir: PathBuf,
+    #[command(flatten)]
+    location: Location,
     /// The topic or partition; for a topic, each record's key determines its partition, as in Kafka
     #[arg(value_name = "TOPIC[:PARTITION]")]
     selector: Selector,
@@ -50,30 +53,41 @@ pub(crate) struct Arguments {
     /// Read records in the format of `consume --json`; only the value is required
     #[arg(long, group = "format")]
     json_input: bool,
+    /// Ignore the partition numbers of --json-input, so that each record goes to the partition of its key
+    #[arg(long, requires = "json_input")]
+    by_key: bool,
+    /// Keep the partition numbers of --json-input, even if that separates a record from the others with its key
+    #[arg(long, requires = "json_input", conflicts_with = "by_key")]
+    keep_partitions: bool,
     /// A header for all records; can be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = settings::parse_pair)]
     header: Vec<(String, String)>,
-    #[command(flatten)]
-    store: Store,
 }
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
+    if arguments.by_key && arguments.selector.partition.is_some() {
+        return Err("--by-key chooses the partitions, so name only the topic".into());
+    }
+    let mut log = arguments.location.open(Access::Write)?;
     // Check that the topic or partition exists before opening the log for writing.
-    arguments.selector.open(&directory::preview(&arguments.dir, &arguments.store)?)?;
+    log.select(&arguments.selector)?;
+    let topic = log.topic(&arguments.selector.topic)?;
     let interrupt = Interrupt::register()?;
-    let log = directory::builder(&arguments.dir, &arguments.store)?.open()?;
-    let producer = log.producer().open()?;
+    let mut writer = log.writer(&topic.name)?;
     let input = read_in_background()?;
     let mut outcome = Outcome::default();
     let mut line_number = 0;
+    let mut wait = interrupt::CHECK_INTERVAL;
     let should_stop = |outcome: &Outcome| outcome.first_failure.is_some() || interrupt.is_requested();
     while !should_stop(&outcome) {
-        match input.recv_timeout(interrupt::CHECK_INTERVAL) {
+        let received = input.recv_timeout(wait);
+        let is_idle = matches!(received, Err(RecvTimeoutError::Timeout));
+        match received {
             Ok(Ok(lines)) => {
                 for line in lines.split(|byte| *byte == b'\n') {
                     line_number += 1;
-                    match send_line(&producer, arguments, line) {
-                        Ok(delivery) => outcome.pending.push_back((line_number, delivery)),
+                    match prepare(arguments, &topic, line) {
+                        Ok(record) => writer.send(line_number, record, &mut outcome),
                         Err(error) => outcome.fail(line_number, &*error),
                     }
                     if should_stop(&outcome) {
@@ -85,13 +99,13 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => break,
         }
-        outcome.count_finished();
+        writer.poll(is_idle, &mut outcome);
+        // Take what has already arrived without waiting, so that a slow input is not held back for a full request.
+        wait = if is_idle { interrupt::CHECK_INTERVAL } else { Duration::ZERO };
     }
-    outcome.wait_for_all();
-    let uploaded = store::upload_until_interrupted(&log, &interrupt);
-    let closed = log.close();
+    let finished = writer.finish(&interrupt, &mut outcome);
 
-    let topic = &arguments.selector.topic;
+    let topic = &topic.name;
     out.text(format_args!("wrote {} to {topic}", plural(outcome.acknowledged, "record")))?;
     out.json(&json!({"topic": topic, "records": outcome.acknowledged}))?;
     if let Some(Failure { line_number, error }) = outcome.first_failure {
@@ -100,8 +114,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         let later = if later > 0 { format!("; {} after it succeeded", plural(later, "line")) } else { String::new() };
         return Err(format!("line {line_number}: {error}{later}").into());
     }
-    closed?;
-    uploaded?;
+    finished?;
     if interrupt.is_requested() { Err(Interrupted.into()) } else { Ok(ExitCode::SUCCESS) }
 }
 
@@ -160,79 +173,33 @@ fn parse(arguments: &Arguments, line: &[u8]) -> Result<InputRecord> {
     Ok(record)
 }
 
-fn send_line(producer: &Producer, arguments: &Arguments, line: &[u8]) -> Result<Delivery> {
-    let input = parse(arguments, line)?;
-    let mut record = match &input.value {
-        Some(value) => Record::new(value),
-        None => Record::null(),
-    };
-    if let Some(key) = &input.key {
-        record = record.key(key);
-    }
-    if let Some(index) = arguments.selector.partition.or(input.partition) {
-        record = record.partition(index);
-    }
-    if let Some(timestamp) = input.timestamp {
-        record = record.timestamp(timestamp);
-    }
-    for (name, value) in &input.headers {
-        record = match value {
-            Some(value) => record.header(name, value),
-            None => record.null_header(name),
-        };
+/// Returns the record of a line, with the partition and the headers that the options give it.
+fn prepare(arguments: &Arguments, topic: &Topic, line: &[u8]) -> Result<InputRecord> {
+    let mut record = parse(arguments, line)?;
+    if arguments.by_key {
+        record.partition = None;
+    } else if let Some(index) = arguments.selector.partition {
+        record.partition = Some(index);
+    } else if !arguments.keep_partitions {
+        check_partition(&record, topic)?;
     }
     for (name, value) in &arguments.header {
-        record = record.header(name, value);
+        record.headers.push((name.clone(), Some(value.clone().into_bytes())));
     }
-    Ok(producer.send(&arguments.selector.topic, record)?)
+    Ok(record)
 }
 
-/// The results of the lines that have been sent.
-#[derive(Default)]
-struct Outcome {
-    /// The deliveries that have not been counted yet, with their line numbers.
-    pending: VecDeque<(u64, Delivery)>,
-    acknowledged: u64,
-    /// The failure with the lowest line number.
-    first_failure: Option<Failure>,
-}
-
-struct Failure {
-    line_number: u64,
-    error: String,
-}
-
-impl Outcome {
-    /// Counts the pending deliveries, oldest first, up to the first one that has not finished.
-    fn count_finished(&mut self) {
-        while let Some((_, delivery)) = self.pending.front()
-            && delivery.try_wait().is_some()
-        {
-            self.wait_for_oldest();
-        }
+/// Refuses a record from another topic if its partition number would separate it from the other records of its key.
+fn check_partition(record: &InputRecord, topic: &Topic) -> Result<()> {
+    let (Some(source), Some(key), Some(index)) = (&record.topic, &record.key, record.partition) else { return Ok(()) };
+    let name = &topic.name;
+    let expected = DefaultPartitioner.partition(&PartitionerContext::new(name, Some(key), topic.partition_count));
+    if source == name || index == expected {
+        return Ok(());
     }
-
-    fn wait_for_all(&mut self) {
-        while !self.pending.is_empty() {
-            self.wait_for_oldest();
-        }
-    }
-
-    /// Waits for the oldest pending delivery, and records its result.
-    fn wait_for_oldest(&mut self) {
-        let Some((line_number, delivery)) = self.pending.pop_front() else { return };
-        match delivery.wait() {
-            Ok(_) => self.acknowledged += 1,
-            Err(error) => self.fail(line_number, &error),
-        }
-    }
-
-    fn fail(&mut self, line_number: u64, error: &(dyn std::error::Error + 'static)) {
-        if let Some(first) = &self.first_failure
-            && first.line_number <= line_number
-        {
-            return;
-        }
-        self.first_failure = Some(Failure { line_number, error: describe_error(error) });
-    }
+    let message = format!(
+        "the record is from partition {index} of {source:?}, but its key belongs in partition {expected} of {name}; \
+         add --by-key to send it there, or --keep-partitions"
+    );
+    Err(message.into())
 }

@@ -4,8 +4,6 @@ use std::str::FromStr;
 use std::time::UNIX_EPOCH;
 
 use taffrail::clock::{Clock as _, SystemClock};
-use taffrail::partition::ReadOnlyPartition;
-use taffrail::tools::ReadOnlyLog;
 use taffrail::{Offset, Timestamp};
 
 use crate::Result;
@@ -25,21 +23,6 @@ A POSITION is one of:
 pub(crate) struct Selector {
     pub(crate) topic: String,
     pub(crate) partition: Option<u32>,
-}
-
-impl Selector {
-    /// Returns a reader for each selected partition that is in the directory.
-    pub(crate) fn open(&self, log: &ReadOnlyLog) -> Result<Vec<ReadOnlyPartition>> {
-        let indexes = match self.partition {
-            Some(index) => vec![index],
-            None => log.topic(&self.topic)?.partitions,
-        };
-        let mut readers = Vec::new();
-        for index in indexes {
-            readers.push(log.partition((&self.topic, index))?);
-        }
-        Ok(readers)
-    }
 }
 
 impl FromStr for Selector {
@@ -63,19 +46,6 @@ pub(crate) enum Position {
     Offset(Offset),
     /// The first record at or after this time, or the last stable offset if there is none.
     Time(Timestamp),
-}
-
-impl Position {
-    /// Returns the offset that this position refers to. An explicit offset may be outside the log.
-    pub(crate) fn resolve(self, partition: &mut ReadOnlyPartition) -> Result<Offset> {
-        let status = partition.status()?;
-        Ok(match self {
-            Self::Earliest => status.log_start_offset,
-            Self::Latest => status.last_stable_offset,
-            Self::Offset(offset) => offset,
-            Self::Time(time) => partition.offset_for_timestamp(time)?.unwrap_or(status.last_stable_offset),
-        })
-    }
 }
 
 impl FromStr for Position {

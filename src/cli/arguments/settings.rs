@@ -45,16 +45,16 @@ impl Settings {
     }
 
     /// Returns the Kafka name and the value of each setting that was specified.
-    fn pairs(&self) -> Vec<(&str, &String)> {
+    pub(crate) fn pairs(&self) -> Vec<(&str, &str)> {
         let mut pairs = Vec::new();
         if let Some(millis) = &self.retention {
-            pairs.push(("retention.ms", millis));
+            pairs.push(("retention.ms", millis.as_str()));
         }
         if let Some(bytes) = &self.retention_size {
-            pairs.push(("retention.bytes", bytes));
+            pairs.push(("retention.bytes", bytes.as_str()));
         }
         for (name, value) in &self.set {
-            pairs.push((name.as_str(), value));
+            pairs.push((name.as_str(), value.as_str()));
         }
         pairs
     }

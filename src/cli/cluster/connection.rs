@@ -19,15 +19,14 @@ use crate::directory::read_text;
 use crate::output::{escape, format_duration};
 use crate::serve::parse_timeout;
 
-const DEFAULT_SERVER: &str = "127.0.0.1:9092";
+/// The heading of these options in the help text.
+pub(crate) const HELP_HEADING: &str = "Connection";
 /// Kafka's error code.
 const CLUSTER_AUTHORIZATION_FAILED: i16 = 31;
 
+// The options for logging in and for TLS, which all commands with `--server` share.
 #[derive(Debug, clap::Args)]
-pub(super) struct ConnectionArguments {
-    #[arg(long, global = true, value_name = "[HOST:]PORT")]
-    #[arg(help = "The client address of any node [default: $TAFFRAIL_SERVER, or 127.0.0.1:9092]")]
-    server: Option<String>,
+pub(crate) struct ConnectionArguments {
     #[arg(long, global = true, value_name = "NAME")]
     #[arg(help = "Log in as this user, with the password in --password-file or $TAFFRAIL_PASSWORD")]
     user: Option<String>,
@@ -51,11 +50,7 @@ pub(super) struct ConnectionArguments {
 }
 
 impl ConnectionArguments {
-    pub(super) fn connect(&self) -> Result<Connection<'_>> {
-        let address = match &self.server {
-            Some(address) => address.clone(),
-            None => env::var("TAFFRAIL_SERVER").unwrap_or_else(|_| DEFAULT_SERVER.to_owned()),
-        };
+    pub(crate) fn connect(&self, address: &str) -> Result<Connection<'_>> {
         if address.contains(',') {
             return Err(format!("cannot connect to {address}: give the address of only one node").into());
         }
@@ -163,14 +158,14 @@ fn parse_mechanism(text: &str) -> Result<SaslMechanism> {
 }
 
 /// A socket, with or without TLS.
-pub(super) trait Stream: Read + Write {}
+pub(crate) trait Stream: Read + Write {}
 
 impl<T: Read + Write> Stream for T {}
 
-type Client = AdminClient<Box<dyn Stream>>;
+pub(crate) type Client = AdminClient<Box<dyn Stream>>;
 
 /// A connection to one node.
-pub(super) struct Connection<'a> {
+pub(crate) struct Connection<'a> {
     arguments: &'a ConnectionArguments,
     address: Address,
     /// The socket of `client`, for changing its timeout.
@@ -207,20 +202,36 @@ impl Connection<'_> {
 
     /// Sends a request, and explains its error.
     pub(super) fn call<T>(&mut self, request: impl FnOnce(&mut Client) -> Result<T, AdminError>) -> Result<T> {
+        let result = request(&mut self.client).map_err(|error| {
+            let message = self.explain(&error);
+            match error {
+                AdminError::Rejected { code: CLUSTER_AUTHORIZATION_FAILED, .. } => PermissionDenied(message).into(),
+                _ => message.into(),
+            }
+        });
+        self.may_need_login = false;
+        result
+    }
+
+    /// Like [`Self::call`], but leaves the error to the caller.
+    pub(crate) fn try_call<T>(
+        &mut self,
+        request: impl FnOnce(&mut Client) -> Result<T, AdminError>,
+    ) -> Result<T, AdminError> {
+        let result = request(&mut self.client);
+        if matches!(result, Ok(_) | Err(AdminError::Rejected { .. })) {
+            self.may_need_login = false;
+        }
+        result
+    }
+
+    pub(crate) fn explain(&self, error: &AdminError) -> String {
         let advice = if self.may_need_login {
             "add --user if it requires a password"
         } else {
             "run the command again, on another node if this one is down"
         };
-        let result = request(&mut self.client);
-        self.may_need_login = false;
-        result.map_err(|error| {
-            let message = self.arguments.explain(&self.address, &error, advice);
-            match error {
-                AdminError::Rejected { code: CLUSTER_AUTHORIZATION_FAILED, .. } => PermissionDenied(message).into(),
-                _ => message.into(),
-            }
-        })
+        self.arguments.explain(&self.address, error, advice)
     }
 
     /// Like [`Self::call`], for a request whose duration depends on the size of a replica.

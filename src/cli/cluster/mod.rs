@@ -1,7 +1,7 @@
 //! `taffrail cluster`: inspects and changes a running cluster, through the client address of any node.
 
 mod attach;
-mod connection;
+pub(crate) mod connection;
 mod convert;
 mod losses;
 mod moves;
@@ -11,6 +11,7 @@ mod status;
 mod tls;
 mod topology;
 
+use std::env;
 use std::process::ExitCode;
 
 use self::connection::ConnectionArguments;
@@ -18,6 +19,8 @@ use self::moves::Goal;
 use self::nodes::Change;
 use crate::Result;
 use crate::output::Output;
+
+const DEFAULT_SERVER: &str = "127.0.0.1:9092";
 
 /// Inspect and change a running cluster
 ///
@@ -27,7 +30,10 @@ use crate::output::Output;
 pub(crate) struct Arguments {
     #[command(subcommand)]
     command: Command,
-    #[command(flatten, next_help_heading = "Connection")]
+    #[arg(long, global = true, value_name = "[HOST:]PORT", help_heading = connection::HELP_HEADING)]
+    #[arg(help = "The client address of any node [default: $TAFFRAIL_SERVER, or 127.0.0.1:9092]")]
+    server: Option<String>,
+    #[command(flatten, next_help_heading = connection::HELP_HEADING)]
     connection: ConnectionArguments,
 }
 
@@ -81,7 +87,9 @@ enum Command {
 }
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
-    let connect = || arguments.connection.connect();
+    let default_server = || env::var("TAFFRAIL_SERVER").unwrap_or_else(|_| DEFAULT_SERVER.to_owned());
+    let server = arguments.server.clone().unwrap_or_else(default_server);
+    let connect = || arguments.connection.connect(&server);
     match &arguments.command {
         Command::Status(arguments) => status::run(connect()?, arguments, out),
         Command::Rebalance(options) => moves::run(connect()?, Goal::Rebalance, options, out),

@@ -18,7 +18,7 @@ pub(super) struct TlsArguments {
     #[arg(long = "tls-cert", global = true, value_name = "FILE")]
     chain: Option<PathBuf>,
     /// The PEM file with that certificate's private key
-    #[arg(long = "tls-key", global = true, value_name = "FILE")]
+    #[arg(long = "tls-key", id = "tls_key", global = true, value_name = "FILE")]
     key: Option<PathBuf>,
     /// The name that the servers' certificates must have [default: the host of each address]
     #[arg(long = "tls-server-name", global = true, value_name = "NAME")]

@@ -1,18 +1,16 @@
 //! `taffrail delete-records`: advances the log start offset of partitions.
 
 use std::ops::Range;
-use std::path::PathBuf;
 use std::process::ExitCode;
 
 use taffrail::config::CleanupPolicy;
-use taffrail::{Log, Offset, TopicPartition};
+use taffrail::{Offset, TopicPartition};
 
 use crate::Result;
 use crate::arguments::selection::{POSITION_HELP, Position, Selector};
 use crate::deletion::{self, Deletions};
-use crate::directory::{self, PausedLog};
 use crate::output::{Cell, Output, Row, note_dry_run};
-use crate::store::Store;
+use crate::target::{Access, Location};
 
 /// Delete the oldest records of a topic or partition
 ///
@@ -20,8 +18,8 @@ use crate::store::Store;
 #[derive(Debug, clap::Args)]
 #[command(after_help = POSITION_HELP)]
 pub(crate) struct Arguments {
-    /// The log's directory
-    dir: PathBuf,
+    #[command(flatten)]
+    location: Location,
     /// The topic or partition
     #[arg(value_name = "TOPIC[:PARTITION]")]
     selector: Selector,
@@ -31,14 +29,12 @@ pub(crate) struct Arguments {
     /// Delete the records
     #[arg(long)]
     write: bool,
-    #[command(flatten)]
-    store: Store,
 }
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
-    let log = directory::preview_partitions(&arguments.dir, &arguments.store, arguments.write)?;
+    let log = &mut *arguments.location.open(Access::Plan { write: arguments.write })?;
     let topic = &arguments.selector.topic;
-    if log.topic(topic)?.config.get_cleanup_policy() == CleanupPolicy::Compact {
+    if log.topic(topic)?.config.is_some_and(|config| config.get_cleanup_policy() == CleanupPolicy::Compact) {
         return Err(format!(
             "cannot delete records of {topic}, because its cleanup.policy is compact; \
              set it to compact,delete with `taffrail configure`"
@@ -47,10 +43,10 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     }
     let mut deletions = Deletions::new();
     let mut planned_rows = Vec::new();
-    for mut partition in arguments.selector.open(&log)? {
-        let status = partition.status()?;
-        let offset = arguments.before.resolve(&mut partition)?;
-        let name = partition.name().clone();
+    for name in log.select(&arguments.selector)? {
+        // Resolve first, because the end of a running log advances.
+        let offset = log.resolve(&name, arguments.before)?;
+        let status = log.status(&name)?;
         if offset > status.high_watermark {
             let end = status.high_watermark;
             return Err(format!(
@@ -59,36 +55,23 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
             .into());
         }
         let deleted = status.log_start_offset..offset.max(status.log_start_offset);
-        let freed_bytes = deletion::freed_bytes(&mut partition, offset)?;
+        let freed_bytes = deletion::freed_bytes(&log.segments(&name)?, offset);
         planned_rows.push(row(&name, &deleted, freed_bytes));
         deletions.insert(name, deleted);
     }
-    deletion::warn_about_unread_records(&log, &deletions);
+    deletion::warn_about_unread_records(log, &deletions);
     if arguments.write {
-        let paused = PausedLog::open(&arguments.dir, &arguments.store)?;
+        let new_starts = deletions.iter().map(|(name, offsets)| (name.clone(), offsets.end)).collect();
         let mut rows = Vec::new();
-        let result = delete(&paused.log, &deletions, &mut rows);
+        let result = log.delete_records(&new_starts, &mut |name, freed| rows.push(row(name, &deletions[name], freed)));
         // Print the rows before returning any error, so that the operator sees which partitions were already changed.
         out.rows(&rows)?;
         result?;
-        paused.close()?;
     } else {
         out.rows(&planned_rows)?;
         note_dry_run();
     }
     Ok(ExitCode::SUCCESS)
-}
-
-/// Deletes the records, and adds a row for each partition that is done. Stops at the first error.
-fn delete(log: &Log, deletions: &Deletions, rows: &mut Vec<Row>) -> Result<()> {
-    for (name, offsets) in deletions {
-        let partition = log.partition((&name.topic, name.partition))?;
-        let bytes_before = partition.stats().bytes;
-        log.delete_records((&name.topic, name.partition), offsets.end)?;
-        let freed_bytes = bytes_before.saturating_sub(partition.stats().bytes);
-        rows.push(row(name, offsets, freed_bytes));
-    }
-    Ok(())
 }
 
 fn row(name: &TopicPartition, deleted: &Range<Offset>, freed_bytes: u64) -> Row {

@@ -12,14 +12,14 @@ use crate::interrupt::{self, Interrupted};
 use crate::path_kind::{self, PathKind, quote};
 
 /// Prints the error that ended a command. A closed pipe, as in `taffrail consume ... | head`, counts as success.
-/// If the log is locked, this suggests `kafka_tool`.
-pub(crate) fn report_error(error: &(dyn std::error::Error + 'static), kafka_tool: Option<&str>) -> ExitCode {
+/// If the log is locked and the command `accepts_server`, this suggests that option.
+pub(crate) fn report_error(error: &(dyn std::error::Error + 'static), accepts_server: bool) -> ExitCode {
     if error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::BrokenPipe) {
         return ExitCode::SUCCESS;
     }
     note(format_args!("error: {}", describe_error(error)));
-    if let (Some(Error::Locked { .. }), Some(tool)) = (error.downcast_ref(), kafka_tool) {
-        note(format_args!("note: if it is `taffrail serve`, you can instead use a Kafka client, or `{tool}`"));
+    if accepts_server && matches!(error.downcast_ref(), Some(Error::Locked { .. })) {
+        note("note: to change the log while it runs, replace the directory with `--server HOST:PORT`");
     }
     if error.is::<Interrupted>() { interrupt::EXIT_STATUS.into() } else { ExitCode::FAILURE }
 }
@@ -33,6 +33,9 @@ pub(crate) fn describe_error(error: &(dyn std::error::Error + 'static)) -> Strin
         Error::Io { path, source, .. } => describe_io_error(error, path, source.kind()),
         Error::UnknownTopic { .. } => format!("{error}; `taffrail topics` lists the topics"),
         Error::UnknownGroup { .. } => format!("{error}; `taffrail groups` lists the groups"),
+        Error::GroupNotEmpty { group, .. } => format!(
+            "group {group:?} has members; stop its consumers, or reset it with --running once all nodes are upgraded"
+        ),
         Error::Locked { path, owner, .. } => {
             let owner = match owner {
                 Some(id) => format!("process {id}"),

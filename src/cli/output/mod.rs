@@ -11,9 +11,13 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde_json::Value;
+use taffrail::clock::{Clock as _, SystemClock};
 
 pub(crate) use errors::{describe_error, report_error};
 pub(crate) use table::{Cell, Row, json_object};
+
+/// The JSON field that says how old an answer is.
+pub(crate) const STALENESS_FIELD: &str = "staleness_ms";
 
 /// Prints a command's result as text or as JSON.
 ///
@@ -54,6 +58,16 @@ impl Output {
             print_line(table::format(rows))?;
         }
         Ok(())
+    }
+
+    /// Like [`Self::rows`], and adds the age of the answer to each JSON object. For text, a note has given it.
+    pub(crate) fn rows_with_staleness(self, mut rows: Vec<Row>, staleness: Duration) -> io::Result<()> {
+        if self.json {
+            for row in &mut rows {
+                row.push((STALENESS_FIELD, Cell::Duration(staleness)));
+            }
+        }
+        self.rows(&rows)
     }
 }
 
@@ -97,6 +111,12 @@ pub(crate) fn plural(count: impl Display, noun: &str) -> String {
         "s"
     };
     format!("{count} {noun}{suffix}")
+}
+
+/// Returns the time that has passed since `timestamp`, or zero if that is in the future.
+pub(crate) fn time_since(timestamp: taffrail::Timestamp) -> Duration {
+    let millis = SystemClock.wall().0.saturating_sub(timestamp.0);
+    Duration::from_millis(millis.try_into().unwrap_or(0))
 }
 
 /// Formats a duration with its two largest units, such as `6d 23h`.

@@ -5,7 +5,7 @@
 
 use serde_json::{Value, json};
 use taffrail::record::RecordView;
-use taffrail::{Timestamp, TopicPartition};
+use taffrail::{Record, Timestamp, TopicPartition};
 
 use crate::Result;
 
@@ -15,8 +15,42 @@ pub(crate) struct InputRecord {
     pub(crate) key: Option<Vec<u8>>,
     pub(crate) value: Option<Vec<u8>>,
     pub(crate) headers: Vec<(String, Option<Vec<u8>>)>,
+    /// The topic that the record was read from.
+    pub(crate) topic: Option<String>,
     pub(crate) partition: Option<u32>,
     pub(crate) timestamp: Option<Timestamp>,
+}
+
+impl InputRecord {
+    pub(crate) fn to_record(&self) -> Record<'_> {
+        let mut record = match &self.value {
+            Some(value) => Record::new(value),
+            None => Record::null(),
+        };
+        if let Some(key) = &self.key {
+            record = record.key(key);
+        }
+        if let Some(index) = self.partition {
+            record = record.partition(index);
+        }
+        if let Some(timestamp) = self.timestamp {
+            record = record.timestamp(timestamp);
+        }
+        for (name, value) in &self.headers {
+            record = match value {
+                Some(value) => record.header(name, value),
+                None => record.null_header(name),
+            };
+        }
+        record
+    }
+
+    /// Returns the size of the key, the value and the headers.
+    pub(crate) fn content_bytes(&self) -> usize {
+        let len = |bytes: &Option<Vec<u8>>| bytes.as_ref().map_or(0, Vec::len);
+        let header_bytes: usize = self.headers.iter().map(|(name, value)| name.len() + len(value)).sum();
+        len(&self.key) + len(&self.value) + header_bytes
+    }
 }
 
 pub(crate) fn format(partition: &TopicPartition, record: &RecordView<'_>) -> Value {
@@ -41,7 +75,7 @@ fn format_bytes(bytes: Option<&[u8]>) -> Value {
     }
 }
 
-/// Parses a record, and ignores its topic and offset. The `value` field is required even if it is null, so that
+/// Parses a record, and ignores its offset. The `value` field is required even if it is null, so that
 /// omitting it by mistake cannot write a tombstone.
 pub(crate) fn parse(line: &[u8]) -> Result<InputRecord> {
     let fields: serde_json::Map<_, _> = serde_json::from_slice(line).map_err(|_| "expected a JSON object")?;
@@ -59,7 +93,8 @@ pub(crate) fn parse(line: &[u8]) -> Result<InputRecord> {
                 let millis = value.as_i64().ok_or("the timestamp must be a number")?;
                 record.timestamp = Some(Timestamp(millis));
             }
-            "topic" | "offset" => {}
+            "topic" => record.topic = value.as_str().map(str::to_owned),
+            "offset" => {}
             _ => return Err(format!("unknown field {name:?}").into()),
         }
     }

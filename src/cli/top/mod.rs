@@ -4,7 +4,6 @@ mod sampler;
 mod screen;
 
 use std::io::{self, IsTerminal as _, Write as _};
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -12,11 +11,11 @@ use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyModifiers};
 use serde_json::{Value, json};
 
+use crate::Result;
 use crate::arguments::duration::parse_duration;
 use crate::interrupt::{self, Interrupt};
-use crate::output::{Output, json_object};
-use crate::store::Store;
-use crate::{Result, directory};
+use crate::output::{Output, STALENESS_FIELD, json_object};
+use crate::target::{Access, Location};
 use sampler::{Entry, Sampler};
 use screen::Screen;
 
@@ -25,13 +24,11 @@ use screen::Screen;
 /// Press q to quit. With --json, the command prints one line per interval instead.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
-    /// The log's directory
-    dir: PathBuf,
+    #[command(flatten)]
+    location: Location,
     /// The time between samples, from 10ms to 1h
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse_interval)]
     interval: Duration,
-    #[command(flatten)]
-    store: Store,
 }
 
 fn parse_interval(text: &str) -> Result<Duration> {
@@ -43,10 +40,9 @@ fn parse_interval(text: &str) -> Result<Duration> {
 }
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
-    let log = directory::open_read_only(&arguments.dir, &arguments.store)?;
+    let mut log = arguments.location.open(Access::ReadState)?;
     // Fail now if the topics cannot be read. The sampler would only report the error in every sample.
-    log.list_topics()?;
-    let scope = if log.is_cluster_node() { " (this node's replicas)" } else { "" };
+    log.topics()?;
     let mut sampler = Sampler::new(log);
     if out.json {
         return print_samples(&mut sampler, arguments.interval);
@@ -54,7 +50,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     if !io::stdout().is_terminal() {
         return Err("top needs a terminal; add --json to print samples instead".into());
     }
-    let screen = Screen::new(format!("{}{scope}", arguments.dir.display()), arguments.interval);
+    let screen = Screen::new(arguments.interval);
     let result = match ratatui::try_init() {
         Ok(mut terminal) => show(&mut terminal, screen, &mut sampler, arguments.interval),
         Err(error) => Err(error),
@@ -67,7 +63,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
 }
 
 /// Prints samples until the process is killed or the pipe is closed.
-fn print_samples(sampler: &mut Sampler, interval: Duration) -> Result<ExitCode> {
+fn print_samples(sampler: &mut Sampler<'_>, interval: Duration) -> Result<ExitCode> {
     // Rates need an earlier sample.
     sampler.sample();
     loop {
@@ -75,6 +71,7 @@ fn print_samples(sampler: &mut Sampler, interval: Duration) -> Result<ExitCode> 
         let sample = sampler.sample();
         let line = json!({
             "timestamp": sample.time.0,
+            STALENESS_FIELD: sample.staleness.map(|age| age.as_millis()),
             "topics": entries_to_json(&sample.topics),
             "groups": entries_to_json(&sample.groups),
             "errors": sample.errors,
@@ -91,7 +88,7 @@ fn entries_to_json(entries: &[Entry]) -> Value {
 fn show(
     terminal: &mut DefaultTerminal,
     mut screen: Screen,
-    sampler: &mut Sampler,
+    sampler: &mut Sampler<'_>,
     interval: Duration,
 ) -> io::Result<()> {
     let interrupt = Interrupt::register()?;

@@ -1,19 +1,22 @@
 //! Measures the throughput of each topic and the lag of each group.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use taffrail::Timestamp;
 use taffrail::clock::{Clock as _, SystemClock};
-use taffrail::partition::{PartitionStatus, ReadOnlyPartition};
-use taffrail::tools::{ReadOnlyLog, StoredTopic};
 use taffrail::types::TopicId;
 
+use crate::Result;
 use crate::output::{Cell, Row, describe_error};
+use crate::target::{Status, Target, Topic};
 
 /// The state of the log at one time.
 pub(super) struct Sample {
     pub(super) time: Timestamp,
+    pub(super) title: String,
+    /// How far the sample can be behind the log, if that is known.
+    pub(super) staleness: Option<Duration>,
     /// Sorted by records per second, highest first.
     pub(super) topics: Vec<Entry>,
     /// Sorted by lag, highest first.
@@ -33,24 +36,18 @@ pub(super) struct Entry {
 /// The state of a topic in its latest sample.
 struct SampledTopic {
     time: Instant,
-    partitions: BTreeMap<u32, SampledPartition>,
+    partitions: BTreeMap<u32, Status>,
 }
 
-/// The reader of a partition, and its status in the latest sample.
-struct SampledPartition {
-    reader: ReadOnlyPartition,
-    status: PartitionStatus,
-}
-
-pub(super) struct Sampler {
-    log: ReadOnlyLog,
+pub(super) struct Sampler<'a> {
+    log: Box<dyn Target + 'a>,
     /// The id in the key distinguishes a recreated topic.
     topics: BTreeMap<(String, TopicId), SampledTopic>,
 }
 
 #[expect(clippy::cast_precision_loss, reason = "rates and graphs need not be exact")]
-impl Sampler {
-    pub(super) fn new(log: ReadOnlyLog) -> Self {
+impl<'a> Sampler<'a> {
+    pub(super) fn new(log: Box<dyn Target + 'a>) -> Self {
         Self { log, topics: BTreeMap::new() }
     }
 
@@ -62,12 +59,14 @@ impl Sampler {
         let mut groups = self.sample_groups(&mut errors);
         sort_highest_first(&mut topics);
         sort_highest_first(&mut groups);
-        Sample { time: SystemClock.wall(), topics, groups, errors }
+        let title = ok_or_record(self.log.title(), &mut errors).unwrap_or_default();
+        let staleness = ok_or_record(self.log.staleness(), &mut errors);
+        Sample { time: SystemClock.wall(), title, staleness, topics, groups, errors }
     }
 
     fn sample_topics(&mut self, errors: &mut Vec<String>) -> Vec<Entry> {
         let mut previous_topics = std::mem::take(&mut self.topics);
-        let topics = ok_or_record(self.log.list_topics(), errors).unwrap_or_default();
+        let topics = ok_or_record(self.log.topics(), errors).unwrap_or_default();
         let mut entries = Vec::new();
         for topic in topics.iter().filter(|topic| !topic.is_internal) {
             let previous = previous_topics.remove(&(topic.name.clone(), topic.id));
@@ -76,37 +75,33 @@ impl Sampler {
         entries
     }
 
-    fn sample_groups(&self, errors: &mut Vec<String>) -> Vec<Entry> {
-        let groups = ok_or_record(self.log.list_groups(), errors).unwrap_or_default();
+    fn sample_groups(&mut self, errors: &mut Vec<String>) -> Vec<Entry> {
+        let groups = ok_or_record(self.log.group_names(), errors).unwrap_or_default();
         let mut entries = Vec::new();
-        for group in groups {
-            entries.extend(ok_or_record(self.sample_group(group.name), errors));
+        for name in groups {
+            entries.extend(ok_or_record(self.sample_group(name), errors));
         }
         entries
     }
 
-    fn sample_topic(&mut self, topic: &StoredTopic, previous: Option<SampledTopic>) -> taffrail::Result<Entry> {
+    fn sample_topic(&mut self, topic: &Topic, previous: Option<SampledTopic>) -> Result<Entry> {
         let now = Instant::now();
         let previous_time = previous.as_ref().map(|previous| previous.time);
-        let mut previous_partitions = previous.map_or_default(|previous| previous.partitions);
+        let previous_partitions = previous.map_or_default(|previous| previous.partitions);
         let mut partitions = BTreeMap::new();
         let mut new_records = 0;
         let mut new_bytes = 0;
         let mut size_bytes = 0;
-        for &index in &topic.partitions {
-            let previous = previous_partitions.remove(&index);
-            let previous_status = previous.as_ref().map(|previous| previous.status);
-            let mut reader = match previous {
-                Some(previous) => previous.reader,
-                None => self.log.partition((&topic.name, index))?,
-            };
-            let status = reader.status()?;
-            if let Some(before) = previous_status {
+        for (&index, status) in topic.partitions.iter().zip(self.log.statuses(topic)?) {
+            let status = status?;
+            if let Some(before) = previous_partitions.get(&index) {
                 new_records += status.log_end_offset.0.saturating_sub(before.log_end_offset.0);
-                new_bytes += status.appended_bytes - before.appended_bytes;
+                if status.leader_epoch == before.leader_epoch {
+                    new_bytes += status.appended_bytes.saturating_sub(before.appended_bytes);
+                }
             }
             size_bytes += status.size_bytes;
-            partitions.insert(index, SampledPartition { reader, status });
+            partitions.insert(index, status);
         }
         self.topics.insert((topic.name.clone(), topic.id), SampledTopic { time: now, partitions });
 
@@ -127,7 +122,7 @@ impl Sampler {
         Ok(Entry { name: topic.name.clone(), value: rate, row })
     }
 
-    fn sample_group(&self, name: String) -> taffrail::Result<Entry> {
+    fn sample_group(&mut self, name: String) -> Result<Entry> {
         let lag = self.log.lag(&name)?.total;
         let row = vec![
             ("group", Cell::text(&name)),
@@ -142,9 +137,9 @@ impl Sampler {
     }
 }
 
-fn ok_or_record<T>(result: taffrail::Result<T>, errors: &mut Vec<String>) -> Option<T> {
+fn ok_or_record<T>(result: Result<T>, errors: &mut Vec<String>) -> Option<T> {
     if let Err(error) = &result {
-        errors.push(describe_error(error));
+        errors.push(describe_error(&**error));
     }
     result.ok()
 }

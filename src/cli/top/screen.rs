@@ -20,7 +20,6 @@ const COLORS: [Color; 6] = [Color::Cyan, Color::Yellow, Color::Green, Color::Mag
 const MIN_COLUMN_WIDTH: u16 = 10;
 
 pub(super) struct Screen {
-    title: String,
     /// The time that a graph spans.
     span: Duration,
     status: Line<'static>,
@@ -29,20 +28,14 @@ pub(super) struct Screen {
 }
 
 impl Screen {
-    pub(super) fn new(title: String, interval: Duration) -> Self {
-        Self {
-            title,
-            span: interval * INTERVALS,
-            status: Line::default(),
-            topics: Panel::default(),
-            groups: Panel::default(),
-        }
+    pub(super) fn new(interval: Duration) -> Self {
+        Self { span: interval * INTERVALS, status: Line::default(), topics: Panel::default(), groups: Panel::default() }
     }
 
     pub(super) fn push(&mut self, sample: Sample) {
         self.status = match sample.errors.first() {
             Some(error) => Line::from(format!("error: {error}")).red(),
-            None => Line::from(format!("{}  {}  press q to quit", self.title, format_time(sample.time))),
+            None => Line::from(format!("{}  {}  press q to quit", sample.title, format_time(sample.time))),
         };
         self.topics.push(sample.topics);
         self.groups.push(sample.groups);

@@ -1,55 +1,48 @@
 //! `taffrail topics`: lists the topics, or describes one.
 
+pub(crate) mod configure;
 pub(crate) mod create;
 
-use std::path::PathBuf;
 use std::process::ExitCode;
 
 use serde_json::{Value, json};
-use taffrail::partition::{PartitionStatus, TierStatus};
-use taffrail::tools::{ReadOnlyLog, StoredTopic};
+use taffrail::{PartitionConfig, Retention, TopicConfig};
 
+use crate::Result;
 use crate::arguments::settings;
-use crate::output::{Cell, Output, Row, describe_error, exit_code, json_object, note, plural};
-use crate::store::Store;
-use crate::{Result, directory};
+use crate::output::{Cell, Output, Row, STALENESS_FIELD, describe_error, exit_code, json_object, note, plural};
+use crate::target::{Access, Details, Location, Target, Topic};
 
 /// List the topics, or show the settings and partitions of one
 ///
 /// RECORDS counts offsets, so it includes transaction markers and records that compaction has removed. The exit
 /// status is 1 if segments are missing. Use `verify` to check their contents.
 ///
-/// SIZE is the space on the disk. A tiered topic also has a REMOTE SIZE, which is known only with --store.
+/// SIZE is the space on the disk. A tiered topic also has a REMOTE SIZE, which a directory shows only with --store.
+/// In a cluster, a server reports the size of each partition on its leader.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
-    /// The log's directory
-    dir: PathBuf,
+    #[command(flatten)]
+    location: Location,
     /// The topic to describe
     topic: Option<String>,
     /// Also list the topics that store committed offsets and transactions
     #[arg(long, conflicts_with = "topic")]
     internal: bool,
-    #[command(flatten)]
-    store: Store,
-}
-
-struct Status {
-    partition: PartitionStatus,
-    tier: Option<TierStatus>,
-    has_all_segments: bool,
 }
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
-    let log = directory::open_read_only(&arguments.dir, &arguments.store)?;
+    let log = &mut *arguments.location.open(Access::ReadState)?;
     if let Some(name) = &arguments.topic {
-        return describe(&log, &log.topic(name)?, out);
+        let topic = log.topic(name)?;
+        return describe(log, &topic, out);
     }
     let mut rows = Vec::new();
     let mut is_complete = true;
-    let topics = log.list_topics()?;
-    let is_tiered = topics.iter().any(|topic| topic.config.get_remote_storage());
+    let topics = log.topics()?;
+    let is_tiered = topics.iter().any(Topic::is_tiered);
     for topic in topics.iter().filter(|topic| arguments.internal || !topic.is_internal) {
-        match statuses(&log, topic) {
+        match statuses(log, topic) {
             Ok(statuses) => {
                 is_complete &= statuses.iter().all(|status| status.has_all_segments);
                 rows.push(topic_row(topic, &statuses, is_tiered));
@@ -60,48 +53,47 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
             }
         }
     }
-    out.rows(&rows)?;
     if rows.is_empty() && is_complete {
         out.text("no topics")?;
     }
+    out.rows_with_staleness(rows, log.staleness()?)?;
     Ok(exit_code(is_complete))
 }
 
-/// Returns the status of each partition, and reports those with missing segments.
-fn statuses(log: &ReadOnlyLog, topic: &StoredTopic) -> Result<Vec<Status>> {
+/// Returns the details of each partition, and reports those with missing segments.
+fn statuses(log: &mut dyn Target, topic: &Topic) -> Result<Vec<Details>> {
     let mut statuses = Vec::new();
-    for &index in &topic.partitions {
-        let mut partition = log.partition((&topic.name, index))?;
-        let has_all_segments = partition.missing_offsets()?.is_empty();
-        if !has_all_segments {
-            note(format_args!("problem: {} has missing segments; run `taffrail verify` for details", partition.name()));
+    for (index, details) in topic.partitions.iter().zip(log.details(topic)?) {
+        let details = details?;
+        if !details.has_all_segments {
+            let name = &topic.name;
+            note(format_args!("problem: {name}-{index} has missing segments; run `taffrail verify` for details"));
         }
-        let tier = partition.tier_status()?;
-        statuses.push(Status { partition: partition.status()?, tier, has_all_segments });
+        statuses.push(details);
     }
     Ok(statuses)
 }
 
-fn topic_row(topic: &StoredTopic, statuses: &[Status], shows_tier: bool) -> Row {
+fn topic_row(topic: &Topic, statuses: &[Details], shows_tier: bool) -> Row {
     let mut records: u64 = 0;
-    for Status { partition: status, .. } in statuses {
+    for Details { status, .. } in statuses {
         let offsets = status.log_end_offset.0.saturating_sub(status.log_start_offset.0);
         records = records.saturating_add(offsets);
     }
-    let effective = topic.config.partition_config();
-    let retention = effective.get_retention();
-    let policy = match topic.config.settings().into_iter().find(|(name, _)| *name == "cleanup.policy") {
-        Some((_, policy)) => policy,
-        None => "delete".to_owned(),
-    };
+    let effective = topic.config.as_ref().map(TopicConfig::partition_config);
+    let retention = effective.as_ref().map(PartitionConfig::get_retention);
+    let policy = topic.config.as_ref().map(|config| {
+        let setting = config.settings().into_iter().find(|(name, _)| *name == "cleanup.policy");
+        setting.map_or_else(|| "delete".to_owned(), |(_, policy)| policy)
+    });
     let mut row = vec![
         ("topic", Cell::text(&topic.name)),
         ("partitions", Cell::count(statuses.len())),
         ("records", Cell::Number(records)),
-        ("size_bytes", Cell::Bytes(statuses.iter().map(|status| status.partition.size_bytes).sum())),
-        ("retention_ms", retention.get_age().into()),
-        ("retention_size_bytes", retention.get_bytes().map(Cell::Bytes).into()),
-        ("cleanup_policy", Cell::Text(policy)),
+        ("size_bytes", Cell::Bytes(statuses.iter().map(|details| details.status.size_bytes).sum())),
+        ("retention_ms", retention.and_then(Retention::get_age).into()),
+        ("retention_size_bytes", retention.and_then(Retention::get_bytes).map(Cell::Bytes).into()),
+        ("cleanup_policy", policy.map(Cell::Text).into()),
     ];
     if shows_tier {
         let bytes: Option<u64> = statuses.iter().map(|status| status.tier?.size_bytes).sum();
@@ -110,8 +102,8 @@ fn topic_row(topic: &StoredTopic, statuses: &[Status], shows_tier: bool) -> Row 
     row
 }
 
-fn partition_row(index: u32, status: &Status, shows_tier: bool) -> Row {
-    let Status { partition: status, tier, .. } = status;
+fn partition_row(index: u32, details: &Details, shows_tier: bool) -> Row {
+    let Details { status, tier, .. } = details;
     let mut row = vec![
         ("partition", Cell::Number(index.into())),
         ("log_start_offset", status.log_start_offset.into()),
@@ -128,7 +120,7 @@ fn partition_row(index: u32, status: &Status, shows_tier: bool) -> Row {
     row
 }
 
-fn describe(log: &ReadOnlyLog, topic: &StoredTopic, out: Output) -> Result<ExitCode> {
+fn describe(log: &mut dyn Target, topic: &Topic, out: Output) -> Result<ExitCode> {
     let statuses = statuses(log, topic)?;
     let is_complete = statuses.iter().all(|status| status.has_all_segments);
     let is_tiered = statuses.iter().any(|status| status.tier.is_some());
@@ -143,24 +135,21 @@ fn describe(log: &ReadOnlyLog, topic: &StoredTopic, out: Output) -> Result<ExitC
             "topic": topic.name,
             "id": topic.id.to_string(),
             "imported": topic.imported,
-            "settings": settings::to_json(&topic.config),
+            "settings": topic.config.as_ref().map(settings::to_json),
             "partitions": rows.iter().map(json_object).collect::<Value>(),
+            STALENESS_FIELD: log.staleness()?.as_millis(),
         }))?;
         return Ok(exit_code(is_complete));
     }
-    out.text(format_args!(
-        "topic {}, id {}, {}",
-        topic.name,
-        topic.id,
-        plural(topic.config.get_partitions(), "partition")
-    ))?;
-    // `imported` means that the topic is known only from its partition directories.
-    if topic.imported {
-        out.text("this directory has no settings for the topic")?;
-    } else {
-        for (name, value) in topic.config.settings() {
-            out.text(format_args!("  {name}={value}"))?;
+    out.text(format_args!("topic {}, id {}, {}", topic.name, topic.id, plural(topic.partition_count, "partition")))?;
+    match &topic.config {
+        _ if topic.imported => out.text("this directory has no settings for the topic")?,
+        Some(config) => {
+            for (name, value) in config.settings() {
+                out.text(format_args!("  {name}={value}"))?;
+            }
         }
+        None => out.text("its settings need the permission DescribeConfigs")?,
     }
     out.text("")?;
     out.rows(&rows)?;

@@ -25,7 +25,9 @@ state            2        0    0 B          -               -  compact
     assert_eq!(workspace.ok("topics data"), expected);
     let clicks = json!({"topic": "clicks", "partitions": 1, "records": 0, "size_bytes": 0, "retention_ms": 129_600_000,
         "retention_size_bytes": 10 << 20, "cleanup_policy": "delete"});
-    assert_eq!(workspace.run("topics data --json").json_lines()[0], clicks);
+    let mut listed = workspace.run("topics data --json").json_lines().remove(0);
+    assert!(listed.as_object_mut().unwrap().remove("staleness_ms").unwrap().is_u64());
+    assert_eq!(listed, clicks);
     let orders = workspace.run("topics data orders --json").json();
     assert_eq!(orders["settings"], json!({}));
     let partition = json!({"partition": 0, "log_start_offset": 0, "last_stable_offset": 10, "log_end_offset": 10,

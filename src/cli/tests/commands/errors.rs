@@ -210,14 +210,14 @@ fn running_log_can_be_read_but_not_changed() {
 }
 
 #[test]
-fn locked_log_names_the_tool_that_works_while_it_is_served() {
+fn locked_log_names_the_option_that_works_while_it_is_served() {
     let workspace = Workspace::with_orders(2);
     let _log = workspace.open();
     for line in WRITING {
         let run = workspace.run(&line.replace("DIR", "data"));
-        assert!(run.stderr.contains("you can instead use a Kafka client, or `kafka-"), "{run:?}");
+        assert!(run.stderr.contains("replace the directory with `--server"), "{run:?}");
     }
-    assert!(!workspace.run("repair data --write").stderr.contains("Kafka"));
+    assert!(!workspace.run("repair data --write").stderr.contains("--server"));
 }
 
 #[test]
@@ -275,7 +275,8 @@ fn closed_pipe_is_not_an_error_and_hides_no_problem() {
             command.stderr(writer.try_clone().unwrap());
         }
         let run = Run::of(command.stdout(writer), b"");
-        (run.code, run.stderr)
+        let other_lines = run.stderr.lines().filter(|line| !line.starts_with("note: the log is closed"));
+        (run.code, other_lines.collect::<String>())
     };
     for line in [
         "consume data orders",

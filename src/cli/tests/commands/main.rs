@@ -19,10 +19,12 @@ mod consume;
 mod dump;
 mod errors;
 mod export;
+mod freshness;
 #[cfg(target_os = "linux")]
 mod hostile;
 mod monitoring;
 mod produce;
+mod remote;
 mod runbook;
 mod security;
 mod serve;

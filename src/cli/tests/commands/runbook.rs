@@ -69,6 +69,8 @@ fn commands_in_the_guide_have_valid_arguments() {
         for variable in ["$CLIENTS_1", "$CLIENTS_2", "$PEER_1", "$PEER_2"] {
             line = line.replace(variable, "192.0.2.1:9092");
         }
+        // Nothing can listen on port 0.
+        let line = line.replace("$SERVER", "127.0.0.1:0");
         // Make absolute paths relative, so that no command can reach a real log.
         let run = Workspace::new().run(&line.split('#').next().unwrap().replace(" /", " "));
         assert!(matches!(run.code, Some(0 | 1)), "{line}: {run:?}");

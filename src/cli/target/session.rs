@@ -1,0 +1,129 @@
+//! A connection to a server that is opened again after a failure, and the meaning of its errors.
+
+use std::io::ErrorKind;
+use std::time::{Duration, Instant};
+
+use taffrail::Error;
+use taffrail::wire::AdminError;
+
+use crate::Result;
+use crate::cluster::connection::{Client, Connection, ConnectionArguments};
+use crate::output::escape;
+
+/// A connection that has been unused for this long is tested before a change, because a server closes idle ones.
+const MAX_UNTESTED_IDLE_TIME: Duration = Duration::from_secs(1);
+const REQUEST_TIMED_OUT: i16 = 7;
+/// Kafka's error codes for a missing leader, a timeout, an unavailable node or coordinator, and too few replicas.
+const UNAVAILABLE_CODES: [i16; 10] = [5, 6, 7, 8, 14, 15, 16, 19, 41, 78];
+
+type BoxedError = Box<dyn std::error::Error + Send + Sync>;
+
+/// The error of a change that can still have taken effect.
+#[derive(Debug, thiserror::Error)]
+#[error("the change may or may not have been made: {reason}")]
+pub(super) struct OutcomeUnknown {
+    pub(super) reason: String,
+}
+
+pub(super) struct Session<'a> {
+    arguments: &'a ConnectionArguments,
+    pub(super) address: &'a str,
+    /// `None` after a failure.
+    connection: Option<Connection<'a>>,
+    /// `None` until the server has responded to a request.
+    responded_at: Option<Instant>,
+}
+
+impl<'a> Session<'a> {
+    pub(super) fn connect(arguments: &'a ConnectionArguments, address: &'a str) -> Result<Self> {
+        Ok(Self { arguments, address, connection: Some(arguments.connect(address)?), responded_at: None })
+    }
+
+    /// Sends a request that changes nothing. If the server has closed the connection, repeats it on a new one.
+    pub(super) fn query<T>(&mut self, request: impl Fn(&mut Client) -> Result<T, AdminError>) -> Result<T> {
+        let mut attempt = self.send(&request);
+        if self.responded_at.is_some() && matches!(attempt, Attempt::Closed(_)) {
+            attempt = self.send(&request);
+        }
+        match attempt {
+            Attempt::Finished(result) => result,
+            Attempt::Closed(_) if self.responded_at.is_none() && self.knows_older_requests() => {
+                Err(format!("{} runs an earlier release, which lacks this command; upgrade it", self.address).into())
+            }
+            Attempt::Closed(message) | Attempt::Unanswered(message) => Err(message.into()),
+        }
+    }
+
+    /// Sends a change, at most once. Fails with [`OutcomeUnknown`] if the response is lost, or reports a timeout.
+    pub(super) fn change<T>(&mut self, request: impl FnOnce(&mut Client) -> Result<T, AdminError>) -> Result<T> {
+        if self.responded_at.is_none_or(|time| time.elapsed() > MAX_UNTESTED_IDLE_TIME) {
+            self.query(Client::topics)?;
+        }
+        let mut has_timed_out = false;
+        let attempt = self.send(|client| {
+            let result = request(client);
+            has_timed_out = matches!(result, Err(AdminError::Rejected { code: REQUEST_TIMED_OUT, .. }));
+            result
+        });
+        match attempt {
+            Attempt::Finished(Err(error)) if has_timed_out => Err(OutcomeUnknown { reason: error.to_string() }.into()),
+            Attempt::Finished(result) => result,
+            Attempt::Closed(reason) | Attempt::Unanswered(reason) => Err(OutcomeUnknown { reason }.into()),
+        }
+    }
+
+    fn send<T>(&mut self, request: impl FnOnce(&mut Client) -> Result<T, AdminError>) -> Attempt<T> {
+        let mut connection = match self.connection.take().map_or_else(|| self.arguments.connect(self.address), Ok) {
+            Ok(connection) => connection,
+            Err(error) => return Attempt::Finished(Err(error)),
+        };
+        let result = match connection.try_call(request) {
+            Ok(value) => Ok(value),
+            Err(error @ AdminError::Rejected { .. }) => Err(rejection(error)),
+            Err(error) => {
+                let is_timeout = |kind| matches!(kind, ErrorKind::WouldBlock | ErrorKind::TimedOut);
+                let is_closed = matches!(&error, AdminError::Io(error) if !is_timeout(error.kind()));
+                let message = connection.explain(&error);
+                return if is_closed { Attempt::Closed(message) } else { Attempt::Unanswered(message) };
+            }
+        };
+        self.connection = Some(connection);
+        self.responded_at = Some(Instant::now());
+        Attempt::Finished(result)
+    }
+
+    /// Returns whether the server responds to a request that every release has.
+    fn knows_older_requests(&self) -> bool {
+        let Ok(mut connection) = self.arguments.connect(self.address) else { return false };
+        matches!(connection.try_call(Client::status), Ok(_) | Err(AdminError::Rejected { .. }))
+    }
+}
+
+enum Attempt<T> {
+    /// The server has responded, or the request was not sent.
+    Finished(Result<T>),
+    /// The server has closed the connection.
+    Closed(String),
+    /// The server has stayed silent, or has sent something other than the response.
+    Unanswered(String),
+}
+
+/// Converts a server's refusal to the error that a directory would give, as far as its advice applies.
+pub(super) fn rejection(error: AdminError) -> BoxedError {
+    let AdminError::Rejected { code, message, cause, .. } = error else { return error.into() };
+    match cause.map(|cause| *cause) {
+        Some(
+            error @ (Error::UnknownTopic { .. }
+            | Error::UnknownPartition { .. }
+            | Error::UnknownGroup { .. }
+            | Error::OffsetOutOfRange { .. }
+            | Error::GroupNotEmpty { .. }
+            | Error::InvalidConfig { .. }),
+        ) => error.into(),
+        _ if UNAVAILABLE_CODES.contains(&code) => {
+            format!("{}; `taffrail cluster status` shows what is unavailable", escape(message.as_bytes())).into()
+        }
+        // The advice for the other errors would refer to the files of this machine.
+        _ => escape(message.as_bytes()).into(),
+    }
+}
