@@ -53,7 +53,7 @@ fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-fn run_node(id: &str, directory: &str, database: &str, address: &str, peers: &str) -> AppResult<()> {
+pub(crate) fn run_node(id: &str, directory: &str, database: &str, address: &str, peers: &str) -> AppResult<()> {
     tracing_subscriber::fmt().with_writer(io::stderr).init();
     let id = NodeId(id.parse().map_err(|_| format!("invalid node id {id:?}"))?);
     let address: SocketAddr = address.parse().map_err(|_| format!("expected IP:PORT instead of {address:?}"))?;

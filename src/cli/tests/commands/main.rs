@@ -23,6 +23,7 @@ mod freshness;
 #[cfg(target_os = "linux")]
 mod hostile;
 mod monitoring;
+mod on_call;
 mod produce;
 mod remote;
 mod runbook;
