@@ -13,8 +13,8 @@ use taffrail::{Error, Offset, TopicPartition};
 use crate::Result;
 use crate::arguments::duration::parse_duration;
 use crate::arguments::selection::{POSITION_HELP, Position, Selector};
+use crate::backend::{Access, Backend, Location, Reset};
 use crate::output::{Cell, Output, Row, describe_error, exit_code, note, note_dry_run, plural};
-use crate::target::{Access, Location, Reset, Target};
 
 /// Show the lag of consumer groups, reset a group's offsets, or delete a group
 ///
@@ -134,15 +134,15 @@ fn show(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     Ok(exit_code(problems.is_empty()))
 }
 
-fn describe_with_lag(log: &mut dyn Target, name: &str) -> Result<(GroupDescription, GroupLag)> {
+fn describe_with_lag(log: &mut dyn Backend, name: &str) -> Result<(GroupDescription, GroupLag)> {
     let group = log.describe_group(name)?;
     let lag = log.lag(name)?;
     Ok((group, lag))
 }
 
 /// Queries the lag once per second until the time `remaining` has passed. The results are discarded: the queries only
-/// give [`Target::lag`] the history from which it derives rates.
-fn measure_rates(log: &mut dyn Target, groups: &[String], mut remaining: Duration) {
+/// give [`Backend::lag`] the history from which it derives rates.
+fn measure_rates(log: &mut dyn Backend, groups: &[String], mut remaining: Duration) {
     while !remaining.is_zero() {
         for group in groups {
             // Ignore errors here, because the caller queries the lag again and reports them.
@@ -254,7 +254,7 @@ fn reset(arguments: &Arguments, group: &str, target: ResetTarget, out: Output) -
 }
 
 /// Fails if the members of `group` would keep the log from resetting it.
-fn check_movable(log: &dyn Target, group: &GroupDescription, may_be_running: bool) -> Result<()> {
+fn check_movable(log: &dyn Backend, group: &GroupDescription, may_be_running: bool) -> Result<()> {
     if !has_running_members(log, group) {
         return Ok(());
     }
@@ -266,12 +266,15 @@ fn check_movable(log: &dyn Target, group: &GroupDescription, may_be_running: boo
     Err(format!("group {:?} has {}; {advice}", group.name, plural(group.members.len(), "member")).into())
 }
 
-fn has_running_members(log: &dyn Target, group: &GroupDescription) -> bool {
+fn has_running_members(log: &dyn Backend, group: &GroupDescription) -> bool {
     log.has_running_members() && !group.members.is_empty()
 }
 
 /// Returns all partitions of the topics in which a group has committed offsets.
-fn select_topics_of(log: &mut dyn Target, committed: &BTreeMap<TopicPartition, Offset>) -> Result<Vec<TopicPartition>> {
+fn select_topics_of(
+    log: &mut dyn Backend,
+    committed: &BTreeMap<TopicPartition, Offset>,
+) -> Result<Vec<TopicPartition>> {
     let mut topics: Vec<_> = committed.keys().map(|name| name.topic.clone()).collect();
     topics.dedup();
     let mut partitions = Vec::new();
@@ -283,7 +286,7 @@ fn select_topics_of(log: &mut dyn Target, committed: &BTreeMap<TopicPartition, O
 
 /// Returns the offset that a reset to `target` would commit, limited to the readable offsets of the partition.
 fn resolve_target(
-    log: &mut dyn Target,
+    log: &mut dyn Backend,
     name: &TopicPartition,
     target: ResetTarget,
     committed: Option<Offset>,

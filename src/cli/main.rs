@@ -2,7 +2,7 @@
 //!
 //! Each command has a module with its `Arguments` and a `run` function. The commands share these modules:
 //!
-//! - `target` is the log that a command works on, which is a directory or a server.
+//! - `backend` is the log that a command works on, which is a directory or a server.
 //! - `directory` opens a log for reading or writing.
 //! - `path_kind` finds out what a path holds, for the advice in error messages.
 //! - `store` opens the object store of a tiered log.
@@ -12,6 +12,7 @@
 #![deny(unsafe_code)]
 
 mod arguments;
+mod backend;
 mod backup;
 mod cluster;
 mod consume;
@@ -27,7 +28,6 @@ mod produce;
 mod recovery;
 mod serve;
 mod store;
-mod target;
 mod top;
 mod topics;
 mod verify;
@@ -102,7 +102,7 @@ impl Command {
 
 fn main() -> ExitCode {
     let words: Vec<_> = std::env::args_os().collect();
-    let matches = target::location::adapt_syntax(Cli::command(), &words).get_matches_from(&words);
+    let matches = backend::location::adapt_syntax(Cli::command(), &words).get_matches_from(&words);
     let Cli { json, command } = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let out = Output { json };
     let result = match &command {

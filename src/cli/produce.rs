@@ -12,11 +12,11 @@ use taffrail::producer::{DefaultPartitioner, Partitioner as _, PartitionerContex
 use crate::Result;
 use crate::arguments::selection::Selector;
 use crate::arguments::settings;
+use crate::backend::outcome::{Failure, Outcome};
+use crate::backend::{Access, Location, Topic};
 use crate::interrupt::{self, Interrupt, Interrupted};
 use crate::output::record_json::{self, InputRecord};
 use crate::output::{Output, plural};
-use crate::target::outcome::{Failure, Outcome};
-use crate::target::{Access, Location, Topic};
 
 /// The limit for one input line. It is large enough for the largest record that a producer accepts by default, even in
 /// hex.

@@ -17,8 +17,8 @@ use taffrail::{Offset, TopicPartition};
 
 use self::tail::Filter;
 use crate::arguments::selection::{POSITION_HELP, Position, Selector};
+use crate::backend::{Access, Backend, Location, Topic};
 use crate::output::{Output, escape, format_time, record_json};
-use crate::target::{Access, Location, Target, Topic};
 use crate::{Result, directory};
 
 /// The time that `--follow` sleeps when no partition has new records.
@@ -121,7 +121,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
 
 /// Adds each partition of the sources that is not in `ends` yet, and seeks to its start. An explicit offset takes
 /// precedence over `from`.
-fn add_partitions(log: &mut dyn Target, arguments: &Arguments, from: Position, ends: &mut Ends) -> Result<()> {
+fn add_partitions(log: &mut dyn Backend, arguments: &Arguments, from: Position, ends: &mut Ends) -> Result<()> {
     let (with_offset, others): (Vec<_>, Vec<_>) = arguments.sources.iter().partition(|source| source.offset.is_some());
     for source in with_offset.into_iter().chain(others) {
         for partition in log.select(&source.selector)? {
@@ -141,7 +141,7 @@ fn add_partitions(log: &mut dyn Target, arguments: &Arguments, from: Position, e
 }
 
 /// Seeks to the last `count` records, and fixes the `ends`, so that a writer cannot add to that number.
-fn seek_to_last(log: &mut dyn Target, ends: &mut Ends, filter: Filter<'_>, count: usize) -> Result<()> {
+fn seek_to_last(log: &mut dyn Backend, ends: &mut Ends, filter: Filter<'_>, count: usize) -> Result<()> {
     let mut ranges = BTreeMap::new();
     for (partition, until) in ends {
         let status = log.status(partition)?;
@@ -158,7 +158,7 @@ fn seek_to_last(log: &mut dyn Target, ends: &mut Ends, filter: Filter<'_>, count
 
 /// Returns the offsets that were above the high watermark, and that were therefore not printed.
 fn print_to_end(
-    log: &mut dyn Target,
+    log: &mut dyn Backend,
     partition: &TopicPartition,
     until: Option<Offset>,
     printer: &mut Printer<'_>,
@@ -183,7 +183,7 @@ fn print_to_end(
     }
 }
 
-fn follow(log: &mut dyn Target, mut partitions: Ends, printer: &mut Printer<'_>) -> Result<()> {
+fn follow(log: &mut dyn Backend, mut partitions: Ends, printer: &mut Printer<'_>) -> Result<()> {
     let arguments = printer.arguments;
     let names: BTreeSet<_> = arguments.sources.iter().map(|source| &source.selector.topic).collect();
     while printer.remaining > 0 {
@@ -205,7 +205,7 @@ fn follow(log: &mut dyn Target, mut partitions: Ends, printer: &mut Printer<'_>)
 
 /// Returns those `partitions` that are not known to be at their end. This needs only one request for each topic.
 fn with_news(
-    log: &mut dyn Target,
+    log: &mut dyn Backend,
     topics: &[Topic],
     partitions: &Ends,
     isolation: IsolationLevel,
@@ -246,7 +246,7 @@ impl Printer<'_> {
     /// Reads once, and prints the matching records below `until`.
     fn print_next(
         &mut self,
-        log: &mut dyn Target,
+        log: &mut dyn Backend,
         partition: &TopicPartition,
         until: Option<Offset>,
     ) -> Result<Progress> {

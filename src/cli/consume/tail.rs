@@ -11,7 +11,7 @@ use taffrail::types::IsolationLevel;
 use taffrail::{Offset, Timestamp, TopicPartition};
 
 use crate::Result;
-use crate::target::Target;
+use crate::backend::Backend;
 
 /// The fewest offsets in a window. A read returns whole batches, so a smaller one would save little.
 const MIN_WINDOW: u64 = 64;
@@ -36,7 +36,7 @@ type Tail = VecDeque<(Offset, Option<Timestamp>)>;
 ///
 /// The timestamps decide which partition has the later record. Within a partition, the offsets decide.
 pub(super) fn find_starts(
-    log: &mut dyn Target,
+    log: &mut dyn Backend,
     ranges: &BTreeMap<TopicPartition, Range<Offset>>,
     filter: Filter<'_>,
     count: usize,
@@ -63,7 +63,7 @@ pub(super) fn find_starts(
 }
 
 fn read_tail(
-    log: &mut dyn Target,
+    log: &mut dyn Backend,
     partition: &TopicPartition,
     mut unread: Range<Offset>,
     filter: Filter<'_>,
@@ -84,7 +84,7 @@ fn read_tail(
 
 /// Returns the last `count` records in `window`.
 fn read_window(
-    log: &mut dyn Target,
+    log: &mut dyn Backend,
     partition: &TopicPartition,
     window: Range<Offset>,
     filter: Filter<'_>,

@@ -10,8 +10,8 @@ use bytesize::ByteSize;
 use taffrail::{Offset, TopicPartition};
 
 use crate::Result;
+use crate::backend::{Backend, Segment, Topic};
 use crate::output::{Output, describe_error, note};
-use crate::target::{Segment, Target, Topic};
 
 /// The offsets to delete from each partition.
 pub(crate) type Deletions = BTreeMap<TopicPartition, Range<Offset>>;
@@ -29,7 +29,7 @@ pub(crate) fn format_local_size(topic: &Topic, bytes: u64) -> String {
 
 /// Prints what happens to the uploaded records of a topic that is deleted, or stops being tiered.
 pub(crate) fn print_remote_deletion(
-    log: &mut dyn Target,
+    log: &mut dyn Backend,
     topic: &Topic,
     owns_records: bool,
     write: bool,
@@ -48,7 +48,7 @@ pub(crate) fn print_remote_deletion(
 }
 
 /// Returns the size of a topic's uploaded batches, or `None` if there is no store or it cannot be read.
-fn remote_bytes(log: &mut dyn Target, topic: &Topic) -> Option<u64> {
+fn remote_bytes(log: &mut dyn Backend, topic: &Topic) -> Option<u64> {
     let mut bytes = 0;
     for details in log.details(topic).ok()? {
         if let Some(tier) = details.ok()?.tier {
@@ -59,14 +59,14 @@ fn remote_bytes(log: &mut dyn Target, topic: &Topic) -> Option<u64> {
 }
 
 /// Prints a warning for each group that has not read some of the offsets in `deletions`.
-pub(crate) fn warn_about_unread_records(log: &mut dyn Target, deletions: &Deletions) {
+pub(crate) fn warn_about_unread_records(log: &mut dyn Backend, deletions: &Deletions) {
     // Only warn if the committed offsets cannot be read, so that the operator can still free space.
     if let Err(error) = check_groups(log, deletions) {
         note(format_args!("warning: cannot check for unread records: {}", describe_error(&*error)));
     }
 }
 
-fn check_groups(log: &mut dyn Target, deletions: &Deletions) -> Result<()> {
+fn check_groups(log: &mut dyn Backend, deletions: &Deletions) -> Result<()> {
     for name in &log.group_names()? {
         for position in log.describe_group(name)?.offsets {
             let partition = &position.partition;

@@ -8,9 +8,9 @@ use taffrail::{Offset, TopicPartition};
 
 use crate::Result;
 use crate::arguments::selection::{POSITION_HELP, Position, Selector};
+use crate::backend::{Access, Location};
 use crate::deletion::{self, Deletions};
 use crate::output::{Cell, Output, Row, note_dry_run};
-use crate::target::{Access, Location};
 
 /// Delete the oldest records of a topic or partition
 ///

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use serde_json::json;
 
 use crate::Result;
+use crate::backend::{Access, Location};
 use crate::output::{Output, note_dry_run, plural};
-use crate::target::{Access, Location};
 
 /// Delete a topic with its records and committed offsets
 #[derive(Debug, clap::Args)]

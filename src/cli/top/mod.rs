@@ -13,9 +13,9 @@ use serde_json::{Value, json};
 
 use crate::Result;
 use crate::arguments::duration::parse_duration;
+use crate::backend::{Access, Location};
 use crate::interrupt::{self, Interrupt};
 use crate::output::{Output, STALENESS_FIELD, json_object};
-use crate::target::{Access, Location};
 use sampler::{Entry, Sampler};
 use screen::Screen;
 

@@ -8,8 +8,8 @@ use taffrail::clock::{Clock as _, SystemClock};
 use taffrail::types::TopicId;
 
 use crate::Result;
+use crate::backend::{Backend, Status, Topic};
 use crate::output::{Cell, Row, describe_error};
-use crate::target::{Status, Target, Topic};
 
 /// The state of the log at one time.
 pub(super) struct Sample {
@@ -40,14 +40,14 @@ struct SampledTopic {
 }
 
 pub(super) struct Sampler<'a> {
-    log: Box<dyn Target + 'a>,
+    log: Box<dyn Backend + 'a>,
     /// The id in the key distinguishes a recreated topic.
     topics: BTreeMap<(String, TopicId), SampledTopic>,
 }
 
 #[expect(clippy::cast_precision_loss, reason = "rates and graphs need not be exact")]
 impl<'a> Sampler<'a> {
-    pub(super) fn new(log: Box<dyn Target + 'a>) -> Self {
+    pub(super) fn new(log: Box<dyn Backend + 'a>) -> Self {
         Self { log, topics: BTreeMap::new() }
     }
 

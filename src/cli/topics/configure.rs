@@ -11,9 +11,9 @@ use taffrail::{Offset, Timestamp, TopicConfig, TopicPartition};
 
 use crate::Result;
 use crate::arguments::settings::{self, Settings};
+use crate::backend::{Access, Backend, Location, Status, Tier, Topic};
 use crate::deletion::{self, Deletions};
 use crate::output::{Output, note_dry_run, plural, time_since};
-use crate::target::{Access, Location, Status, Target, Tier, Topic};
 
 /// Change the retention or other settings of a topic
 ///
@@ -92,7 +92,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
 
 /// Returns the offsets and the bytes that the retention of `config` would delete now. The estimate ignores
 /// `Retention::hold_for_groups`, which can keep records that a group has not read.
-fn estimate_retention(log: &mut dyn Target, topic: &Topic, config: &TopicConfig) -> Result<(Deletions, u64)> {
+fn estimate_retention(log: &mut dyn Backend, topic: &Topic, config: &TopicConfig) -> Result<(Deletions, u64)> {
     let mut deletions = Deletions::new();
     let mut freed_bytes = 0;
     if !config.get_cleanup_policy().deletes() {
@@ -150,7 +150,7 @@ fn first_remote_offset_kept(tier: Option<Tier>, status: &Status, config: &TopicC
 }
 
 /// Returns the offset of the first record whose timestamp is not older than `age`.
-fn first_unexpired_offset(log: &mut dyn Target, partition: &TopicPartition, status: &Status, age: Duration) -> Offset {
+fn first_unexpired_offset(log: &mut dyn Backend, partition: &TopicPartition, status: &Status, age: Duration) -> Offset {
     let age_millis = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
     let cutoff = Timestamp(SystemClock.wall().0.saturating_sub(age_millis));
     match log.offset_for_timestamp(partition, cutoff) {

@@ -6,8 +6,8 @@ use serde_json::json;
 
 use crate::Result;
 use crate::arguments::settings::Settings;
+use crate::backend::{Access, Location};
 use crate::output::{Output, plural};
-use crate::target::{Access, Location};
 
 /// Create a topic
 ///

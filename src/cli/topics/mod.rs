@@ -10,8 +10,8 @@ use taffrail::{PartitionConfig, Retention, TopicConfig};
 
 use crate::Result;
 use crate::arguments::settings;
+use crate::backend::{Access, Backend, Details, Location, Topic};
 use crate::output::{Cell, Output, Row, STALENESS_FIELD, describe_error, exit_code, json_object, note, plural};
-use crate::target::{Access, Details, Location, Target, Topic};
 
 /// List the topics, or show the settings and partitions of one
 ///
@@ -61,7 +61,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
 }
 
 /// Returns the details of each partition, and reports those with missing segments.
-fn statuses(log: &mut dyn Target, topic: &Topic) -> Result<Vec<Details>> {
+fn statuses(log: &mut dyn Backend, topic: &Topic) -> Result<Vec<Details>> {
     let mut statuses = Vec::new();
     for (index, details) in topic.partitions.iter().zip(log.details(topic)?) {
         let details = details?;
@@ -120,7 +120,7 @@ fn partition_row(index: u32, details: &Details, shows_tier: bool) -> Row {
     row
 }
 
-fn describe(log: &mut dyn Target, topic: &Topic, out: Output) -> Result<ExitCode> {
+fn describe(log: &mut dyn Backend, topic: &Topic, out: Output) -> Result<ExitCode> {
     let statuses = statuses(log, topic)?;
     let is_complete = statuses.iter().all(|status| status.has_all_segments);
     let is_tiered = statuses.iter().any(|status| status.tier.is_some());

@@ -1,4 +1,4 @@
-//! A log's directory as a [`Target`]. Reading takes no lock. Each change opens the log, and closes it again.
+//! A log's directory as a [`Backend`]. Reading takes no lock. Each change opens the log, and closes it again.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -12,7 +12,7 @@ use taffrail::tools::{DirectoryState, ReadOnlyLog, StoredTopic};
 use taffrail::types::{IsolationLevel, TopicId};
 use taffrail::{Log, Offset, ReadOptions, Timestamp, TopicConfig, TopicPartition};
 
-use super::interface::{Access, Details, Reset, Segment, Status, Target, Tier, Topic, Writer};
+use super::interface::{Access, Backend, Details, Reset, Segment, Status, Tier, Topic, Writer};
 use super::writers::DirectoryWriter;
 use crate::Result;
 use crate::arguments::settings::Settings;
@@ -26,7 +26,7 @@ pub(super) struct Directory<'a> {
     /// `None` if the command is about to create the log.
     log: Option<ReadOnlyLog>,
     readers: BTreeMap<TopicPartition, ReadOnlyPartition>,
-    /// The readers for [`Target::statuses`], which count the appended bytes. The id distinguishes a recreated topic.
+    /// The readers for [`Backend::statuses`], which count the appended bytes. The id distinguishes a recreated topic.
     counters: BTreeMap<TopicPartition, (TopicId, ReadOnlyPartition)>,
 }
 
@@ -89,7 +89,7 @@ impl<'a> Directory<'a> {
     }
 }
 
-impl Target for Directory<'_> {
+impl Backend for Directory<'_> {
     fn title(&self) -> Result<String> {
         let scope = if self.log()?.is_cluster_node() { " (this node's replicas)" } else { "" };
         let age = self.staleness()?;

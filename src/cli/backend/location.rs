@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::{Arg, Command};
 
 use super::directory::Directory;
-use super::interface::{Access, Target};
+use super::interface::{Access, Backend};
 use super::server::Server;
 use crate::Result;
 use crate::cluster::connection::{ConnectionArguments, HELP_HEADING};
@@ -28,7 +28,7 @@ pub(crate) struct Location {
 }
 
 impl Location {
-    pub(crate) fn open(&self, access: Access) -> Result<Box<dyn Target + '_>> {
+    pub(crate) fn open(&self, access: Access) -> Result<Box<dyn Backend + '_>> {
         match (&self.server, &self.dir) {
             (Some(address), None) => Ok(Box::new(Server::connect(&self.connection, address)?)),
             (None, Some(dir)) => Ok(Box::new(Directory::open(dir, &self.store, access)?)),

@@ -1,4 +1,4 @@
-//! [`Target`], and the descriptions that it returns.
+//! [`Backend`], and the descriptions that it returns.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -108,7 +108,7 @@ pub(crate) struct Reset<'a> {
 }
 
 /// A log. Its errors are those of the library wherever a command may need to tell them apart.
-pub(crate) trait Target {
+pub(crate) trait Backend {
     /// Returns a short description for a screen, with the age of the answers if that matters.
     fn title(&self) -> Result<String>;
     /// Returns how far the answers can be behind the log.

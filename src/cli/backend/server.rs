@@ -1,4 +1,4 @@
-//! A running server as a [`Target`]. The node that the command connects to finds the leaders and coordinators.
+//! A running server as a [`Backend`]. The node that the command connects to finds the leaders and coordinators.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use taffrail::types::{IsolationLevel, TopicId};
 use taffrail::wire::{PartitionInfo, TopicInfo};
 use taffrail::{Error, Offset, ReadOptions, Timestamp, TopicConfig, TopicPartition};
 
-use super::interface::{Details, Reset, Segment, Status, Target, Tier, Topic, Writer};
+use super::interface::{Backend, Details, Reset, Segment, Status, Tier, Topic, Writer};
 use super::session::{Session, rejection};
 use super::writers::ServerWriter;
 use crate::Result;
@@ -33,7 +33,7 @@ impl<'a> Server<'a> {
     }
 }
 
-impl Target for Server<'_> {
+impl Backend for Server<'_> {
     fn title(&self) -> Result<String> {
         Ok(format!("server {}", self.session.address))
     }
