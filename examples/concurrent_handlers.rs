@@ -7,13 +7,17 @@
 //! The service is `serve` and `handle`. It starts a task for each flight, and leaves the rest to the consumer:
 //!
 //! - An aircraft's next flight arrives only when its previous one is done.
-//! - A flight that is dropped arrives again after a backoff.
+//! - A flight that is dropped arrives again after a backoff, so an outage of the database only delays it.
 //! - The number of unfinished flights is limited, and so is the number of tasks.
 //!
-//! A second instance starts after a third of the flights, and the first one stops after two thirds. The database checks
-//! that no flight is stored twice or out of order.
+//! Only a flight that can never be stored, or has failed for hours, becomes a dead letter. `src/guide/runbook.md` shows
+//! how to send dead letters back.
+//!
+//! A second instance starts after a third of the flights, and the first one stops after two thirds. Before that, the
+//! database is down for 3 s. It checks that no flight is stored twice or out of order.
 
 use std::collections::{HashMap, HashSet};
+use std::fmt;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,14 +25,16 @@ use std::time::Duration;
 use taffrail::consumer::{ConsumerRecord, PendingRecord};
 use taffrail::{AsyncProducer, Log, Offset, Record, TopicConfig};
 use tokio::sync::{Mutex, Semaphore};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 type AppResult<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 const FLIGHTS_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/data/flights.jsonl");
 const GROUP: &str = "tracker";
-const MAX_ATTEMPTS: u32 = 3;
+/// Longer than any outage of the database that the service should wait for.
+const GIVE_UP_AFTER: Duration = Duration::from_hours(6);
 const CONNECTIONS: usize = 16;
+const OUTAGE: Duration = Duration::from_secs(3);
 
 /// Runs one instance of the service until `shutdown` completes.
 async fn serve(log: &Log, database: &Arc<Database>, shutdown: impl Future<Output = ()>) -> AppResult<()> {
@@ -54,16 +60,25 @@ async fn serve(log: &Log, database: &Arc<Database>, shutdown: impl Future<Output
 async fn handle(flight: PendingRecord, database: Arc<Database>, producer: AsyncProducer) {
     match database.store(&flight).await {
         Ok(()) => flight.done(),
-        Err(_) if flight.attempt() < MAX_ATTEMPTS => {}
-        Err(_) => match send_dead_letter(&flight, &producer).await {
+        Err(StoreError::Unavailable) if flight.time_since_first_attempt() < GIVE_UP_AFTER => {}
+        Err(error) => match send_dead_letter(&flight, &error, &producer).await {
             Ok(()) => flight.done(),
             Err(error) => eprintln!("cannot send a dead letter: {error}"),
         },
     }
 }
 
-async fn send_dead_letter(flight: &PendingRecord, producer: &AsyncProducer) -> AppResult<()> {
-    let delivery = producer.send("dead-letters", Record::from(flight)).await?;
+/// Copies the flight to another topic, with headers that say where it came from and why it has failed.
+async fn send_dead_letter(flight: &PendingRecord, error: &StoreError, producer: &AsyncProducer) -> AppResult<()> {
+    let partition = flight.partition().to_string();
+    let offset = flight.offset().to_string();
+    let error = error.to_string();
+    let letter = Record::from(flight)
+        .header("origin-topic", flight.topic())
+        .header("origin-partition", &partition)
+        .header("origin-offset", &offset)
+        .header("error", &error);
+    let delivery = producer.send("dead-letters", letter).await?;
     delivery.await?;
     Ok(())
 }
@@ -92,6 +107,9 @@ async fn run() -> AppResult<()> {
         Ok(())
     };
     let second = async {
+        database.wait_for_flights(flights / 6).await;
+        println!("the database is down for {OUTAGE:?}");
+        database.tables.lock().await.down_until = Some(Instant::now() + OUTAGE);
         database.wait_for_flights(flights / 3).await;
         println!("a second instance starts");
         serve(&log, &database, wait_until_caught_up(&log)).await
@@ -100,13 +118,13 @@ async fn run() -> AppResult<()> {
     let dead_letters = usize::try_from(log.high_watermark(("dead-letters", 0))?.0)?;
     log.close()?;
 
-    let Tables { stored, failed_calls, duplicates, out_of_order, .. } = &*database.tables.lock().await;
+    let Tables { stored, rejected, failed_calls, duplicates, out_of_order, .. } = &*database.tables.lock().await;
     let stored = stored.len();
     let result = format!(
         "stored {stored} of {flights} flights despite {failed_calls} failed calls, with {dead_letters} dead letters, \
          {duplicates} duplicates and {out_of_order} out of order"
     );
-    if stored + dead_letters != flights || *duplicates > 0 || *out_of_order > 0 {
+    if stored + dead_letters != flights || dead_letters != rejected.len() || *duplicates > 0 || *out_of_order > 0 {
         return Err(result.into());
     }
     println!("{result}");
@@ -135,6 +153,23 @@ async fn wait_until_caught_up(log: &Log) {
     }
 }
 
+#[derive(Debug)]
+enum StoreError {
+    /// A later attempt can succeed.
+    Unavailable,
+    /// No attempt can succeed.
+    Rejected(&'static str),
+}
+
+impl fmt::Display for StoreError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unavailable => write!(f, "the database is unavailable"),
+            Self::Rejected(reason) => write!(f, "the database has rejected the flight: {reason}"),
+        }
+    }
+}
+
 /// Stands for a remote database. One call in 50 times out, and a cancelled flight is always rejected.
 struct Database {
     connections: Semaphore,
@@ -147,6 +182,8 @@ struct Tables {
     aircraft: HashMap<Vec<u8>, Offset>,
     /// The partition and offset of each stored flight.
     stored: HashSet<(u32, Offset)>,
+    rejected: HashSet<(u32, Offset)>,
+    down_until: Option<Instant>,
     failed_calls: usize,
     duplicates: usize,
     out_of_order: usize,
@@ -158,16 +195,21 @@ impl Database {
     }
 
     /// Overwrites the aircraft's row, as a real database would, whether or not the flight is newer.
-    async fn store(&self, flight: &ConsumerRecord) -> AppResult<()> {
-        let _connection = self.connections.acquire().await?;
+    async fn store(&self, flight: &ConsumerRecord) -> Result<(), StoreError> {
+        let _connection = self.connections.acquire().await.map_err(|_| StoreError::Unavailable)?;
         sleep(Duration::from_millis(fastrand::u64(..8))).await;
 
         let mut tables = self.tables.lock().await;
-        let is_cancelled = flight.value_str().is_some_and(|line| line.contains(r#""dep_delay":null"#));
+        let is_down = tables.down_until.is_some_and(|end| Instant::now() < end);
         let has_timed_out = fastrand::u32(..50) == 0;
-        if is_cancelled || has_timed_out {
+        if is_down || has_timed_out {
             tables.failed_calls += 1;
-            return Err("the database has not stored the flight".into());
+            return Err(StoreError::Unavailable);
+        }
+        let is_cancelled = flight.value_str().is_some_and(|line| line.contains(r#""dep_delay":null"#));
+        if is_cancelled {
+            tables.rejected.insert((flight.partition(), flight.offset()));
+            return Err(StoreError::Rejected("it has no departure"));
         }
         let is_new = tables.stored.insert((flight.partition(), flight.offset()));
         if !is_new {

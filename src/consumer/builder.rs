@@ -13,7 +13,7 @@ use super::handle::Consumer;
 use super::position::{OffsetResetPolicy, StartOffset};
 use super::position_initializer::PositionInitializer;
 use super::position_initializer::group_start::GroupStart;
-use super::processing::{PendingOptions, ProcessingOrder};
+use super::processing::{PendingOptions, ProcessingOrder, RetryBackoff};
 use super::processing_manager::ProcessingManager;
 use super::rebalance::RebalanceListener;
 use crate::clock::MonotonicTime;
@@ -331,6 +331,18 @@ impl ConsumerBuilder {
         self
     }
 
+    /// Sets the delay before a [`PendingRecord`](super::PendingRecord) that was dropped is returned again. The delay
+    /// starts at `initial`, which must be at least 1 ms, and doubles with each attempt up to `max`.
+    ///
+    /// While a partition moves to another member, or the consumer [stops](Consumer::close_gracefully), its delays are
+    /// at most a second.
+    ///
+    /// Default: from 100 ms up to 5 seconds.
+    pub fn retry_backoff(mut self, initial: Duration, max: Duration) -> Self {
+        self.pending.backoff = RetryBackoff { initial, max };
+        self
+    }
+
     /// Sets a listener that is called when partitions are assigned, revoked or lost. Default: none.
     pub fn rebalance_listener(mut self, listener: impl RebalanceListener + 'static) -> Self {
         self.listener = Some(Box::new(listener));
@@ -344,8 +356,8 @@ impl ConsumerBuilder {
     /// - [`Error::InvalidName`] if the group id or a topic name is invalid, or the instance id or rack is empty.
     /// - [`Error::InvalidPattern`] if the pattern is empty or not a valid regular expression.
     /// - [`Error::InvalidConfig`] if the consumer has both a subscription and a manual assignment or has neither, if a
-    ///   timeout is not between 1 ms and 2^31 ms, or if `max_poll_records`, `max_pending_records` or
-    ///   `max_pending_bytes` is 0.
+    ///   timeout is not between 1 ms and 2^31 ms, if `max_poll_records`, `max_pending_records` or `max_pending_bytes`
+    ///   is 0, or if `retry_backoff` starts below 1 ms or above its maximum.
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a manually assigned partition does not exist.
     /// - [`Error::InvalidConfig`] if a new group would start beyond the end of a partition.
     /// - With [`StartOffset::Latest`] or [`StartOffset::Offset`], [`Error::Io`] or [`Error::CorruptCoordinatorState`]

@@ -37,6 +37,7 @@ impl HandlerSettings {
     }
 
     pub(crate) fn apply(self, builder: ConsumerBuilder) -> ConsumerBuilder {
+        let builder = builder.retry_backoff(Duration::from_millis(100), Duration::from_secs(1));
         builder.processing_order(self.order).max_pending_records(self.max_records).max_pending_bytes(self.max_bytes)
     }
 

@@ -13,10 +13,10 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::sync::{Arc, Weak};
 use std::task::Waker;
-use std::time::Duration;
 
 use super::limits::{Amount, SharedLimits};
 use super::partition_queue::{Attempt, Gate, PartitionQueue, ProcessingOrder};
+use super::retry_backoff::{MAX_WHILE_LEAVING, RetryBackoff};
 use crate::clock::{Clock, MonotonicTime};
 use crate::config::invalid_setting;
 use crate::consumer::consumer_record::ConsumerRecord;
@@ -29,12 +29,6 @@ use crate::types::Offset;
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::Mutex;
 
-/// The delay before a dropped record is returned again. It doubles with each attempt. Kafka: `retry.backoff.ms`.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
-
-/// Kafka: `retry.backoff.max.ms`.
-const MAX_BACKOFF: Duration = Duration::from_secs(1);
-
 /// During a slow handover, the limit on records is divided by this number, and applies to the ready and pending ones.
 const SLOW_HANDOVER_DIVISOR: usize = 32;
 
@@ -43,11 +37,13 @@ const SLOW_HANDOVER_DIVISOR: usize = 32;
 pub(in crate::consumer) struct PendingOptions {
     pub(in crate::consumer) order: ProcessingOrder,
     pub(in crate::consumer) limit: Amount,
+    pub(in crate::consumer) backoff: RetryBackoff,
 }
 
 impl Default for PendingOptions {
     fn default() -> Self {
-        Self { order: ProcessingOrder::default(), limit: Amount { records: 1000, bytes: 64 << 20 } }
+        let limit = Amount { records: 1000, bytes: 64 << 20 };
+        Self { order: ProcessingOrder::default(), limit, backoff: RetryBackoff::default() }
     }
 }
 
@@ -59,7 +55,7 @@ impl PendingOptions {
         if self.limit.bytes == 0 {
             return Err(invalid_setting("max_pending_bytes", "must be at least 1"));
         }
-        Ok(())
+        self.backoff.validate()
     }
 }
 
@@ -197,18 +193,23 @@ impl Dispatcher {
         first.is_some() && self.has_valid_lease()
     }
 
+    pub(super) fn now(&self) -> MonotonicTime {
+        self.shared.clock.monotonic()
+    }
+
     /// Makes up to `max_records` ready records pending. The caller must pass each ticket to [`Self::end_attempt`].
     pub(super) fn take(&self, max_records: usize) -> Vec<(Ticket, Attempt)> {
         let mut attempts = Vec::new();
         if !self.has_valid_lease() {
             return attempts;
         }
+        let now = self.now();
         let mut state = self.shared.state.lock();
         while attempts.len() < max_records
             && let Some(id) = state.first_ready()
         {
             state.ready.pop_front();
-            attempts.extend(state.begin_attempt(id));
+            attempts.extend(state.begin_attempt(id, now));
         }
         attempts
     }
@@ -225,8 +226,11 @@ impl Dispatcher {
             Outcome::Dropped => slot.queue.begin_backoff(id.number),
         };
         if let Some(attempts) = failed_attempts {
-            let end = self.shared.clock.monotonic().after(backoff(attempts));
-            state.backoffs.insert((end, id));
+            let mut delay = state.options.backoff.delay(attempts);
+            if gate == Gate::Leaving {
+                delay = delay.min(MAX_WHILE_LEAVING);
+            }
+            state.backoffs.insert((self.now().after(delay), id));
         } else {
             state.update_queue(id.partition, |queue| queue.remove(id.number));
         }
@@ -304,8 +308,18 @@ impl State {
         }
     }
 
-    fn begin_attempt(&mut self, id: RecordId) -> Option<(Ticket, Attempt)> {
-        let attempt = self.partitions.get_mut(&id.partition)?.queue.begin_attempt(id.number)?;
+    /// Makes the backoffs of `partition` end by `latest_end`.
+    fn shorten_backoffs(&mut self, partition: PartitionId, latest_end: MonotonicTime) {
+        let is_too_late = |(end, id): &(MonotonicTime, RecordId)| id.partition == partition && *end > latest_end;
+        let too_late: Vec<_> = self.backoffs.iter().copied().filter(is_too_late).collect();
+        for (end, id) in too_late {
+            self.backoffs.remove(&(end, id));
+            self.backoffs.insert((latest_end, id));
+        }
+    }
+
+    fn begin_attempt(&mut self, id: RecordId, now: MonotonicTime) -> Option<(Ticket, Attempt)> {
+        let attempt = self.partitions.get_mut(&id.partition)?.queue.begin_attempt(id.number, now)?;
         let ticket = self.next_ticket;
         self.next_ticket.0 += 1;
         self.pending.insert(ticket, id);
@@ -332,12 +346,6 @@ impl State {
     }
 }
 
-/// Returns the delay after a record has been dropped for the `attempts`th time.
-fn backoff(attempts: u32) -> Duration {
-    let factor = 2_u32.saturating_pow(attempts.saturating_sub(1));
-    INITIAL_BACKOFF.saturating_mul(factor).min(MAX_BACKOFF)
-}
-
 /// The queue of an assigned partition. Dropping the handle discards the partition's records.
 pub(in crate::consumer) struct QueueHandle {
     dispatcher: Dispatcher,
@@ -349,10 +357,14 @@ impl QueueHandle {
     pub(in crate::consumer) fn configure(&self, gate: Gate, waker: Waker) {
         let mut state = self.dispatcher.shared.state.lock();
         let Some(slot) = state.partitions.get_mut(&self.partition) else { return };
+        let begins_to_leave = gate == Gate::Leaving && slot.queue.gate != Gate::Leaving;
         slot.queue.gate = gate;
         slot.waker = waker;
         let stopped = std::mem::take(&mut slot.stopped);
         state.ready.extend(stopped.into_iter().map(|number| RecordId { partition: self.partition, number }));
+        if begins_to_leave {
+            state.shorten_backoffs(self.partition, self.dispatcher.now().after(MAX_WHILE_LEAVING));
+        }
     }
 
     /// Returns how much the partition may fetch.

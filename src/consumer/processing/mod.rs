@@ -14,6 +14,7 @@ mod dispatcher;
 mod limits;
 mod partition_queue;
 mod pending_record;
+mod retry_backoff;
 mod tracker;
 
 pub(super) use self::dispatcher::{Dispatcher, PendingOptions, QueueHandle, Ticket};
@@ -21,4 +22,5 @@ pub(super) use self::limits::Amount;
 pub(super) use self::partition_queue::Gate;
 pub use self::partition_queue::ProcessingOrder;
 pub use self::pending_record::PendingRecord;
+pub(super) use self::retry_backoff::RetryBackoff;
 pub(super) use self::tracker::ProcessingTracker;

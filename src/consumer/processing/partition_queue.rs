@@ -24,6 +24,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use super::limits::Amount;
+use crate::clock::MonotonicTime;
 use crate::consumer::consumer_record::ConsumerRecord;
 use crate::consumer::position::Position;
 use crate::types::Offset;
@@ -80,6 +81,7 @@ struct Entry {
     fetched_before: u64,
     /// The number of times that a poll has returned the record.
     attempts: u32,
+    first_attempt_at: Option<MonotonicTime>,
     phase: Phase,
 }
 
@@ -89,6 +91,7 @@ pub(super) struct Attempt {
     pub(super) record: ConsumerRecord,
     /// Starts at 1.
     pub(super) number: u32,
+    pub(super) first_attempt_at: MonotonicTime,
 }
 
 #[derive(Debug, Default)]
@@ -206,20 +209,23 @@ impl PartitionQueue {
             }
         }
         self.bytes += record.view().content_bytes();
-        self.unfinished.insert(number, Entry { record, start, fetched_before: self.fetched_count, attempts: 0, phase });
+        let fetched_before = self.fetched_count;
+        let entry = Entry { record, start, fetched_before, attempts: 0, first_attempt_at: None, phase };
+        self.unfinished.insert(number, entry);
         self.fetched_count += 1;
         if phase == Phase::Ready { Some(number) } else { None }
     }
 
     /// Makes a ready record pending.
-    pub(super) fn begin_attempt(&mut self, number: u64) -> Option<Attempt> {
+    pub(super) fn begin_attempt(&mut self, number: u64, now: MonotonicTime) -> Option<Attempt> {
         let entry = self.unfinished.get_mut(&number)?;
         debug_invariant!(entry.phase == Phase::Ready, "a poll returns only ready records");
         entry.phase = Phase::Pending;
         entry.attempts = entry.attempts.saturating_add(1);
+        let first_attempt_at = *entry.first_attempt_at.get_or_insert(now);
         self.pending.insert(number);
         self.returned_end = self.returned_end.max(Some(entry.record.offset().plus(1)));
-        Some(Attempt { record: entry.record.clone(), number: entry.attempts })
+        Some(Attempt { record: entry.record.clone(), number: entry.attempts, first_attempt_at })
     }
 
     /// Removes a pending record that is done, or a lost one. Returns the record that has become ready, if any.

@@ -2,8 +2,10 @@
 
 use std::fmt;
 use std::ops::Deref;
+use std::time::Duration;
 
 use super::dispatcher::{Dispatcher, Outcome, Ticket};
+use crate::clock::MonotonicTime;
 use crate::consumer::consumer_record::ConsumerRecord;
 #[cfg(doc)]
 use crate::error::Error;
@@ -53,9 +55,12 @@ use crate::record::Record;
 /// # Failures
 ///
 /// A record that is dropped is not done, whether its handler has failed, panicked or was cancelled. A poll returns it
-/// again after a backoff, before any later record of its key. The backoff starts at 100 ms, and doubles up to a second.
-/// Nothing else is repeated, the other keys continue, and no poll fails. To give up after some
-/// [attempts](Self::attempt), send the record to another topic, and then mark it as done.
+/// again after a [backoff](crate::consumer::ConsumerBuilder::retry_backoff), before any later record of its key.
+/// Nothing else is repeated, the other keys continue, and no poll fails.
+///
+/// To give up, send the record to another topic, and then mark it as done. Do that if the record can never succeed, or
+/// has been failing for a [long time](Self::time_since_first_attempt). A limit on attempts would also give up on good
+/// records whenever a database is down for a few seconds.
 ///
 /// A record that stays unfinished stops its partition once the partition has used up its share of the limits, or once
 /// 10,000 later records are done. The other partitions continue, unless so many are stuck that one or two records of
@@ -89,6 +94,7 @@ use crate::record::Record;
 pub struct PendingRecord {
     record: ConsumerRecord,
     attempt: u32,
+    first_attempt_at: MonotonicTime,
     dispatcher: Dispatcher,
     ticket: Ticket,
     /// The dispatcher receives this when the value is dropped.
@@ -102,6 +108,7 @@ impl PendingRecord {
         let records = attempts.map(|(ticket, attempt)| Self {
             record: attempt.record,
             attempt: attempt.number,
+            first_attempt_at: attempt.first_attempt_at,
             dispatcher: dispatcher.clone(),
             ticket,
             outcome: Outcome::Dropped,
@@ -123,6 +130,15 @@ impl PendingRecord {
     #[doc(alias = "delivery_count")]
     pub fn attempt(&self) -> u32 {
         self.attempt
+    }
+
+    /// Returns the time since a poll first returned this record. Unlike the record's timestamp, it does not include the
+    /// time that the record has waited in the log, or behind an earlier record of its key.
+    ///
+    /// It starts again whenever the count of [`Self::attempt`] does.
+    #[must_use]
+    pub fn time_since_first_attempt(&self) -> Duration {
+        self.dispatcher.now().since(self.first_attempt_at)
     }
 
     /// Returns `true` if this consumer can no longer vouch for the record, so that its handler should drop it.

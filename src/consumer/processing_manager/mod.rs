@@ -175,7 +175,7 @@ impl ProcessingManager {
 
     fn report_stuck_records(&mut self, fetcher: &Fetcher, now: MonotonicTime) {
         for record in self.dispatcher.failing_records(FAILURES_TO_REPORT + 1) {
-            report_stuck(fetcher, &record, "its handler keeps dropping it, and should give up after some attempts");
+            report_stuck(fetcher, &record, "its handler keeps dropping it, and should give up if it can never succeed");
         }
         // Any other pending record may just be waiting in the application's queue.
         let Some((ticket, record)) = self.dispatcher.oldest_pending() else { return };

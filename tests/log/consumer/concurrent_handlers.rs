@@ -287,7 +287,7 @@ fn backoff_doubles(mode: Mode) {
     let fixture = setup(mode, 1, "a");
     let mut consumer = member(&fixture);
     let mut records = drain(&fixture, &mut consumer);
-    for millis in [100, 200, 400, 800, 1000, 1000] {
+    for millis in [100, 200, 400, 800, 1600, 3200, 5000, 5000] {
         drop(records);
         fixture.advance(Duration::from_millis(millis - 1));
         assert!(consumer.poll_pending(Duration::ZERO).unwrap().is_empty());
