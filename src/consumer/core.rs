@@ -211,7 +211,9 @@ impl ConsumerCore {
 
     /// Fails if the consumer cannot read because its heartbeats fail.
     pub(super) fn check_heartbeats(&self) -> Result<()> {
-        self.session.membership().map_or(Ok(()), |membership| membership.check_heartbeats())
+        self.session
+            .membership()
+            .map_or(Ok(()), |membership| membership.check_heartbeats(membership.coordinator_timeout()))
     }
 
     /// Returns whether the consumer has all the partitions that its group means to give it. Returns `false`

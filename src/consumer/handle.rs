@@ -291,7 +291,7 @@ impl Consumer {
             self.rebalancer.rebalance(&mut self.core)?;
             let ConsumerCore { fetcher, session, .. } = &*self.core;
             let Some(membership) = session.membership().filter(|_| session.is_joining()) else { return Ok(()) };
-            membership.check_heartbeats()?;
+            membership.check_heartbeats(membership.coordinator_timeout())?;
             let deadline = started_at.after(membership.coordinator_timeout());
             if fetcher.now() >= deadline {
                 return Err(Error::wait_timed_out(format!("an assignment from group {:?}", session.group())));

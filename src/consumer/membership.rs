@@ -30,6 +30,9 @@ use crate::util::trace;
 /// How long a consumer waits for the coordinator of a standalone log to load, for example from an object store.
 const STANDALONE_COORDINATOR_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// How often a consumer in a cluster reports that its heartbeats fail. A background error expires after 15 s.
+const FAILURE_REPORT_INTERVAL: Duration = Duration::from_secs(10);
+
 /// Manages one consumer's group membership.
 #[derive(Debug)]
 pub(crate) struct MembershipManager {
@@ -133,9 +136,10 @@ impl MembershipManager {
         self.member.lock().readable(self.now()).is_some()
     }
 
-    /// Fails if the consumer cannot read because its heartbeats fail. Returns each failure once.
-    pub(crate) fn check_heartbeats(&self) -> Result<()> {
-        let failure = self.member.lock().take_failure(self.now(), self.coordinator_timeout());
+    /// Fails if the consumer cannot read because its heartbeats fail. A coordinator that is unavailable gets `timeout`
+    /// to recover. Returns each failure once.
+    pub(crate) fn check_heartbeats(&self, timeout: Duration) -> Result<()> {
+        let failure = self.member.lock().take_failure(self.now(), timeout);
         let Some(error) = failure else { return Ok(()) };
         match self.node.controller().cluster() {
             Some(member) if !member.has_applied_metadata() => Err(member.explain_timeout(error)),
@@ -145,6 +149,11 @@ impl MembershipManager {
 
     pub(super) fn coordinator_timeout(&self) -> Duration {
         self.node.env().cluster().map_or(STANDALONE_COORDINATOR_TIMEOUT, |cluster| cluster.api_timeout)
+    }
+
+    /// Returns the time after which a waiting poll is woken to report that the coordinator is unavailable.
+    pub(super) fn failure_report_interval(&self) -> Duration {
+        if self.node.env().has_failover() { FAILURE_REPORT_INTERVAL } else { STANDALONE_COORDINATOR_TIMEOUT }
     }
 
     /// Returns the identity for offset commits, or `None` if the consumer is not currently a member.
@@ -285,7 +294,7 @@ impl LocalMember for MembershipManager {
         }
         self.process_responses(now);
         self.schedule();
-        let has_failure = self.member.lock().has_failure(now, self.coordinator_timeout());
+        let has_failure = self.member.lock().has_failure(now, self.failure_report_interval());
         if has_failure {
             self.signal.raise();
         }
