@@ -16,7 +16,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use taffrail::config::GroupConfig;
-use taffrail::{Consumer, Durability, Error, Log, Producer, Record, TopicConfig};
+use taffrail::{Consumer, Durability, Log, Producer, Record, TopicConfig};
 
 type AppResult<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
@@ -74,9 +74,9 @@ fn work(mut consumer: Consumer, results: &Sender<usize>, exit: &Receiver<Exit>) 
             results.send(job)?;
         }
         match exit.try_recv() {
-            Err(_) => commit(&mut consumer)?,
+            Err(_) => commit(&mut consumer),
             Ok(Exit::Leave) => {
-                commit(&mut consumer)?;
+                commit(&mut consumer);
                 consumer.close()?;
                 return Ok(());
             }
@@ -90,11 +90,11 @@ fn work(mut consumer: Consumer, results: &Sender<usize>, exit: &Receiver<Exit>) 
     }
 }
 
-fn commit(consumer: &mut Consumer) -> taffrail::Result<()> {
-    match consumer.commit() {
-        // The worker was too slow and lost its partitions. The next poll rejoins, and the jobs are processed again.
-        Err(Error::UnknownMemberId { .. } | Error::FencedMemberEpoch { .. } | Error::StaleMemberEpoch { .. }) => Ok(()),
-        other => other,
+/// A commit fails if the worker has lost its partitions, or during an outage of a cluster. The next poll rejoins the
+/// group, and returns any error that must end the loop.
+fn commit(consumer: &mut Consumer) {
+    if let Err(error) = consumer.commit() {
+        eprintln!("the jobs of a poll may be repeated: {error}");
     }
 }
 

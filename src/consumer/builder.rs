@@ -201,8 +201,8 @@ impl ConsumerBuilder {
     /// Enables automatic commits of the records that the application has processed.
     ///
     /// The consumer commits at the start of a poll once `interval` has elapsed, before partitions are revoked, and in
-    /// [`Consumer::close`]. A periodic commit runs in the background, and a later poll returns its error. Partitions
-    /// are released, and `close` returns, only after their commit has finished.
+    /// [`Consumer::close`]. A periodic commit runs in the background, and a later poll returns its error, unless an
+    /// outage has caused it. Partitions are released, and `close` returns, only after their commit has finished.
     ///
     /// The records of [`Consumer::poll`] count as processed once you poll again, and those of
     /// [`Consumer::poll_pending`] once you mark them as done. Closing does not count, because the handler may have

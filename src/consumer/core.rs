@@ -10,6 +10,7 @@ use super::consumer_records::ConsumerRecords;
 use super::fetcher::poll_size::{BASE_RECORDS, PollSize};
 use super::fetcher::{Fetcher, Handling};
 use super::group_session::{GroupSession, Wait};
+use super::outage;
 use super::position::{FetchPosition, Position};
 use super::position_initializer::PositionInitializer;
 use super::prefetch::background_call::BackgroundCall;
@@ -87,14 +88,14 @@ impl ConsumerCore {
     }
 
     /// Initializes positions if an attempt is due or a lookup of committed offsets is in flight. If the coordinator is
-    /// still loading, a later call retries.
+    /// loading or unavailable, a later call retries.
     pub(super) fn maybe_initialize_positions(&mut self) -> Result<()> {
         if !self.initializer.is_due(&self.fetcher) {
             return Ok(());
         }
         match self.initialize_positions(Wait::Never) {
             Err(error) if matches!(error.last_attempt(), Error::Other(OtherError::CoordinatorLoading { .. })) => Ok(()),
-            result => result,
+            result => outage::wait_out(&self.fetcher, result),
         }
     }
 
@@ -209,11 +210,10 @@ impl ConsumerCore {
         AwaitedRecord::find(&self.fetcher, |_| true)
     }
 
-    /// Fails if the consumer cannot read because its heartbeats fail.
+    /// Fails if the consumer cannot read because its heartbeats fail, unless an outage is the cause.
     pub(super) fn check_heartbeats(&self) -> Result<()> {
-        self.session
-            .membership()
-            .map_or(Ok(()), |membership| membership.check_heartbeats(membership.coordinator_timeout()))
+        let Some(membership) = self.session.membership() else { return Ok(()) };
+        outage::wait_out(&self.fetcher, membership.check_heartbeats(membership.failure_report_interval()))
     }
 
     /// Returns whether the consumer has all the partitions that its group means to give it. Returns `false`
@@ -226,7 +226,15 @@ impl ConsumerCore {
             self.group_description = Some(description);
             return Ok(false);
         };
-        let group = result?;
+        let group = match result {
+            Ok(group) => group,
+            Err(error) => {
+                outage::wait_out(&self.fetcher, Err(error))?;
+                // The next attempt asks again.
+                self.fetcher.signal().raise();
+                return Ok(false);
+            }
+        };
         let Some(member) = group.members.iter().find(|member| member.member_id == identity.member_id) else {
             return Ok(false);
         };

@@ -54,7 +54,10 @@ use crate::util::sync::ProcessLocal;
 ///     for record in &records {
 ///         println!("{}-{} {} {:?}", record.topic(), record.partition(), record.offset(), record.value_str());
 ///     }
-///     consumer.commit()?;
+///     // A commit can fail during an outage. The next poll returns any error that must end the loop.
+///     if let Err(error) = consumer.commit() {
+///         eprintln!("these records may be repeated: {error}");
+///     }
 ///     # break;
 /// }
 /// consumer.close()?;
@@ -161,10 +164,13 @@ impl Consumer {
     /// records from a partition that the group could have reassigned to another member. The only exception is if
     /// [`Log::remove_static_member`](crate::Log::remove_static_member) removed this consumer while it was running.
     ///
-    /// Periodic automatic commits run in the background, and a later poll returns their errors.
-    ///
     /// In a cluster, no poll waits for other nodes beyond `timeout`, so joining can take several polls. No records are
     /// returned from a partition whose revocation waits for a commit, or once the session has expired.
+    ///
+    /// An outage of other nodes is not an error, however long it lasts. Polls keep waiting, and join the group again
+    /// when the nodes return. [`Log::background_errors`](crate::Log::background_errors) reports the outage meanwhile,
+    /// and any automatic commit that has failed because of it. The group then receives those records again, unless a
+    /// later commit covers them.
     ///
     /// # Errors
     ///
@@ -176,12 +182,11 @@ impl Consumer {
     /// - [`Error::FencedInstanceId`] if another consumer took over the instance id, [`Error::GroupMaxSizeReached`] if
     ///   the group is full, or [`Error::InconsistentGroupProtocol`] if its members use Kafka's classic protocol. These
     ///   persist until [`Consumer::subscribe`] is called.
-    /// - A storage error, such as [`Error::Io`], if it keeps the consumer from joining or its session has expired. In a
-    ///   cluster, [`Error::TimedOut`] instead, once the coordinator has been unavailable for
-    ///   [`api_timeout`](crate::config::ClusterConfig::api_timeout()). The consumer keeps trying, and these errors
-    ///   recur until it succeeds.
-    /// - Any error from an automatic commit (see [`Consumer::commit`]) or from the rebalance listener. That includes
-    ///   [`Error::UnknownMemberId`] if processing took so long that the group has removed the consumer.
+    /// - A storage error, such as [`Error::Io`], if it keeps the consumer from joining or its session has expired. The
+    ///   consumer keeps trying, and the error recurs until it succeeds.
+    /// - The error of an earlier automatic commit, such as a storage error, or [`Error::UnknownMemberId`] if processing
+    ///   took so long that the group has removed the consumer.
+    /// - Any error of the rebalance listener.
     /// - [`Error::Closed`] if the log is closed.
     pub fn poll(&mut self, timeout: Duration) -> Result<ConsumerRecords> {
         self.core.confirm_previous_poll();
@@ -564,7 +569,7 @@ impl Consumer {
 /// [`Log::reset_group_offsets`](crate::Log::reset_group_offsets).
 ///
 /// If the consumer has not joined its group yet, all but `seek_to_committed`, `resume` and `paused` join it first,
-/// which can fail like [`Consumer::poll`]. In a cluster, they wait for up to
+/// which can fail like [`Consumer::poll`]. In a cluster, they also fail with [`Error::TimedOut`] after
 /// [`api_timeout`](crate::config::ClusterConfig::api_timeout()). They do not wait for other members to release
 /// partitions.
 ///
@@ -848,6 +853,7 @@ impl Consumer {
     pub(super) fn begin_stop(&mut self, deadline: MonotonicTime) {
         let core = &mut *self.core;
         core.stop = Some(GracefulStop { deadline, result: Ok(()) });
+        core.commits.begin_stop();
         core.fetcher.assignment_mut().leave_all();
         core.fetcher.set_handling(Handling::Concurrent);
     }

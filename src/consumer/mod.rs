@@ -40,6 +40,7 @@ mod fetcher;
 mod group_session;
 mod handle;
 mod membership;
+mod outage;
 mod poll_waiter;
 mod position;
 mod position_initializer;

@@ -65,7 +65,7 @@ impl Consumer {
 ///
 /// ```
 /// # use std::time::Duration;
-/// # use taffrail::{Log, Record, TopicConfig};
+/// # use taffrail::{Error, Log, Record, TopicConfig};
 /// # let directory = tempfile::tempdir()?;
 /// # let log = Log::open(directory.path().join("data"))?;
 /// # log.ensure_topic("orders", TopicConfig::new().partitions(4))?;
@@ -73,12 +73,19 @@ impl Consumer {
 /// # log.producer().open()?.send("orders", Record::new("placed").key("customer-7"))?.wait()?;
 /// let mut consumer = log.consumer("billing").subscribe(["orders"]).open()?;
 /// let mut producer = log.transactional_producer("billing-1").open()?;
-/// loop {
+/// let mut bill = || {
 ///     let mut transaction = consumer.begin_transaction(&mut producer)?;
 ///     for order in &transaction.poll(Duration::from_secs(1))? {
 ///         transaction.send("invoices", Record::new("12.50").key(order.key().unwrap_or_default()))?;
 ///     }
-///     transaction.commit()?;
+///     transaction.commit()
+/// };
+/// loop {
+///     match bill() {
+///         Ok(()) => {}
+///         Err(error @ (Error::ProducerFenced { .. } | Error::Closed { .. })) => return Err(error.into()),
+///         Err(error) => eprintln!("cannot bill: {error}"), // An outage, for example.
+///     }
 ///     # break;
 /// }
 /// # let offsets = log.describe_group("billing")?.offsets;

@@ -17,7 +17,8 @@ use crate::types::{Acks, Compression};
 #[non_exhaustive]
 pub enum BufferFullPolicy {
     /// Frees memory by appending open batches, oldest first, and waits up to this long for batches in flight.
-    /// Returns [`Error::BufferExhausted`] on timeout (Kafka: `max.block.ms`). This is the default, with 60 s.
+    /// Returns [`Error::BufferExhausted`] on timeout (Kafka: `max.block.ms`). This is the default, with 2 minutes,
+    /// so that a send outlasts any outage that the earlier batches do.
     #[doc(alias = "max.block.ms")]
     Block(Duration),
     /// Returns [`Error::BufferExhausted`] immediately.
@@ -26,7 +27,7 @@ pub enum BufferFullPolicy {
 
 impl Default for BufferFullPolicy {
     fn default() -> Self {
-        Self::Block(Duration::from_secs(60))
+        Self::Block(Duration::from_mins(2))
     }
 }
 
@@ -183,7 +184,7 @@ impl ProducerBuilder {
     }
 
     /// Sets the behaviour of `send` when buffer memory is exhausted (Kafka: `max.block.ms`). Default:
-    /// [`BufferFullPolicy::Block`] for 60 s.
+    /// [`BufferFullPolicy::Block`] for 2 minutes.
     #[doc(alias = "max.block.ms")]
     pub fn buffer_full_policy(mut self, policy: BufferFullPolicy) -> Self {
         self.config.buffer_full_policy = policy;

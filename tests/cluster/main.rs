@@ -56,6 +56,8 @@ mod load;
 #[cfg(feature = "slow-tests")]
 mod network;
 mod newer_metadata;
+#[cfg(all(feature = "slow-tests", feature = "raft"))]
+mod outages;
 #[cfg(feature = "slow-tests")]
 mod pauses;
 #[cfg(feature = "slow-tests")]

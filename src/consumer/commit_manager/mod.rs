@@ -26,6 +26,7 @@ use super::committed_offset::{CommittedOffset, ExplicitOffsets, PartitionOffsets
 use super::fetcher::Fetcher;
 use super::group_session::GroupSession;
 use super::membership::MembershipManager;
+use super::outage;
 use super::position::Position;
 use super::processing::QueueHandle;
 use super::subscription_state::{SubscriptionState, TopicPartitionState};
@@ -52,6 +53,8 @@ pub(super) struct CommitManager {
     due_callbacks: VecDeque<(CommitCallback, Result<()>)>,
     /// The error of a failed automatic commit that ran in the background. The next poll returns it.
     auto_commit_error: Option<Error>,
+    /// Set during a graceful stop. It promises to repeat nothing, so it must learn of every commit that fails.
+    is_stopping: bool,
     /// Set from the final commit of a revocation until that revocation ends.
     final_commit: Option<FinalCommit>,
     /// Set while a transaction is open. It has the offsets that were last passed to that transaction.
@@ -89,6 +92,7 @@ impl CommitManager {
             pending: VecDeque::new(),
             due_callbacks: VecDeque::new(),
             auto_commit_error: None,
+            is_stopping: false,
             final_commit: None,
             transaction: None,
         }
@@ -257,6 +261,10 @@ impl CommitManager {
         self.final_commit = None;
     }
 
+    pub(super) const fn begin_stop(&mut self) {
+        self.is_stopping = true;
+    }
+
     /// Makes the final commit of a consumer that closes, if it needs one.
     pub(super) fn commit_for_close(&mut self, fetcher: &mut Fetcher, session: &GroupSession) -> Result<()> {
         if !self.needs_final_commit(fetcher) {
@@ -330,7 +338,12 @@ impl CommitManager {
                     (Recipient::Callback(callback), _) => self.due_callbacks.push_back((callback, result.clone())),
                     // A topic was deleted meanwhile. The next commit leaves it out, and covers the other partitions.
                     (Recipient::Poll, Err(Error::UnknownTopic { .. })) => self.final_commit = None,
-                    (Recipient::Poll, Err(error)) => self.auto_commit_error = Some(error.clone()),
+                    (Recipient::Poll, Err(error)) if self.is_stopping => self.auto_commit_error = Some(error.clone()),
+                    (Recipient::Poll, Err(error)) => {
+                        if let Err(error) = outage::wait_out_commit(fetcher, error) {
+                            self.auto_commit_error = Some(error);
+                        }
+                    }
                     (Recipient::Poll, Ok(())) => {}
                 }
             }

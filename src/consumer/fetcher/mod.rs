@@ -47,6 +47,7 @@ use self::ready_set::ReadySet;
 use self::repeated_reads::RepeatedReads;
 use super::consumer_records::{ConsumerRecords, PartitionRecords};
 use super::membership::MembershipManager;
+use super::outage;
 use super::position::{FetchPosition, OffsetResetPolicy, Position, StartOffset};
 use super::prefetch::position_validation::{self, PositionValidator};
 use super::prefetch::remote_lookups::RemoteLookups;
@@ -766,6 +767,18 @@ impl Fetcher {
     pub(super) fn fetch(&mut self, bound: Option<&FetchBound>) -> Result<FetchOutcome> {
         self.last_error_partition = None;
         self.refresh_metadata()?;
+        let error = match self.fetch_within(bound) {
+            Err(error) => error,
+            outcome => return outcome,
+        };
+        outage::wait_out(self, Err(error))?;
+        self.last_error_partition = None;
+        // A poll that can wait then repeats the request, and gives the other partitions their turns.
+        self.signal().raise();
+        Ok(FetchOutcome::Idle)
+    }
+
+    fn fetch_within(&mut self, bound: Option<&FetchBound>) -> Result<FetchOutcome> {
         let Some(bound) = bound else { return self.fetch_once() };
         let RemainingPartitions { to_fetch, to_validate, has_unknown_ends } = self.remaining_partitions(bound)?;
         if to_fetch.is_empty() && !has_unknown_ends {
