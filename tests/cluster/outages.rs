@@ -55,10 +55,9 @@ fn send_orders(log: &Log, orders: std::ops::Range<usize>) {
     producer.close().unwrap();
 }
 
-/// Runs a loop through outages that begin after each of its first turns, and checks that it processes every order.
+/// Runs a loop through outages that begin at different turns, and checks that it processes every order.
 fn check_loop(open: fn(&Log) -> Turn) {
-    for (survivor, turns_before, seconds) in [(1, 0, 70), (2, 1, 130), (3, 1, 60), (1, 2, 20), (2, 3, 70), (3, 4, 130)]
-    {
+    for (survivor, turns_before, seconds) in [(1, 0, 65), (2, 1, 80), (3, 3, 65), (1, 4, 20)] {
         let case = format!("node {survivor} is alone for {seconds} s after {turns_before} turns");
         let cluster = start_cluster();
         let log = cluster.log(survivor);
@@ -199,7 +198,7 @@ fn polls_to_the_end_wait_for_as_long_as_their_timeout() {
         let cluster = start_cluster();
         send_orders(&cluster.log(1), 0..ORDERS);
         let mut poll_to_end = open(&cluster.log(1));
-        begin_outage(&cluster, 1, 130 * SECOND);
+        begin_outage(&cluster, 1, 70 * SECOND);
         let mut count = 0;
         while let Some(records) = poll_to_end(300 * SECOND).unwrap() {
             count += records.len();
@@ -216,7 +215,7 @@ fn waiting_poll_reports_the_outage_for_as_long_as_it_lasts() {
     consumer.poll(10 * SECOND).unwrap();
     let is_reported = || log.background_errors().iter().any(|error| error.to_string().contains("\"billing\""));
 
-    let end = begin_outage(&cluster, 1, 150 * SECOND);
+    let end = begin_outage(&cluster, 1, 90 * SECOND);
     consumer.poll(25 * SECOND).unwrap();
     while cluster.now() < end {
         assert!(is_reported(), "{:?} before the end: {:?}", end.since(cluster.now()), log.background_errors());

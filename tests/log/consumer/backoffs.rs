@@ -88,7 +88,8 @@ fn long_backoff_does_not_delay_a_handover() {
     let fixture = ClientFixture::with_topic(Mode::Local, "t", 1);
     let mut consumer = consumer_with_a_gap(&fixture);
     consumer.subscribe(["other"]).unwrap();
-    for _ in 0..3 {
+    // The member learns of the revocation from its next heartbeat.
+    for _ in 0..8 {
         consumer.poll_pending(Duration::ZERO).unwrap().into_iter().for_each(PendingRecord::done);
         fixture.advance(SECOND);
     }

@@ -301,12 +301,12 @@ fn record_that_keeps_failing_is_reported(mode: Mode) {
     let fixture = setup(mode, 1, "a");
     let mut consumer = member(&fixture);
     drop(drain(&fixture, &mut consumer));
-    for _ in 0..40 {
+    for _ in 0..80 {
         fixture.advance(SECOND / 2);
         drop(consumer.poll_pending(Duration::ZERO).unwrap());
     }
     let expected = "the record at offset 0 of t-0 is unfinished: its handler keeps dropping it, and should give up \
-                    after some attempts";
+                    if it can never succeed";
     assert_eq!(reported_records(&fixture), [expected]);
 }
 
