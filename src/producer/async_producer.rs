@@ -6,7 +6,7 @@
 use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use super::Producer;
 use super::buffer_pool::Reservation;
@@ -17,6 +17,7 @@ use super::delivery::{Delivery, RecordMetadata};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::log::runtime::client_thread::{ClientThread, Reply};
+use crate::log::runtime::yield_point::{SharedYieldPoint, YieldPoint, yield_if_due};
 use crate::record::builder::Record;
 
 impl ProducerBuilder {
@@ -32,6 +33,7 @@ impl ProducerBuilder {
     ///
     /// If the future is dropped, the producer is closed in the background.
     pub async fn open_async(self) -> Result<AsyncProducer> {
+        yield_if_due().await;
         let thread = Producer::start_thread(&self.node)?;
         let producer = thread.call(|()| self.open()).await?;
         Ok(AsyncProducer::new(producer, thread))
@@ -59,10 +61,17 @@ impl ProducerBuilder {
 /// # })?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Clone)]
 pub struct AsyncProducer {
     producer: Producer,
     thread: ClientThread<()>,
+    /// For the sends through this handle.
+    yield_point: SharedYieldPoint,
+}
+
+impl Clone for AsyncProducer {
+    fn clone(&self) -> Self {
+        Self { producer: self.producer.clone(), thread: self.thread.clone(), yield_point: SharedYieldPoint::default() }
+    }
 }
 
 impl fmt::Debug for AsyncProducer {
@@ -75,17 +84,17 @@ impl AsyncProducer {
     /// Wraps a producer that has no incomplete batches.
     pub(super) fn new(producer: Producer, thread: ClientThread<()>) -> Self {
         producer.attach_thread(thread.clone(), ThreadRole::CallbacksAndAppends);
-        Self { producer, thread }
+        Self { producer, thread, yield_point: SharedYieldPoint::default() }
     }
 
     /// Adds a record to its partition's open batch, like [`Producer::send`], and returns a future for its
     /// acknowledgement. Await both to know that the record is stored: `producer.send(topic, record).await?.await?`.
     ///
-    /// The future of `send` itself normally completes on its first poll. If [buffer
-    /// memory](ProducerBuilder::buffer_memory) is exhausted, or the network is behind with the record's partition, it
-    /// waits as long as [`BufferFullPolicy`] allows. In a cluster, it also waits for the latest metadata before it
-    /// reports an unknown topic or partition. Records for the same partition are stored in the order in which these
-    /// futures completed.
+    /// The future of `send` itself normally completes on its first poll, but sometimes lets other tasks run first. If
+    /// [buffer memory](ProducerBuilder::buffer_memory) is exhausted, or the network is behind with the record's
+    /// partition, it waits as long as [`BufferFullPolicy`] allows. In a cluster, it also waits for the latest metadata
+    /// before it reports an unknown topic or partition. Records for the same partition are stored in the order in which
+    /// these futures completed.
     ///
     /// # Errors
     ///
@@ -96,6 +105,7 @@ impl AsyncProducer {
     ///
     /// The record is accepted by the poll that returns `Ok`. If the future is dropped earlier, the record is not sent.
     pub async fn send(&self, topic: &str, record: Record<'_>) -> Result<DeliveryFuture> {
+        self.yield_point.yield_if_due().await;
         let node = &self.producer.context.node;
         match self.send_with_known_metadata(topic, &record).await {
             Err(error) if error.is_missing_metadata() && node.controller().can_metadata_lag() => {
@@ -243,11 +253,12 @@ pub struct DeliveryFuture {
     delivery: Delivery,
     /// Set by the first poll that finds no result.
     reply: Option<Reply<RecordMetadata>>,
+    yield_point: YieldPoint,
 }
 
 impl DeliveryFuture {
-    pub(super) const fn new(delivery: Delivery) -> Self {
-        Self { delivery, reply: None }
+    pub(super) fn new(delivery: Delivery) -> Self {
+        Self { delivery, reply: None, yield_point: YieldPoint::default() }
     }
 }
 
@@ -255,11 +266,12 @@ impl Future for DeliveryFuture {
     type Output = Result<RecordMetadata>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self { delivery, reply } = self.get_mut();
+        let Self { delivery, reply, yield_point } = self.get_mut();
         if let Some(reply) = reply {
             return Pin::new(reply).poll(context);
         }
         if let Some(result) = delivery.try_wait() {
+            ready!(yield_point.poll(context));
             return Poll::Ready(result);
         }
         // Let the producer's thread flush the batch and do the blocking wait.

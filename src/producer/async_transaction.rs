@@ -25,6 +25,7 @@ use crate::error::Error;
 use crate::error::Result;
 use crate::log::group::state_machine::{DEFAULT_MAX_POLL_INTERVAL, TransactionOffsets};
 use crate::log::runtime::client_thread::{ClientThread, Reply};
+use crate::log::runtime::yield_point::yield_if_due;
 use crate::record::builder::Record;
 
 impl TransactionalProducerBuilder {
@@ -41,6 +42,7 @@ impl TransactionalProducerBuilder {
     /// Once polled, the call continues if the future is dropped. It then still fences the producer that has the
     /// transactional id at that time.
     pub async fn open_async(self) -> Result<AsyncTransactionalProducer> {
+        yield_if_due().await;
         let node = Arc::clone(&self.node);
         let producer_thread = Producer::start_thread(&node)?;
         let thread = ClientThread::open(node.scheduler(), "taffrail-txn", || self.open()).await?;
@@ -138,7 +140,10 @@ impl AsyncTransaction<'_> {
         let AsyncTransactionalProducer { producer, txn_manager, thread } = &*self.producer;
         let result = match txn_manager.check_not_failed() {
             Ok(()) => txn_manager.fail_on_error(producer.send(topic, record).await),
-            Err(error) => Err(error),
+            Err(error) => {
+                yield_if_due().await;
+                Err(error)
+            }
         };
         match result {
             Err(error) if is_fenced_or_aborted(&error) => {

@@ -41,3 +41,4 @@ mod consumer;
 mod executor;
 mod fixture;
 mod producer;
+mod yielding;

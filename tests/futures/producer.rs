@@ -146,8 +146,8 @@ fn futures_do_not_block_while_the_disk_is_stalled(fixture: &Fixture) {
     assert!(poll_once(&mut first).is_none());
     wait_until("a sync stalls", || fixture.started_syncs() > syncs_before);
     for _ in 1..100 {
-        drop(poll_once(producer.send(&topic, Record::new("a"))).unwrap().unwrap());
-        poll_once(transaction.send(&input, Record::new(&[b'a'; 1000]))).unwrap().unwrap();
+        drop(block_on(producer.send(&topic, Record::new("a"))).unwrap());
+        block_on(transaction.send(&input, Record::new(&[b'a'; 1000]))).unwrap();
     }
     assert!(poll_once(producer.flush()).is_none());
     // These futures must not block. Their results do not matter.

@@ -27,6 +27,7 @@ use super::reader::{Reader, ReaderBuilder};
 #[cfg(doc)]
 use crate::error::Error;
 use crate::error::Result;
+use crate::log::runtime::yield_point::yield_if_due;
 use crate::types::{Offset, TopicPartition};
 
 impl ConsumerBuilder {
@@ -111,7 +112,7 @@ impl AsyncConsumer {
     ///
     /// The same as for [`Self::poll`]: dropping the future loses no record.
     pub async fn recv(&mut self) -> Result<ConsumerRecord> {
-        poll_fn(|context| self.poller.poll_record(context)).await
+        self.poller.recv().await
     }
 
     /// Like [`Self::recv`], but returns a record that counts as processed only when you mark it as done. Use this to
@@ -125,6 +126,7 @@ impl AsyncConsumer {
     ///
     /// The same as for [`Self::poll`]: dropping the future loses no record.
     pub async fn recv_pending(&mut self) -> Result<PendingRecord> {
+        yield_if_due().await;
         poll_fn(|context| self.poller.poll_pending_record(context)).await
     }
 
@@ -353,7 +355,7 @@ impl AsyncReader {
     ///
     /// Returns the same errors as [`Reader::poll`].
     pub async fn recv(&mut self) -> Result<ConsumerRecord> {
-        poll_fn(|context| self.poller.poll_record(context)).await
+        self.poller.recv().await
     }
 
     /// Runs `operation` on the reader's thread, like [`AsyncConsumer::call`]. Use this to save a [`Reader::position`],

@@ -28,6 +28,7 @@ use crate::consumer::waker::PollWaker;
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::node::Node;
 use crate::log::runtime::client_thread::{ClientThread, Reply};
+use crate::log::runtime::yield_point::{YieldPoint, yield_if_due};
 use crate::types::TopicId;
 
 /// The longest time for which a consumer returns single records from one poll before it polls again. The limit is
@@ -60,6 +61,7 @@ pub(super) struct AsyncPoller<C> {
     kind: PollKind,
     /// Set once the stream has returned the error of a closed log.
     has_stream_ended: bool,
+    stream_yield_point: YieldPoint,
 }
 
 #[derive(PartialEq, Eq)]
@@ -108,9 +110,18 @@ impl State {
 
 impl<C: BlockingClient> AsyncPoller<C> {
     pub(super) async fn open(node: Arc<Node>, open: impl FnOnce() -> Result<C> + Send + 'static) -> Result<Self> {
+        yield_if_due().await;
         let thread = ClientThread::open(node.scheduler(), "taffrail-poll", open).await?;
         let waker = thread.call(|client| Ok(client.fetcher().waker().clone())).await?;
-        Ok(Self { node, thread, waker, state: State::Idle, kind: PollKind::Unbounded, has_stream_ended: false })
+        Ok(Self {
+            node,
+            thread,
+            waker,
+            state: State::Idle,
+            kind: PollKind::Unbounded,
+            has_stream_ended: false,
+            stream_yield_point: YieldPoint::default(),
+        })
     }
 
     /// Returns the records of one poll.
@@ -145,6 +156,11 @@ impl<C: BlockingClient> AsyncPoller<C> {
         }
     }
 
+    pub(super) async fn recv(&mut self) -> Result<ConsumerRecord> {
+        yield_if_due().await;
+        poll_fn(|context| self.poll_record(context)).await
+    }
+
     /// Returns the next record, which counts as processed once the application asks for another one.
     pub(super) fn poll_record(&mut self, context: &mut Context<'_>) -> Poll<Result<ConsumerRecord>> {
         // A consumer must keep polling while the application works through the records. See `MAX_UNREAD_AGE`.
@@ -175,6 +191,7 @@ impl<C: BlockingClient> AsyncPoller<C> {
         context: &mut Context<'_>,
         poll_item: fn(&mut Self, &mut Context<'_>) -> Poll<Result<T>>,
     ) -> Poll<Option<Result<T>>> {
+        ready!(self.stream_yield_point.poll(context));
         if self.has_stream_ended {
             return Poll::Ready(None);
         }

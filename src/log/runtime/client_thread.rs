@@ -131,34 +131,42 @@ mod futures {
     use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
     use std::pin::Pin;
     use std::sync::Arc;
-    use std::task::{Context, Poll};
+    use std::task::{Context, Poll, ready};
 
     use super::{ClientThread, Scheduler};
     use crate::error::{CloseReason, Result};
     use crate::log::runtime::completion::Completion;
+    use crate::log::runtime::yield_point::{YieldPoint, yield_if_due};
     use crate::util::sync::ProcessLocal;
 
     /// A future for the result of a job. If the job panicked, polling resumes that panic. Dropping the future does not
     /// cancel the job.
-    pub(crate) struct Reply<R>(Arc<Completion<std::thread::Result<Result<R>>>>);
+    pub(crate) struct Reply<R> {
+        output: Arc<Completion<std::thread::Result<Result<R>>>>,
+        yield_point: YieldPoint,
+    }
 
     impl<R> Reply<R> {
         /// Returns a reply, and a second handle on which to call [`Self::complete_with`].
         pub(crate) fn pair() -> (Self, Self) {
             let output = Arc::new(Completion::new());
-            (Self(Arc::clone(&output)), Self(output))
+            let handle = || Self { output: Arc::clone(&output), yield_point: YieldPoint::default() };
+            (handle(), handle())
         }
 
         pub(crate) fn complete_with(self, job: impl FnOnce() -> Result<R>) {
-            self.0.complete(catch_unwind(AssertUnwindSafe(job)));
+            self.output.complete(catch_unwind(AssertUnwindSafe(job)));
         }
     }
 
     impl<R> Future for Reply<R> {
         type Output = Result<R>;
 
-        fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<R>> {
-            match self.0.poll(context) {
+        fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<R>> {
+            if self.output.is_complete() {
+                ready!(self.yield_point.poll(context));
+            }
+            match self.output.poll(context) {
                 Poll::Ready(Ok(result)) => Poll::Ready(result),
                 Poll::Ready(Err(panic)) => resume_unwind(panic),
                 Poll::Pending => Poll::Pending,
@@ -204,6 +212,16 @@ mod futures {
         /// Runs `future` on the node's executor, and waits for it without blocking. This is the counterpart of
         /// [`Self::block_on`], and also fails if the node closes first. Dropping the returned future cancels `future`.
         pub(crate) async fn run_for_client<R: Send + 'static>(
+            &self,
+            future: impl Future<Output = R> + Send + 'static,
+        ) -> Result<R> {
+            let result = self.spawn_and_wait(future).await;
+            // Yield only now, so that the calls start in the order of their first polls.
+            yield_if_due().await;
+            result
+        }
+
+        async fn spawn_and_wait<R: Send + 'static>(
             &self,
             future: impl Future<Output = R> + Send + 'static,
         ) -> Result<R> {

@@ -53,3 +53,5 @@ pub(crate) mod thread_group;
 pub(crate) mod thread_wait;
 pub(crate) mod throttle;
 pub(crate) mod worker_pool;
+#[cfg(feature = "async")]
+pub(crate) mod yield_point;

@@ -4,6 +4,7 @@ use std::fmt;
 
 use super::{Appender, AppenderBuilder, max_batch_size};
 use crate::error::{Error, Result};
+use crate::log::runtime::yield_point::yield_if_due;
 use crate::producer::Producer;
 use crate::producer::async_producer::{AsyncProducer, DeliveryFuture};
 use crate::producer::builder::BufferFullPolicy;
@@ -23,6 +24,7 @@ impl AppenderBuilder {
     ///
     /// If the future is dropped, the takeover may still end earlier appenders.
     pub async fn open_async(self) -> Result<AsyncAppender> {
+        yield_if_due().await;
         let thread = Producer::start_thread(&self.producer.node)?;
         let appender = thread.call(|()| self.open()).await?;
         let producer = AsyncProducer::new(appender.producer.clone(), thread);
@@ -61,6 +63,7 @@ impl AsyncAppender {
     ///
     /// The batch is accepted by the poll that returns `Ok`. If the future is dropped earlier, it is not sent.
     pub async fn append(&mut self, records: &[Record<'_>]) -> Result<DeliveryFuture> {
+        yield_if_due().await;
         let context = &self.appender.producer.context;
         let deadline = context.node.clock().monotonic().after(context.config.delivery_timeout);
         let mut route = self.appender.route()?;
