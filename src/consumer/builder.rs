@@ -22,6 +22,7 @@ use crate::log::group::state_machine::{
     Assignor, DEFAULT_MAX_POLL_INTERVAL, MemberConfig, MemberDetails, Subscription, check_group_id,
 };
 use crate::log::node::Node;
+use crate::log::runtime::call_order::{Subject, Turn};
 use crate::types::{IsolationLevel, TopicPartition};
 use crate::util::collections::SortedSet;
 
@@ -366,7 +367,23 @@ impl ConsumerBuilder {
     ///   for [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     /// - [`Error::Closed`] if the log is closed.
     pub fn open(self) -> Result<Consumer> {
-        self.node.check_open()?;
+        let turn = self.take_turn()?;
+        self.open_in(&turn)
+    }
+
+    pub(super) fn take_turn(&self) -> Result<Turn> {
+        Turn::take(self.node.scheduler(), Subject::Group(self.group.clone()))
+    }
+
+    /// Returns what the consumer's unfinished calls could change after a successor has been opened. The group itself
+    /// keeps an ordinary member from doing so, because that member owns its partitions until it has left.
+    #[cfg(feature = "async")]
+    pub(super) fn subject_of_calls(&self) -> Option<Subject> {
+        let is_ordinary_member = self.partitions.is_empty() && self.details.instance_id.is_none();
+        if is_ordinary_member { None } else { Some(Subject::Group(self.group.clone())) }
+    }
+
+    pub(super) fn open_in(self, turn: &Turn) -> Result<Consumer> {
         self.options.validate()?;
         self.pending.validate()?;
         self.start_offset.validate()?;
@@ -382,7 +399,8 @@ impl ConsumerBuilder {
             }
         }
         let settings = if is_manual { None } else { Some(self.member_settings()?) };
-        let remaining_start = self.start_group(deadline)?;
+        turn.wait()?;
+        let remaining_start = self.start_group(turn, deadline)?;
         let mut initializer = PositionInitializer::new(remaining_start);
         if is_manual {
             initializer.schedule_now();
@@ -407,7 +425,7 @@ impl ConsumerBuilder {
 
     /// Stores the start of a new group if necessary. Returns the start offset for the partitions that still have no
     /// committed offset.
-    fn start_group(&self, deadline: MonotonicTime) -> Result<StartOffset> {
+    fn start_group(&self, turn: &Turn, deadline: MonotonicTime) -> Result<StartOffset> {
         let offset = match self.start_offset {
             StartOffset::Earliest | StartOffset::Time(_) => return Ok(self.start_offset),
             StartOffset::Latest => None,
@@ -421,7 +439,7 @@ impl ConsumerBuilder {
             isolation: self.options.isolation,
             offset,
         };
-        self.node.scheduler().block_on(start.store(deadline))??;
+        self.node.scheduler().block_on(turn.run(start.store(deadline)))??;
         Ok(StartOffset::Earliest)
     }
 

@@ -17,6 +17,7 @@ use crate::log::manager::disk_reserve::DEFAULT_RESERVE_BYTES;
 use crate::log::manager::scrubber::ScrubOptions;
 use crate::log::metadata::state_machine::{Command, Reply, is_internal};
 use crate::log::node::Node;
+use crate::log::runtime::call_order::{Subject, Turn};
 use crate::log::startup::NodeOptions;
 use crate::panic_guard::PanicGuard;
 use crate::partition::{CompactionReport, FetchData, Partition, PartitionHandle, ReadOptions, RecoveryReport};
@@ -994,10 +995,12 @@ impl Log {
         partition: impl Into<TopicPartition>,
         offset: impl Into<CommittedOffset>,
     ) -> Result<()> {
+        self.wait_for_cancelled_calls(group)?;
         groups::commit_offset(self.node(), group, partition.into(), offset.into())
     }
 
-    /// Like [`Self::commit_offset`], for `async` code. If the future is dropped, the offset may still be committed.
+    /// Like [`Self::commit_offset`], for `async` code. If the future is dropped, the offset may still be committed,
+    /// but not after a later call of this log has changed it.
     ///
     /// A node sends up to 256 commits of one group at a time, and the others wait in order. A retry can still take
     /// effect after a later commit, so wait for a partition's commit before you start its next one.
@@ -1014,7 +1017,7 @@ impl Log {
     ) -> Result<()> {
         let commit =
             groups::commit_offset_async(Arc::clone(self.node()), group.to_owned(), partition.into(), offset.into());
-        self.node().scheduler().run_for_client(commit).await?
+        self.node().scheduler().run_in_order(Subject::Group(group.to_owned()), commit).await
     }
 
     /// Returns a group's committed offset for a partition, or `None` if it has none or the group does not exist.
@@ -1114,6 +1117,7 @@ impl Log {
         selector: impl Into<PartitionSelector<'a>>,
         target: OffsetResetTarget,
     ) -> Result<Vec<(TopicPartition, Offset)>> {
+        self.wait_for_cancelled_calls(name)?;
         groups::reset_offsets(self.node(), name, selector.into(), target)
     }
 
@@ -1138,6 +1142,7 @@ impl Log {
         partitions: impl IntoIterator<Item = impl Into<TopicPartition>>,
     ) -> Result<()> {
         let partitions = partitions.into_iter().map(Into::into).collect();
+        self.wait_for_cancelled_calls(name)?;
         self.node().groups().delete_offsets(name, partitions)
     }
 
@@ -1177,7 +1182,13 @@ impl Log {
     /// outcome is then unknown.
     #[doc(alias = "deleteConsumerGroups")]
     pub fn delete_group(&self, name: &str) -> Result<()> {
+        self.wait_for_cancelled_calls(name)?;
         self.node().groups().delete_group(name)
+    }
+
+    /// Waits until no cancelled call can still change the offsets of `group`.
+    fn wait_for_cancelled_calls(&self, group: &str) -> Result<()> {
+        Turn::take(self.node().scheduler(), Subject::Group(group.to_owned()))?.wait()
     }
 
     /// Returns an error for each corrupt record or range that was skipped while loading `__consumer_offsets`.

@@ -39,13 +39,16 @@ impl TransactionalProducerBuilder {
     ///
     /// # Cancellation safety
     ///
-    /// Once polled, the call continues if the future is dropped. It then still fences the producer that has the
-    /// transactional id at that time.
+    /// If the future is dropped, the call may still fence the producer that has the transactional id, but not one that
+    /// this log opens later.
     pub async fn open_async(self) -> Result<AsyncTransactionalProducer> {
         yield_if_due().await;
         let node = Arc::clone(&self.node);
         let producer_thread = Producer::start_thread(&node)?;
-        let thread = ClientThread::open(node.scheduler(), "taffrail-txn", || self.open()).await?;
+        let turn = self.take_turn()?;
+        turn.block_later_calls();
+        let _cancel = turn.cancel_on_drop();
+        let thread = ClientThread::open(node.scheduler(), "taffrail-txn", move || self.open_in(&turn)).await?;
         let (producer, txn_manager) = thread
             .call(|opened| {
                 let producer = opened.producer.clone();

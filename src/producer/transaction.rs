@@ -37,6 +37,7 @@ use crate::error::{Error, Result};
 use crate::log::coordinator::keep_alive::KeepAlive;
 use crate::log::group::state_machine::{DEFAULT_MAX_POLL_INTERVAL, TransactionOffsets};
 use crate::log::node::Node;
+use crate::log::runtime::call_order::{Subject, Turn};
 use crate::log::state_machine::ProducerIdentity;
 use crate::log::transaction::state_machine::MAX_LEASED_TIMEOUT;
 use crate::partition::AppendTicket;
@@ -147,10 +148,22 @@ impl TransactionalProducerBuilder {
     ///   [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     #[doc(alias = "initTransactions")]
     pub fn open(self) -> Result<TransactionalProducer> {
+        let turn = self.take_turn()?;
+        self.open_in(&turn)
+    }
+
+    pub(super) fn take_turn(&self) -> Result<Turn> {
+        Turn::take(self.node.scheduler(), Subject::TransactionalId(self.id.clone()))
+    }
+
+    pub(super) fn open_in(self, turn: &Turn) -> Result<TransactionalProducer> {
         let Self { node, id, timeout, producer } = self;
         let (_, config) = producer.into_validated()?;
         let timeout = timeout.map_or(Timeout::PollInterval(DEFAULT_MAX_POLL_INTERVAL), Timeout::Configured);
-        let identity = node.txn_client().init_producer_id(&id, timeout.duration())?;
+        let deadline = node.env().api_deadline();
+        turn.wait()?;
+        let acquire = node.txn_client().acquire_id(&id, timeout.duration(), deadline);
+        let identity = node.scheduler().block_on(turn.run(acquire))??;
         let keep_alive = node.txn_client().keep_alive(&id);
         let txn_manager = TransactionManager::new(id, Arc::clone(node.txn_client()), identity);
         let producer = Producer::new(node, config, None, Some(Arc::clone(&txn_manager)))?;

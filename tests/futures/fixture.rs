@@ -195,6 +195,16 @@ impl Drop for Fixture {
     }
 }
 
+/// Returns a client-only node 2, whose requests time out soon, and the node 1 that has all partitions and coordinators.
+#[cfg(feature = "slow-tests")]
+pub(super) fn client_and_leader(network: &InProcessNetwork) -> (Log, Log) {
+    let leader = start_leader(&Arc::default(), network);
+    let config = cluster_config().request_timeout(std::time::Duration::from_secs(3));
+    let client = Log::builder("/log").storage(MemoryStorage::new(1).shared());
+    let client = client.cluster(NodeId(2), config, network.join(NodeId(2))).client_only(true).open().unwrap();
+    (client, leader)
+}
+
 fn cluster_config() -> ClusterConfig {
     ClusterConfig::new("test", [NodeId(1)]).session_timeout(WATCHDOG)
 }

@@ -40,5 +40,6 @@ mod closing;
 mod consumer;
 mod executor;
 mod fixture;
+mod overtaking;
 mod producer;
 mod yielding;

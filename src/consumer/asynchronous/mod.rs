@@ -42,11 +42,15 @@ impl ConsumerBuilder {
     /// # Cancellation safety
     ///
     /// If the future is dropped, the consumer never joins, but the [start](Self::start_offset) of a new group may still
-    /// be stored.
+    /// be stored. That happens before this log opens another consumer of the group.
     pub async fn open_async(self) -> Result<AsyncConsumer> {
+        yield_if_due().await;
         let node = Arc::clone(&self.node);
         let max_poll_interval = self.max_poll_interval;
-        let poller = AsyncPoller::open(node, || self.open()).await?;
+        let subject = self.subject_of_calls();
+        let turn = self.take_turn()?;
+        let _cancel = turn.cancel_on_drop();
+        let poller = AsyncPoller::open(node, subject, move || self.open_in(&turn)).await?;
         Ok(AsyncConsumer { poller, max_poll_interval })
     }
 }
@@ -301,8 +305,9 @@ impl ReaderBuilder {
     /// [background threads](crate::LogBuilder::background_threads), [`Error::Io`] if the thread cannot be started, or
     /// any error of [`Self::open`].
     pub async fn open_async(self) -> Result<AsyncReader> {
+        yield_if_due().await;
         let node = Arc::clone(&self.node);
-        let poller = AsyncPoller::open(node, || self.open()).await?;
+        let poller = AsyncPoller::open(node, None, || self.open()).await?;
         Ok(AsyncReader { poller })
     }
 }

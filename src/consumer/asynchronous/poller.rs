@@ -12,6 +12,7 @@
 use std::future::poll_fn;
 use std::iter::Peekable;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -27,6 +28,7 @@ use crate::consumer::processing::{Dispatcher, PendingRecord, ProcessingTracker};
 use crate::consumer::waker::PollWaker;
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::node::Node;
+use crate::log::runtime::call_order::{Subject, Turn};
 use crate::log::runtime::client_thread::{ClientThread, Reply};
 use crate::log::runtime::yield_point::{YieldPoint, yield_if_due};
 use crate::types::TopicId;
@@ -55,6 +57,10 @@ pub(super) trait BlockingClient: 'static {
 pub(super) struct AsyncPoller<C> {
     node: Arc<Node>,
     thread: ClientThread<C>,
+    /// What the jobs that outlive this poller can change. Later calls on it wait for them.
+    subject: Option<Subject>,
+    /// Makes the thread skip a poll that is still queued. That poll could join the group, and replace a static member.
+    is_dropped: Arc<AtomicBool>,
     waker: PollWaker,
     state: State,
     /// The kind of poll that `state` belongs to. Only a call of the same kind can continue that poll.
@@ -109,13 +115,18 @@ impl State {
 }
 
 impl<C: BlockingClient> AsyncPoller<C> {
-    pub(super) async fn open(node: Arc<Node>, open: impl FnOnce() -> Result<C> + Send + 'static) -> Result<Self> {
-        yield_if_due().await;
+    pub(super) async fn open(
+        node: Arc<Node>,
+        subject: Option<Subject>,
+        open: impl FnOnce() -> Result<C> + Send + 'static,
+    ) -> Result<Self> {
         let thread = ClientThread::open(node.scheduler(), "taffrail-poll", open).await?;
         let waker = thread.call(|client| Ok(client.fetcher().waker().clone())).await?;
         Ok(Self {
             node,
             thread,
+            subject,
+            is_dropped: Arc::default(),
             waker,
             state: State::Idle,
             kind: PollKind::Unbounded,
@@ -268,12 +279,18 @@ impl<C: BlockingClient> AsyncPoller<C> {
     }
 
     fn start_poll_with(&mut self, poll: impl FnOnce(&mut C) -> Result<Option<ConsumerRecords>> + Send + 'static) {
-        let reply = self.rewind_and_run(|client| match poll(client)? {
+        self.queue_poll(|client| match poll(client)? {
             None => Ok(State::BoundReached),
             Some(records) if records.is_empty() => Ok(State::Idle),
             Some(records) => Ok(State::Fetched(Box::new(Unread::new(records, client)?))),
         });
-        self.state = State::Polling(reply);
+    }
+
+    /// Queues `poll`, which returns the next state.
+    fn queue_poll(&mut self, poll: impl FnOnce(&mut C) -> Result<State> + Send + 'static) {
+        let is_dropped = Arc::clone(&self.is_dropped);
+        let job = move |client: &mut C| if is_dropped.load(Ordering::Acquire) { Ok(State::Idle) } else { poll(client) };
+        self.state = State::Polling(self.rewind_and_run(job));
     }
 
     /// Waits for the poll in progress, if there is one, and stores its result.
@@ -352,13 +369,12 @@ impl AsyncPoller<Consumer> {
             if let Some(record) = self.take_ready_record() {
                 return Poll::Ready(Ok(record));
             }
-            let reply = self.rewind_and_run(|consumer| {
+            self.queue_poll(|consumer| {
                 consumer.wait_for_ready_records(Duration::MAX)?;
                 let dispatcher = consumer.core.processing.dispatcher().clone();
                 let polled_at = consumer.core.now();
                 Ok(State::Dispatching(Dispatching { dispatcher, polled_at, has_returned_record: false }))
             });
-            self.state = State::Polling(reply);
         }
     }
 
@@ -405,9 +421,17 @@ impl AsyncPoller<Consumer> {
 impl<C> Drop for AsyncPoller<C> {
     fn drop(&mut self) {
         // `is_inherited` is true in a forked child process, where the thread does not exist.
-        if !self.thread.is_inherited() {
-            // End any poll in progress, so that the thread drops the client.
-            self.waker.wake();
+        if self.thread.is_inherited() {
+            return;
+        }
+        self.is_dropped.store(true, Ordering::Release);
+        // End any poll in progress, so that the thread drops the client.
+        self.waker.wake();
+        // A closed log has no turns, and no later calls either.
+        if let Some(subject) = self.subject.take()
+            && let Ok(turn) = Turn::take(self.node.scheduler(), subject)
+        {
+            self.thread.block_later_calls(turn);
         }
     }
 }

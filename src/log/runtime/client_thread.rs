@@ -6,12 +6,13 @@
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::thread::ThreadId;
 use std::time::Duration;
 
 use crossbeam_channel::{Sender, unbounded};
 
+use super::call_order::Turn;
 use super::environment::Environment;
 use super::scheduler::Scheduler;
 use super::thread_wait::ThreadWait;
@@ -30,6 +31,8 @@ pub(crate) struct ClientThread<T> {
     env: Arc<Environment>,
     jobs: ProcessLocal<Sender<Job<T>>>,
     id: ThreadId,
+    /// The thread shares this, and drops it after the `T`.
+    last_turn: Arc<OnceLock<Turn>>,
 }
 
 impl<T: 'static> ClientThread<T> {
@@ -43,7 +46,10 @@ impl<T: 'static> ClientThread<T> {
         env.check_open()?;
         check_background_threads(scheduler)?;
         let (jobs, receiver) = unbounded::<Job<T>>();
+        let last_turn = Arc::new(OnceLock::new());
+        let shared_turn = Arc::clone(&last_turn);
         let spawned = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+            let _dropped_after_state = shared_turn;
             let Some(mut state) = init() else { return };
             for job in receiver {
                 // Ignore a panic, which the panic hook has already reported.
@@ -52,7 +58,7 @@ impl<T: 'static> ClientThread<T> {
         });
         let handle = spawned.map_err(|error| Error::io("start a thread for", env.directory(), error))?;
         let id = handle.thread().id();
-        Ok(Self { env, jobs: ProcessLocal::new(jobs), id })
+        Ok(Self { env, jobs: ProcessLocal::new(jobs), id, last_turn })
     }
 
     /// Fails in a forked child process, where the thread does not exist.
@@ -102,11 +108,23 @@ impl<T> ClientThread<T> {
     pub(crate) fn is_inherited(&self) -> bool {
         self.jobs.is_inherited()
     }
+
+    /// Makes the calls after `turn` wait until all handles are dropped, and the thread has dropped its state.
+    #[cfg(feature = "async")]
+    pub(crate) fn block_later_calls(&self, turn: Turn) {
+        turn.block_later_calls();
+        self.last_turn.get_or_init(|| turn);
+    }
 }
 
 impl<T> Clone for ClientThread<T> {
     fn clone(&self) -> Self {
-        Self { env: Arc::clone(&self.env), jobs: self.jobs.clone(), id: self.id }
+        Self {
+            env: Arc::clone(&self.env),
+            jobs: self.jobs.clone(),
+            id: self.id,
+            last_turn: Arc::clone(&self.last_turn),
+        }
     }
 }
 
@@ -135,7 +153,9 @@ mod futures {
 
     use super::{ClientThread, Scheduler};
     use crate::error::{CloseReason, Result};
+    use crate::log::runtime::call_order::{Subject, Turn};
     use crate::log::runtime::completion::Completion;
+    use crate::log::runtime::executor::Task;
     use crate::log::runtime::yield_point::{YieldPoint, yield_if_due};
     use crate::util::sync::ProcessLocal;
 
@@ -215,16 +235,45 @@ mod futures {
             &self,
             future: impl Future<Output = R> + Send + 'static,
         ) -> Result<R> {
-            let result = self.spawn_and_wait(future).await;
+            let result = match self.spawn_for_client(future) {
+                Ok((task, output)) => {
+                    let _task = ProcessLocal::new(task);
+                    output.await
+                }
+                Err(error) => Err(error),
+            };
             // Yield only now, so that the calls start in the order of their first polls.
             yield_if_due().await;
             result
         }
 
-        async fn spawn_and_wait<R: Send + 'static>(
+        /// Like [`Self::run_for_client`], for a call that changes `subject`. If the returned future is dropped, the
+        /// call takes effect before any later one, or not at all.
+        pub(crate) async fn run_in_order<R: Send + 'static>(
+            self: &Arc<Self>,
+            subject: Subject,
+            call: impl Future<Output = Result<R>> + Send + 'static,
+        ) -> Result<R> {
+            let run = async {
+                let turn = Turn::take(self, subject)?;
+                let _cancel = turn.cancel_on_drop();
+                let (task, output) = self.spawn_for_client(async move {
+                    turn.wait_async().await?;
+                    turn.run(call).await
+                })?;
+                task.detach();
+                output.await?
+            };
+            let result = run.await;
+            yield_if_due().await;
+            result
+        }
+
+        /// Returns the task that runs `future`, and a future for its output that fails if the node closes first.
+        fn spawn_for_client<R: Send + 'static>(
             &self,
             future: impl Future<Output = R> + Send + 'static,
-        ) -> Result<R> {
+        ) -> Result<(Task<()>, impl Future<Output = Result<R>>)> {
             /// Delivers the result when the task ends, even if the executor drops it at shutdown.
             struct Guard<R> {
                 output: Arc<Completion<Option<R>>>,
@@ -246,9 +295,11 @@ mod futures {
                 guard.result = Some(future.await);
                 drop(guard);
             });
-            let _task = ProcessLocal::new(task);
-            let result = output.wait_async().await;
-            result.ok_or_else(|| self.env().client_closed_error(CloseReason::LogClosed))
+            let result = async move {
+                let result = output.wait_async().await;
+                result.ok_or_else(|| self.env().client_closed_error(CloseReason::LogClosed))
+            };
+            Ok((task, result))
         }
     }
 }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use super::background_errors::BackgroundErrors;
+use super::call_order::CallOrder;
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::config::ClusterConfig;
 use crate::error::{CloseReason, Error, Result};
@@ -31,6 +32,7 @@ pub(crate) struct Environment {
     /// Fires when `closed` or `failure` is set.
     stopped: Notify,
     background_errors: BackgroundErrors,
+    call_order: CallOrder,
 }
 
 impl Environment {
@@ -57,6 +59,7 @@ impl Environment {
             failure: OnceLock::new(),
             stopped: Notify::default(),
             background_errors,
+            call_order: CallOrder::default(),
         }
     }
 
@@ -169,6 +172,10 @@ impl Environment {
 
     pub(crate) const fn background_errors(&self) -> &BackgroundErrors {
         &self.background_errors
+    }
+
+    pub(super) const fn call_order(&self) -> &CallOrder {
+        &self.call_order
     }
 
     /// Returns the error that stopped the node, if any, followed by the recent errors of background work.

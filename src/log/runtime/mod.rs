@@ -33,6 +33,7 @@
 //! | `ClientThread` job | anything | one client's callbacks, and the blocking calls behind its futures |
 
 pub(crate) mod background_errors;
+pub(crate) mod call_order;
 pub(crate) mod client_tasks;
 pub(crate) mod client_thread;
 pub(crate) mod clock_driver;

@@ -73,12 +73,23 @@ impl TransactionClient {
     }
 
     /// Acquires a transactional id, after fencing its previous producer and aborting that producer's transaction.
-    pub(crate) fn init_producer_id(&self, id: &str, timeout: Duration) -> Result<ProducerIdentity> {
+    pub(crate) async fn acquire_id(
+        &self,
+        id: &str,
+        timeout: Duration,
+        deadline: MonotonicTime,
+    ) -> Result<ProducerIdentity> {
         // Validate before sending, because some invalid values cannot be encoded in a request.
         validate_id(id)?;
         validate_timeout(timeout)?;
         let request = TxnRequest::InitProducerId { timeout, lease: Some(self.lease_period()), expected: None };
-        self.request_identity(id, request, self.env.api_deadline(), /* attempts */ &mut 0)
+        expect_identity(self.call(id, request, deadline, /* attempts */ &mut 0).await?)
+    }
+
+    /// Blocks on [`Self::acquire_id`].
+    #[cfg(all(test, not(loom)))]
+    pub(crate) fn init_producer_id(&self, id: &str, timeout: Duration) -> Result<ProducerIdentity> {
+        self.scheduler.block_on(self.acquire_id(id, timeout, self.env.api_deadline()))?
     }
 
     /// Returns the period of a transaction's lease. In a cluster, it is that of a group member, so that the input and

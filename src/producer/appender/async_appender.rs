@@ -22,11 +22,14 @@ impl AppenderBuilder {
     ///
     /// # Cancellation safety
     ///
-    /// If the future is dropped, the takeover may still end earlier appenders.
+    /// If the future is dropped, the takeover may still end earlier appenders, but none that this log opens later.
     pub async fn open_async(self) -> Result<AsyncAppender> {
         yield_if_due().await;
         let thread = Producer::start_thread(&self.producer.node)?;
-        let appender = thread.call(|()| self.open()).await?;
+        let turn = self.take_turn()?;
+        turn.block_later_calls();
+        let _cancel = turn.cancel_on_drop();
+        let appender = thread.call(move |()| self.open_in(&turn)).await?;
         let producer = AsyncProducer::new(appender.producer.clone(), thread);
         Ok(AsyncAppender { appender, producer })
     }

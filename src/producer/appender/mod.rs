@@ -22,6 +22,7 @@ use crate::config::invalid_setting;
 use crate::error::{Error, Result};
 use crate::log::fetch::position::Position;
 use crate::log::node::Node;
+use crate::log::runtime::call_order::{Subject, Turn};
 use crate::partition::{AppendCondition, BatchLimits};
 use crate::record::builder::{BatchBuilder, Record};
 use crate::record::header::HEADER_BYTES;
@@ -76,6 +77,15 @@ impl AppenderBuilder {
     ///   again.
     /// - A timeout if a cluster does not respond within [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     pub fn open(self) -> Result<Appender> {
+        let turn = self.take_turn()?;
+        self.open_in(&turn)
+    }
+
+    fn take_turn(&self) -> Result<Turn> {
+        Turn::take(self.producer.node.scheduler(), Subject::Partition(self.partition.clone()))
+    }
+
+    fn open_in(self, turn: &Turn) -> Result<Appender> {
         let Self { producer: mut builder, partition, position } = self;
         let start = match position {
             Some(position) => AppendCondition::At { offset: position.offset, last_epoch: position.leader_epoch },
@@ -99,8 +109,9 @@ impl AppenderBuilder {
         }
 
         let mut appender = Appender { producer, partition, topic_id, next: start };
+        turn.wait()?;
         if start == AppendCondition::Takeover {
-            appender.take_over(deadline)?;
+            appender.take_over(turn, deadline)?;
         }
         Ok(appender)
     }
@@ -200,15 +211,21 @@ impl Appender {
     }
 
     /// Commits the batch that ends earlier appenders.
-    fn take_over(&mut self, deadline: MonotonicTime) -> Result<()> {
+    fn take_over(&mut self, turn: &Turn, deadline: MonotonicTime) -> Result<()> {
         // The leader removes this record. Its key makes it valid in a compacted topic.
         let delivery = self.append(&[Record::tombstone("")])?;
         let Producer { context, accumulator, .. } = &self.producer;
-        let timeout = deadline.since(context.node.clock().monotonic());
-        if matches!(context.mode, SendMode::Cluster(_)) && delivery.wait_timeout(timeout).is_none() {
-            // Stop the retries, which could otherwise end an appender that is opened later.
-            let condition = format!("a leader and enough in-sync replicas of {}", self.partition);
-            accumulator.fail_unacknowledged(&Error::wait_timed_out(condition));
+        if let SendMode::Cluster(_) = context.mode {
+            let scheduler = context.node.scheduler();
+            let completed = async {
+                let completion = scheduler.executor().timeout_at(deadline, accumulator.send_all()).await;
+                let condition = || format!("a leader and enough in-sync replicas of {}", self.partition);
+                completion.ok_or_else(|| Error::wait_timed_out(condition()))
+            };
+            if let Err(error) = scheduler.block_on(turn.run(completed)).flatten() {
+                // Stop the retries, which could otherwise end an appender that is opened later.
+                accumulator.fail_unacknowledged(&error);
+            }
         }
         let takeover = delivery.wait()?;
         self.next = AppendCondition::AfterOwnBatch { offset: takeover.offset.plus(1), kept_in: None };
