@@ -14,6 +14,7 @@ use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
 use crate::log::close_timer::{CloseTimer, close_timed_out, list_partitions};
 use crate::log::manager::local_topics::Topic;
+use crate::log::runtime::client_thread::ClientThread;
 use crate::log::runtime::clock_driver::ClockDriver;
 use crate::log::runtime::executor::{BoxFuture, race};
 use crate::log::runtime::parallelism::Parallelism;
@@ -95,14 +96,36 @@ impl RecordAccumulator {
             BufferFullPolicy::Fail => Err(Error::BufferExhausted { limit }),
             BufferFullPolicy::Block(timeout) => {
                 let deadline = self.context.node.clock().monotonic().after(timeout);
-                let buffer = self.wait_for_buffer(bytes, batch_size, deadline)?;
+                let buffer =
+                    self.wait_for_memory(deadline, || self.context.buffer_pool.try_allocate(bytes, batch_size))?;
                 buffer.ok_or(Error::BufferExhausted { limit })
             }
         }
     }
 
-    /// Reclaims or waits for memory until the allocation succeeds. Returns `None` if `deadline` passes first.
-    fn wait_for_buffer(&self, bytes: usize, batch_size: usize, deadline: MonotonicTime) -> Result<Option<Buffer>> {
+    /// Waits until the callbacks that `thread` has yet to run are within their limit, which is half of the buffer
+    /// memory. Returns the policy for the rest of the send.
+    ///
+    /// They take no memory from the pool, because a callback that sends could then wait for itself.
+    pub(super) fn wait_for_callback_memory(&self, thread: &ClientThread<()>) -> Result<BufferFullPolicy> {
+        let policy = self.context.config.buffer_full_policy;
+        let limit = self.context.buffer_pool.limit();
+        let has_room = || self.context.callback_bytes.load(Ordering::Acquire) <= limit / 2;
+        if has_room() {
+            return Ok(policy);
+        }
+        // The caller exceeds the limit if the callbacks are waiting for it.
+        let Some(_wait) = thread.begin_wait() else { return Ok(policy) };
+        let BufferFullPolicy::Block(timeout) = policy else { return Err(Error::BufferExhausted { limit }) };
+        let clock = self.context.node.clock();
+        let deadline = clock.monotonic().after(timeout);
+        let room = self.wait_for_memory(deadline, || has_room().then_some(()))?;
+        room.ok_or(Error::BufferExhausted { limit })?;
+        Ok(BufferFullPolicy::Block(deadline.since(clock.monotonic())))
+    }
+
+    /// Reclaims or waits for memory until `attempt` succeeds. Returns `None` if `deadline` passes first.
+    fn wait_for_memory<T>(&self, deadline: MonotonicTime, attempt: impl Fn() -> Option<T>) -> Result<Option<T>> {
         let signal = sync::Arc::new(Signal::default());
         // Until these guards are dropped, both the pool and the scheduler raise the signal.
         let _listeners = (self.context.buffer_pool.listen(&signal), self.context.node.scheduler().listen(&signal));
@@ -111,12 +134,12 @@ impl RecordAccumulator {
             self.check_open()?;
             // If the node has failed, no batch will complete and free its memory, so stop waiting.
             self.context.node.check_open()?;
-            if let Some(buffer) = self.reclaim_buffer(bytes, batch_size) {
-                return Ok(Some(buffer));
+            if let Some(value) = self.reclaim_until(&attempt) {
+                return Ok(Some(value));
             }
             let timed_out = !self.context.node.scheduler().wait_with(&signal, deadline, &mut driver);
             if timed_out {
-                return Ok(self.reclaim_buffer(bytes, batch_size));
+                return Ok(self.reclaim_until(&attempt));
             }
         }
     }
@@ -144,10 +167,6 @@ impl RecordAccumulator {
                 pool.notify();
             }
         });
-    }
-
-    fn reclaim_buffer(&self, bytes: usize, batch_size: usize) -> Option<Buffer> {
-        self.reclaim_until(|| self.context.buffer_pool.try_allocate(bytes, batch_size))
     }
 
     /// Flushes open batches, oldest first, until `attempt` succeeds. Skips queues with a batch in flight.

@@ -34,6 +34,8 @@ pub(super) struct ProducerContext {
     pub(super) acknowledged_batches: AtomicU64,
     /// Set by the first send with a callback, or when an async producer is opened.
     pub(super) thread: OnceLock<ProducerThread>,
+    /// The memory of the callbacks that have not returned yet.
+    pub(super) callback_bytes: AtomicUsize,
     /// In a standalone log, the thread that blocks on the disk for `run_with_timeout`, so that the caller can time out.
     /// It is started on first use.
     sync_thread: OnceLock<SyncThread>,
@@ -215,6 +217,7 @@ impl ProducerContext {
             sync_backlog: SyncBacklog::default(),
             acknowledged_batches: AtomicU64::new(0),
             thread: OnceLock::new(),
+            callback_bytes: AtomicUsize::new(0),
             sync_thread: OnceLock::new(),
             failure_count: AtomicU64::new(0),
             failures: Mutex::default(),

@@ -151,10 +151,6 @@ impl Clone for Producer {
     }
 }
 
-/// A send with a callback blocks if this many jobs are queued for the producer's thread. A job runs the callbacks of at
-/// most one batch.
-const MAX_QUEUED_CALLBACK_JOBS: usize = 4096;
-
 impl Producer {
     fn new(
         node: Arc<Node>,
@@ -234,8 +230,15 @@ impl Producer {
     /// the whole batch fails. This can happen if its timestamp grows too old, or if the topic is reconfigured to
     /// require keys.
     pub fn send<'r>(&self, topic: &str, record: impl Borrow<Record<'r>>) -> Result<Delivery> {
-        let record = record.borrow();
-        let policy = self.context.config.buffer_full_policy;
+        self.send_with_latest_metadata(topic, record.borrow(), self.context.config.buffer_full_policy)
+    }
+
+    fn send_with_latest_metadata(
+        &self,
+        topic: &str,
+        record: &Record<'_>,
+        policy: BufferFullPolicy,
+    ) -> Result<Delivery> {
         match self.send_with_policy(topic, record, policy) {
             Err(error) if error.is_missing_metadata() && self.context.node.controller().can_metadata_lag() => {
                 self.context.node.sync_metadata(self.context.node.env().api_deadline())?;
@@ -262,8 +265,12 @@ impl Producer {
     ///
     /// Callbacks run one at a time on a thread of this producer, which the first call starts. For the records that one
     /// thread sent to one partition, they run in the order of the sends. No lock is held, so a callback may use or
-    /// close any producer, or the log. A panic in a callback affects nothing else. If the callbacks fall thousands of
-    /// batches behind, this call blocks until they have caught up.
+    /// close any producer, or the log. A panic in a callback affects nothing else.
+    ///
+    /// The callbacks that have yet to run may take half as much memory as
+    /// [`buffer_memory`](ProducerBuilder::buffer_memory). Each counts with the size of the values that it captures,
+    /// but not with the heap memory that those own. At that limit, this call waits or fails as the [`BufferFullPolicy`]
+    /// says, unless the callbacks are waiting for the caller. A callback can therefore always send.
     ///
     /// Equivalent to Kafka's `send(record, callback)`.
     ///
@@ -302,11 +309,9 @@ impl Producer {
             self.attach_thread(jobs, ThreadRole::Callbacks)
         };
         jobs.check_running()?;
-        if jobs.queued_jobs() >= MAX_QUEUED_CALLBACK_JOBS {
-            jobs.wait_for_jobs();
-        }
+        let policy = self.accumulator.wait_for_callback_memory(jobs)?;
         let scheduler = Arc::clone(self.context.node.scheduler());
-        let delivery = self.send(topic, record)?;
+        let delivery = self.send_with_latest_metadata(topic, record.borrow(), policy)?;
         delivery.on_complete(move |delivery| {
             // `wait` may sync the partition on this thread. The callback must run even if that sync panics.
             let result = scheduler.fail_on_panic(|| delivery.wait());

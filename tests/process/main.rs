@@ -22,6 +22,8 @@ mod batch_memory;
 #[cfg(feature = "slow-tests")]
 mod beside_writer;
 #[cfg(feature = "slow-tests")]
+mod callback_memory;
+#[cfg(feature = "slow-tests")]
 mod cluster;
 #[cfg(feature = "slow-tests")]
 mod compaction_memory;

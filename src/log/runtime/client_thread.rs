@@ -72,8 +72,9 @@ impl<T: 'static> ClientThread<T> {
         let _ = self.jobs.send(Box::new(job));
     }
 
-    pub(crate) fn queued_jobs(&self) -> usize {
-        self.jobs.len()
+    /// Records that the caller waits for this thread. Returns `None` if that would deadlock.
+    pub(crate) fn begin_wait(&self) -> Option<ThreadWait> {
+        ThreadWait::begin(self.id)
     }
 
     /// Blocks until the jobs submitted so far have run. Returns immediately if that would deadlock, because the caller
@@ -87,7 +88,7 @@ impl<T: 'static> ClientThread<T> {
         if self.check_running().is_err() {
             return false;
         }
-        let Some(_wait) = ThreadWait::begin(self.id) else { return false };
+        let Some(_wait) = self.begin_wait() else { return false };
         let signal = sync::Arc::new(Signal::default());
         let guard = RaiseOnDrop(sync::Arc::clone(&signal));
         self.submit(move |_| drop(guard));

@@ -574,13 +574,23 @@ pub(super) struct BatchMetadata {
     pub(super) required_sync: Option<AppendTicket>,
 }
 
+type Callback = Box<dyn FnOnce() + Send>;
+
+/// The memory that a batch keeps while it has callbacks: its completion, and an estimate for its list and its job.
+const CALLBACK_BATCH_BYTES: usize = size_of::<BatchCompletion>() + 160;
+
+/// Returns the memory of a callback, with its allocator's header and its place in a list that may be half empty.
+fn callback_bytes(callback: &Callback) -> usize {
+    size_of_val(&**callback) + 3 * size_of::<Callback>()
+}
+
 /// The result of a batch, shared by the deliveries (the handles that `send` returns) of its records.
 pub(super) struct BatchCompletion {
     pub(super) queue: Arc<PartitionQueue>,
     pub(super) id: BatchId,
     result: OnceLock<Result<BatchMetadata>>,
     /// The callbacks to run on the producer's thread once `result` is set.
-    callbacks: Mutex<Vec<Box<dyn FnOnce() + Send>>>,
+    callbacks: Mutex<Vec<Callback>>,
     is_flush_requested: AtomicBool,
     completed: Latch,
 }
@@ -649,8 +659,10 @@ impl BatchCompletion {
     }
 
     /// Runs `callback` on the producer's thread, which must have been started, once the result is set.
-    pub(super) fn on_complete(self: &Arc<Self>, callback: Box<dyn FnOnce() + Send>) {
+    pub(super) fn on_complete(self: &Arc<Self>, callback: Callback) {
         let mut callbacks = self.callbacks.lock();
+        let batch_bytes = if callbacks.is_empty() { CALLBACK_BATCH_BYTES } else { 0 };
+        self.queue.context.callback_bytes.fetch_add(batch_bytes + callback_bytes(&callback), Ordering::Relaxed);
         callbacks.push(callback);
         // If there are earlier callbacks, the job that runs them also runs this one.
         if callbacks.len() == 1 && self.result.get().is_some() {
@@ -666,6 +678,10 @@ impl BatchCompletion {
 
     fn run_callbacks(&self) {
         let callbacks = std::mem::take(&mut *self.callbacks.lock());
+        if callbacks.is_empty() {
+            return;
+        }
+        let bytes = CALLBACK_BATCH_BYTES + callbacks.iter().map(callback_bytes).sum::<usize>();
         for callback in callbacks {
             let outcome = catch_unwind(AssertUnwindSafe(callback));
             if outcome.is_err() {
@@ -677,6 +693,8 @@ impl BatchCompletion {
                 );
             }
         }
+        self.queue.context.callback_bytes.fetch_sub(bytes, Ordering::Release);
+        self.queue.context.buffer_pool.notify();
     }
 
     /// Makes an async producer's thread flush the batch as if its linger time had expired.

@@ -186,14 +186,33 @@ fn callbacks_that_flush_or_close_each_others_producers_return() {
 }
 
 #[test]
+fn callback_can_send_while_the_callbacks_have_used_up_their_memory() {
+    standalone_and_in_cluster(|log| {
+        // Only the wait for memory can flush these batches.
+        let mut producer = log.producer().linger(HOUR).batch_size(1024).buffer_memory(4096).open().unwrap();
+        let (sender, results) = channel();
+        for _ in 0..200 {
+            let resender = producer.clone();
+            let report = report_to(&sender);
+            let resend = move |_| resender.send_with_callback("t", Record::new("b"), report).unwrap();
+            producer.send_with_callback("t", Record::new("a"), resend).unwrap();
+        }
+        producer.flush().unwrap();
+        producer.flush().unwrap();
+        assert_eq!(results.try_iter().flatten().count(), 200);
+    });
+}
+
+#[test]
 fn callbacks_that_fill_each_others_queues_return() {
     let log = open(in_memory(&MemoryStorage::new(1)));
-    let producers = [(); 2].map(|()| log.producer().acks(taffrail::Acks::Leader).batch_size(1).open().unwrap());
+    let builder = || log.producer().acks(taffrail::Acks::Leader).batch_size(1).buffer_memory(4096);
+    let producers = [(); 2].map(|()| builder().open().unwrap());
     let mut actions: Vec<Box<dyn FnOnce() + Send>> = Vec::new();
     for producer in producers.iter().rev() {
         let other = producer.clone();
         actions.push(Box::new(move || {
-            for _ in 0..4_200 {
+            for _ in 0..200 {
                 other.send_with_callback("t", Record::new("b"), |_| {}).unwrap();
             }
         }));
