@@ -408,7 +408,7 @@ impl ConsumerBuilder {
         let commits = CommitManager::new(&fetcher, &self.group, self.enabled_auto_commit_interval());
         let keep_alive = self.node.groups().keep_alive(&self.group);
         let session = GroupSession::new(self.group, settings, keep_alive);
-        let processing = ProcessingManager::new(&fetcher, self.pending, self.max_poll_interval);
+        let processing = ProcessingManager::new(&fetcher, session.group(), self.pending, self.max_poll_interval);
         let poll_size = PollSize::new();
         let core = ConsumerCore {
             fetcher,

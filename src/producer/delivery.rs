@@ -117,6 +117,8 @@ impl Delivery {
     fn report(&self, result: Result<Acknowledgement>) -> Result<RecordMetadata> {
         if result.is_err() {
             self.batch.queue.context.mark_failures_seen();
+        } else {
+            self.batch.queue.record_acknowledgement(self.batch.id);
         }
         result.map(|position| self.metadata(position))
     }

@@ -282,6 +282,11 @@ impl BatchId {
         self.opened_at
     }
 
+    /// Numbers increase in the order in which a producer opens its batches.
+    pub(super) const fn number(self) -> u64 {
+        self.counter
+    }
+
     pub(super) const fn is_newer_than(self, other: Self) -> bool {
         self.counter > other.counter
     }

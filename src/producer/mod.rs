@@ -613,14 +613,18 @@ fn append_and_sync(accumulator: &RecordAccumulator, metadata: &ProducerMetadata)
         // This also waits for appends on other threads. The context records any failure.
         let _ = queue.flush(FlushScope::All);
         if let Some(sender) = queue.sender.as_standalone() {
-            pending.push((sender, sender.tickets()));
+            pending.push((queue, sender, sender.unsynced()));
         }
     }
     // Wait for every partition, even after an error, and return the first error.
     let parallelism = accumulator.context.node.scheduler().parallelism();
     parallelism.try_sync_each(pending.len(), &|index| {
-        let (sender, tickets) = &pending[index];
-        sender.wait_all_durable(tickets)
+        let (queue, sender, (tickets, last_batch)) = &pending[index];
+        sender.wait_all_durable(tickets)?;
+        if let Some(batch) = last_batch {
+            queue.record_acknowledgement(*batch);
+        }
+        Ok(())
     })
 }
 

@@ -1,13 +1,21 @@
 //! Metric definitions, reported through the `metrics` facade if that feature is enabled.
 //!
-//! Nothing here is called per record. The maintenance thread and lag monitors update gauges and totals periodically,
-//! and rare events are counted as they occur. Counters start when the log is opened, and are not reset if a topic is
-//! deleted and created again. Gauges of deleted topics and groups are reset and then no longer updated.
+//! The maintenance thread and lag monitors update gauges and totals periodically, and rare events are counted as they
+//! occur. Only a [`Timer`] is used for each batch or record, and it does nothing without a recorder. Counters start
+//! when the log is opened, and are not reset if a topic is deleted and created again. Gauges of deleted topics and
+//! groups are reset and then no longer updated.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use super::sync::StaticMutex;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MetricKind {
     Gauge,
     Counter,
+    Histogram,
 }
 
 /// The definition of a metric.
@@ -88,6 +96,16 @@ define_metrics! {
     ALERTS = Counter "taffrail_alerts_total" ["kind"]
         "lag monitor alerts: near_retention_limit, unread_records_deleted, invalid_offset, hot_partition, hold_exceeded, \
          upload_lag, upload_failed";
+    PENDING_RECORDS = Gauge "taffrail_pending_records" ["group", "topic"]
+        "records for concurrent handlers that are not done, including those that wait for their key or a retry";
+    PENDING_OLDEST_AGE_SECONDS = Gauge "taffrail_pending_oldest_age_seconds" ["group", "topic"]
+        "longest time since the first attempt at such a record; 0 if there is none";
+    PENDING_RETRIES = Counter "taffrail_pending_retries_total" ["group", "topic"]
+        "pending records that were dropped, and are returned again";
+    PENDING_DONE_SECONDS = Histogram "taffrail_pending_done_seconds" ["group", "topic"]
+        "time from the first attempt at a pending record until it is done";
+    SEND_ACK_SECONDS = Histogram "taffrail_send_ack_seconds" ["topic"]
+        "time from the first send of a batch until its acknowledgement";
 }
 
 define_metrics! {
@@ -132,10 +150,109 @@ impl Metric {
         let _ = (self, labels, amount);
     }
 
+    /// Returns a handle to a histogram of durations in seconds, for the recorder that is installed now.
+    pub(crate) fn timer(&self, labels: &[&str]) -> Timer {
+        #[cfg(not(feature = "metrics"))]
+        let _ = (self, labels);
+        Timer {
+            #[cfg(feature = "metrics")]
+            histogram: ::metrics::histogram!(self.name, &self.label_pairs(labels)),
+        }
+    }
+
+    /// Returns a new share of a gauge that several clients report to.
+    pub(crate) fn share(&self, labels: &[&str], combine: Combine) -> GaugeShare {
+        static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+        let labels = labels.iter().map(|label| (*label).to_owned()).collect();
+        GaugeShare { metric: *self, labels, combine, id: NEXT_ID.fetch_add(1, Ordering::Relaxed) }
+    }
+
     #[cfg(feature = "metrics")]
     fn label_pairs(&self, values: &[&str]) -> Vec<(&'static str, String)> {
         debug_assert_eq!(self.labels.len(), values.len(), "{}", self.name);
         self.labels.iter().copied().zip(values.iter().map(|value| (*value).to_owned())).collect()
+    }
+}
+
+/// One series of a histogram.
+#[derive(Clone)]
+pub(crate) struct Timer {
+    #[cfg(feature = "metrics")]
+    histogram: ::metrics::Histogram,
+}
+
+impl Timer {
+    /// Adds a sample. `measure` is called only if there is a recorder.
+    #[inline]
+    pub(crate) fn record(&self, measure: impl Fn() -> Duration) {
+        #[cfg(feature = "metrics")]
+        self.histogram.record(LazySample(measure));
+        #[cfg(not(feature = "metrics"))]
+        let _ = (self, measure);
+    }
+}
+
+#[cfg(feature = "metrics")]
+struct LazySample<F>(F);
+
+#[cfg(feature = "metrics")]
+impl<F: Fn() -> Duration> ::metrics::IntoF64 for LazySample<F> {
+    fn into_f64(self) -> f64 {
+        self.0().as_secs_f64()
+    }
+}
+
+/// How the shares of a gauge make up its value.
+#[derive(Clone, Copy)]
+pub(crate) enum Combine {
+    Sum,
+    Max,
+}
+
+/// A metric's name, and its label values.
+type Series = (&'static str, Vec<String>);
+
+/// The value of each share, by its id. Like the recorder, this is common to all logs of the process.
+static SHARES: StaticMutex<BTreeMap<Series, BTreeMap<u64, f64>>> = StaticMutex::new(BTreeMap::new());
+
+/// One client's part of a gauge, until it is dropped. A gauge without shares is 0.
+pub(crate) struct GaugeShare {
+    metric: Metric,
+    labels: Vec<String>,
+    combine: Combine,
+    id: u64,
+}
+
+impl GaugeShare {
+    /// Sets this share, which must not be negative.
+    pub(crate) fn set(&self, value: f64) {
+        self.update(Some(value));
+    }
+
+    fn update(&self, value: Option<f64>) {
+        let series = (self.metric.name, self.labels.clone());
+        // Hold the lock until the gauge is set, so that an older total cannot overwrite a newer one.
+        let mut all_shares = SHARES.lock();
+        let mut shares = all_shares.remove(&series).unwrap_or_default();
+        match value {
+            Some(value) => shares.insert(self.id, value),
+            None => shares.remove(&self.id),
+        };
+        let total = shares.values().fold(0.0, |total, share| match self.combine {
+            Combine::Sum => total + share,
+            Combine::Max => share.max(total),
+        });
+        if !shares.is_empty() {
+            all_shares.insert(series, shares);
+        }
+        let labels: Vec<_> = self.labels.iter().map(String::as_str).collect();
+        self.metric.set(&labels, total);
+    }
+}
+
+impl Drop for GaugeShare {
+    fn drop(&mut self) {
+        self.update(None);
     }
 }
 
@@ -152,6 +269,7 @@ pub(crate) fn describe() {
         match metric.kind {
             MetricKind::Gauge => ::metrics::describe_gauge!(metric.name, metric.description),
             MetricKind::Counter => ::metrics::describe_counter!(metric.name, metric.description),
+            MetricKind::Histogram => ::metrics::describe_histogram!(metric.name, metric.description),
         }
     }
 }
@@ -172,7 +290,7 @@ mod tests {
         let guide = include_str!("../guide/operations.md");
         let line = |metric: &Metric| {
             let labels: Vec<_> = metric.labels.iter().map(|label| format!("`{label}`")).collect();
-            let kind = if metric.kind == MetricKind::Gauge { "gauge" } else { "counter" };
+            let kind = format!("{:?}", metric.kind).to_lowercase();
             format!("| `{}` | {kind} | {} | {} |", metric.name, labels.join(", "), metric.description)
         };
         let documented: Vec<_> = guide.lines().filter(|line| line.starts_with("| `taffrail_")).collect();

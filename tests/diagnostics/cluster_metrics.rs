@@ -1,72 +1,22 @@
-//! The metrics that the nodes of a cluster report.
+//! The metrics that the nodes of a cluster report. The first label is the id of the reporting node.
 
-use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use taffrail::TopicConfig;
 use taffrail::testkit::LogTestExt as _;
 use taffrail::types::NodeId;
 
+use crate::recorder::Values;
 use crate::support::cluster::TestCluster;
 use crate::support::wal;
 
 const PREFIX: &str = "taffrail_cluster_";
 
-/// Stores each metric under its name and label values, separated by spaces. The first label is the id of the reporting
-/// node.
-#[derive(Default)]
-struct Values(RefCell<BTreeMap<String, Arc<AtomicU64>>>);
-
 impl Values {
-    fn register(&self, key: &Key) -> Arc<AtomicU64> {
-        let words: Vec<_> = std::iter::once(key.name()).chain(key.labels().map(metrics::Label::value)).collect();
-        Arc::clone(self.0.borrow_mut().entry(words.join(" ")).or_default())
-    }
-
     #[track_caller]
     fn assert(&self, expected: &[(&str, u32)]) {
         self.assert_with_prefix(PREFIX, expected);
-    }
-
-    #[track_caller]
-    fn assert_all_emitted(&self, prefix: &str) {
-        for name in include_str!("../../src/guide/operations.md").split('`').filter(|name| name.starts_with(prefix)) {
-            assert!(self.0.borrow().keys().any(|key| key.starts_with(name)), "{name} was never emitted");
-        }
-    }
-
-    #[track_caller]
-    fn assert_with_prefix(&self, prefix: &str, expected: &[(&str, u32)]) {
-        for &(key, value) in expected {
-            // A counter stores an integer, and a gauge stores the bits of an `f64`.
-            let bits = if key.contains("_total") { value.into() } else { f64::from(value).to_bits() };
-            let found = self.0.borrow().get(&format!("{prefix}{key}")).map(|found| found.load(Ordering::Relaxed));
-            assert_eq!(found, Some(bits), "{key}");
-        }
-    }
-}
-
-impl Recorder for Values {
-    fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-
-    fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-
-    fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-
-    fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
-        Counter::from_arc(self.register(key))
-    }
-
-    fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> Gauge {
-        Gauge::from_arc(self.register(key))
-    }
-
-    fn register_histogram(&self, _: &Key, _: &Metadata<'_>) -> Histogram {
-        Histogram::noop()
     }
 }
 

@@ -4,10 +4,12 @@
 #[path = "../support/mod.rs"]
 mod support;
 
+mod client_metrics;
 mod cluster_metrics;
 mod debug_output;
 #[cfg(feature = "slow-tests")]
 mod deploys;
 mod events;
+mod recorder;
 mod waits;
 mod warnings;

@@ -13,6 +13,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::sync::{Arc, Weak};
 use std::task::Waker;
+use std::time::Duration;
 
 use super::limits::{Amount, SharedLimits};
 use super::partition_queue::{Attempt, Gate, PartitionQueue, ProcessingOrder};
@@ -27,6 +28,7 @@ use crate::error::Result;
 use crate::ids::PartitionId;
 use crate::types::Offset;
 use crate::util::collections::{SortedMap, SortedSet};
+use crate::util::metrics::{self, Timer};
 use crate::util::sync::Mutex;
 
 /// During a slow handover, the limit on records is divided by this number, and applies to the ready and pending ones.
@@ -76,6 +78,14 @@ pub(super) enum Outcome {
     Dropped,
 }
 
+/// The unfinished and lost records of one topic.
+#[derive(Default)]
+pub(super) struct Backlog {
+    pub(super) records: usize,
+    /// The longest time since a first attempt.
+    pub(super) oldest_age: Duration,
+}
+
 /// The unfinished records of a consumer. Clones share their state.
 #[derive(Clone)]
 pub(in crate::consumer) struct Dispatcher {
@@ -83,6 +93,7 @@ pub(in crate::consumer) struct Dispatcher {
 }
 
 struct Shared {
+    group: String,
     clock: Arc<dyn Clock>,
     state: Mutex<State>,
 }
@@ -106,6 +117,8 @@ struct State {
 
 struct Slot {
     queue: PartitionQueue,
+    topic: Arc<str>,
+    done_timer: Timer,
     /// Wakes the poll, and makes it try this partition.
     waker: Waker,
     /// The numbers of the ready records that the gate has stopped. They are not in [`State::ready`].
@@ -119,7 +132,7 @@ struct SlowHandover {
 }
 
 impl Dispatcher {
-    pub(in crate::consumer) fn new(clock: Arc<dyn Clock>, options: PendingOptions) -> Self {
+    pub(in crate::consumer) fn new(group: &str, clock: Arc<dyn Clock>, options: PendingOptions) -> Self {
         let state = State {
             options,
             partitions: SortedMap::new(),
@@ -132,14 +145,16 @@ impl Dispatcher {
             membership: None,
             slow_handover: None,
         };
-        Self { shared: Arc::new(Shared { clock, state: Mutex::new(state) }) }
+        Self { shared: Arc::new(Shared { group: group.to_owned(), clock, state: Mutex::new(state) }) }
     }
 
     /// Returns the handle of a newly assigned partition's queue, which starts paused.
-    pub(in crate::consumer) fn open_queue(&self, partition: PartitionId) -> QueueHandle {
+    pub(in crate::consumer) fn open_queue(&self, partition: PartitionId, topic: &Arc<str>) -> QueueHandle {
+        let done_timer = metrics::PENDING_DONE_SECONDS.timer(&[self.group(), topic]);
         let mut state = self.shared.state.lock();
         let queue = PartitionQueue::new(state.options.order);
-        let slot = Slot { queue, waker: Waker::noop().clone(), stopped: Vec::new() };
+        let slot =
+            Slot { queue, topic: Arc::clone(topic), done_timer, waker: Waker::noop().clone(), stopped: Vec::new() };
         // The queue of an earlier assignment may still have lost records, which must keep their keys.
         state.partitions.entry(partition).or_insert(slot).queue.gate = Gate::Paused;
         QueueHandle { dispatcher: self.clone(), partition }
@@ -193,6 +208,23 @@ impl Dispatcher {
         first.is_some() && self.has_valid_lease()
     }
 
+    pub(super) fn group(&self) -> &str {
+        &self.shared.group
+    }
+
+    /// Returns the backlog of each topic that has a queue.
+    pub(super) fn backlogs(&self) -> SortedMap<Arc<str>, Backlog> {
+        let now = self.now();
+        let mut backlogs = SortedMap::<_, Backlog>::new();
+        for slot in self.shared.state.lock().partitions.values() {
+            let age = slot.queue.earliest_attempt().map_or_default(|time| now.since(time));
+            let backlog = backlogs.entry(Arc::clone(&slot.topic)).or_default();
+            backlog.records += slot.queue.used().records;
+            backlog.oldest_age = backlog.oldest_age.max(age);
+        }
+        backlogs
+    }
+
     pub(super) fn now(&self) -> MonotonicTime {
         self.shared.clock.monotonic()
     }
@@ -214,17 +246,19 @@ impl Dispatcher {
         attempts
     }
 
-    pub(super) fn end_attempt(&self, ticket: Ticket, outcome: Outcome) {
+    pub(super) fn end_attempt(&self, ticket: Ticket, outcome: Outcome, first_attempt_at: MonotonicTime) {
         let mut state = self.shared.state.lock();
         let Some(id) = state.pending.remove(&ticket) else { return };
         let Some(slot) = state.partitions.get_mut(&id.partition) else { return };
         let waker = slot.waker.clone();
+        let done_timer = slot.done_timer.clone();
         let gate = slot.queue.gate;
         let bytes = slot.queue.record(id.number).map_or(0, |record| record.view().content_bytes());
         let failed_attempts = match outcome {
             Outcome::Done => None,
             Outcome::Dropped => slot.queue.begin_backoff(id.number),
         };
+        let retried_topic = failed_attempts.map(|_| Arc::clone(&slot.topic));
         if let Some(attempts) = failed_attempts {
             let mut delay = state.options.backoff.delay(attempts);
             if gate == Gate::Leaving {
@@ -238,6 +272,12 @@ impl Dispatcher {
         state.count_for_handover(gate, outcome);
         drop(state);
         waker.wake();
+        if outcome == Outcome::Done {
+            done_timer.record(|| self.now().since(first_attempt_at));
+        }
+        if let Some(topic) = retried_topic {
+            metrics::PENDING_RETRIES.increment(&[self.group(), &topic], 1);
+        }
     }
 
     pub(super) fn is_lost(&self, ticket: Ticket) -> bool {

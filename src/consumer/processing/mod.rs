@@ -11,6 +11,7 @@
 //! Invariant: no commit passes the first unfinished or unconfirmed record of a partition.
 
 mod dispatcher;
+mod gauges;
 mod limits;
 mod partition_queue;
 mod pending_record;
@@ -18,6 +19,7 @@ mod retry_backoff;
 mod tracker;
 
 pub(super) use self::dispatcher::{Dispatcher, PendingOptions, QueueHandle, Ticket};
+pub(super) use self::gauges::PendingGauges;
 pub(super) use self::limits::Amount;
 pub(super) use self::partition_queue::Gate;
 pub use self::partition_queue::ProcessingOrder;

@@ -146,6 +146,11 @@ impl PartitionQueue {
         if first.attempts >= attempts { Some(&first.record) } else { None }
     }
 
+    /// Returns the time of the earliest first attempt at an unfinished or lost record.
+    pub(super) fn earliest_attempt(&self) -> Option<MonotonicTime> {
+        self.unfinished.values().chain(self.lost.values()).filter_map(|entry| entry.first_attempt_at).min()
+    }
+
     pub(super) fn record(&self, number: u64) -> Option<&ConsumerRecord> {
         let entry = self.unfinished.get(&number).or_else(|| self.lost.get(&number))?;
         Some(&entry.record)

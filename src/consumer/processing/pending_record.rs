@@ -158,7 +158,7 @@ impl PendingRecord {
 
 impl Drop for PendingRecord {
     fn drop(&mut self) {
-        self.dispatcher.end_attempt(self.ticket, self.outcome);
+        self.dispatcher.end_attempt(self.ticket, self.outcome, self.first_attempt_at);
     }
 }
 

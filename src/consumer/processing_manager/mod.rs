@@ -11,7 +11,7 @@ use self::handover::{Handover, Progress};
 use super::consumer_record::ConsumerRecord;
 use super::consumer_records::{ConsumerRecords, PartitionRecords};
 use super::fetcher::{FetchOutcome, Fetcher, Handling};
-use super::processing::{Dispatcher, Gate, PendingOptions, ProcessingTracker, QueueHandle, Ticket};
+use super::processing::{Dispatcher, Gate, PendingGauges, PendingOptions, ProcessingTracker, QueueHandle, Ticket};
 use super::subscription_state::TopicPartitionState;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
@@ -33,6 +33,8 @@ pub(super) struct ProcessingManager {
     /// The trackers of the partitions that may have unconfirmed records.
     recent: Vec<ProcessingTracker>,
     dispatcher: Dispatcher,
+    /// `None` until there are queues.
+    gauges: Option<Arc<PendingGauges>>,
     max_poll_interval: Duration,
     /// The revision of the assignment that the queues are configured for. `None` until the first poll for pending
     /// records, before which there are no queues.
@@ -46,10 +48,11 @@ pub(super) struct ProcessingManager {
 }
 
 impl ProcessingManager {
-    pub(super) fn new(fetcher: &Fetcher, options: PendingOptions, max_poll_interval: Duration) -> Self {
+    pub(super) fn new(fetcher: &Fetcher, group: &str, options: PendingOptions, max_poll_interval: Duration) -> Self {
         Self {
             recent: Vec::new(),
-            dispatcher: Dispatcher::new(Arc::clone(fetcher.node().clock()), options),
+            dispatcher: Dispatcher::new(group, Arc::clone(fetcher.node().clock()), options),
+            gauges: None,
             max_poll_interval,
             configured_revision: None,
             next_backoff_end: None,
@@ -145,6 +148,9 @@ impl ProcessingManager {
             return;
         }
         self.configured_revision = Some(revision);
+        if self.gauges.is_none() {
+            self.gauges = PendingGauges::register(fetcher.node().env(), &self.dispatcher);
+        }
         let partitions = fetcher.assignment().len();
         self.dispatcher.configure(partitions, fetcher.membership());
         for index in 0..partitions {
@@ -152,7 +158,7 @@ impl ProcessingManager {
             let state = fetcher.assignment_mut().state_mut(index);
             let gate = gate_of(state);
             let partition = state.partition_id();
-            let queue = state.queue.get_or_insert_with(|| self.dispatcher.open_queue(partition));
+            let queue = state.queue.get_or_insert_with(|| self.dispatcher.open_queue(partition, &state.topic));
             queue.configure(gate, waker);
         }
     }

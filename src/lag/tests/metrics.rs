@@ -81,7 +81,7 @@ impl Recorder for TestRecorder {
     }
 
     fn describe_histogram(&self, key: KeyName, _: Option<Unit>, _: SharedString) {
-        panic!("{key:?}");
+        self.described.lock().insert(key.as_str().to_owned(), MetricKind::Histogram);
     }
 
     fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
@@ -124,8 +124,9 @@ fn run_workload() -> Fixture {
 fn every_declared_metric_is_emitted() {
     let recorder = TestRecorder::default();
     with_local_recorder(&recorder, run_workload);
-    // `tests/diagnostics/cluster_metrics.rs` checks the metrics that need several nodes or an object store.
-    let is_checked_there = |name: &str| name.starts_with("taffrail_cluster_") || name.starts_with("taffrail_tier_");
+    // `tests/diagnostics` checks the metrics that need several nodes, an object store or clients.
+    let prefixes = ["taffrail_cluster_", "taffrail_tier_", "taffrail_pending_", "taffrail_send_"];
+    let is_checked_there = |name: &str| prefixes.iter().any(|prefix| name.starts_with(prefix));
     for metric in all().filter(|metric| !is_checked_there(metric.name)) {
         let values = recorder.values.lock();
         let mut keys = values.keys().filter(|key| key.starts_with(&format!("{}{{", metric.name))).peekable();

@@ -329,6 +329,7 @@ impl Worker for Maintenance {
         }
         if are_metrics_due {
             self.log_manager.metrics().report_topics();
+            self.env.client_gauges().report();
         }
         if is_checkpoint_due && let Err(error) = self.run_if_open(|| self.log_manager.save_checkpoints()) {
             report_error!(self.env, &error, "failed to write checkpoints");

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use super::background_errors::BackgroundErrors;
 use super::call_order::CallOrder;
+use super::client_gauges::ClientGauges;
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::config::ClusterConfig;
 use crate::error::{CloseReason, Error, Result};
@@ -33,6 +34,7 @@ pub(crate) struct Environment {
     stopped: Notify,
     background_errors: BackgroundErrors,
     call_order: CallOrder,
+    client_gauges: ClientGauges,
 }
 
 impl Environment {
@@ -60,6 +62,7 @@ impl Environment {
             stopped: Notify::default(),
             background_errors,
             call_order: CallOrder::default(),
+            client_gauges: ClientGauges::default(),
         }
     }
 
@@ -174,6 +177,10 @@ impl Environment {
         &self.background_errors
     }
 
+    pub(crate) const fn client_gauges(&self) -> &ClientGauges {
+        &self.client_gauges
+    }
+
     pub(super) const fn call_order(&self) -> &CallOrder {
         &self.call_order
     }
@@ -206,6 +213,7 @@ impl Environment {
     pub(crate) fn mark_closed(&self, reason: CloseReason) -> bool {
         let was_open = self.closed.set(reason).is_ok();
         self.stopped.notify();
+        self.client_gauges.close();
         was_open
     }
 

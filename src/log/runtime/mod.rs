@@ -34,6 +34,7 @@
 
 pub(crate) mod background_errors;
 pub(crate) mod call_order;
+pub(crate) mod client_gauges;
 pub(crate) mod client_tasks;
 pub(crate) mod client_thread;
 pub(crate) mod clock_driver;

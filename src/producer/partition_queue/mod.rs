@@ -27,6 +27,7 @@
 //! - Records keep their push order, within a batch and across batches.
 //! - Every batch is open, full, owned by the holder of the send lock, queued in the cluster sender, or complete.
 
+mod ack_timer;
 mod cluster_sender;
 mod sender;
 mod standalone_sender;
@@ -37,6 +38,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use self::ack_timer::AckTimer;
 use self::cluster_sender::ClusterSender;
 use self::sender::Sender;
 pub(super) use self::standalone_sender::{StandaloneSender, SyncOutcome};
@@ -51,7 +53,7 @@ use crate::partition::{AppendCondition, AppendTicket, BatchLimits};
 use crate::record::builder::{BatchBuilder, Record};
 use crate::types::{Compression, Timestamp, TopicPartition};
 use crate::util::sync::{Latch, Mutex};
-use crate::util::trace;
+use crate::util::{metrics, trace};
 
 /// A producer's state for one partition.
 pub(super) struct PartitionQueue {
@@ -63,6 +65,7 @@ pub(super) struct PartitionQueue {
     pub(super) batch_size: BatchSize,
     batches: Mutex<UnsentBatches>,
     pub(super) sender: Sender,
+    ack_timer: AckTimer,
 }
 
 /// The batches that no thread has taken yet.
@@ -154,6 +157,7 @@ impl PartitionQueue {
             batch_size: BatchSize::new(context, topic.partition_count(), first_buffer_bytes),
             batches: Mutex::default(),
             sender,
+            ack_timer: AckTimer::new(&topic.name),
         })
     }
 
@@ -494,6 +498,12 @@ impl PartitionQueue {
         }
     }
 
+    /// Measures the time until the acknowledgement of `batch`, which the caller has just learned of.
+    #[inline]
+    pub(super) fn record_acknowledgement(&self, batch: BatchId) {
+        self.ack_timer.record(batch, &**self.context.node.clock());
+    }
+
     /// Logs a batch failure, because there may be no caller left to observe it.
     pub(super) fn log_failure(&self, error: &Error) {
         trace::warn!(
@@ -640,6 +650,9 @@ impl BatchCompletion {
     fn set_result(self: &Arc<Self>, result: Result<BatchMetadata>) {
         // If the batch already has a result, that result is kept.
         let _ = self.result.set(result);
+        if metrics::ENABLED && matches!(self.queue.sender.try_wait(self), Some(Ok(_))) {
+            self.queue.record_acknowledgement(self.id);
+        }
         if self.queue.context.thread.get().is_some() && !self.callbacks.lock().is_empty() {
             self.submit_callbacks();
         }

@@ -20,6 +20,7 @@ use crate::producer::sequencer::Sequencer;
 use crate::producer::transaction_manager::{TransactionManager, TxnPartition};
 use crate::record::builder::BatchBuilder;
 use crate::types::{Acks, Sequence, TopicId, TopicPartition};
+use crate::util::metrics;
 use crate::util::sync::Mutex;
 
 pub(in crate::producer) struct StandaloneSender {
@@ -39,6 +40,8 @@ struct SendState {
     metadata_version: Option<u64>,
     /// The latest append, until it is known to be durable.
     last_ticket: Option<AppendTicket>,
+    /// The batch of the latest append.
+    last_batch: Option<BatchId>,
     /// Appends that preceded a reopen or truncation and are not yet known to be durable or lost.
     stale_tickets: Vec<AppendTicket>,
     /// `None` until this partition first joins a transaction.
@@ -82,6 +85,9 @@ impl StandaloneSender {
         let result = Err(Error::Internal { reason: "a thread panicked while appending the batch" });
         let mut in_flight = InFlightBatch { batch, result };
         in_flight.result = in_flight.batch.with_compression(|builder| self.append(state, builder, condition));
+        if in_flight.result.is_ok() {
+            state.last_batch = Some(in_flight.batch.completion.id);
+        }
         in_flight.result.clone().map(drop)
     }
 
@@ -304,9 +310,13 @@ impl StandaloneSender {
         Ok(if self.leader.was_recovered(ticket) { SyncOutcome::Durable } else { SyncOutcome::Lost })
     }
 
-    /// Returns the tickets that cover all appends so far, unless those are known to be durable.
-    pub(in crate::producer) fn tickets(&self) -> Vec<AppendTicket> {
-        self.send_state.lock().tickets()
+    /// Returns the tickets that cover all appends so far, unless those are known to be durable. Also returns the latest
+    /// batch if it still waits for a sync, and its acknowledgement should be measured.
+    pub(in crate::producer) fn unsynced(&self) -> (Vec<AppendTicket>, Option<BatchId>) {
+        let state = self.send_state.lock();
+        let is_unsynced = |ticket| self.leader.poll_durable(ticket).is_none();
+        let is_measured = metrics::ENABLED && state.last_ticket.is_some_and(is_unsynced);
+        (state.tickets(), if is_measured { state.last_batch } else { None })
     }
 
     /// Blocks until the appends of `tickets` are durable, if `acks` requires it.
