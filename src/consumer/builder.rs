@@ -22,7 +22,8 @@ use crate::log::group::state_machine::{
     Assignor, DEFAULT_MAX_POLL_INTERVAL, MemberConfig, MemberDetails, Subscription, check_group_id,
 };
 use crate::log::node::Node;
-use crate::log::runtime::call_order::{Subject, Turn};
+use crate::log::runtime::call_order::Subject;
+use crate::log::runtime::turn::Turn;
 use crate::types::{IsolationLevel, TopicPartition};
 use crate::util::collections::SortedSet;
 

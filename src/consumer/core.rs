@@ -8,9 +8,8 @@ use super::commit_manager::CommitManager;
 use super::committed_offset::ExplicitOffsets;
 use super::consumer_records::ConsumerRecords;
 use super::fetcher::poll_size::{BASE_RECORDS, PollSize};
-use super::fetcher::{Fetcher, Handling};
+use super::fetcher::{Fetcher, Handling, outage};
 use super::group_session::{GroupSession, Wait};
-use super::outage;
 use super::position::{FetchPosition, Position};
 use super::position_initializer::PositionInitializer;
 use super::prefetch::background_call::BackgroundCall;
@@ -95,7 +94,7 @@ impl ConsumerCore {
         }
         match self.initialize_positions(Wait::Never) {
             Err(error) if matches!(error.last_attempt(), Error::Other(OtherError::CoordinatorLoading { .. })) => Ok(()),
-            result => outage::wait_out(&self.fetcher, result),
+            result => outage::wait_out(self.fetcher.node().env(), result),
         }
     }
 
@@ -213,7 +212,7 @@ impl ConsumerCore {
     /// Fails if the consumer cannot read because its heartbeats fail, unless an outage is the cause.
     pub(super) fn check_heartbeats(&self) -> Result<()> {
         let Some(membership) = self.session.membership() else { return Ok(()) };
-        outage::wait_out(&self.fetcher, membership.check_heartbeats(membership.failure_report_interval()))
+        outage::wait_out(self.fetcher.node().env(), membership.check_heartbeats(membership.failure_report_interval()))
     }
 
     /// Returns whether the consumer has all the partitions that its group means to give it. Returns `false`
@@ -229,7 +228,7 @@ impl ConsumerCore {
         let group = match result {
             Ok(group) => group,
             Err(error) => {
-                outage::wait_out(&self.fetcher, Err(error))?;
+                outage::wait_out(self.fetcher.node().env(), Err(error))?;
                 // The next attempt asks again.
                 self.fetcher.signal().raise();
                 return Ok(false);

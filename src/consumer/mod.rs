@@ -40,7 +40,6 @@ mod fetcher;
 mod group_session;
 mod handle;
 mod membership;
-mod outage;
 mod poll_waiter;
 mod position;
 mod position_initializer;

@@ -28,8 +28,9 @@ use crate::consumer::processing::{Dispatcher, PendingRecord, ProcessingTracker};
 use crate::consumer::waker::PollWaker;
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::node::Node;
-use crate::log::runtime::call_order::{Subject, Turn};
+use crate::log::runtime::call_order::Subject;
 use crate::log::runtime::client_thread::{ClientThread, Reply};
+use crate::log::runtime::turn::Turn;
 use crate::log::runtime::yield_point::{YieldPoint, yield_if_due};
 use crate::types::TopicId;
 

@@ -23,10 +23,9 @@ use std::time::Duration;
 
 use self::queue::{CommitId, CommitQueue, FinishedCommit, OffsetEntry, OffsetsWithTopicIds, Owner};
 use super::committed_offset::{CommittedOffset, ExplicitOffsets, PartitionOffsets};
-use super::fetcher::Fetcher;
+use super::fetcher::{Fetcher, outage};
 use super::group_session::GroupSession;
 use super::membership::MembershipManager;
-use super::outage;
 use super::position::Position;
 use super::processing::QueueHandle;
 use super::subscription_state::{SubscriptionState, TopicPartitionState};
@@ -340,7 +339,7 @@ impl CommitManager {
                     (Recipient::Poll, Err(Error::UnknownTopic { .. })) => self.final_commit = None,
                     (Recipient::Poll, Err(error)) if self.is_stopping => self.auto_commit_error = Some(error.clone()),
                     (Recipient::Poll, Err(error)) => {
-                        if let Err(error) = outage::wait_out_commit(fetcher, error) {
+                        if let Err(error) = outage::wait_out_commit(fetcher.node().env(), error) {
                             self.auto_commit_error = Some(error);
                         }
                     }

@@ -31,6 +31,7 @@
 mod buffer_pool;
 mod collector;
 mod end_offsets;
+pub(super) mod outage;
 pub(super) mod poll_size;
 mod ready_set;
 mod repeated_reads;
@@ -47,7 +48,6 @@ use self::ready_set::ReadySet;
 use self::repeated_reads::RepeatedReads;
 use super::consumer_records::{ConsumerRecords, PartitionRecords};
 use super::membership::MembershipManager;
-use super::outage;
 use super::position::{FetchPosition, OffsetResetPolicy, Position, StartOffset};
 use super::prefetch::position_validation::{self, PositionValidator};
 use super::prefetch::remote_lookups::RemoteLookups;
@@ -771,7 +771,7 @@ impl Fetcher {
             Err(error) => error,
             outcome => return outcome,
         };
-        outage::wait_out(self, Err(error))?;
+        outage::wait_out(self.node.env(), Err(error))?;
         self.last_error_partition = None;
         // A poll that can wait then repeats the request, and gives the other partitions their turns.
         self.signal().raise();

@@ -1,26 +1,11 @@
-//! Keeps a cancelled call from taking effect after a later one.
-//!
-//! Dropping a future does not stop the thread or the request behind it. Suppose that an application drops the open of
-//! a transactional producer, and opens it again. If the first call's thread ran last, it would fence the new producer.
-//!
-//! Each such call therefore takes a [`Turn`] when it is made, and first waits for the earlier calls on the same
-//! [`Subject`] that *block* it. A call blocks the later ones from the time when it is cancelled. A cancelled call that
-//! has not begun does nothing. One that has begun gets [`GRACE_PERIOD`] to finish, and then stops its retries, because
-//! a later call on another node cannot wait for it.
+//! The unfinished calls of a log that later calls must wait for. See `turn`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
-use super::executor::race;
-use super::scheduler::Scheduler;
-use crate::error::{Error, Result};
 use crate::types::TopicPartition;
 use crate::util::collections::SortedMap;
 use crate::util::sync::{Latch, Mutex};
-
-/// Long enough for the response to a request that is in flight, and shorter than the timeout of one that is lost.
-const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// What a call changes.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,9 +18,8 @@ pub(crate) enum Subject {
     Group(String),
 }
 
-/// The calls of one log that block later calls.
 #[derive(Default)]
-pub(crate) struct CallOrder(Mutex<State>);
+pub(super) struct CallOrder(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -43,14 +27,14 @@ struct State {
     blocking: SortedMap<(Subject, u64), Arc<Call>>,
 }
 
-struct Call {
+pub(super) struct Call {
     subject: Subject,
     number: u64,
     /// Changes only under the lock of the [`CallOrder`].
     is_finished: AtomicBool,
-    is_cancelled: AtomicBool,
     finished: Latch,
-    cancelled: Latch,
+    pub(super) is_cancelled: AtomicBool,
+    pub(super) cancelled: Latch,
 }
 
 impl Call {
@@ -60,118 +44,46 @@ impl Call {
 }
 
 impl CallOrder {
-    fn block_later_calls(&self, call: &Arc<Call>) {
+    /// Returns a new call, which comes after all calls so far.
+    pub(super) fn begin(&self, subject: Subject) -> Arc<Call> {
+        let mut state = self.0.lock();
+        state.next_number += 1;
+        Arc::new(Call {
+            subject,
+            number: state.next_number,
+            is_finished: AtomicBool::new(false),
+            finished: Latch::default(),
+            is_cancelled: AtomicBool::new(false),
+            cancelled: Latch::default(),
+        })
+    }
+
+    pub(super) fn block_later_calls(&self, call: &Arc<Call>) {
         let mut state = self.0.lock();
         if !call.is_finished.load(Ordering::Relaxed) {
             state.blocking.insert(call.key(), Arc::clone(call));
         }
     }
 
+    /// Waits until no earlier call blocks `call`.
+    pub(super) async fn until_unblocked(&self, call: &Call) {
+        while let Some(blocker) = self.blocker_of(call) {
+            blocker.finished.wait().await;
+        }
+    }
+
     /// Returns the newest call that blocks `call`. It usually finishes last, so a waiter need not wake for the others.
     fn blocker_of(&self, call: &Call) -> Option<Arc<Call>> {
         let state = self.0.lock();
-        if state.blocking.is_empty() {
-            return None;
-        }
         let (_, blocker) = state.blocking.range((call.subject.clone(), 0)..call.key()).next_back()?;
         Some(Arc::clone(blocker))
     }
-}
 
-/// A call's place among those on its subject. The call has finished when this is dropped.
-pub(crate) struct Turn {
-    scheduler: Arc<Scheduler>,
-    call: Arc<Call>,
-}
-
-impl Turn {
-    /// Takes the next turn on `subject`. Fails if the log is closed.
-    pub(crate) fn take(scheduler: &Arc<Scheduler>, subject: Subject) -> Result<Self> {
-        scheduler.env().check_open()?;
-        let mut state = scheduler.env().call_order().0.lock();
-        let number = state.next_number;
-        state.next_number += 1;
+    pub(super) fn finish(&self, call: &Call) {
+        let mut state = self.0.lock();
+        call.is_finished.store(true, Ordering::Relaxed);
+        state.blocking.remove(&call.key());
         drop(state);
-        let call = Call {
-            subject,
-            number,
-            is_finished: AtomicBool::new(false),
-            is_cancelled: AtomicBool::new(false),
-            finished: Latch::default(),
-            cancelled: Latch::default(),
-        };
-        Ok(Self { scheduler: Arc::clone(scheduler), call: Arc::new(call) })
+        call.finished.open();
     }
-
-    /// Makes later calls wait for this one even before it is cancelled. An executor may drop an aborted task only after
-    /// the application has made its next call.
-    #[cfg(feature = "async")]
-    pub(crate) fn block_later_calls(&self) {
-        self.scheduler.env().call_order().block_later_calls(&self.call);
-    }
-
-    /// Returns a guard for the application's future, which cancels the call if it is dropped first.
-    #[cfg(feature = "async")]
-    pub(crate) fn cancel_on_drop(&self) -> CancelOnDrop {
-        CancelOnDrop { scheduler: Arc::clone(&self.scheduler), call: Arc::clone(&self.call) }
-    }
-
-    /// Blocks until the call may begin. Fails if it was cancelled.
-    pub(crate) fn wait(&self) -> Result<()> {
-        self.scheduler.block_on(self.wait_async())?
-    }
-
-    /// Like [`Self::wait`], but does not block the thread.
-    pub(crate) async fn wait_async(&self) -> Result<()> {
-        while let Some(blocker) = self.scheduler.env().call_order().blocker_of(&self.call) {
-            blocker.finished.wait().await;
-        }
-        if self.call.is_cancelled.load(Ordering::Acquire) { Err(cancelled_error()) } else { Ok(()) }
-    }
-
-    /// Runs `work` until it has finished, or until the grace period after a cancellation has passed.
-    pub(crate) async fn run<T>(&self, work: impl Future<Output = Result<T>> + Send) -> Result<T> {
-        let abandoned = async {
-            self.call.cancelled.wait().await;
-            self.scheduler.executor().sleep(GRACE_PERIOD).await;
-            Err(cancelled_error())
-        };
-        race(work, abandoned).await
-    }
-}
-
-impl Drop for Turn {
-    fn drop(&mut self) {
-        let mut state = self.scheduler.env().call_order().0.lock();
-        self.call.is_finished.store(true, Ordering::Relaxed);
-        state.blocking.remove(&self.call.key());
-        drop(state);
-        self.call.finished.open();
-    }
-}
-
-/// Cancels a call when it is dropped, unless the call has finished.
-#[cfg(feature = "async")]
-pub(crate) struct CancelOnDrop {
-    scheduler: Arc<Scheduler>,
-    call: Arc<Call>,
-}
-
-#[cfg(feature = "async")]
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        let env = self.scheduler.env();
-        // The call does not run in a forked child process, and its locks may be held there.
-        if env.check_not_forked().is_err() {
-            return;
-        }
-        env.call_order().block_later_calls(&self.call);
-        self.call.is_cancelled.store(true, Ordering::Release);
-        self.call.cancelled.open();
-    }
-}
-
-/// No caller is left to receive this error.
-fn cancelled_error() -> Error {
-    Error::wait_timed_out("a call that was cancelled".to_owned())
 }

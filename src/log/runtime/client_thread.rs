@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use crossbeam_channel::{Sender, unbounded};
 
-use super::call_order::Turn;
 use super::environment::Environment;
 use super::scheduler::Scheduler;
 use super::thread_wait::ThreadWait;
+use super::turn::Turn;
 use crate::config::invalid_setting;
 use crate::error::{Error, Result};
 use crate::util::sync::{self, ProcessLocal, Signal};
@@ -154,9 +154,10 @@ mod futures {
 
     use super::{ClientThread, Scheduler};
     use crate::error::{CloseReason, Result};
-    use crate::log::runtime::call_order::{Subject, Turn};
+    use crate::log::runtime::call_order::Subject;
     use crate::log::runtime::completion::Completion;
     use crate::log::runtime::executor::Task;
+    use crate::log::runtime::turn::Turn;
     use crate::log::runtime::yield_point::{YieldPoint, yield_if_due};
     use crate::util::sync::ProcessLocal;
 

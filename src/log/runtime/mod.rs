@@ -54,6 +54,7 @@ pub(crate) mod scheduler;
 pub(crate) mod thread_group;
 pub(crate) mod thread_wait;
 pub(crate) mod throttle;
+pub(crate) mod turn;
 pub(crate) mod worker_pool;
 #[cfg(feature = "async")]
 pub(crate) mod yield_point;

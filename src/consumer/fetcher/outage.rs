@@ -3,16 +3,16 @@
 //! The application can do nothing about such an outage but poll again, and a loop with `?` would end instead. Each
 //! failed request is therefore reported as a background error, and is repeated.
 
-use super::fetcher::Fetcher;
 use crate::error::{Error, MembershipProblem, Result};
 use crate::log::leader::is_routing_error;
 use crate::log::runtime::background_errors::report_error;
+use crate::log::runtime::environment::Environment;
 
 /// Reports the error of `result` in the background if an outage has caused it. Returns any other error.
-pub(super) fn wait_out(fetcher: &Fetcher, result: Result<()>) -> Result<()> {
+pub(in crate::consumer) fn wait_out(env: &Environment, result: Result<()>) -> Result<()> {
     match result {
         Err(error) if is_outage(&error) => {
-            report_error!(fetcher.node().env(), &error, "a poll waits for nodes that are unavailable");
+            report_error!(env, &error, "a poll waits for nodes that are unavailable");
             Ok(())
         }
         result => result,
@@ -21,11 +21,11 @@ pub(super) fn wait_out(fetcher: &Fetcher, result: Result<()>) -> Result<()> {
 
 /// Like [`wait_out`], for the error of an automatic commit. A later commit includes its offsets, unless the outage has
 /// also ended the membership. The partitions' next owners then repeat the records.
-pub(super) fn wait_out_commit(fetcher: &Fetcher, error: &Error) -> Result<()> {
+pub(in crate::consumer) fn wait_out_commit(env: &Environment, error: &Error) -> Result<()> {
     if !is_outage(error) && !is_lost_membership(error) {
         return Err(error.clone());
     }
-    report_error!(fetcher.node().env(), error, "an automatic commit has failed, so its records may be repeated");
+    report_error!(env, error, "an automatic commit has failed, so its records may be repeated");
     Ok(())
 }
 
