@@ -51,7 +51,7 @@ async fn serve(log: &Log, database: &Arc<Database>, shutdown: impl Future<Output
             flight = consumer.recv_pending() => start_handler(flight?),
         }
     }
-    consumer.close_gracefully(Duration::from_secs(20), start_handler).await?;
+    consumer.close_gracefully(Duration::from_secs(10), start_handler).await?;
     producer.close().await?;
     Ok(())
 }

@@ -177,6 +177,8 @@ impl ProducerBuilder {
     ///
     /// In a cluster, a batch keeps its memory until it is acknowledged or fails. Its compressed form, and the copy in a
     /// request to another node, are not counted.
+    ///
+    /// [Delivery callbacks](Producer::send_with_callback) that have yet to run may take half as much again.
     #[doc(alias = "buffer.memory")]
     pub fn buffer_memory(mut self, bytes: usize) -> Self {
         self.config.buffer_memory = bytes;

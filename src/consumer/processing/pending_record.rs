@@ -47,7 +47,7 @@ use crate::record::Record;
 /// while is_running() {
 ///     consumer.poll_pending(Duration::from_secs(1))?.into_iter().for_each(start_handler);
 /// }
-/// consumer.close_gracefully(Duration::from_secs(20), start_handler)?;
+/// consumer.close_gracefully(Duration::from_secs(10), start_handler)?;
 /// # assert_eq!(log.describe_group("billing")?.offsets[0].committed.offset.0, 1);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
