@@ -153,7 +153,8 @@ impl MembershipManager {
 
     /// Returns the time after which a waiting poll is woken to report that the coordinator is unavailable.
     pub(super) fn failure_report_interval(&self) -> Duration {
-        if self.node.env().has_failover() { FAILURE_REPORT_INTERVAL } else { STANDALONE_COORDINATOR_TIMEOUT }
+        let timeout = self.coordinator_timeout();
+        if self.node.env().has_failover() { timeout.min(FAILURE_REPORT_INTERVAL) } else { timeout }
     }
 
     /// Returns the identity for offset commits, or `None` if the consumer is not currently a member.
