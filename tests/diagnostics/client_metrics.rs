@@ -33,7 +33,6 @@ fn gauges(values: &Values, group: &str) -> [f64; 2] {
 }
 
 #[test]
-#[expect(clippy::float_cmp, reason = "the values are whole numbers")]
 fn gauges_combine_the_consumers_of_a_process_even_if_none_polls() {
     let values = Values::default();
     metrics::with_local_recorder(&values, || {
@@ -63,7 +62,6 @@ fn gauges_combine_the_consumers_of_a_process_even_if_none_polls() {
 }
 
 #[test]
-#[expect(clippy::float_cmp, reason = "the values are whole numbers")]
 fn age_of_a_failing_record_grows_across_its_attempts() {
     let values = Values::default();
     metrics::with_local_recorder(&values, || {

@@ -1,4 +1,5 @@
 //! Makes each call that waits during each lasting fault. It must keep its timeout, and either succeed or fail.
+//! A poll keeps waiting through an outage, and fails in the background instead.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -11,8 +12,8 @@ use taffrail::config::GroupConfig;
 use taffrail::partition::ReadOptions;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::{
-    ClusterConfig, Consumer, ErrorKind, InProcessNetwork, Log, LogBuilder, NodeId, Offset, Producer, Reader, Record,
-    Result, StartOffset, Timestamp, TopicConfig, TransactionalProducer,
+    ClusterConfig, Consumer, Error, ErrorKind, InProcessNetwork, Log, LogBuilder, NodeId, Offset, Producer, Reader,
+    Record, Result, StartOffset, Timestamp, TopicConfig, TransactionalProducer,
 };
 
 use crate::support::WATCHDOG;
@@ -63,8 +64,8 @@ impl Clients {
 type Call = (&'static str, Duration, fn(&mut Clients) -> Option<Result<()>>);
 
 const CALLS: &[Call] = &[
-    ("first poll", SHORT, |c| poll(&mut c.joining)),
-    ("first poll of an assignment", SHORT, |c| poll(&mut c.assigned)),
+    ("first poll", SHORT, |c| poll(&c.log, &mut c.joining)),
+    ("first poll of an assignment", SHORT, |c| poll(&c.log, &mut c.assigned)),
     ("commit", LONG, |c| Some(c.member.commit())),
     ("commit_offsets", LONG, |c| Some(c.assigned.commit_offsets([(PARTITION, Offset(0))]))),
     ("committed", LONG, |c| Some(c.member.committed([PARTITION]).map(drop))),
@@ -75,7 +76,7 @@ const CALLS: &[Call] = &[
         for partition in c.member.assignment() {
             c.member.seek(partition, Offset(0)).unwrap();
         }
-        poll(&mut c.member)
+        poll(&c.log, &mut c.member)
     }),
     ("unsubscribe", LONG, |c| Some(c.member.unsubscribe())),
     // A reader waits for a leader as it does for records.
@@ -119,9 +120,9 @@ const CALLS: &[Call] = &[
     ("delete_topic", LONG, |c| Some(c.log.delete_topic("t"))),
 ];
 
-fn poll(consumer: &mut Consumer) -> Option<Result<()>> {
+fn poll(log: &Log, consumer: &mut Consumer) -> Option<Result<()>> {
     match consumer.poll(SHORT) {
-        Ok(records) if records.is_empty() => None,
+        Ok(records) if records.is_empty() => log.background_errors().into_iter().find(Error::is_timeout).map(Err),
         result => Some(result.map(drop)),
     }
 }
