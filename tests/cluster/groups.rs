@@ -247,16 +247,16 @@ fn poll_respects_its_timeout_while_the_coordinator_is_unreachable() {
         start_with(TestCluster::builder(3).config(|config| config.api_timeout(5 * SECOND)));
     let mut member = join(subscriber(&cluster, node).auto_commit(SECOND));
     cluster.block(node, coordinator);
-    let mut errors = Vec::new();
-    let mut poll_repeatedly = |consumer: &mut Consumer| {
+    let poll_repeatedly = |consumer: &mut Consumer| {
         for _ in 0..20 {
             let start = cluster.now();
-            errors.extend(consumer.poll(SECOND / 2).err());
+            consumer.poll(SECOND / 2).unwrap();
             assert!(cluster.now().since(start) <= SECOND / 2 + MOMENT);
         }
     };
     poll_repeatedly(&mut member);
     poll_repeatedly(&mut manual_consumer(&cluster, node));
+    let errors = cluster.log(node).background_errors();
     assert!(!errors.is_empty(), "the automatic commit should time out");
     assert!(errors.iter().all(|error| error.kind() == ErrorKind::Retriable), "{errors:?}");
 }

@@ -56,7 +56,14 @@ const CALLS: &[(&str, Call)] = &[
     ("reader at the end", |log| done(log.reader().topics(["t"]).start_offset(StartOffset::Latest).open())),
     ("assigned consumer", |log| done(log.consumer("g").assign([PARTITION]).open())),
     ("consumer at the end", |log| done(log.consumer("g").subscribe(["t"]).start_offset(StartOffset::Latest).open())),
-    ("poll", |log| Ok(log.consumer("g").subscribe(["t"]).open()?.poll(5 * API_TIMEOUT)?.len() == 1)),
+    ("poll", |log| {
+        // A poll does not fail in an outage, but reports it in the background.
+        let records = log.consumer("g").subscribe(["t"]).open()?.poll(API_TIMEOUT).unwrap();
+        match log.background_errors().into_iter().find(Error::is_timeout) {
+            Some(error) if records.is_empty() => Err(error),
+            _ => Ok(records.len() == 1),
+        }
+    }),
     ("committed", |log| Ok(log.consumer("g").subscribe(["t"]).open()?.committed([PARTITION])?.len() == 1)),
     ("elect_unclean_leader", |log| match log.cluster()?.elect_unclean_leader(PARTITION) {
         // This call must not wait for replicas, because the first to return may have the fewest records.
