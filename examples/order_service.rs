@@ -36,8 +36,8 @@ use tracing::{info, warn};
 
 type AppResult<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-/// The pause between attempts soon grows to a second or more, so an order is retried for over a quarter of an hour.
-const MAX_ATTEMPTS: u32 = 1000;
+/// An order that keeps failing becomes a dead letter after this time, which outlasts any ordinary outage.
+const MAX_RETRY_TIME: Duration = Duration::from_hours(6);
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -94,7 +94,7 @@ async fn serve(id: NodeId, log: Log, database: &Path) -> AppResult<()> {
             _ = signal.recv() => break,
             result = consumer.recv_pending() => match result {
                 Ok(order) => start_handler(order),
-                // The consumer recovers by itself, for example after an outage, unless the log has stopped.
+                // An outage is no error. The consumer survives the others too, unless the log has stopped.
                 Err(error) if log.check_open().is_ok() => warn!(node = id.0, %error, "cannot receive orders"),
                 Err(_) => break,
             },
@@ -151,7 +151,7 @@ async fn handle(order: PendingRecord, database: PathBuf, producer: AsyncProducer
     let Err(error) = result else { return order.done() };
     let (partition, offset, attempt) = (order.partition(), order.offset().0, order.attempt());
     let can_succeed = error.kind() != ErrorKind::InvalidInput;
-    if can_succeed && attempt < MAX_ATTEMPTS {
+    if can_succeed && order.time_since_first_attempt() < MAX_RETRY_TIME {
         return warn!(partition, offset, attempt, %error, "the order will be retried");
     }
     match send_dead_letter(&order, &error, &producer).await {

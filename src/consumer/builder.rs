@@ -13,7 +13,7 @@ use super::handle::Consumer;
 use super::position::{OffsetResetPolicy, StartOffset};
 use super::position_initializer::PositionInitializer;
 use super::position_initializer::group_start::GroupStart;
-use super::processing::{PendingOptions, ProcessingOrder};
+use super::processing::{PendingOptions, ProcessingOrder, RetryBackoff};
 use super::processing_manager::ProcessingManager;
 use super::rebalance::RebalanceListener;
 use crate::clock::MonotonicTime;
@@ -22,6 +22,8 @@ use crate::log::group::state_machine::{
     Assignor, DEFAULT_MAX_POLL_INTERVAL, MemberConfig, MemberDetails, Subscription, check_group_id,
 };
 use crate::log::node::Node;
+use crate::log::runtime::call_order::Subject;
+use crate::log::runtime::turn::Turn;
 use crate::types::{IsolationLevel, TopicPartition};
 use crate::util::collections::SortedSet;
 
@@ -201,8 +203,8 @@ impl ConsumerBuilder {
     /// Enables automatic commits of the records that the application has processed.
     ///
     /// The consumer commits at the start of a poll once `interval` has elapsed, before partitions are revoked, and in
-    /// [`Consumer::close`]. A periodic commit runs in the background, and a later poll returns its error. Partitions
-    /// are released, and `close` returns, only after their commit has finished.
+    /// [`Consumer::close`]. A periodic commit runs in the background, and a later poll returns its error, unless an
+    /// outage has caused it. Partitions are released, and `close` returns, only after their commit has finished.
     ///
     /// The records of [`Consumer::poll`] count as processed once you poll again, and those of
     /// [`Consumer::poll_pending`] once you mark them as done. Closing does not count, because the handler may have
@@ -331,6 +333,18 @@ impl ConsumerBuilder {
         self
     }
 
+    /// Sets the delay before a [`PendingRecord`](super::PendingRecord) that was dropped is returned again. The delay
+    /// starts at `initial`, which must be at least 1 ms, and doubles with each attempt up to `max`.
+    ///
+    /// While a partition moves to another member, or the consumer [stops](Consumer::close_gracefully), its delays are
+    /// at most a second.
+    ///
+    /// Default: from 100 ms up to 5 seconds.
+    pub fn retry_backoff(mut self, initial: Duration, max: Duration) -> Self {
+        self.pending.backoff = RetryBackoff { initial, max };
+        self
+    }
+
     /// Sets a listener that is called when partitions are assigned, revoked or lost. Default: none.
     pub fn rebalance_listener(mut self, listener: impl RebalanceListener + 'static) -> Self {
         self.listener = Some(Box::new(listener));
@@ -344,8 +358,8 @@ impl ConsumerBuilder {
     /// - [`Error::InvalidName`] if the group id or a topic name is invalid, or the instance id or rack is empty.
     /// - [`Error::InvalidPattern`] if the pattern is empty or not a valid regular expression.
     /// - [`Error::InvalidConfig`] if the consumer has both a subscription and a manual assignment or has neither, if a
-    ///   timeout is not between 1 ms and 2^31 ms, or if `max_poll_records`, `max_pending_records` or
-    ///   `max_pending_bytes` is 0.
+    ///   timeout is not between 1 ms and 2^31 ms, if `max_poll_records`, `max_pending_records` or `max_pending_bytes`
+    ///   is 0, or if `retry_backoff` starts below 1 ms or above its maximum.
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a manually assigned partition does not exist.
     /// - [`Error::InvalidConfig`] if a new group would start beyond the end of a partition.
     /// - With [`StartOffset::Latest`] or [`StartOffset::Offset`], [`Error::Io`] or [`Error::CorruptCoordinatorState`]
@@ -354,7 +368,23 @@ impl ConsumerBuilder {
     ///   for [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     /// - [`Error::Closed`] if the log is closed.
     pub fn open(self) -> Result<Consumer> {
-        self.node.check_open()?;
+        let turn = self.take_turn()?;
+        self.open_in(&turn)
+    }
+
+    pub(super) fn take_turn(&self) -> Result<Turn> {
+        Turn::take(self.node.scheduler(), Subject::Group(self.group.clone()))
+    }
+
+    /// Returns what the consumer's unfinished calls could change after a successor has been opened. The group itself
+    /// keeps an ordinary member from doing so, because that member owns its partitions until it has left.
+    #[cfg(feature = "async")]
+    pub(super) fn subject_of_calls(&self) -> Option<Subject> {
+        let is_ordinary_member = self.partitions.is_empty() && self.details.instance_id.is_none();
+        if is_ordinary_member { None } else { Some(Subject::Group(self.group.clone())) }
+    }
+
+    pub(super) fn open_in(self, turn: &Turn) -> Result<Consumer> {
         self.options.validate()?;
         self.pending.validate()?;
         self.start_offset.validate()?;
@@ -370,7 +400,8 @@ impl ConsumerBuilder {
             }
         }
         let settings = if is_manual { None } else { Some(self.member_settings()?) };
-        let remaining_start = self.start_group(deadline)?;
+        turn.wait()?;
+        let remaining_start = self.start_group(turn, deadline)?;
         let mut initializer = PositionInitializer::new(remaining_start);
         if is_manual {
             initializer.schedule_now();
@@ -378,7 +409,7 @@ impl ConsumerBuilder {
         let commits = CommitManager::new(&fetcher, &self.group, self.enabled_auto_commit_interval());
         let keep_alive = self.node.groups().keep_alive(&self.group);
         let session = GroupSession::new(self.group, settings, keep_alive);
-        let processing = ProcessingManager::new(&fetcher, self.pending, self.max_poll_interval);
+        let processing = ProcessingManager::new(&fetcher, session.group(), self.pending, self.max_poll_interval);
         let poll_size = PollSize::new();
         let core = ConsumerCore {
             fetcher,
@@ -395,7 +426,7 @@ impl ConsumerBuilder {
 
     /// Stores the start of a new group if necessary. Returns the start offset for the partitions that still have no
     /// committed offset.
-    fn start_group(&self, deadline: MonotonicTime) -> Result<StartOffset> {
+    fn start_group(&self, turn: &Turn, deadline: MonotonicTime) -> Result<StartOffset> {
         let offset = match self.start_offset {
             StartOffset::Earliest | StartOffset::Time(_) => return Ok(self.start_offset),
             StartOffset::Latest => None,
@@ -409,7 +440,7 @@ impl ConsumerBuilder {
             isolation: self.options.isolation,
             offset,
         };
-        self.node.scheduler().block_on(start.store(deadline))??;
+        self.node.scheduler().block_on(turn.run(start.store(deadline)))??;
         Ok(StartOffset::Earliest)
     }
 

@@ -55,8 +55,10 @@ pub type ListenerResult = std::result::Result<(), Box<dyn std::error::Error + Se
 ///         context: &mut RebalanceContext<'_>,
 ///         _: &[TopicPartition],
 ///     ) -> ListenerResult {
-///         // The next owner resumes where this consumer stopped.
-///         context.commit()?;
+///         // The next owner resumes where this consumer stopped. Returning the error would fail the poll.
+///         if let Err(error) = context.commit() {
+///             eprintln!("the next owner may repeat records: {error}");
+///         }
 ///         Ok(())
 ///     }
 ///

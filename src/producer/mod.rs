@@ -151,10 +151,6 @@ impl Clone for Producer {
     }
 }
 
-/// A send with a callback blocks if this many jobs are queued for the producer's thread. A job runs the callbacks of at
-/// most one batch.
-const MAX_QUEUED_CALLBACK_JOBS: usize = 4096;
-
 impl Producer {
     fn new(
         node: Arc<Node>,
@@ -239,8 +235,15 @@ impl Producer {
     /// the whole batch fails. This can happen if its timestamp grows too old, or if the topic is reconfigured to
     /// require keys.
     pub fn send<'r>(&self, topic: &str, record: impl Borrow<Record<'r>>) -> Result<Delivery> {
-        let record = record.borrow();
-        let policy = self.context.config.buffer_full_policy;
+        self.send_with_latest_metadata(topic, record.borrow(), self.context.config.buffer_full_policy)
+    }
+
+    fn send_with_latest_metadata(
+        &self,
+        topic: &str,
+        record: &Record<'_>,
+        policy: BufferFullPolicy,
+    ) -> Result<Delivery> {
         match self.send_with_policy(topic, record, policy) {
             Err(error) if error.is_missing_metadata() && self.context.node.controller().can_metadata_lag() => {
                 self.context.node.sync_metadata(self.context.node.env().api_deadline())?;
@@ -267,8 +270,12 @@ impl Producer {
     ///
     /// Callbacks run one at a time on a thread of this producer, which the first call starts. For the records that one
     /// thread sent to one partition, they run in the order of the sends. No lock is held, so a callback may use or
-    /// close any producer, or the log. A panic in a callback affects nothing else. If the callbacks fall thousands of
-    /// batches behind, this call blocks until they have caught up.
+    /// close any producer, or the log. A panic in a callback affects nothing else.
+    ///
+    /// The callbacks that have yet to run may take half as much memory as
+    /// [`buffer_memory`](ProducerBuilder::buffer_memory). Each counts with the size of the values that it captures,
+    /// but not with the heap memory that those own. At that limit, this call waits or fails as the [`BufferFullPolicy`]
+    /// says, unless the callbacks are waiting for the caller. A callback can therefore always send.
     ///
     /// Equivalent to Kafka's `send(record, callback)`.
     ///
@@ -307,11 +314,9 @@ impl Producer {
             self.attach_thread(jobs, ThreadRole::Callbacks)
         };
         jobs.check_running()?;
-        if jobs.queued_jobs() >= MAX_QUEUED_CALLBACK_JOBS {
-            jobs.wait_for_jobs();
-        }
+        let policy = self.accumulator.wait_for_callback_memory(jobs)?;
         let scheduler = Arc::clone(self.context.node.scheduler());
-        let delivery = self.send(topic, record)?;
+        let delivery = self.send_with_latest_metadata(topic, record.borrow(), policy)?;
         delivery.on_complete(move |delivery| {
             // `wait` may sync the partition on this thread. The callback must run even if that sync panics.
             let result = scheduler.fail_on_panic(|| delivery.wait());
@@ -613,14 +618,18 @@ fn append_and_sync(accumulator: &RecordAccumulator, metadata: &ProducerMetadata)
         // This also waits for appends on other threads. The context records any failure.
         let _ = queue.flush(FlushScope::All);
         if let Some(sender) = queue.sender.as_standalone() {
-            pending.push((sender, sender.tickets()));
+            pending.push((queue, sender, sender.unsynced()));
         }
     }
     // Wait for every partition, even after an error, and return the first error.
     let parallelism = accumulator.context.node.scheduler().parallelism();
     parallelism.try_sync_each(pending.len(), &|index| {
-        let (sender, tickets) = &pending[index];
-        sender.wait_all_durable(tickets)
+        let (queue, sender, (tickets, last_batch)) = &pending[index];
+        sender.wait_all_durable(tickets)?;
+        if let Some(batch) = last_batch {
+            queue.record_acknowledgement(*batch);
+        }
+        Ok(())
     })
 }
 

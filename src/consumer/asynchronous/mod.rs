@@ -27,6 +27,7 @@ use super::reader::{Reader, ReaderBuilder};
 #[cfg(doc)]
 use crate::error::Error;
 use crate::error::Result;
+use crate::log::runtime::yield_point::yield_if_due;
 use crate::types::{Offset, TopicPartition};
 
 impl ConsumerBuilder {
@@ -41,11 +42,15 @@ impl ConsumerBuilder {
     /// # Cancellation safety
     ///
     /// If the future is dropped, the consumer never joins, but the [start](Self::start_offset) of a new group may still
-    /// be stored.
+    /// be stored. That happens before this log opens another consumer of the group.
     pub async fn open_async(self) -> Result<AsyncConsumer> {
+        yield_if_due().await;
         let node = Arc::clone(&self.node);
         let max_poll_interval = self.max_poll_interval;
-        let poller = AsyncPoller::open(node, || self.open()).await?;
+        let subject = self.subject_of_calls();
+        let turn = self.take_turn()?;
+        let _cancel = turn.cancel_on_drop();
+        let poller = AsyncPoller::open(node, subject, move || self.open_in(&turn)).await?;
         Ok(AsyncConsumer { poller, max_poll_interval })
     }
 }
@@ -111,7 +116,7 @@ impl AsyncConsumer {
     ///
     /// The same as for [`Self::poll`]: dropping the future loses no record.
     pub async fn recv(&mut self) -> Result<ConsumerRecord> {
-        poll_fn(|context| self.poller.poll_record(context)).await
+        self.poller.recv().await
     }
 
     /// Like [`Self::recv`], but returns a record that counts as processed only when you mark it as done. Use this to
@@ -125,6 +130,7 @@ impl AsyncConsumer {
     ///
     /// The same as for [`Self::poll`]: dropping the future loses no record.
     pub async fn recv_pending(&mut self) -> Result<PendingRecord> {
+        yield_if_due().await;
         poll_fn(|context| self.poller.poll_pending_record(context)).await
     }
 
@@ -299,8 +305,9 @@ impl ReaderBuilder {
     /// [background threads](crate::LogBuilder::background_threads), [`Error::Io`] if the thread cannot be started, or
     /// any error of [`Self::open`].
     pub async fn open_async(self) -> Result<AsyncReader> {
+        yield_if_due().await;
         let node = Arc::clone(&self.node);
-        let poller = AsyncPoller::open(node, || self.open()).await?;
+        let poller = AsyncPoller::open(node, None, || self.open()).await?;
         Ok(AsyncReader { poller })
     }
 }
@@ -353,7 +360,7 @@ impl AsyncReader {
     ///
     /// Returns the same errors as [`Reader::poll`].
     pub async fn recv(&mut self) -> Result<ConsumerRecord> {
-        poll_fn(|context| self.poller.poll_record(context)).await
+        self.poller.recv().await
     }
 
     /// Runs `operation` on the reader's thread, like [`AsyncConsumer::call`]. Use this to save a [`Reader::position`],

@@ -31,6 +31,7 @@
 mod buffer_pool;
 mod collector;
 mod end_offsets;
+pub(super) mod outage;
 pub(super) mod poll_size;
 mod ready_set;
 mod repeated_reads;
@@ -766,6 +767,18 @@ impl Fetcher {
     pub(super) fn fetch(&mut self, bound: Option<&FetchBound>) -> Result<FetchOutcome> {
         self.last_error_partition = None;
         self.refresh_metadata()?;
+        let error = match self.fetch_within(bound) {
+            Err(error) => error,
+            outcome => return outcome,
+        };
+        outage::wait_out(self.node.env(), Err(error))?;
+        self.last_error_partition = None;
+        // A poll that can wait then repeats the request, and gives the other partitions their turns.
+        self.signal().raise();
+        Ok(FetchOutcome::Idle)
+    }
+
+    fn fetch_within(&mut self, bound: Option<&FetchBound>) -> Result<FetchOutcome> {
         let Some(bound) = bound else { return self.fetch_once() };
         let RemainingPartitions { to_fetch, to_validate, has_unknown_ends } = self.remaining_partitions(bound)?;
         if to_fetch.is_empty() && !has_unknown_ends {

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use super::limits::{Amount, SharedLimits};
 use super::partition_queue::{Attempt, Gate, PartitionQueue, ProcessingOrder};
+use super::retry_backoff::{MAX_WHILE_LEAVING, RetryBackoff};
 use crate::clock::{Clock, MonotonicTime};
 use crate::config::invalid_setting;
 use crate::consumer::consumer_record::ConsumerRecord;
@@ -22,24 +23,21 @@ use crate::error::Result;
 use crate::ids::PartitionId;
 use crate::types::Offset;
 use crate::util::collections::{SortedMap, SortedSet};
+use crate::util::metrics::{self, Timer};
 use crate::util::sync::Mutex;
-
-/// The delay before a dropped record is returned again. It doubles with each attempt. Kafka: `retry.backoff.ms`.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
-
-/// Kafka: `retry.backoff.max.ms`.
-const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 /// A consumer's settings for concurrent handlers.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::consumer) struct PendingOptions {
     pub(in crate::consumer) order: ProcessingOrder,
     pub(in crate::consumer) limit: Amount,
+    pub(in crate::consumer) backoff: RetryBackoff,
 }
 
 impl Default for PendingOptions {
     fn default() -> Self {
-        Self { order: ProcessingOrder::default(), limit: Amount { records: 1000, bytes: 64 << 20 } }
+        let limit = Amount { records: 1000, bytes: 64 << 20 };
+        Self { order: ProcessingOrder::default(), limit, backoff: RetryBackoff::default() }
     }
 }
 
@@ -51,7 +49,7 @@ impl PendingOptions {
         if self.limit.bytes == 0 {
             return Err(invalid_setting("max_pending_bytes", "must be at least 1"));
         }
-        Ok(())
+        self.backoff.validate()
     }
 }
 
@@ -68,8 +66,16 @@ struct RecordId {
 /// The result of an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
-    Done,
+    Done { first_attempt_at: MonotonicTime },
     Dropped,
+}
+
+/// The unfinished and lost records of one topic.
+#[derive(Default)]
+pub(super) struct Backlog {
+    pub(super) records: usize,
+    /// The longest time since a first attempt.
+    pub(super) oldest_age: Duration,
 }
 
 /// The unfinished records of a consumer. Clones share their state.
@@ -79,6 +85,7 @@ pub(in crate::consumer) struct Dispatcher {
 }
 
 struct Shared {
+    group: String,
     clock: Arc<dyn Clock>,
     state: Mutex<State>,
 }
@@ -101,6 +108,8 @@ struct State {
 
 struct Slot {
     queue: PartitionQueue,
+    topic: Arc<str>,
+    done_timer: Timer,
     /// Wakes the poll, and makes it try this partition.
     waker: Waker,
     /// The numbers of the ready records that the gate has stopped. They are not in [`State::ready`].
@@ -108,7 +117,7 @@ struct Slot {
 }
 
 impl Dispatcher {
-    pub(in crate::consumer) fn new(clock: Arc<dyn Clock>, options: PendingOptions) -> Self {
+    pub(in crate::consumer) fn new(group: &str, clock: Arc<dyn Clock>, options: PendingOptions) -> Self {
         let state = State {
             options,
             partitions: SortedMap::new(),
@@ -120,14 +129,16 @@ impl Dispatcher {
             backoffs: SortedSet::new(),
             membership: None,
         };
-        Self { shared: Arc::new(Shared { clock, state: Mutex::new(state) }) }
+        Self { shared: Arc::new(Shared { group: group.to_owned(), clock, state: Mutex::new(state) }) }
     }
 
     /// Returns the handle of a newly assigned partition's queue, which starts paused.
-    pub(in crate::consumer) fn open_queue(&self, partition: PartitionId) -> QueueHandle {
+    pub(in crate::consumer) fn open_queue(&self, partition: PartitionId, topic: &Arc<str>) -> QueueHandle {
+        let done_timer = metrics::PENDING_DONE_SECONDS.timer(&[self.group(), topic]);
         let mut state = self.shared.state.lock();
         let queue = PartitionQueue::new(state.options.order);
-        let slot = Slot { queue, waker: Waker::noop().clone(), stopped: Vec::new() };
+        let slot =
+            Slot { queue, topic: Arc::clone(topic), done_timer, waker: Waker::noop().clone(), stopped: Vec::new() };
         // The queue of an earlier assignment may still have lost records, which must keep their keys.
         state.partitions.entry(partition).or_insert(slot).queue.gate = Gate::Paused;
         QueueHandle { dispatcher: self.clone(), partition }
@@ -171,18 +182,40 @@ impl Dispatcher {
         first.is_some() && self.has_valid_lease()
     }
 
+    pub(super) fn group(&self) -> &str {
+        &self.shared.group
+    }
+
+    /// Returns the backlog of each topic that has a queue.
+    pub(super) fn backlogs(&self) -> SortedMap<Arc<str>, Backlog> {
+        let now = self.now();
+        let mut backlogs = SortedMap::<_, Backlog>::new();
+        for slot in self.shared.state.lock().partitions.values() {
+            let age = slot.queue.earliest_attempt().map_or_default(|time| now.since(time));
+            let backlog = backlogs.entry(Arc::clone(&slot.topic)).or_default();
+            backlog.records += slot.queue.used().records;
+            backlog.oldest_age = backlog.oldest_age.max(age);
+        }
+        backlogs
+    }
+
+    pub(super) fn now(&self) -> MonotonicTime {
+        self.shared.clock.monotonic()
+    }
+
     /// Makes up to `max_records` ready records pending. The caller must pass each ticket to [`Self::end_attempt`].
     pub(super) fn take(&self, max_records: usize) -> Vec<(Ticket, Attempt)> {
         let mut attempts = Vec::new();
         if !self.has_valid_lease() {
             return attempts;
         }
+        let now = self.now();
         let mut state = self.shared.state.lock();
         while attempts.len() < max_records
             && let Some(id) = state.first_ready()
         {
             state.ready.pop_front();
-            attempts.extend(state.begin_attempt(id));
+            attempts.extend(state.begin_attempt(id, now));
         }
         attempts
     }
@@ -192,20 +225,32 @@ impl Dispatcher {
         let Some(id) = state.pending.remove(&ticket) else { return };
         let Some(slot) = state.partitions.get_mut(&id.partition) else { return };
         let waker = slot.waker.clone();
+        let done_timer = slot.done_timer.clone();
+        let gate = slot.queue.gate;
         let bytes = slot.queue.record(id.number).map_or(0, |record| record.view().content_bytes());
         let failed_attempts = match outcome {
-            Outcome::Done => None,
+            Outcome::Done { .. } => None,
             Outcome::Dropped => slot.queue.begin_backoff(id.number),
         };
+        let retried_topic = failed_attempts.map(|_| Arc::clone(&slot.topic));
         if let Some(attempts) = failed_attempts {
-            let end = self.shared.clock.monotonic().after(backoff(attempts));
-            state.backoffs.insert((end, id));
+            let mut delay = state.options.backoff.delay(attempts);
+            if gate == Gate::Leaving {
+                delay = delay.min(MAX_WHILE_LEAVING);
+            }
+            state.backoffs.insert((self.now().after(delay), id));
         } else {
             state.update_queue(id.partition, |queue| queue.remove(id.number));
         }
         state.pending_bytes -= bytes;
         drop(state);
         waker.wake();
+        if let Outcome::Done { first_attempt_at } = outcome {
+            done_timer.record(|| self.now().since(first_attempt_at));
+        }
+        if let Some(topic) = retried_topic {
+            metrics::PENDING_RETRIES.increment(&[self.group(), &topic], 1);
+        }
     }
 
     pub(super) fn is_lost(&self, ticket: Ticket) -> bool {
@@ -276,20 +321,24 @@ impl State {
         }
     }
 
-    fn begin_attempt(&mut self, id: RecordId) -> Option<(Ticket, Attempt)> {
-        let attempt = self.partitions.get_mut(&id.partition)?.queue.begin_attempt(id.number)?;
+    /// Makes the backoffs of `partition` end by `latest_end`.
+    fn shorten_backoffs(&mut self, partition: PartitionId, latest_end: MonotonicTime) {
+        let is_too_late = |(end, id): &(MonotonicTime, RecordId)| id.partition == partition && *end > latest_end;
+        let too_late: Vec<_> = self.backoffs.iter().copied().filter(is_too_late).collect();
+        for (end, id) in too_late {
+            self.backoffs.remove(&(end, id));
+            self.backoffs.insert((latest_end, id));
+        }
+    }
+
+    fn begin_attempt(&mut self, id: RecordId, now: MonotonicTime) -> Option<(Ticket, Attempt)> {
+        let attempt = self.partitions.get_mut(&id.partition)?.queue.begin_attempt(id.number, now)?;
         let ticket = self.next_ticket;
         self.next_ticket.0 += 1;
         self.pending.insert(ticket, id);
         self.pending_bytes += attempt.record.view().content_bytes();
         Some((ticket, attempt))
     }
-}
-
-/// Returns the delay after a record has been dropped for the `attempts`th time.
-fn backoff(attempts: u32) -> Duration {
-    let factor = 2_u32.saturating_pow(attempts.saturating_sub(1));
-    INITIAL_BACKOFF.saturating_mul(factor).min(MAX_BACKOFF)
 }
 
 /// The queue of an assigned partition. Dropping the handle discards the partition's records.
@@ -303,10 +352,14 @@ impl QueueHandle {
     pub(in crate::consumer) fn configure(&self, gate: Gate, waker: Waker) {
         let mut state = self.dispatcher.shared.state.lock();
         let Some(slot) = state.partitions.get_mut(&self.partition) else { return };
+        let begins_to_leave = gate == Gate::Leaving && slot.queue.gate != Gate::Leaving;
         slot.queue.gate = gate;
         slot.waker = waker;
         let stopped = std::mem::take(&mut slot.stopped);
         state.ready.extend(stopped.into_iter().map(|number| RecordId { partition: self.partition, number }));
+        if begins_to_leave {
+            state.shorten_backoffs(self.partition, self.dispatcher.now().after(MAX_WHILE_LEAVING));
+        }
     }
 
     /// Returns how much the partition may fetch.

@@ -11,14 +11,18 @@
 //! Invariant: no commit passes the first unfinished or unconfirmed record of a partition.
 
 mod dispatcher;
+mod gauges;
 mod limits;
 mod partition_queue;
 mod pending_record;
+mod retry_backoff;
 mod tracker;
 
 pub(super) use self::dispatcher::{Dispatcher, PendingOptions, QueueHandle, Ticket};
+pub(super) use self::gauges::PendingGauges;
 pub(super) use self::limits::Amount;
 pub(super) use self::partition_queue::Gate;
 pub use self::partition_queue::ProcessingOrder;
 pub use self::pending_record::PendingRecord;
+pub(super) use self::retry_backoff::RetryBackoff;
 pub(super) use self::tracker::ProcessingTracker;

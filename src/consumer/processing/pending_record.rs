@@ -2,8 +2,10 @@
 
 use std::fmt;
 use std::ops::Deref;
+use std::time::Duration;
 
 use super::dispatcher::{Dispatcher, Outcome, Ticket};
+use crate::clock::MonotonicTime;
 use crate::consumer::consumer_record::ConsumerRecord;
 #[cfg(doc)]
 use crate::error::Error;
@@ -45,7 +47,7 @@ use crate::record::Record;
 /// while is_running() {
 ///     consumer.poll_pending(Duration::from_secs(1))?.into_iter().for_each(start_handler);
 /// }
-/// consumer.close_gracefully(Duration::from_secs(20), start_handler)?;
+/// consumer.close_gracefully(Duration::from_secs(10), start_handler)?;
 /// # assert_eq!(log.describe_group("billing")?.offsets[0].committed.offset.0, 1);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
@@ -53,9 +55,12 @@ use crate::record::Record;
 /// # Failures
 ///
 /// A record that is dropped is not done, whether its handler has failed, panicked or was cancelled. A poll returns it
-/// again after a backoff, before any later record of its key. The backoff starts at 100 ms, and doubles up to a second.
-/// Nothing else is repeated, the other keys continue, and no poll fails. To give up after some
-/// [attempts](Self::attempt), send the record to another topic, and then mark it as done.
+/// again after a [backoff](crate::consumer::ConsumerBuilder::retry_backoff), before any later record of its key.
+/// Nothing else is repeated, the other keys continue, and no poll fails.
+///
+/// To give up, send the record to another topic, and then mark it as done. Do that if the record can never succeed, or
+/// has been failing for a [long time](Self::time_since_first_attempt). A limit on attempts would also give up on good
+/// records whenever a database is down for a few seconds.
 ///
 /// A record that stays unfinished stops its partition once the partition has used up its share of the limits, or once
 /// 10,000 later records are done. The other partitions continue, unless so many are stuck that one or two records of
@@ -88,6 +93,7 @@ use crate::record::Record;
 pub struct PendingRecord {
     record: ConsumerRecord,
     attempt: u32,
+    first_attempt_at: MonotonicTime,
     dispatcher: Dispatcher,
     ticket: Ticket,
     /// The dispatcher receives this when the value is dropped.
@@ -101,6 +107,7 @@ impl PendingRecord {
         let records = attempts.map(|(ticket, attempt)| Self {
             record: attempt.record,
             attempt: attempt.number,
+            first_attempt_at: attempt.first_attempt_at,
             dispatcher: dispatcher.clone(),
             ticket,
             outcome: Outcome::Dropped,
@@ -111,7 +118,7 @@ impl PendingRecord {
     /// Marks the record as processed, which releases the next record of its key. This does no I/O: the consumer's next
     /// commit stores the progress.
     pub fn done(mut self) {
-        self.outcome = Outcome::Done;
+        self.outcome = Outcome::Done { first_attempt_at: self.first_attempt_at };
     }
 
     /// Returns the number of this attempt: 1 if the record is returned for the first time, 2 after it was dropped once,
@@ -122,6 +129,15 @@ impl PendingRecord {
     #[doc(alias = "delivery_count")]
     pub fn attempt(&self) -> u32 {
         self.attempt
+    }
+
+    /// Returns the time since a poll first returned this record. Unlike the record's timestamp, it does not include the
+    /// time that the record has waited in the log, or behind an earlier record of its key.
+    ///
+    /// It starts again whenever the count of [`Self::attempt`] does.
+    #[must_use]
+    pub fn time_since_first_attempt(&self) -> Duration {
+        self.dispatcher.now().since(self.first_attempt_at)
     }
 
     /// Returns `true` if this consumer can no longer vouch for the record, so that its handler should drop it.

@@ -10,7 +10,7 @@ pub(super) use self::handover::{AwaitedRecord, Drained};
 use super::consumer_record::ConsumerRecord;
 use super::consumer_records::{ConsumerRecords, PartitionRecords};
 use super::fetcher::{FetchOutcome, Fetcher, Handling};
-use super::processing::{Dispatcher, Gate, PendingOptions, ProcessingTracker, QueueHandle, Ticket};
+use super::processing::{Dispatcher, Gate, PendingGauges, PendingOptions, ProcessingTracker, QueueHandle, Ticket};
 use super::subscription_state::TopicPartitionState;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
@@ -32,6 +32,8 @@ pub(super) struct ProcessingManager {
     /// The trackers of the partitions that may have unconfirmed records.
     recent: Vec<ProcessingTracker>,
     dispatcher: Dispatcher,
+    /// `None` until there are queues.
+    gauges: Option<Arc<PendingGauges>>,
     max_poll_interval: Duration,
     /// The revision of the assignment that the queues are configured for. `None` until the first poll for pending
     /// records, before which there are no queues.
@@ -44,10 +46,11 @@ pub(super) struct ProcessingManager {
 }
 
 impl ProcessingManager {
-    pub(super) fn new(fetcher: &Fetcher, options: PendingOptions, max_poll_interval: Duration) -> Self {
+    pub(super) fn new(fetcher: &Fetcher, group: &str, options: PendingOptions, max_poll_interval: Duration) -> Self {
         Self {
             recent: Vec::new(),
-            dispatcher: Dispatcher::new(Arc::clone(fetcher.node().clock()), options),
+            dispatcher: Dispatcher::new(group, Arc::clone(fetcher.node().clock()), options),
+            gauges: None,
             max_poll_interval,
             configured_revision: None,
             next_backoff_end: None,
@@ -142,6 +145,9 @@ impl ProcessingManager {
             return;
         }
         self.configured_revision = Some(revision);
+        if self.gauges.is_none() {
+            self.gauges = PendingGauges::register(fetcher.node().env(), &self.dispatcher);
+        }
         let partitions = fetcher.assignment().len();
         self.dispatcher.configure(partitions, fetcher.membership());
         for index in 0..partitions {
@@ -149,7 +155,7 @@ impl ProcessingManager {
             let state = fetcher.assignment_mut().state_mut(index);
             let gate = gate_of(state);
             let partition = state.partition_id();
-            let queue = state.queue.get_or_insert_with(|| self.dispatcher.open_queue(partition));
+            let queue = state.queue.get_or_insert_with(|| self.dispatcher.open_queue(partition, &state.topic));
             queue.configure(gate, waker);
         }
     }
@@ -172,7 +178,7 @@ impl ProcessingManager {
 
     fn report_stuck_records(&mut self, fetcher: &Fetcher, now: MonotonicTime) {
         for record in self.dispatcher.failing_records(FAILURES_TO_REPORT + 1) {
-            report_stuck(fetcher, &record, "its handler keeps dropping it, and should give up after some attempts");
+            report_stuck(fetcher, &record, "its handler keeps dropping it, and should give up if it can never succeed");
         }
         // Any other pending record may just be waiting in the application's queue.
         let Some((ticket, record)) = self.dispatcher.oldest_pending() else { return };

@@ -6,7 +6,7 @@
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::thread::ThreadId;
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use crossbeam_channel::{Sender, unbounded};
 use super::environment::Environment;
 use super::scheduler::Scheduler;
 use super::thread_wait::ThreadWait;
+use super::turn::Turn;
 use crate::config::invalid_setting;
 use crate::error::{Error, Result};
 use crate::util::sync::{self, ProcessLocal, Signal};
@@ -30,6 +31,8 @@ pub(crate) struct ClientThread<T> {
     env: Arc<Environment>,
     jobs: ProcessLocal<Sender<Job<T>>>,
     id: ThreadId,
+    /// The thread shares this, and drops it after the `T`.
+    last_turn: Arc<OnceLock<Turn>>,
 }
 
 impl<T: 'static> ClientThread<T> {
@@ -43,7 +46,10 @@ impl<T: 'static> ClientThread<T> {
         env.check_open()?;
         check_background_threads(scheduler)?;
         let (jobs, receiver) = unbounded::<Job<T>>();
+        let last_turn = Arc::new(OnceLock::new());
+        let shared_turn = Arc::clone(&last_turn);
         let spawned = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+            let _dropped_after_state = shared_turn;
             let Some(mut state) = init() else { return };
             for job in receiver {
                 // Ignore a panic, which the panic hook has already reported.
@@ -52,7 +58,7 @@ impl<T: 'static> ClientThread<T> {
         });
         let handle = spawned.map_err(|error| Error::io("start a thread for", env.directory(), error))?;
         let id = handle.thread().id();
-        Ok(Self { env, jobs: ProcessLocal::new(jobs), id })
+        Ok(Self { env, jobs: ProcessLocal::new(jobs), id, last_turn })
     }
 
     /// Fails in a forked child process, where the thread does not exist.
@@ -66,8 +72,9 @@ impl<T: 'static> ClientThread<T> {
         let _ = self.jobs.send(Box::new(job));
     }
 
-    pub(crate) fn queued_jobs(&self) -> usize {
-        self.jobs.len()
+    /// Records that the caller waits for this thread. Returns `None` if that would deadlock.
+    pub(crate) fn begin_wait(&self) -> Option<ThreadWait> {
+        ThreadWait::begin(self.id)
     }
 
     /// Blocks until the jobs submitted so far have run. Returns immediately if that would deadlock, because the caller
@@ -81,7 +88,7 @@ impl<T: 'static> ClientThread<T> {
         if self.check_running().is_err() {
             return false;
         }
-        let Some(_wait) = ThreadWait::begin(self.id) else { return false };
+        let Some(_wait) = self.begin_wait() else { return false };
         let signal = sync::Arc::new(Signal::default());
         let guard = RaiseOnDrop(sync::Arc::clone(&signal));
         self.submit(move |_| drop(guard));
@@ -102,11 +109,23 @@ impl<T> ClientThread<T> {
     pub(crate) fn is_inherited(&self) -> bool {
         self.jobs.is_inherited()
     }
+
+    /// Makes the calls after `turn` wait until all handles are dropped, and the thread has dropped its state.
+    #[cfg(feature = "async")]
+    pub(crate) fn block_later_calls(&self, turn: Turn) {
+        turn.block_later_calls();
+        self.last_turn.get_or_init(|| turn);
+    }
 }
 
 impl<T> Clone for ClientThread<T> {
     fn clone(&self) -> Self {
-        Self { env: Arc::clone(&self.env), jobs: self.jobs.clone(), id: self.id }
+        Self {
+            env: Arc::clone(&self.env),
+            jobs: self.jobs.clone(),
+            id: self.id,
+            last_turn: Arc::clone(&self.last_turn),
+        }
     }
 }
 
@@ -131,34 +150,45 @@ mod futures {
     use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
     use std::pin::Pin;
     use std::sync::Arc;
-    use std::task::{Context, Poll};
+    use std::task::{Context, Poll, ready};
 
     use super::{ClientThread, Scheduler};
     use crate::error::{CloseReason, Result};
+    use crate::log::runtime::call_order::Subject;
     use crate::log::runtime::completion::Completion;
+    use crate::log::runtime::executor::Task;
+    use crate::log::runtime::turn::Turn;
+    use crate::log::runtime::yield_point::{YieldPoint, yield_if_due};
     use crate::util::sync::ProcessLocal;
 
     /// A future for the result of a job. If the job panicked, polling resumes that panic. Dropping the future does not
     /// cancel the job.
-    pub(crate) struct Reply<R>(Arc<Completion<std::thread::Result<Result<R>>>>);
+    pub(crate) struct Reply<R> {
+        output: Arc<Completion<std::thread::Result<Result<R>>>>,
+        yield_point: YieldPoint,
+    }
 
     impl<R> Reply<R> {
         /// Returns a reply, and a second handle on which to call [`Self::complete_with`].
         pub(crate) fn pair() -> (Self, Self) {
             let output = Arc::new(Completion::new());
-            (Self(Arc::clone(&output)), Self(output))
+            let handle = || Self { output: Arc::clone(&output), yield_point: YieldPoint::default() };
+            (handle(), handle())
         }
 
         pub(crate) fn complete_with(self, job: impl FnOnce() -> Result<R>) {
-            self.0.complete(catch_unwind(AssertUnwindSafe(job)));
+            self.output.complete(catch_unwind(AssertUnwindSafe(job)));
         }
     }
 
     impl<R> Future for Reply<R> {
         type Output = Result<R>;
 
-        fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<R>> {
-            match self.0.poll(context) {
+        fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<R>> {
+            if self.output.is_complete() {
+                ready!(self.yield_point.poll(context));
+            }
+            match self.output.poll(context) {
                 Poll::Ready(Ok(result)) => Poll::Ready(result),
                 Poll::Ready(Err(panic)) => resume_unwind(panic),
                 Poll::Pending => Poll::Pending,
@@ -207,6 +237,45 @@ mod futures {
             &self,
             future: impl Future<Output = R> + Send + 'static,
         ) -> Result<R> {
+            let result = match self.spawn_for_client(future) {
+                Ok((task, output)) => {
+                    let _task = ProcessLocal::new(task);
+                    output.await
+                }
+                Err(error) => Err(error),
+            };
+            // Yield only now, so that the calls start in the order of their first polls.
+            yield_if_due().await;
+            result
+        }
+
+        /// Like [`Self::run_for_client`], for a call that changes `subject`. If the returned future is dropped, the
+        /// call takes effect before any later one, or not at all.
+        pub(crate) async fn run_in_order<R: Send + 'static>(
+            self: &Arc<Self>,
+            subject: Subject,
+            call: impl Future<Output = Result<R>> + Send + 'static,
+        ) -> Result<R> {
+            let run = async {
+                let turn = Turn::take(self, subject)?;
+                let _cancel = turn.cancel_on_drop();
+                let (task, output) = self.spawn_for_client(async move {
+                    turn.wait_async().await?;
+                    turn.run(call).await
+                })?;
+                task.detach();
+                output.await?
+            };
+            let result = run.await;
+            yield_if_due().await;
+            result
+        }
+
+        /// Returns the task that runs `future`, and a future for its output that fails if the node closes first.
+        fn spawn_for_client<R: Send + 'static>(
+            &self,
+            future: impl Future<Output = R> + Send + 'static,
+        ) -> Result<(Task<()>, impl Future<Output = Result<R>>)> {
             /// Delivers the result when the task ends, even if the executor drops it at shutdown.
             struct Guard<R> {
                 output: Arc<Completion<Option<R>>>,
@@ -228,9 +297,11 @@ mod futures {
                 guard.result = Some(future.await);
                 drop(guard);
             });
-            let _task = ProcessLocal::new(task);
-            let result = output.wait_async().await;
-            result.ok_or_else(|| self.env().client_closed_error(CloseReason::LogClosed))
+            let result = async move {
+                let result = output.wait_async().await;
+                result.ok_or_else(|| self.env().client_closed_error(CloseReason::LogClosed))
+            };
+            Ok((task, result))
         }
     }
 }

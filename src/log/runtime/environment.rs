@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use super::background_errors::BackgroundErrors;
+use super::call_order::CallOrder;
+use super::client_gauges::ClientGauges;
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::config::ClusterConfig;
 use crate::error::{CloseReason, Error, Result};
@@ -31,6 +33,8 @@ pub(crate) struct Environment {
     /// Fires when `closed` or `failure` is set.
     stopped: Notify,
     background_errors: BackgroundErrors,
+    call_order: CallOrder,
+    client_gauges: ClientGauges,
 }
 
 impl Environment {
@@ -57,6 +61,8 @@ impl Environment {
             failure: OnceLock::new(),
             stopped: Notify::default(),
             background_errors,
+            call_order: CallOrder::default(),
+            client_gauges: ClientGauges::default(),
         }
     }
 
@@ -171,6 +177,14 @@ impl Environment {
         &self.background_errors
     }
 
+    pub(crate) const fn client_gauges(&self) -> &ClientGauges {
+        &self.client_gauges
+    }
+
+    pub(super) const fn call_order(&self) -> &CallOrder {
+        &self.call_order
+    }
+
     /// Returns the error that stopped the node, if any, followed by the recent errors of background work.
     pub(crate) fn current_errors(&self) -> Vec<Error> {
         let mut errors = Vec::new();
@@ -199,6 +213,7 @@ impl Environment {
     pub(crate) fn mark_closed(&self, reason: CloseReason) -> bool {
         let was_open = self.closed.set(reason).is_ok();
         self.stopped.notify();
+        self.client_gauges.close();
         was_open
     }
 

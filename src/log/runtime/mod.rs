@@ -33,6 +33,8 @@
 //! | `ClientThread` job | anything | one client's callbacks, and the blocking calls behind its futures |
 
 pub(crate) mod background_errors;
+pub(crate) mod call_order;
+pub(crate) mod client_gauges;
 pub(crate) mod client_tasks;
 pub(crate) mod client_thread;
 pub(crate) mod clock_driver;
@@ -52,4 +54,7 @@ pub(crate) mod scheduler;
 pub(crate) mod thread_group;
 pub(crate) mod thread_wait;
 pub(crate) mod throttle;
+pub(crate) mod turn;
 pub(crate) mod worker_pool;
+#[cfg(feature = "async")]
+pub(crate) mod yield_point;

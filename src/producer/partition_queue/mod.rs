@@ -27,6 +27,7 @@
 //! - Records keep their push order, within a batch and across batches.
 //! - Every batch is open, full, owned by the holder of the send lock, queued in the cluster sender, or complete.
 
+mod ack_timer;
 mod cluster_sender;
 mod sender;
 mod standalone_sender;
@@ -37,6 +38,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use self::ack_timer::AckTimer;
 use self::cluster_sender::ClusterSender;
 use self::sender::Sender;
 pub(super) use self::standalone_sender::{StandaloneSender, SyncOutcome};
@@ -51,7 +53,7 @@ use crate::partition::{AppendCondition, AppendTicket, BatchLimits};
 use crate::record::builder::{BatchBuilder, Record};
 use crate::types::{Compression, Timestamp, TopicPartition};
 use crate::util::sync::{Latch, Mutex};
-use crate::util::trace;
+use crate::util::{metrics, trace};
 
 /// A producer's state for one partition.
 pub(super) struct PartitionQueue {
@@ -63,6 +65,7 @@ pub(super) struct PartitionQueue {
     pub(super) batch_size: BatchSize,
     batches: Mutex<UnsentBatches>,
     pub(super) sender: Sender,
+    ack_timer: AckTimer,
 }
 
 /// The batches that no thread has taken yet.
@@ -154,6 +157,7 @@ impl PartitionQueue {
             batch_size: BatchSize::new(context, topic.partition_count(), first_buffer_bytes),
             batches: Mutex::default(),
             sender,
+            ack_timer: AckTimer::new(&topic.name),
         })
     }
 
@@ -494,6 +498,12 @@ impl PartitionQueue {
         }
     }
 
+    /// Measures the time until the acknowledgement of `batch`, which the caller has just learned of.
+    #[inline]
+    pub(super) fn record_acknowledgement(&self, batch: BatchId) {
+        self.ack_timer.record(batch, &**self.context.node.clock());
+    }
+
     /// Logs a batch failure, because there may be no caller left to observe it.
     pub(super) fn log_failure(&self, error: &Error) {
         trace::warn!(
@@ -574,13 +584,23 @@ pub(super) struct BatchMetadata {
     pub(super) required_sync: Option<AppendTicket>,
 }
 
+type Callback = Box<dyn FnOnce() + Send>;
+
+/// The memory that a batch keeps while it has callbacks: its completion, and an estimate for its list and its job.
+const CALLBACK_BATCH_BYTES: usize = size_of::<BatchCompletion>() + 160;
+
+/// Returns the memory of a callback, with its allocator's header and its place in a list that may be half empty.
+fn callback_bytes(callback: &Callback) -> usize {
+    size_of_val(&**callback) + 3 * size_of::<Callback>()
+}
+
 /// The result of a batch, shared by the deliveries (the handles that `send` returns) of its records.
 pub(super) struct BatchCompletion {
     pub(super) queue: Arc<PartitionQueue>,
     pub(super) id: BatchId,
     result: OnceLock<Result<BatchMetadata>>,
     /// The callbacks to run on the producer's thread once `result` is set.
-    callbacks: Mutex<Vec<Box<dyn FnOnce() + Send>>>,
+    callbacks: Mutex<Vec<Callback>>,
     is_flush_requested: AtomicBool,
     completed: Latch,
 }
@@ -630,6 +650,9 @@ impl BatchCompletion {
     fn set_result(self: &Arc<Self>, result: Result<BatchMetadata>) {
         // If the batch already has a result, that result is kept.
         let _ = self.result.set(result);
+        if metrics::ENABLED && matches!(self.queue.sender.try_wait(self), Some(Ok(_))) {
+            self.queue.record_acknowledgement(self.id);
+        }
         if self.queue.context.thread.get().is_some() && !self.callbacks.lock().is_empty() {
             self.submit_callbacks();
         }
@@ -649,8 +672,10 @@ impl BatchCompletion {
     }
 
     /// Runs `callback` on the producer's thread, which must have been started, once the result is set.
-    pub(super) fn on_complete(self: &Arc<Self>, callback: Box<dyn FnOnce() + Send>) {
+    pub(super) fn on_complete(self: &Arc<Self>, callback: Callback) {
         let mut callbacks = self.callbacks.lock();
+        let batch_bytes = if callbacks.is_empty() { CALLBACK_BATCH_BYTES } else { 0 };
+        self.queue.context.callback_bytes.fetch_add(batch_bytes + callback_bytes(&callback), Ordering::Relaxed);
         callbacks.push(callback);
         // If there are earlier callbacks, the job that runs them also runs this one.
         if callbacks.len() == 1 && self.result.get().is_some() {
@@ -666,6 +691,10 @@ impl BatchCompletion {
 
     fn run_callbacks(&self) {
         let callbacks = std::mem::take(&mut *self.callbacks.lock());
+        if callbacks.is_empty() {
+            return;
+        }
+        let bytes = CALLBACK_BATCH_BYTES + callbacks.iter().map(callback_bytes).sum::<usize>();
         for callback in callbacks {
             let outcome = catch_unwind(AssertUnwindSafe(callback));
             if outcome.is_err() {
@@ -677,6 +706,8 @@ impl BatchCompletion {
                 );
             }
         }
+        self.queue.context.callback_bytes.fetch_sub(bytes, Ordering::Release);
+        self.queue.context.buffer_pool.notify();
     }
 
     /// Makes an async producer's thread flush the batch as if its linger time had expired.

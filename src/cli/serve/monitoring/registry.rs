@@ -99,7 +99,7 @@ impl Recorder for Registry {
         Gauge::from_arc(self.register(Kind::Gauge, key))
     }
 
-    // The library has no histograms.
+    // The library's histograms describe an application's own producers and consumers.
     fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
 
     fn register_histogram(&self, _: &Key, _: &Metadata<'_>) -> Histogram {
