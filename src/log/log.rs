@@ -18,8 +18,8 @@ use crate::log::manager::disk_reserve::DEFAULT_RESERVE_BYTES;
 use crate::log::manager::scrubber::ScrubOptions;
 use crate::log::metadata::state_machine::{Command, Reply, is_internal};
 use crate::log::node::Node;
+#[cfg(feature = "async")]
 use crate::log::runtime::call_order::Subject;
-use crate::log::runtime::turn::Turn;
 use crate::log::startup::NodeOptions;
 use crate::panic_guard::PanicGuard;
 use crate::partition::{CompactionReport, FetchData, Partition, PartitionHandle, ReadOptions, RecoveryReport};
@@ -997,7 +997,7 @@ impl Log {
         partition: impl Into<TopicPartition>,
         offset: impl Into<CommittedOffset>,
     ) -> Result<()> {
-        self.wait_for_cancelled_calls(group)?;
+        groups::wait_for_cancelled_calls(self.node(), group)?;
         groups::commit_offset(self.node(), group, partition.into(), offset.into())
     }
 
@@ -1118,8 +1118,8 @@ impl Log {
         selector: impl Into<PartitionSelector<'a>>,
         target: OffsetResetTarget,
     ) -> Result<Vec<(TopicPartition, Offset)>> {
-        self.wait_for_cancelled_calls(name)?;
-        groups::reset_offsets(self.node(), name, selector.into(), target, RunningMembers::Refuse)
+        let reset = groups::plan_reset(self.node(), name, selector.into(), target)?;
+        reset.apply(self.node(), name, RunningMembers::Refuse)
     }
 
     /// Like [`Log::reset_group_offsets`], for a group that may have members. Use it to replay records, or to skip one
@@ -1128,7 +1128,11 @@ impl Log {
     /// The call stores the offsets, and revokes their partitions. It does not wait for the members. Each of them gives
     /// up these partitions in its first poll after its next heartbeat, and the group then assigns them again. A member's
     /// commits for them succeed until then, but store nothing, so they cannot undo the reset. The group's other
-    /// partitions are not interrupted.
+    /// partitions are not interrupted. As in any rebalance, a partition that comes back is no longer paused, and
+    /// explicit offsets for it are refused while it is away.
+    ///
+    /// A consumer with [manually assigned](crate::consumer::ConsumerBuilder::assign) partitions is not a member. No
+    /// reset moves it, and its next commit overwrites the new offsets, so close it first.
     ///
     /// The [pending records](crate::consumer::PendingRecord) of these partitions are lost. A member waits up to five
     /// seconds for their handlers, and then continues without them, even with later records of the same keys.
@@ -1159,7 +1163,8 @@ impl Log {
     ///
     /// Returns the same errors as [`Log::reset_group_offsets`]. [`Error::GroupNotEmpty`] means that the members are
     /// Kafka clients with `group.protocol=classic`, from which no partition can be taken, or that the group's
-    /// coordinator runs an earlier release.
+    /// coordinator runs an earlier release. If the coordinator fails during the call, returns [`Error::TimedOut`] instead
+    /// of risking a second reset.
     #[doc(alias = "replay")]
     #[doc(alias = "skip")]
     pub fn reset_running_group<'a>(
@@ -1168,8 +1173,8 @@ impl Log {
         selector: impl Into<PartitionSelector<'a>>,
         target: OffsetResetTarget,
     ) -> Result<Vec<(TopicPartition, Offset)>> {
-        self.wait_for_cancelled_calls(name)?;
-        groups::reset_offsets(self.node(), name, selector.into(), target, RunningMembers::Move)
+        let reset = groups::plan_reset(self.node(), name, selector.into(), target)?;
+        reset.apply(self.node(), name, RunningMembers::Move)
     }
 
     /// Deletes a group's committed offsets for `partitions` (KIP-496). Partitions without one are ignored.
@@ -1193,7 +1198,7 @@ impl Log {
         partitions: impl IntoIterator<Item = impl Into<TopicPartition>>,
     ) -> Result<()> {
         let partitions = partitions.into_iter().map(Into::into).collect();
-        self.wait_for_cancelled_calls(name)?;
+        groups::wait_for_cancelled_calls(self.node(), name)?;
         self.node().groups().delete_offsets(name, partitions)
     }
 
@@ -1233,13 +1238,8 @@ impl Log {
     /// outcome is then unknown.
     #[doc(alias = "deleteConsumerGroups")]
     pub fn delete_group(&self, name: &str) -> Result<()> {
-        self.wait_for_cancelled_calls(name)?;
+        groups::wait_for_cancelled_calls(self.node(), name)?;
         self.node().groups().delete_group(name)
-    }
-
-    /// Waits until no cancelled call can still change the offsets of `group`.
-    fn wait_for_cancelled_calls(&self, group: &str) -> Result<()> {
-        Turn::take(self.node().scheduler(), Subject::Group(group.to_owned()))?.wait()
     }
 
     /// Returns an error for each corrupt record or range that was skipped while loading `__consumer_offsets`.

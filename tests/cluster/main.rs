@@ -67,6 +67,8 @@ mod reassignment;
 #[cfg(feature = "slow-tests")]
 mod repair;
 #[cfg(feature = "slow-tests")]
+mod running_resets;
+#[cfg(feature = "slow-tests")]
 mod scrubbing;
 #[cfg(feature = "slow-tests")]
 mod slow_disks;

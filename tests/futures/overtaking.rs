@@ -1,5 +1,6 @@
 //! A call whose future was dropped takes effect before any later call, or not at all.
 
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use taffrail::admin::OffsetResetTarget;
@@ -16,6 +17,7 @@ in_every_setup!(
     cancelled_open_does_not_move_the_start_of_a_later_consumer,
     dropped_static_member_does_not_replace_its_successor,
     cancelled_commit_does_not_overwrite_a_later_one,
+    closure_of_a_dropped_consumer_does_not_wait_for_itself,
 );
 
 const ROUNDS: u64 = if cfg!(feature = "slow-tests") { 100 } else { 10 };
@@ -26,6 +28,26 @@ const CANCELLED_CALLS: usize = 4;
 /// Gives the threads of the cancelled calls time to do harm.
 fn let_other_threads_run() {
     std::thread::sleep(Duration::from_millis(2));
+}
+
+fn closure_of_a_dropped_consumer_does_not_wait_for_itself(fixture: &Fixture) {
+    let mut consumer = block_on(fixture.log.consumer("g").assign([("t", 0)]).open_async()).unwrap();
+    let (events, received) = std::sync::mpsc::channel();
+    let (keep_waiting, dropped) = std::sync::mpsc::channel::<()>();
+    let log = fixture.log.clone();
+    let mut call = Box::pin(consumer.call(move |_| {
+        events.send("started").unwrap();
+        dropped.recv().unwrap_err();
+        log.commit_offset("g", ("t", 0), Offset(0))?;
+        events.send("committed").unwrap();
+        Ok(())
+    }));
+    assert!(call.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    assert_eq!(received.recv_timeout(WATCHDOG), Ok("started"));
+    drop(call);
+    drop(consumer);
+    drop(keep_waiting);
+    assert_eq!(received.recv_timeout(WATCHDOG), Ok("committed"));
 }
 
 fn cancelled_open_does_not_fence_a_later_transactional_producer(fixture: &Fixture) {

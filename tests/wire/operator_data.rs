@@ -90,6 +90,15 @@ fn each_request_needs_exactly_the_permissions_of_its_kafka_equivalent() {
 }
 
 #[test]
+fn refusal_does_not_name_a_topic_that_the_user_may_not_describe() {
+    let broker = Broker::with(|server| server.authorizer(|access: &Access<'_>| access.resource == GROUP));
+    broker.log.commit_offset("billing", ORDERS, Offset(7)).unwrap();
+    let result = connect(&broker.server).reset_group_offsets("billing", PartitionSelector::All, Earliest);
+    let message = result.unwrap_err().to_string();
+    assert!(message.contains("lacks the permission Read") && !message.contains("orders"), "{message}");
+}
+
+#[test]
 fn listings_show_only_what_the_user_may_describe() {
     let broker = Broker::with(|server| {
         server.authorizer(|access: &Access<'_>| {

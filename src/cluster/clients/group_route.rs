@@ -1,6 +1,7 @@
 //! Sends group requests to their coordinator, which may be on any node, and retries them until their deadline.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::{groups, reachability};
@@ -210,7 +211,13 @@ impl ClusterRoute {
             // a node with newer metadata.
             self.controller.sync_metadata(deadline).await?;
         }
+        // A second reset would move back a group that has advanced since the first, so no retry follows in doubt.
+        let is_repeatable = !matches!(request.command, Command::ResetRunningGroup { .. });
+        let may_be_stored = &AtomicBool::new(false);
         let attempt = |leader: Leader| async move {
+            if may_be_stored.load(Ordering::Relaxed) {
+                return Ok(Err(unconfirmed_reset_error(request.group())));
+            }
             // A topic that this node no longer knows has been deleted, so return `Ok(Err(..))` to stop the retries. The
             // same error from the coordinator is retried, because its metadata may be stale.
             if let Err(error) = check_topics() {
@@ -220,16 +227,38 @@ impl ClusterRoute {
             if request.contact == Contact::Unconfirmed && leader.replica.is_none() {
                 reachability::round_trip(&self.router, leader.node, deadline).await?;
             }
-            let request = GroupRequest { coordinator_epoch: Some(leader.epoch), ..request.clone() };
-            let reply = match leader.replica {
-                Some(_) => self.coordinator.handle(request).await?,
-                None => Box::pin(groups::call(&self.router, leader.node, request, deadline)).await?,
-            };
-            Ok(Ok(reply))
+            if !is_repeatable {
+                // This fails, and is retried, unless the coordinator is loaded and has confirmed its leadership.
+                let partitions = Some(request.new_offsets().iter().take(1).map(|(name, _)| name.clone()).collect());
+                let probe =
+                    Command::FetchOffsets { group: request.group().to_owned(), partitions, require_stable: false };
+                self.send_once(&leader, probe.into(), deadline).await?;
+                may_be_stored.store(true, Ordering::Relaxed);
+            }
+            let result = self.send_once(&leader, request.clone(), deadline).await;
+            if matches!(result, Err(Error::UnknownTopic { .. })) {
+                may_be_stored.store(false, Ordering::Relaxed);
+            }
+            result.map(Ok)
         };
         let index = shard_index(request.group(), topic.routes.len());
         self.coordinator.runtime().call_coordinator(topic, index, deadline, attempt).await?
     }
+
+    async fn send_once(&self, leader: &Leader, request: GroupRequest, deadline: MonotonicTime) -> Result<Reply> {
+        let request = GroupRequest { coordinator_epoch: Some(leader.epoch), ..request };
+        match leader.replica {
+            Some(_) => self.coordinator.handle(request).await,
+            None => Box::pin(groups::call(&self.router, leader.node, request, deadline)).await,
+        }
+    }
+}
+
+fn unconfirmed_reset_error(group: &str) -> Error {
+    Error::wait_timed_out(format!(
+        "the coordinator of group {group:?} to confirm the reset, which may have been stored; check the group's \
+         offsets before you repeat it"
+    ))
 }
 
 /// The leave requests that are in flight in the background.

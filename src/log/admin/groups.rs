@@ -15,6 +15,8 @@ use crate::log::group::state_machine::{
 };
 use crate::log::manager::local_topics::TopicNames;
 use crate::log::node::Node;
+use crate::log::runtime::call_order::Subject;
+use crate::log::runtime::turn::Turn;
 use crate::types::{IsolationLevel, NodeId, Offset, Timestamp, TopicId, TopicPartition, named_variants};
 use crate::util::collections::SortedMap;
 use crate::util::trace;
@@ -227,15 +229,44 @@ pub(crate) async fn committed_offset(
     Ok(offsets.pop().map(|(_, commit)| CommittedOffset::from_stored(commit.value, Some(topic_id))))
 }
 
-/// Computes the new offset of each selected partition, and commits them all.
-pub(crate) fn reset_offsets(
+/// The offsets that a reset stores.
+pub(crate) struct PlannedReset {
+    pub(crate) offsets: Vec<(TopicPartition, Offset)>,
+    topic_ids: Vec<TopicId>,
+    deadline: MonotonicTime,
+}
+
+impl PlannedReset {
+    /// Stores the offsets, and returns them.
+    pub(crate) fn apply(
+        self,
+        node: &Node,
+        group: &str,
+        members: RunningMembers,
+    ) -> Result<Vec<(TopicPartition, Offset)>> {
+        let mut commits = Vec::with_capacity(self.offsets.len());
+        for (partition, offset) in &self.offsets {
+            commits.push((partition.clone(), CommittedOffset::from(*offset).into()));
+        }
+        node.groups().reset_offsets(group, members, (commits, &self.topic_ids), self.deadline)?;
+        Ok(self.offsets)
+    }
+}
+
+/// Waits until no cancelled call can still change the offsets of `group`.
+pub(crate) fn wait_for_cancelled_calls(node: &Node, group: &str) -> Result<()> {
+    Turn::take(node.scheduler(), Subject::Group(group.to_owned()))?.wait()
+}
+
+/// Computes the new offset of each selected partition.
+pub(crate) fn plan_reset(
     node: &Node,
     name: &str,
     selector: PartitionSelector<'_>,
     target: OffsetResetTarget,
-    members: RunningMembers,
-) -> Result<Vec<(TopicPartition, Offset)>> {
+) -> Result<PlannedReset> {
     let deadline = node.env().api_deadline();
+    wait_for_cancelled_calls(node, name)?;
     let current_offsets = node.groups().committed_offsets(name, deadline)?;
     let selected = select_partitions(node, name, selector, target, &current_offsets, deadline)?;
     let mut topic_ids = Vec::new();
@@ -268,12 +299,7 @@ pub(crate) fn reset_offsets(
         }
         new_offsets.push((partition, offset));
     }
-    let mut commits = Vec::with_capacity(new_offsets.len());
-    for (partition, offset) in &new_offsets {
-        commits.push((partition.clone(), CommittedOffset::from(*offset).into()));
-    }
-    node.groups().reset_offsets(name, members, (commits, &topic_ids), deadline)?;
-    Ok(new_offsets)
+    Ok(PlannedReset { offsets: new_offsets, topic_ids, deadline })
 }
 
 /// Returns the partitions that `selector` names. `All` stands for the topics in which the group has offsets.

@@ -1,7 +1,8 @@
 //! The unfinished calls of a log that later calls must wait for. See `turn`.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::thread::{self, ThreadId};
 
 use crate::types::TopicPartition;
 use crate::util::collections::SortedMap;
@@ -35,6 +36,8 @@ pub(super) struct Call {
     finished: Latch,
     pub(super) is_cancelled: AtomicBool,
     pub(super) cancelled: Latch,
+    /// Set if the call ends only with a client's thread. That thread's own calls must not wait for it.
+    pub(super) thread: OnceLock<ThreadId>,
 }
 
 impl Call {
@@ -55,6 +58,7 @@ impl CallOrder {
             finished: Latch::default(),
             is_cancelled: AtomicBool::new(false),
             cancelled: Latch::default(),
+            thread: OnceLock::new(),
         })
     }
 
@@ -75,7 +79,8 @@ impl CallOrder {
     /// Returns the newest call that blocks `call`. It usually finishes last, so a waiter need not wake for the others.
     fn blocker_of(&self, call: &Call) -> Option<Arc<Call>> {
         let state = self.0.lock();
-        let (_, blocker) = state.blocking.range((call.subject.clone(), 0)..call.key()).next_back()?;
+        let mut earlier = state.blocking.range((call.subject.clone(), 0)..call.key());
+        let (_, blocker) = earlier.rfind(|(_, blocker)| blocker.thread.get() != Some(&thread::current().id()))?;
         Some(Arc::clone(blocker))
     }
 

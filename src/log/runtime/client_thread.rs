@@ -113,7 +113,7 @@ impl<T> ClientThread<T> {
     /// Makes the calls after `turn` wait until all handles are dropped, and the thread has dropped its state.
     #[cfg(feature = "async")]
     pub(crate) fn block_later_calls(&self, turn: Turn) {
-        turn.block_later_calls();
+        turn.block_later_calls_except_on(self.id);
         self.last_turn.get_or_init(|| turn);
     }
 }

@@ -20,6 +20,9 @@ use crate::error::{Error, Result};
 /// Long enough for the response to a request that is in flight, and shorter than the timeout of one that is lost.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
+/// Replaces `api_timeout` in a standalone log. An earlier call can run the application's code, which may hang.
+const STANDALONE_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// A call's place among those on its subject. The call has finished when this is dropped.
 pub(crate) struct Turn {
     scheduler: Arc<Scheduler>,
@@ -40,20 +43,33 @@ impl Turn {
         self.scheduler.env().call_order().block_later_calls(&self.call);
     }
 
+    /// Like [`Self::block_later_calls`], for a turn that is dropped when `thread` ends.
+    #[cfg(feature = "async")]
+    pub(super) fn block_later_calls_except_on(&self, thread: std::thread::ThreadId) {
+        self.call.thread.get_or_init(|| thread);
+        self.block_later_calls();
+    }
+
     /// Returns a guard for the application's future, which cancels the call if it is dropped first.
     #[cfg(feature = "async")]
     pub(crate) fn cancel_on_drop(&self) -> CancelOnDrop {
         CancelOnDrop { scheduler: Arc::clone(&self.scheduler), call: Arc::clone(&self.call) }
     }
 
-    /// Blocks until the call may begin. Fails if it was cancelled.
+    /// Blocks until the call may begin. Fails if it was cancelled, or if an earlier call does not end.
     pub(crate) fn wait(&self) -> Result<()> {
         self.scheduler.block_on(self.wait_async())?
     }
 
     /// Like [`Self::wait`], but does not block the thread.
     pub(crate) async fn wait_async(&self) -> Result<()> {
-        self.scheduler.env().call_order().until_unblocked(&self.call).await;
+        let (env, executor) = (self.scheduler.env(), self.scheduler.executor());
+        let deadline = executor.now().after(env.cluster().map_or(STANDALONE_TIMEOUT, |cluster| cluster.api_timeout));
+        if executor.timeout_at(deadline, env.call_order().until_unblocked(&self.call)).await.is_none() {
+            let condition =
+                "an earlier call that was cancelled; check whether a closure or listener of a dropped consumer hangs";
+            return Err(Error::wait_timed_out(condition.to_owned()));
+        }
         if self.call.is_cancelled.load(Ordering::Acquire) { Err(cancelled_error()) } else { Ok(()) }
     }
 

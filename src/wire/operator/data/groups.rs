@@ -14,7 +14,6 @@ use crate::log::group::client::RunningMembers;
 use crate::log::group::state_machine::{GroupCoordinatorShard, OffsetAndMetadata, check_group_id};
 use crate::types::{Offset, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
-use crate::wire::admin;
 use crate::wire::context::RequestContext;
 use crate::wire::context::audit::{Scope, audited};
 use crate::wire::context::user_state::Item;
@@ -22,6 +21,7 @@ use crate::wire::operator::messages::{
     DeleteGroup, Done, GetGroup, GetGroups, GetLag, Group, GroupEntry, Lag, LagEntry, ResetGroup,
 };
 use crate::wire::security::{Operation, Resource};
+use crate::wire::{admin, codes};
 
 impl Handle for GetGroups {
     async fn handle(self, context: &RequestContext) -> Result<Vec<GroupEntry>> {
@@ -57,7 +57,7 @@ impl Handle for GetGroup {
         let mut topic_names = Vec::new();
         for id in topic_ids {
             let Ok(topic) = topics.get_by_id(id) else { continue };
-            authorize(context, Operation::Describe, Resource::Topic(&topic.name))?;
+            authorize_topic_of_group(context, Operation::Describe, &topic.name)?;
             topic_names.push((id, topic.name.to_string()));
         }
 
@@ -109,13 +109,14 @@ impl Handle for ResetGroup {
         let Self { group, topic, index, target, is_running } = self;
         check_group(context, Operation::Read, &group)?;
         let target = target.decode()?;
-        let topics = match &topic {
-            Some(topic) => SortedSet::from([topic.clone()]),
-            None => committed_topics(context, &group).await?,
+        let topics = if let Some(topic) = &topic {
+            authorize(context, Operation::Read, Resource::Topic(topic))?;
+            SortedSet::from([topic.clone()])
+        } else {
+            let topics = committed_topics(context, &group).await?;
+            topics.iter().try_for_each(|name| authorize_topic_of_group(context, Operation::Read, name))?;
+            topics
         };
-        for name in &topics {
-            authorize(context, Operation::Read, Resource::Topic(name))?;
-        }
         admin::sync_metadata(context).await;
         reserve_offsets(context, &group, &topics)?;
 
@@ -130,7 +131,12 @@ impl Handle for ResetGroup {
                 (Some(topic), None) => PartitionSelector::Topic(topic),
                 (Some(topic), Some(index)) => PartitionSelector::Partition(topic, index),
             };
-            groups::reset_offsets(node, &name, selector, target, members)
+            let reset = groups::plan_reset(node, &name, selector, target)?;
+            if reset.offsets.iter().any(|(partition, _)| !topics.contains(&partition.topic)) {
+                let message = "the group has just begun to read another topic; try again".to_owned();
+                return Err(codes::with_message(&codes::POLICY_VIOLATION, message));
+            }
+            reset.apply(node, &name, members)
         });
         audited(context, Scope::Group(&group), action, reset).await
     }
@@ -173,6 +179,14 @@ impl Handle for DeleteGroup {
         audited(context, Scope::Group(&self.group), format!("delete group {:?}", self.group), deletion).await?;
         Ok(Done {})
     }
+}
+
+/// Authorizes a topic that the request has not named. The user may not know of it, so neither does the error name it.
+fn authorize_topic_of_group(context: &RequestContext, operation: Operation, topic: &str) -> Result<()> {
+    context.authorize(operation, Resource::Topic(topic)).map_err(|error| {
+        let user = context.principal();
+        codes::with_message(&error, format!("user {user} lacks the permission {operation:?} on a topic of the group"))
+    })
 }
 
 fn check_group(context: &RequestContext, operation: Operation, group: &str) -> Result<()> {
