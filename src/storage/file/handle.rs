@@ -228,11 +228,22 @@ impl Drop for Writer {
 }
 
 /// Device, inode and creation time. The creation time is needed because inode numbers are reused.
-#[derive(PartialEq, Eq)]
 struct FileIdentity {
     id: FileId,
     /// The time since the Unix epoch, or `None` if it is unknown.
     created: Option<Duration>,
+}
+
+impl FileIdentity {
+    fn matches(&self, found: &FileInfo) -> bool {
+        found.id == self.id && !self.is_older_than(found)
+    }
+
+    /// A file that has reused the inode was created later. An earlier time says nothing: macOS and FreeBSD lower a
+    /// file's creation time when its modification time is set to an earlier one.
+    fn is_older_than(&self, found: &FileInfo) -> bool {
+        self.created.is_some() && self.created < found.created
+    }
 }
 
 const fn identity(metadata: &FileInfo) -> FileIdentity {
@@ -365,7 +376,7 @@ impl FileHandle {
         }
         let resolved = self.resolver.resolve(&location.path)?;
         let OpenedFile { file, metadata, is_writable } = open_with_eviction(&self.pool, &resolved)?;
-        if identity(&metadata) != location.identity {
+        if !location.identity.matches(&metadata) {
             // The file of this handle is gone, just as if nothing had taken its place.
             return Err(file_replaced_error(io::ErrorKind::NotFound));
         }
@@ -385,7 +396,7 @@ impl FileHandle {
         let resolved = self.resolver.resolve(&location.path)?;
         let file = retry_with_eviction(&self.pool, || resolved.open_read_only())?;
         let metadata = file_info(&file)?;
-        let same_identity = identity(&metadata) == location.identity;
+        let same_identity = location.identity.matches(&metadata);
         let same_length = self.file.read().is_some() || metadata.len == self.mmap_slot.length();
         if same_identity && same_length { Ok(()) } else { Err(file_replaced_error(io::ErrorKind::Other)) }
     }
@@ -539,7 +550,7 @@ impl FileHandle {
         // A direct read changes the mode of its descriptor, so it needs its own.
         let location = self.location.lock();
         let file = self.resolver.resolve(&location.path).ok()?.open_read_only().ok()?;
-        if identity(&file_info(&file).ok()?) != location.identity {
+        if !location.identity.matches(&file_info(&file).ok()?) {
             return None;
         }
         drop(location);

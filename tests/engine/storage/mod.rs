@@ -1,5 +1,6 @@
 //! The crash and fault model of `MemoryStorage`, and what other programs can do to a log on the real file system.
 
+mod creation_times;
 mod dangling_links;
 #[cfg(unix)]
 mod file_modes;
