@@ -365,17 +365,20 @@ impl FileHandle {
             return Ok(file);
         }
         self.pool.evict_if_full();
-        self.descriptor_locked(&self.location.lock())
+        self.descriptor_locked(&mut self.location.lock())
     }
 
     /// Like [`Self::descriptor`], for callers that hold the `location` lock.
-    fn descriptor_locked(&self, location: &FileLocation) -> io::Result<Arc<fs::File>> {
+    fn descriptor_locked(&self, location: &mut FileLocation) -> io::Result<Arc<fs::File>> {
         let cached = self.file.read().clone();
         if let Some(file) = cached {
             return Ok(file);
         }
         let resolved = self.resolver.resolve(&location.path)?;
         let OpenedFile { file, metadata, is_writable } = open_with_eviction(&self.pool, &resolved)?;
+        if self.is_renumbered(location, &file, &metadata) {
+            location.identity.id = metadata.id;
+        }
         if !location.identity.matches(&metadata) {
             // The file of this handle is gone, just as if nothing had taken its place.
             return Err(file_replaced_error(io::ErrorKind::NotFound));
@@ -390,13 +393,22 @@ impl FileHandle {
         Ok(file)
     }
 
+    /// Returns whether this file is closed, and `file` is the same one with a new inode number. The length stands in
+    /// for that number.
+    fn is_renumbered(&self, location: &FileLocation, file: &fs::File, metadata: &FileInfo) -> bool {
+        self.file.read().is_none()
+            && metadata.len == self.mmap_slot.length()
+            && !location.identity.is_older_than(metadata)
+            && system::may_have_renumbered(file, location.identity.id, metadata.id)
+    }
+
     /// Checks that the path still refers to this file. If the file is closed, its length must also equal the tracked
     /// length. Only the writer calls this, so no write can change the length during the check.
     fn check_identity(&self, location: &FileLocation) -> io::Result<()> {
         let resolved = self.resolver.resolve(&location.path)?;
         let file = retry_with_eviction(&self.pool, || resolved.open_read_only())?;
         let metadata = file_info(&file)?;
-        let same_identity = location.identity.matches(&metadata);
+        let same_identity = location.identity.matches(&metadata) || self.is_renumbered(location, &file, &metadata);
         let same_length = self.file.read().is_some() || metadata.len == self.mmap_slot.length();
         if same_identity && same_length { Ok(()) } else { Err(file_replaced_error(io::ErrorKind::Other)) }
     }

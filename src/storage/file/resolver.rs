@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::{env, fs, io};
 
+use super::system;
 use crate::storage::platform::{Classes, Directory, FileId, Location};
 use crate::util::collections::SortedMap;
 use crate::util::sync::RwLock;
@@ -120,7 +121,11 @@ fn locate_in_root(root: &Arc<Directory>, root_path: &Path, path: &Path) -> Locat
 }
 
 fn check_in_place(subdirectory: &Location, id: FileId) -> io::Result<()> {
-    if subdirectory.id()? == id {
+    let current = subdirectory.id()?;
+    if current == id {
+        return Ok(());
+    }
+    if subdirectory.open_directory().is_ok_and(|directory| system::may_have_renumbered(&directory, id, current)) {
         return Ok(());
     }
     // Callers may take `NotFound` to mean that an optional file was never written, and `Other` to mean a bad block.

@@ -1,11 +1,11 @@
 //! Queries the operating system for file system types and the open file limit.
 //!
-//! File system types are known only on Linux. If a query fails, the value is treated as unknown and no error is
-//! returned.
+//! Most properties of file systems are known only on Linux. If a query fails, the value is treated as unknown and no
+//! error is returned.
 
 use std::fs;
 
-use crate::storage::platform::open_file_limit;
+use crate::storage::platform::{FileId, open_file_limit};
 
 const BTRFS: i128 = 0x9123_683e;
 const EXT4: i128 = 0x0000_ef53; // also ext2 and ext3
@@ -88,6 +88,34 @@ pub(super) fn is_local(file: &fs::File) -> Option<bool> {
 /// the map refers to the underlying file instead.
 pub(super) fn map_keeps_locks(file: &fs::File) -> bool {
     type_of(file).is_some_and(|f_type| f_type != OVERLAY)
+}
+
+/// Returns whether the file system may have changed the id of `file` from `earlier` to `current` while it was closed.
+pub(super) fn may_have_renumbered(file: &fs::File, earlier: FileId, current: FileId) -> bool {
+    current.device == earlier.device && current.inode != earlier.inode && invents_inode_numbers(file)
+}
+
+/// Returns whether the file system of `file` may store no inode numbers. The kernel then makes one up, and forgets it
+/// some time after the file has been closed.
+#[cfg(not(any(target_os = "macos", target_os = "freebsd")))]
+fn invents_inode_numbers(file: &fs::File) -> bool {
+    const TYPES: &[i128] = &[
+        0xff53_4d42, // cifs
+        0x2011_bab0, // exfat
+        0x6573_5546, // fuse, virtiofs
+        0x0000_4d44, // msdos, vfat
+        0xfe53_4d42, // smb2
+        0x786f_4256, // vboxsf
+    ];
+    type_of(file).is_some_and(|f_type| TYPES.contains(&magic_number(f_type)))
+}
+
+#[cfg(any(target_os = "macos", target_os = "freebsd"))]
+fn invents_inode_numbers(file: &fs::File) -> bool {
+    let Ok(stats) = rustix::fs::fstatfs(file) else { return false };
+    let name = stats.f_fstypename.map(|character| character.to_ne_bytes()[0]);
+    let name = String::from_utf8_lossy(&name);
+    ["exfat", "fuse", "msdos", "smbfs"].iter().any(|part| name.contains(part))
 }
 
 /// Returns the `statfs` magic number of the file system that contains `file`.

@@ -12,6 +12,8 @@ mod memory_crash;
 mod memory_faults;
 mod removed_files;
 #[cfg(target_os = "linux")]
+mod renumbered_inodes;
+#[cfg(target_os = "linux")]
 mod unreadable_pages;
 #[cfg(unix)]
 mod untrusted_directories;
