@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::format::{
     CATALOG_KEY, Catalog, Chunk, Encoded, Manifest, ObjectEntry, ObjectId, ObjectIndex, Page, PageEntry,
-    PartitionPrefix, ProducerSnapshot, ScannedObject,
+    PartitionPrefix, ProducerSnapshot, ScannedObject, is_partition_key,
 };
 use super::retries::{Failures, Retries, RetryMode, Sleep};
 use super::store::{Object, ObjectStore, ObjectVersion, PutCondition, PutOutcome};
@@ -298,8 +298,22 @@ impl Bucket {
         Ok(outcome)
     }
 
-    /// Returns one page of keys, like [`ObjectStore::list`].
+    /// Returns one page of the keys of a tier or a partition. Leaves out those that no log writes, such as the folders
+    /// of a web console. The page is empty only if no other keys follow.
     pub(crate) fn list(&self, prefix: &str, after: Option<&str>) -> Result<Vec<String>> {
+        let mut keys = self.list_any(prefix, after)?;
+        while let Some(last) = keys.last().cloned() {
+            keys.retain(|key| is_partition_key(key));
+            if !keys.is_empty() {
+                break;
+            }
+            keys = self.list_any(prefix, Some(&last))?;
+        }
+        Ok(keys)
+    }
+
+    /// Returns one page of keys, whoever has written them, like [`ObjectStore::list`].
+    pub(crate) fn list_any(&self, prefix: &str, after: Option<&str>) -> Result<Vec<String>> {
         let keys = self.request("list", prefix, &|| self.store.list(prefix, after))?;
         // Callers delete the keys or continue after the last one, so do not trust them.
         if !keys.iter().all(|key| key.starts_with(prefix) && Some(key.as_str()) > after) {

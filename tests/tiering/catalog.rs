@@ -1,7 +1,10 @@
 //! Topic settings, tier ids, the catalog and the removal of deleted tiers.
 
-use std::io::ErrorKind;
+use std::fmt;
+use std::io::{self, ErrorKind};
+use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,7 +15,9 @@ use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::{CleanupPolicy, ClusterConfig};
 use taffrail::error::TierProblem;
 use taffrail::testkit::bucket::list_bucket;
-use taffrail::tiering::{MemoryObjectStore, ObjectStore, PutCondition, RestoreMode, StoreFault, StoreMethod};
+use taffrail::tiering::{
+    MemoryObjectStore, Object, ObjectStore, PutCondition, PutOutcome, RestoreMode, StoreFault, StoreMethod,
+};
 use taffrail::types::NodeId;
 use taffrail::{Error, Log, Offset, Result, Timestamp, TopicConfig};
 
@@ -377,6 +382,102 @@ fn failing_sweep_does_not_delay_a_new_topic() {
     log.upload(HOUR).unwrap();
     assert_eq!(fixture.listing().partitions[0].offsets, Offset(0)..Offset(3));
     assert_eq!(background_problems(&log), [TierProblem::AccessDenied]);
+}
+
+/// Keys that other programs have added to a tier. A client lists the folder `TIER/0/` of a web console as `TIER/0`.
+fn add_foreign_keys(fixture: &Fixture) -> Vec<String> {
+    let key = fixture.listing().partitions.remove(0).key;
+    let (tier, _) = key.split_once('/').unwrap();
+    let names = ["", "/0", "/0/notes.txt", "/0/old/manifest", "/00/manifest", "/1/folder"];
+    let mut keys = names.map(|name| format!("{tier}{name}")).to_vec();
+    // These fill more than a page before the log's own keys.
+    keys.extend((1000..2100).map(|number| format!("{tier}/0/0.{number}")));
+    for key in &keys {
+        put(&fixture.store, key, Bytes::new());
+    }
+    keys
+}
+
+#[test]
+fn deletion_of_a_topic_leaves_foreign_keys_alone() {
+    let fixture = Fixture::new();
+    let log = uploaded_log(&fixture);
+    let mut expected = add_foreign_keys(&fixture);
+    expected.extend(EMPTY_BUCKET.map(str::to_owned));
+    expected.sort();
+    log.delete_topic(TOPIC).unwrap();
+    fixture.run(&log, 1);
+    assert!(fixture.store.keys() == expected);
+    assert_eq!(background_problems(&log), []);
+}
+
+#[test]
+fn foreign_keys_do_not_pass_for_a_lost_manifest() {
+    let fixture = Fixture::new();
+    let log = uploaded_log(&fixture);
+    add_foreign_keys(&fixture);
+    log.close().unwrap();
+    let log = fixture.builder("/log").open().unwrap();
+    let _ = log.increase_partitions_to(TOPIC, 2).unwrap();
+    fixture.run(&log, 5);
+    assert_eq!(background_problems(&log), []);
+    assert!(fixture.store.keys().iter().any(|key| key.ends_with("/1/manifest")));
+}
+
+/// Reports success for the deletion of one key, but keeps it.
+#[derive(Debug)]
+struct StubbornStore {
+    inner: MemoryObjectStore,
+    kept: String,
+    attempts: AtomicUsize,
+}
+
+impl fmt::Display for StubbornStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.inner.fmt(f)
+    }
+}
+
+impl ObjectStore for StubbornStore {
+    fn get(&self, key: &str, range: Option<Range<u64>>) -> io::Result<Option<Object>> {
+        self.inner.get(key, range)
+    }
+
+    fn put(&self, key: &str, parts: &[Bytes], condition: &PutCondition) -> io::Result<PutOutcome> {
+        self.inner.put(key, parts, condition)
+    }
+
+    fn list(&self, prefix: &str, after: Option<&str>) -> io::Result<Vec<String>> {
+        self.inner.list(prefix, after)
+    }
+
+    fn delete(&self, keys: &[String]) -> io::Result<()> {
+        let mut keys = keys.to_vec();
+        if keys.contains(&self.kept) {
+            // The panic ends a loop that has no pause.
+            assert!(self.attempts.fetch_add(1, Ordering::Relaxed) < 100, "the deletion is repeated too often");
+            keys.retain(|key| *key != self.kept);
+        }
+        self.inner.delete(&keys)
+    }
+}
+
+#[test]
+fn deletion_without_effect_is_reported_and_delays_no_other_topic() {
+    let fixture = Fixture::new();
+    uploaded_log(&fixture).close().unwrap();
+    let kept = fixture.listing().partitions.remove(0).key;
+    let store = StubbornStore { inner: fixture.store.connect(), kept: kept.clone(), attempts: AtomicUsize::new(0) };
+    let log = fixture.builder("/log").object_store(Arc::new(store)).open().unwrap();
+    log.create_topic("later", tiered_topic()).unwrap();
+    fixture.run(&log, 2);
+    for topic in [TOPIC, "later"] {
+        log.delete_topic(topic).unwrap();
+        fixture.run(&log, 15);
+    }
+    assert_eq!(fixture.store.keys(), [kept.as_str(), "metadata", "probe"]);
+    let errors = log.background_errors();
+    assert!(errors.iter().any(|error| error.to_string().contains(&kept)), "{errors:?}");
 }
 
 #[test]

@@ -14,6 +14,11 @@ pub(crate) fn tier_prefix(tier: TierId) -> String {
     format!("{tier}/")
 }
 
+/// Returns whether a log can have written `key` as a manifest, a page or a data object.
+pub(crate) fn is_partition_key(key: &str) -> bool {
+    PartitionPrefix::of_key(key).is_some_and(|prefix| key == prefix.manifest_key() || prefix.parse_key(key).is_some())
+}
+
 /// The prefix of a partition's objects. It is displayed as `<tier id>/<partition>/`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PartitionPrefix {

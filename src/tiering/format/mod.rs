@@ -25,5 +25,5 @@ mod tests;
 pub(crate) use catalog::{Catalog, CatalogTopic, DeletedTier};
 pub(crate) use codec::Encoded;
 pub(crate) use data::{Chunk, DataObject, ObjectIndex, ProducerSnapshot, ScannedObject};
-pub(crate) use keys::{CATALOG_KEY, ObjectId, PROBE_KEY, PartitionPrefix, tier_prefix};
+pub(crate) use keys::{CATALOG_KEY, ObjectId, PROBE_KEY, PartitionPrefix, is_partition_key, tier_prefix};
 pub(crate) use manifest::{Manifest, ObjectEntry, Page, PageEntry, Writer};

@@ -56,8 +56,16 @@ impl Sweeper<'_> {
         loop {
             let Some(Stored { value: mut catalog, version }) = self.client.load().await? else { return Ok(()) };
             let mut remaining = Vec::new();
+            let mut first_error = None;
             for tier in &catalog.deleted {
-                remaining.extend(self.sweep_if_due(tier).await?);
+                match self.sweep_if_due(tier).await {
+                    Ok(entry) => remaining.extend(entry),
+                    // The other tiers do not wait for this one.
+                    Err(error) => {
+                        remaining.push(*tier);
+                        first_error.get_or_insert(error);
+                    }
+                }
             }
             if remaining != catalog.deleted {
                 catalog.deleted = remaining;
@@ -67,6 +75,9 @@ impl Sweeper<'_> {
                 }
             }
             self.schedules.retain(|id, _| catalog.deleted.iter().any(|tier| tier.id == *id));
+            if let Some(error) = first_error {
+                return Err(error);
+            }
             return self.report_unknown_prefixes_once(&catalog).await;
         }
     }
@@ -77,6 +88,7 @@ impl Sweeper<'_> {
         let now = remote.env().now();
         let schedule = self.schedules.entry(tier.id).or_insert(Schedule::new(now, tier.empty_since));
         if schedule.next_sweep <= now.monotonic {
+            let mut deleted = Vec::new();
             loop {
                 let prefix = tier_prefix(tier.id);
                 let keys = remote.call_with(&remote.retrying_bucket, move |bucket| bucket.list(&prefix, None)).await?;
@@ -84,6 +96,11 @@ impl Sweeper<'_> {
                     break;
                 }
                 *schedule = Schedule::new(remote.env().now(), None);
+                if keys == deleted {
+                    let detail = "the store still lists this object after its deletion";
+                    return Err(remote.bucket.raise(&keys[0], TierProblem::Unavailable, detail));
+                }
+                deleted.clone_from(&keys);
                 remote.call_with(&remote.retrying_bucket, move |bucket| bucket.delete(&keys)).await?;
             }
             if schedule.ends_at <= now.monotonic {
@@ -155,10 +172,13 @@ async fn find_unknown_prefixes(remote: &Remote, known: &SortedSet<String>) -> Re
     let mut unknown = SortedSet::new();
     let mut after: Option<String> = None;
     while unknown.len() < MAX_REPORTED_PREFIXES {
-        let keys = remote.call_with(&remote.retrying_bucket, move |bucket| bucket.list("", after.as_deref())).await?;
+        let keys =
+            remote.call_with(&remote.retrying_bucket, move |bucket| bucket.list_any("", after.as_deref())).await?;
         for key in &keys {
             let prefix = key.split_inclusive('/').next().unwrap_or_default().to_owned();
-            if !known.contains(&prefix) && unknown.len() < MAX_REPORTED_PREFIXES {
+            // A client lists the folder `TIER/` of a web console as `TIER`.
+            let is_known = known.contains(&prefix) || known.contains(&format!("{prefix}/"));
+            if !is_known && unknown.len() < MAX_REPORTED_PREFIXES {
                 unknown.insert(prefix);
             }
         }
