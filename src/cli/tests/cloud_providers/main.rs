@@ -212,3 +212,18 @@ fn listing_reads_further_pages_only_if_they_are_unsorted() {
         assert_eq!(server.requests().len(), requests);
     }
 }
+
+#[test]
+fn each_page_of_a_listing_has_its_own_time_limit() {
+    let (empty, last) = (listing(0..0, true), listing(7..8, false));
+    let mut pages = vec![empty.as_str(); 64];
+    pages.push(&last);
+    let server = FakeServer::with_delay(&pages, Duration::from_millis(25));
+    assert_eq!(s3(&server.url()).timeout(Duration::from_secs(1)).list("", None).unwrap(), ["7"]);
+
+    for pages in [&[empty.as_str(), ""][..], &[&empty]] {
+        let stalled_or_endless = FakeServer::start(pages);
+        let store = s3(&stalled_or_endless.url()).timeout(Duration::from_millis(10));
+        assert_eq!(store.list("", None).unwrap_err().kind(), ErrorKind::TimedOut);
+    }
+}

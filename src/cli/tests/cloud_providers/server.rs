@@ -4,6 +4,7 @@ use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
+use std::time::Duration;
 
 /// Makes the server close the connection without a response.
 pub(crate) const DISCONNECT: &str = "disconnect";
@@ -17,6 +18,11 @@ impl FakeServer {
     /// Answers one request with each response, and then repeats the last one. Connections stay open, so an incomplete
     /// response makes the client wait.
     pub(crate) fn start(responses: &[&str]) -> Self {
+        Self::with_delay(responses, Duration::ZERO)
+    }
+
+    /// Like [`Self::start`], but waits before each response.
+    pub(crate) fn with_delay(responses: &[&str], delay: Duration) -> Self {
         let responses: Vec<_> = responses.iter().map(ToString::to_string).collect();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
@@ -27,6 +33,7 @@ impl FakeServer {
                 let mut socket = socket.unwrap();
                 let Ok(()) = sender.send(read_request(&socket)) else { return };
                 let response = &responses[number.min(responses.len() - 1)];
+                thread::sleep(delay);
                 if response != DISCONNECT {
                     let _ = socket.write_all(response.as_bytes()); // the client may have timed out
                     open.push(socket);

@@ -1,8 +1,11 @@
 //! The four requests of a cloud store, with their time limits.
 
 use std::collections::BTreeSet;
+use std::future::poll_fn;
 use std::ops::Range;
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,6 +19,8 @@ use crate::tiering::store::{MAX_OBJECT_BYTES, OBJECT_TOO_LARGE, Object, ObjectVe
 
 /// The number of keys that S3 and GCS return for one request.
 const KEYS_PER_LIST: usize = 1000;
+/// Ends a listing whose empty pages never end, after this many times the timeout.
+const MAX_TIMEOUTS_WITHOUT_KEY: u32 = 100;
 /// The progress of an upload is unknown, so its time limit grows by one timeout for this many bytes.
 const UPLOAD_BYTES_PER_TIMEOUT: usize = 4 << 20;
 /// The most memory that a response gets before its bytes have arrived.
@@ -117,7 +122,7 @@ impl Client {
         // The first keys of a store that does not sort them, such as S3 Express, are known only at the end.
         let mut is_sorted = true;
         while keys.len() < KEYS_PER_LIST || !is_sorted {
-            let Some(object) = timeout(self.timeout, objects.next()).await? else { break };
+            let Some(object) = self.across_pages(objects.next()).await? else { break };
             let key = String::from(object?.location);
             // A web console stores the folder `a/` as an object, which is listed as `a`.
             if !key.starts_with(&prefix) || key <= after {
@@ -130,6 +135,25 @@ impl Client {
             }
         }
         Ok(keys.into_iter().collect())
+    }
+
+    /// Waits for the next key of a listing, which can follow many empty pages.
+    ///
+    /// The stream does not show its pages, but it wakes this task whenever a response arrives. The time limit therefore
+    /// starts again with each wake-up.
+    async fn across_pages<T>(&self, next: impl Future<Output = T>) -> Result<T, Failure> {
+        let mut next = pin!(next);
+        let mut silence = pin!(sleep(self.timeout));
+        let watched = poll_fn(|context| {
+            if let Poll::Ready(value) = next.as_mut().poll(context) {
+                return Poll::Ready(Ok(value));
+            }
+            if !silence.is_elapsed() {
+                silence.set(sleep(self.timeout));
+            }
+            silence.as_mut().poll(context).map(|()| Err(Failure::TimedOut))
+        });
+        timeout(self.timeout.saturating_mul(MAX_TIMEOUTS_WITHOUT_KEY), watched).await?
     }
 
     pub(super) async fn delete(self, keys: Vec<String>) -> Result<(), Failure> {

@@ -71,6 +71,7 @@ impl CloudStore {
     /// Sets how long a request waits for its response, and for each further part of it. Default: 30 s.
     ///
     /// A write gets the same time again for every 4 MiB. By default, 64 MiB therefore need a link of 1 Mbit/s.
+    /// Each page of a listing gets the time again too, but a run of empty pages may take at most 100 times as long.
     #[must_use]
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.client.timeout = timeout;
