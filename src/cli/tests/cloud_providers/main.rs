@@ -16,7 +16,7 @@ use object_store::aws::AmazonS3Builder;
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::{GcpCredential, GoogleCloudStorageBuilder};
 use object_store::{ClientOptions, RetryConfig, StaticCredentialProvider};
-use taffrail::tiering::{CloudStore, ObjectStore as _, PutCondition, PutOutcome};
+use taffrail::tiering::{CloudStore, ObjectStore as _, ObjectVersion, PutCondition, PutOutcome};
 
 use self::server::{DISCONNECT, FakeServer, error_response, response};
 
@@ -161,6 +161,54 @@ fn missing_object_and_range_are_not_errors() {
         let store = provider(&server.url());
         assert_eq!(store.get("key", None).unwrap(), None);
         assert_eq!(store.get("key", Some(5..9)).unwrap().unwrap().bytes, "");
+    }
+}
+
+#[test]
+fn only_the_stores_own_answer_means_that_a_key_is_missing() {
+    let json = r#"{"error":{"code":404}}"#;
+    let other_code = "<Error><Code>ResourceNotFound</Code></Error>";
+    for body in ["", "<html><h1>404 Not Found</h1></html>", "404 page not found", json, other_code] {
+        let server = FakeServer::start(&[&response(404, &[], body)]);
+        for provider in PROVIDERS {
+            let store = provider(&server.url());
+            let errors = [
+                store.get("key", None).unwrap_err(),
+                put(&store, &PutCondition::IfVersion(ObjectVersion("\"abc\"\n17".to_owned()))).unwrap_err(),
+                store.list("", None).unwrap_err(),
+                store.delete(&["key".to_owned()]).unwrap_err(),
+            ];
+            for error in errors {
+                assert!(error.kind() == ErrorKind::Other && error.to_string().contains("proxy"), "{store}: {error}");
+            }
+        }
+    }
+    let server = FakeServer::start(&[&error_response(404, "BlobNotFound")]);
+    assert_eq!(azure(&server.url()).get("key", None).unwrap(), None);
+}
+
+/// Returns the response of GCS or Azure to a bulk deletion of one key.
+fn bulk_response(id: &str, status: &str, body: &str) -> String {
+    let answer = format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+    let part = format!("--end\r\nContent-Type: application/http\r\nContent-ID: {id}\r\n\r\n{answer}\r\n--end--\r\n");
+    response(200, &["content-type: multipart/mixed; boundary=end"], &part)
+}
+
+#[test]
+fn bulk_deletion_tells_a_missing_key_from_a_missing_bucket() {
+    let from_gcs = |message| {
+        bulk_response("<response-id+0>", "404 Not Found", &format!(r#"{{"error":{{"message":"{message}"}}}}"#))
+    };
+    let from_azure = |subject| bulk_response("0", &format!("404 The specified {subject} does not exist."), "");
+    let responses = [
+        [from_gcs("No such object: bucket/key"), from_gcs("The specified bucket does not exist.")],
+        [from_azure("blob"), from_azure("container")],
+    ];
+    for (provider, [no_key, no_bucket]) in [gcs, azure].into_iter().zip(responses) {
+        let server = FakeServer::start(&[&no_key, &no_bucket]);
+        let store = provider(&server.url());
+        store.delete(&["key".to_owned()]).unwrap();
+        assert_eq!(store.delete(&["key".to_owned()]).unwrap_err().to_string(), "the bucket does not exist");
     }
 }
 

@@ -10,6 +10,11 @@ use std::io::{self, ErrorKind};
 use object_store::Error;
 use tokio::time::error::Elapsed;
 
+const MISSING_KEY_CODES: &[&str] = &["NoSuchKey", "BlobNotFound"];
+/// For one key of a bulk deletion, the clients of GCS and Azure keep the message, but not the code.
+const MISSING_KEY_MESSAGES: &[&str] = &["No such object", "The specified blob does not exist"];
+const MISSING_BUCKET_MESSAGES: &[&str] =
+    &["The specified bucket does not exist", "The specified container does not exist"];
 const MISSING_BUCKET_CODES: &[&str] = &["NoSuchBucket", "ContainerNotFound"];
 /// These can come with a status other than 401 or 403.
 const DENIED_CODES: &[&str] =
@@ -37,6 +42,8 @@ const GENERAL_PHRASES: &[(&str, Failure)] =
 pub(super) enum Failure {
     NoObject,
     NoBucket,
+    /// The status is 404, but the response does not say that the key or the bucket is missing.
+    OtherNotFound,
     /// The requested range starts at or after the end of the object.
     RangeAfterEnd,
     /// A condition does not hold, or another write is in progress.
@@ -58,6 +65,10 @@ impl Failure {
         match self {
             // A request that expects a missing object has handled that case.
             Self::NoObject | Self::NoBucket => io::Error::new(ErrorKind::NotFound, "the bucket does not exist"),
+            Self::OtherNotFound => io::Error::other(
+                "HTTP status 404 does not come with the store's code for a missing key, so it may be from a proxy, or \
+                 for a wrong endpoint or bucket",
+            ),
             Self::RangeAfterEnd => io::Error::other("the range is invalid"),
             Self::Conflict => io::Error::other("the request conflicts with the state of the object"),
             Self::TimedOut => io::Error::new(ErrorKind::TimedOut, "the request timed out"),
@@ -102,13 +113,17 @@ impl From<Error> for Failure {
         let code = parse_code(&text);
         let has_code = |codes: &[&str]| code.is_some_and(|code| codes.contains(&code));
         let rejected = |kind| Self::Rejected { kind, status, code: code.map(str::to_owned) };
-        if has_code(MISSING_BUCKET_CODES) {
+        let has_message = |messages: &[&str]| code.is_none() && messages.iter().any(|message| text.contains(message));
+        if has_code(MISSING_BUCKET_CODES) || has_message(MISSING_BUCKET_MESSAGES) {
             return Self::NoBucket;
         }
         if has_code(DENIED_CODES) {
             return rejected(ErrorKind::PermissionDenied);
         }
         match (error, status) {
+            (_, Some(404)) if has_code(MISSING_KEY_CODES) || has_message(MISSING_KEY_MESSAGES) => Self::NoObject,
+            (_, Some(404)) => Self::OtherNotFound,
+            // This store does not use HTTP.
             (Error::NotFound { .. }, _) => Self::NoObject,
             (Error::AlreadyExists { .. } | Error::Precondition { .. }, _) => Self::Conflict,
             (Error::PermissionDenied { .. } | Error::Unauthenticated { .. }, _) | (_, Some(401 | 403)) => {
@@ -159,7 +174,9 @@ fn text_with_sources(error: &Error) -> String {
 
 /// Finds the status of the response, or that of one key in a bulk deletion.
 fn parse_status(text: &str) -> Option<u16> {
-    let status = between(text, "status code: ", " ").or_else(|| between(text, "(code: ", ")"))?;
+    let in_gcs_deletion = || between(text.split_once("Bulk delete failed for ")?.1, ": ", " ");
+    let status =
+        between(text, "status code: ", " ").or_else(|| between(text, "(code: ", ")")).or_else(in_gcs_deletion)?;
     status.parse().ok()
 }
 
