@@ -30,7 +30,8 @@ pub enum TierProblem {
     NoStore,
     /// The log is tiered, but this build lacks the Cargo feature `tiering`.
     FeatureDisabled,
-    /// The store's client cannot make a request with its settings, such as the endpoint.
+    /// The settings of the store or its client prevent a request. For example, the endpoint is invalid, an encryption
+    /// key is disabled, or an object is archived.
     Misconfigured,
 }
 

@@ -24,8 +24,9 @@ const OBJECT_TOO_LARGE: &str = "the object is larger than any that a log writes"
 /// Every method blocks, makes one attempt, and must give up after a time limit. The log retries. A request that has
 /// failed may still take effect, even much later. Return [`io::ErrorKind::PermissionDenied`] if the credentials were
 /// rejected, because reads report that without retrying, and [`io::ErrorKind::NotFound`] if the bucket does not exist.
-/// Return [`io::ErrorKind::InvalidInput`] if the client's settings are invalid. If the service limits the rate of
-/// writes to one object, a write should wait for its turn, because the log tests the store with four writes in a row.
+/// Return [`io::ErrorKind::InvalidInput`] if the settings of the client or the store prevent the request. If the
+/// service limits the rate of writes to one object, a write should wait for its turn, because the log tests the store
+/// with four writes in a row.
 ///
 /// The [`Display`](fmt::Display) output names the store in errors, for example `s3://bucket/prefix`. Neither it nor an
 /// error may contain credentials. `testkit::object_store_suite` tests an implementation.

@@ -96,7 +96,7 @@ fn works_inside_the_runtime_of_an_application() {
 }
 
 #[test]
-fn errors_have_only_the_status_and_the_code() {
+fn errors_have_the_status_and_the_code() {
     for (status, code, kind, message) in [
         (403, "SignatureDoesNotMatch", ErrorKind::PermissionDenied, "HTTP status 403 (SignatureDoesNotMatch)"),
         (401, "", ErrorKind::PermissionDenied, "HTTP status 401"),
@@ -114,6 +114,40 @@ fn errors_have_only_the_status_and_the_code() {
             assert_eq!(server.requests().len(), 4);
         }
     }
+}
+
+fn explained_error(status: u16, code: &str, message: &str) -> String {
+    response(status, &[], &format!("<Error><Code>{code}</Code><Message>{message}</Message></Error>"))
+}
+
+#[test]
+fn errors_have_the_words_of_the_store() {
+    let disabled = "arn:aws:kms:eu-west-1:111122223333:key/1234abcd-12ab is disabled.";
+    let archived = "This operation is not permitted on an archived blob.";
+    let denied = "User: arn:aws:iam::1:role/log is not authorized to perform: s3:GetObject";
+    for (status, code, message, kind, expected) in [
+        (400, "KMS.DisabledException", disabled, ErrorKind::InvalidInput, disabled),
+        (409, "BlobArchived", &format!("{archived}\nRequestId:7\nTime:now"), ErrorKind::InvalidInput, archived),
+        (403, "InvalidObjectState", "It is archived", ErrorKind::InvalidInput, "It is archived"),
+        (412, "LeaseIdMissing", "It has a lease", ErrorKind::InvalidInput, "It has a lease"),
+        (403, "AccessDenied", denied, ErrorKind::PermissionDenied, denied),
+        (400, "KMS.ThrottlingException", "Rate exceeded", ErrorKind::Other, "Rate exceeded"),
+        (400, "RequestTimeout", "It&apos;s \u{1b}[2Jidle", ErrorKind::Other, r"It's \u{1b}[2Jidle"),
+        (400, "BadThing", "Not AKIAIOSFODNN7EXAMPLE, sig=secret", ErrorKind::InvalidInput, "Not ... ..."),
+    ] {
+        let server = FakeServer::start(&[&explained_error(status, code, message)]);
+        for provider in PROVIDERS {
+            let expected = format!("HTTP status {status} ({code}): {expected}");
+            assert_all_requests_fail(&provider(&server.url()), kind, &expected);
+        }
+    }
+}
+
+#[test]
+fn key_that_the_client_cannot_list_is_named() {
+    let server = FakeServer::start(&[&listing(7..8, false).replace("<Key>7</Key><Size>1", "<Key>.</Key><Size>1")]);
+    let error = s3(&server.url()).list("", None).unwrap_err();
+    assert!(error.kind() == ErrorKind::InvalidInput && error.to_string().contains("the key \".\""), "{error}");
 }
 
 #[test]

@@ -1,7 +1,9 @@
 //! Tests of the URLs and the credentials of `--store`.
 
+use std::thread;
+
 use super::{Run, Workspace};
-use crate::fake_server::{FakeServer, error_response};
+use crate::fake_server::{FakeServer, error_response, response};
 
 /// Runs a restore that must fail without showing a credential, and returns its error.
 fn restore_error(url: &str, environment: &[(&str, &str)]) -> String {
@@ -63,6 +65,46 @@ fn credentials_come_from_the_environment() {
         let requests = server.requests();
         assert_eq!(requests.len(), 1);
         assert!(requests[0].starts_with("GET /bucket/a/b/metadata") && requests[0].contains("secret-id"));
+    }
+}
+
+/// Runs a restore from each provider, with a server in place of the store and of every source of credentials.
+fn errors_without_credentials(responses: &[&str]) -> [String; 3] {
+    thread::scope(|scope| {
+        let restores = ["s3://bucket", "gs://bucket", "az://bucket"].map(|url| {
+            scope.spawn(move || {
+                let server = FakeServer::start(responses);
+                let endpoint = server.url();
+                let address = endpoint.trim_start_matches("http://");
+                let environment = [
+                    ("AWS_ENDPOINT", endpoint.as_str()),
+                    ("AWS_METADATA_ENDPOINT", &endpoint),
+                    ("GOOGLE_BASE_URL", &endpoint),
+                    ("GCE_METADATA_HOST", address),
+                    ("GCE_METADATA_IP", address),
+                    ("AZURE_STORAGE_ENDPOINT", &endpoint),
+                    ("AZURE_STORAGE_ACCOUNT_NAME", "account"),
+                    ("AZURE_MSI_ENDPOINT", &endpoint),
+                ];
+                restore_error(url, &environment)
+            })
+        });
+        restores.map(|restore| restore.join().unwrap())
+    })
+}
+
+#[test]
+fn missing_role_is_not_reported_as_an_outage() {
+    let identity = r#"{"error":"invalid_request","error_description":"Identity not found"}"#;
+    for (status, body, expected) in [
+        (404, "<html>404 - Not Found</html>", "a role"),
+        (404, "The service account was not found", "The service account was not found"),
+        (400, identity, "(invalid_request): Identity not found"),
+    ] {
+        for error in errors_without_credentials(&[&response(status, &[], body)]) {
+            assert!(error.contains("cannot get credentials") && error.contains(expected), "{error}");
+            assert!(!error.contains("retry"), "{error}");
+        }
     }
 }
 

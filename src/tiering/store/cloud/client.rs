@@ -15,6 +15,7 @@ use object_store::{GetOptions, GetResult, PutMode, PutPayload, UpdateVersion};
 use tokio::time::{sleep, timeout};
 
 use super::failure::Failure;
+use super::response::Response;
 use crate::tiering::store::{MAX_OBJECT_BYTES, OBJECT_TOO_LARGE, Object, ObjectVersion, PutCondition, PutOutcome};
 
 /// The number of keys that S3 and GCS return for one request.
@@ -78,7 +79,7 @@ impl Client {
     ) -> Result<PutOutcome, Failure> {
         for _ in 0..MAX_THROTTLED_RETRIES {
             match self.put_once(&key, payload.clone(), &condition).await {
-                Err(Failure::Rejected { status: Some(429), .. }) => sleep(WRITE_INTERVAL).await,
+                Err(Failure::Rejected(_, Response { status: Some(429), .. })) => sleep(WRITE_INTERVAL).await,
                 result => return result,
             }
         }

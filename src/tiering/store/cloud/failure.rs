@@ -1,14 +1,14 @@
 //! Classifies the errors of the `object_store` crate.
 //!
-//! Their text has URLs, timings and response bodies. These differ between attempts, and can contain signatures, tokens
-//! and key ids. Only the HTTP status and the provider's error code are therefore kept. The crate has no accessors for
-//! those, so they are parsed from the text.
+//! Their text has URLs, timings and response bodies, which can contain credentials. It is therefore never passed on.
 
 use std::error::Error as _;
 use std::io::{self, ErrorKind};
 
 use object_store::Error;
 use tokio::time::error::Elapsed;
+
+use super::response::Response;
 
 const MISSING_KEY_CODES: &[&str] = &["NoSuchKey", "BlobNotFound"];
 /// For one key of a bulk deletion, the clients of GCS and Azure keep the message, but not the code.
@@ -19,12 +19,36 @@ const MISSING_BUCKET_CODES: &[&str] = &["NoSuchBucket", "ContainerNotFound"];
 /// These can come with a status other than 401 or 403.
 const DENIED_CODES: &[&str] =
     &["AccessDenied", "AuthorizationHeaderMalformed", "ExpiredToken", "InvalidAuthenticationInfo", "InvalidToken"];
-const MAX_CODE_LEN: usize = 48;
+/// Parts of the codes for a condition that does not hold, or for a concurrent write.
+const CONFLICT_WORDS: &[&str] =
+    &["AlreadyExists", "Concurrent", "Condition", "Conflict", "OperationAborted", "Precondition"];
+/// Parts of the codes that have a status from 400 to 499, although another attempt can succeed.
+const TRANSIENT_WORDS: &[&str] = &[
+    "Busy",
+    "Digest",
+    "Incomplete",
+    "Internal",
+    "LimitExceeded",
+    "Mismatch",
+    "Pending",
+    "SlowDown",
+    "Throttl",
+    "TimedOut",
+    "Timeout",
+    "TooMany",
+    "Unavailable",
+    "Communication",
+];
+/// Phrases in the errors of requests for credentials.
+const CREDENTIAL_PHRASES: &[&str] =
+    &["token request", "CreateSession", "/latest/api/token", "/latest/meta-data/", "<ErrorResponse"];
 
 /// Phrases in the errors that have no HTTP status, and their meanings. The first match applies.
 const PHRASES: &[(&str, Failure)] = &[
     ("Wanted range starting at", Failure::RangeAfterEnd),
     ("//169.254.169.254/", Failure::Other("no credentials are set, and the instance metadata service is unreachable")),
+    ("token file", Failure::NoCredentials("the file with the identity token is unreadable")),
+    ("az account get-access-token", Failure::NoCredentials("`az account get-access-token` has failed")),
     ("redirect without LOCATION", Failure::Other("the bucket is in another region")),
     ("URL scheme is not allowed", Failure::HttpNotAllowed),
     ("builder error", Failure::InvalidRequest),
@@ -43,7 +67,7 @@ pub(super) enum Failure {
     NoObject,
     NoBucket,
     /// The status is 404, but the response does not say that the key or the bucket is missing.
-    OtherNotFound,
+    OtherNotFound(Response),
     /// The requested range starts at or after the end of the object.
     RangeAfterEnd,
     /// A condition does not hold, or another write is in progress.
@@ -52,11 +76,12 @@ pub(super) enum Failure {
     Disconnected,
     HttpNotAllowed,
     InvalidRequest,
-    Rejected {
-        kind: ErrorKind,
-        status: Option<u16>,
-        code: Option<String>,
-    },
+    Rejected(ErrorKind, Response),
+    /// The source of the credentials has answered with an error.
+    CredentialsRefused(Response),
+    NoCredentials(&'static str),
+    /// The key is not a valid path for `object_store`. A listing fails if it reaches such a key.
+    InvalidKey(String),
     Other(&'static str),
 }
 
@@ -65,10 +90,10 @@ impl Failure {
         match self {
             // A request that expects a missing object has handled that case.
             Self::NoObject | Self::NoBucket => io::Error::new(ErrorKind::NotFound, "the bucket does not exist"),
-            Self::OtherNotFound => io::Error::other(
-                "HTTP status 404 does not come with the store's code for a missing key, so it may be from a proxy, or \
-                 for a wrong endpoint or bucket",
-            ),
+            Self::OtherNotFound(response) => io::Error::other(format!(
+                "{response}; that is not the store's code for a missing key, so it may be from a proxy, or for a wrong \
+                 endpoint or bucket"
+            )),
             Self::RangeAfterEnd => io::Error::other("the range is invalid"),
             Self::Conflict => io::Error::other("the request conflicts with the state of the object"),
             Self::TimedOut => io::Error::new(ErrorKind::TimedOut, "the request timed out"),
@@ -81,18 +106,61 @@ impl Failure {
                 ErrorKind::InvalidInput,
                 "the endpoint is not a full URL, or a credential has an invalid character such as a newline",
             ),
-            Self::Rejected { kind, status, code } => match (status, code) {
-                (Some(status), Some(code)) => io::Error::new(kind, format!("HTTP status {status} ({code})")),
-                (Some(status), None) => io::Error::new(kind, format!("HTTP status {status}")),
-                (None, Some(code)) => io::Error::new(kind, format!("error code {code}")),
-                (None, None) => kind.into(),
-            },
+            Self::Rejected(kind, response) => io::Error::new(kind, response.to_string()),
+            Self::CredentialsRefused(response) if is_transient(&response) => {
+                io::Error::other(format!("cannot get credentials: {response}"))
+            }
+            Self::CredentialsRefused(response) => io::Error::new(
+                ErrorKind::PermissionDenied,
+                format!(
+                    "cannot get credentials: {response}; give this machine or pod a role, or set valid credentials"
+                ),
+            ),
+            Self::NoCredentials(reason) => {
+                io::Error::new(ErrorKind::PermissionDenied, format!("cannot get credentials: {reason}"))
+            }
+            Self::InvalidKey(key) => io::Error::new(
+                ErrorKind::InvalidInput,
+                format!("the client cannot handle the key {key:?}; move that object out of the log's prefix"),
+            ),
             Self::Other(message) => io::Error::other(message),
         }
     }
 
-    /// Classifies an error that has neither an HTTP status nor an error code.
-    fn without_status(error: &Error) -> Self {
+    fn from_response(error: &Error, response: Response) -> Self {
+        let is_404 = response.status == Some(404);
+        if response.has_code(MISSING_BUCKET_CODES) || (is_404 && response.only_says(MISSING_BUCKET_MESSAGES)) {
+            return Self::NoBucket;
+        }
+        if is_from_credential_source(error, &response) {
+            return Self::CredentialsRefused(response);
+        }
+        let may_be_conflict = matches!(error, Error::AlreadyExists { .. } | Error::Precondition { .. });
+        let kind = match response.status {
+            _ if response.has_code(DENIED_CODES) => ErrorKind::PermissionDenied,
+            Some(404) if response.has_code(MISSING_KEY_CODES) || response.only_says(MISSING_KEY_MESSAGES) => {
+                return Self::NoObject;
+            }
+            // S3 answers like this if its encryption key is gone.
+            Some(404) if response.code_contains(&["KMS."]) => ErrorKind::InvalidInput,
+            Some(404) => return Self::OtherNotFound(response),
+            _ if may_be_conflict && (response.code.is_none() || response.code_contains(CONFLICT_WORDS)) => {
+                return Self::Conflict;
+            }
+            Some(416) => return Self::RangeAfterEnd,
+            // S3 answers like this for an archived object.
+            Some(403) if response.has_code(&["InvalidObjectState"]) => ErrorKind::InvalidInput,
+            Some(401 | 403) => ErrorKind::PermissionDenied,
+            Some(501) => ErrorKind::Unsupported,
+            // Without a code, it is unknown whether the store itself has answered.
+            _ if response.code.is_none() || is_transient(&response) => ErrorKind::Other,
+            _ => ErrorKind::InvalidInput,
+        };
+        Self::Rejected(kind, response)
+    }
+
+    /// Classifies an error of the client or the network.
+    fn without_response(error: &Error) -> Self {
         // `HttpErrorKind` needs a feature of `object_store` that `cloud` does not enable, but `Debug` prints it.
         let text = format!("{}\n{error:?}", text_with_sources(error));
         if let Some(failure) = find_phrase(PHRASES, &text) {
@@ -108,41 +176,33 @@ impl Failure {
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
-        let text = text_with_sources(&error);
-        let status = parse_status(&text);
-        let code = parse_code(&text);
-        let has_code = |codes: &[&str]| code.is_some_and(|code| codes.contains(&code));
-        let rejected = |kind| Self::Rejected { kind, status, code: code.map(str::to_owned) };
-        let has_message = |messages: &[&str]| code.is_none() && messages.iter().any(|message| text.contains(message));
-        if has_code(MISSING_BUCKET_CODES) || has_message(MISSING_BUCKET_MESSAGES) {
-            return Self::NoBucket;
+        let cause = sources(&error).last().map(ToString::to_string);
+        if let Some(response) = cause.as_deref().and_then(Response::parse) {
+            return Self::from_response(&error, response);
         }
-        if has_code(DENIED_CODES) {
-            return rejected(ErrorKind::PermissionDenied);
-        }
-        match (error, status) {
-            (_, Some(404)) if has_code(MISSING_KEY_CODES) || has_message(MISSING_KEY_MESSAGES) => Self::NoObject,
-            (_, Some(404)) => Self::OtherNotFound,
-            // This store does not use HTTP.
-            (Error::NotFound { .. }, _) => Self::NoObject,
-            (Error::AlreadyExists { .. } | Error::Precondition { .. }, _) => Self::Conflict,
-            (Error::PermissionDenied { .. } | Error::Unauthenticated { .. }, _) | (_, Some(401 | 403)) => {
-                rejected(ErrorKind::PermissionDenied)
+        // Most of these are from a store that does not use HTTP.
+        match error {
+            Error::NotFound { .. } => Self::NoObject,
+            Error::AlreadyExists { .. } | Error::Precondition { .. } => Self::Conflict,
+            Error::PermissionDenied { .. } | Error::Unauthenticated { .. } => {
+                Self::Rejected(ErrorKind::PermissionDenied, Response::default())
             }
-            (Error::NotSupported { .. } | Error::NotImplemented { .. }, _) | (_, Some(501)) => {
-                rejected(ErrorKind::Unsupported)
+            Error::NotSupported { .. } | Error::NotImplemented { .. } => {
+                Self::Rejected(ErrorKind::Unsupported, Response::default())
             }
-            (Error::InvalidPath { source }, _) => source.into(),
-            (_, Some(416)) => Self::RangeAfterEnd,
-            (error, None) if code.is_none() => Self::without_status(&error),
-            _ => rejected(ErrorKind::Other),
+            Error::InvalidPath { source } => source.into(),
+            error => Self::without_response(&error),
         }
     }
 }
 
 impl From<object_store::path::Error> for Failure {
-    fn from(_: object_store::path::Error) -> Self {
-        Self::Other("a key is invalid")
+    fn from(error: object_store::path::Error) -> Self {
+        use object_store::path::Error::{BadSegment, EmptySegment};
+        match error {
+            BadSegment { path, .. } | EmptySegment { path } => Self::InvalidKey(path),
+            _ => Self::Other("a key is invalid"),
+        }
     }
 }
 
@@ -150,6 +210,23 @@ impl From<Elapsed> for Failure {
     fn from(_: Elapsed) -> Self {
         Self::TimedOut
     }
+}
+
+/// Returns whether the same request can succeed later, although nobody changes anything.
+fn is_transient(response: &Response) -> bool {
+    let is_refusal = matches!(response.status, Some(400..=407 | 409..=424 | 426..=428 | 430..=498));
+    !is_refusal || response.code_contains(TRANSIENT_WORDS) || response.code_contains(CONFLICT_WORDS)
+}
+
+fn is_from_credential_source(error: &Error, response: &Response) -> bool {
+    if !matches!(error, Error::Generic { .. }) {
+        return false;
+    }
+    let text = text_with_sources(error);
+    // The errors of the store itself have variants of their own for these statuses, except in a bulk deletion.
+    let lacks_variant =
+        matches!(response.status, Some(401 | 403 | 404)) && !text.to_lowercase().contains("bulk delete");
+    lacks_variant || CREDENTIAL_PHRASES.iter().any(|phrase| text.contains(phrase))
 }
 
 fn find_phrase(phrases: &[(&str, Failure)], text: &str) -> Option<Failure> {
@@ -170,25 +247,4 @@ fn text_with_sources(error: &Error) -> String {
     let mut lines = vec![error.to_string()];
     lines.extend(sources(error).map(ToString::to_string));
     lines.join("\n")
-}
-
-/// Finds the status of the response, or that of one key in a bulk deletion.
-fn parse_status(text: &str) -> Option<u16> {
-    let in_gcs_deletion = || between(text.split_once("Bulk delete failed for ")?.1, ": ", " ");
-    let status =
-        between(text, "status code: ", " ").or_else(|| between(text, "(code: ", ")")).or_else(in_gcs_deletion)?;
-    status.parse().ok()
-}
-
-/// Finds an error code such as `SlowDown`. All three providers use the same XML element.
-fn parse_code(text: &str) -> Option<&str> {
-    let code = between(text, "<Code>", "</Code>").or_else(|| between(text, "(code: ", ")"))?;
-    let is_word = (1..=MAX_CODE_LEN).contains(&code.len()) && code.bytes().all(|byte| byte.is_ascii_alphabetic());
-    if is_word { Some(code) } else { None }
-}
-
-fn between<'a>(text: &'a str, start: &str, end: &str) -> Option<&'a str> {
-    let (_, rest) = text.split_once(start)?;
-    let (inner, _) = rest.split_once(end)?;
-    Some(inner)
 }

@@ -2,6 +2,7 @@
 
 mod client;
 mod failure;
+mod response;
 
 use std::num::NonZero;
 use std::ops::Range;
@@ -39,8 +40,9 @@ const MAX_THREADS: usize = 4;
 /// GCS allows about one write per second to an object. A write that gets the HTTP status 429 is therefore repeated
 /// after a second, up to ten times.
 ///
-/// An error has only the HTTP status and the provider's error code, or the kind of network failure. URLs and response
-/// bodies are left out, because they can contain credentials.
+/// An error has the HTTP status and the provider's code and message, or the kind of network failure. URLs, the rest of
+/// the response, and words of the message that resemble credentials are left out. A refusal that needs an operator,
+/// such as that for a disabled encryption key or an archived object, has the kind [`io::ErrorKind::InvalidInput`].
 pub struct CloudStore {
     client: Client,
     name: String,
