@@ -21,6 +21,9 @@ const CREDENTIALS_IN_URL: &str = "the store's URL must not have a user, a passwo
     the provider's environment variables";
 /// `CloudStore` has its own time limits, which depend on the size of a request.
 const CLIENT_TIMEOUT: &str = "1day";
+/// All requests wait while one of them refreshes the credentials. A store has only one timeout, so the credentials come
+/// from a second store that has this one.
+const CREDENTIALS_TIMEOUT: &str = "5s";
 
 /// Opens `s3://`, `gs://`, `az://`, `file://` or a plain path. Sends no request.
 pub(crate) fn open(url: &str) -> Result<Arc<dyn ObjectStore>> {
@@ -59,32 +62,32 @@ fn open_directory(path: &str) -> Result<Arc<dyn ObjectStore>> {
 }
 
 fn open_s3(bucket: &str) -> Result<Box<dyn object_store::ObjectStore>> {
-    let store = AmazonS3Builder::from_env()
-        .with_bucket_name(bucket)
-        .with_retry(no_retries())
-        .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), CLIENT_TIMEOUT)
-        .build()
-        .map_err(|_| invalid_settings("S3", "AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and the other AWS_*"))?;
+    let invalid = |_| invalid_settings("S3", "AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and the other AWS_*");
+    let timeout = AmazonS3ConfigKey::Client(ClientConfigKey::Timeout);
+    let builder = AmazonS3Builder::from_env().with_bucket_name(bucket).with_retry(no_retries());
+    let source = builder.clone().with_config(timeout, CREDENTIALS_TIMEOUT).build().map_err(invalid)?;
+    let builder = builder.with_credentials(Arc::clone(source.credentials()));
+    let store = builder.with_config(timeout, CLIENT_TIMEOUT).build().map_err(invalid)?;
     Ok(Box::new(store))
 }
 
 fn open_gcs(bucket: &str) -> Result<Box<dyn object_store::ObjectStore>> {
-    let store = GoogleCloudStorageBuilder::from_env()
-        .with_bucket_name(bucket)
-        .with_retry(no_retries())
-        .with_config(GoogleConfigKey::Client(ClientConfigKey::Timeout), CLIENT_TIMEOUT)
-        .build()
-        .map_err(|_| invalid_settings("GCS", "GOOGLE_APPLICATION_CREDENTIALS and the other GOOGLE_*"))?;
+    let invalid = |_| invalid_settings("GCS", "GOOGLE_APPLICATION_CREDENTIALS and the other GOOGLE_*");
+    let timeout = GoogleConfigKey::Client(ClientConfigKey::Timeout);
+    let builder = GoogleCloudStorageBuilder::from_env().with_bucket_name(bucket).with_retry(no_retries());
+    let source = builder.clone().with_config(timeout, CREDENTIALS_TIMEOUT).build().map_err(invalid)?;
+    let builder = builder.with_credentials(Arc::clone(source.credentials()));
+    let store = builder.with_config(timeout, CLIENT_TIMEOUT).build().map_err(invalid)?;
     Ok(Box::new(store))
 }
 
 fn open_azure(container: &str) -> Result<Box<dyn object_store::ObjectStore>> {
-    let store = MicrosoftAzureBuilder::from_env()
-        .with_container_name(container)
-        .with_retry(no_retries())
-        .with_config(AzureConfigKey::Client(ClientConfigKey::Timeout), CLIENT_TIMEOUT)
-        .build()
-        .map_err(|_| invalid_settings("Azure", "AZURE_STORAGE_ACCOUNT_NAME and the other AZURE_*"))?;
+    let invalid = |_| invalid_settings("Azure", "AZURE_STORAGE_ACCOUNT_NAME and the other AZURE_*");
+    let timeout = AzureConfigKey::Client(ClientConfigKey::Timeout);
+    let builder = MicrosoftAzureBuilder::from_env().with_container_name(container).with_retry(no_retries());
+    let source = builder.clone().with_config(timeout, CREDENTIALS_TIMEOUT).build().map_err(invalid)?;
+    let builder = builder.with_credentials(Arc::clone(source.credentials()));
+    let store = builder.with_config(timeout, CLIENT_TIMEOUT).build().map_err(invalid)?;
     Ok(Box::new(store))
 }
 

@@ -1,6 +1,7 @@
 //! Tests of the URLs and the credentials of `--store`.
 
 use std::thread;
+use std::time::{Duration, Instant};
 
 use super::{Run, Workspace};
 use crate::fake_server::{FakeServer, error_response, response};
@@ -106,6 +107,16 @@ fn missing_role_is_not_reported_as_an_outage() {
             assert!(!error.contains("retry"), "{error}");
         }
     }
+}
+
+#[test]
+fn stalled_request_for_credentials_ends_within_seconds() {
+    let start = Instant::now();
+    for error in errors_without_credentials(&["", &response(403, &[], "")]) {
+        assert!(error.contains("HTTP status 403"), "{error}");
+    }
+    // The shortest limit of a request to the store itself is 30 s.
+    assert!(start.elapsed() < Duration::from_secs(25));
 }
 
 #[test]

@@ -26,7 +26,8 @@ const MAX_THREADS: usize = 4;
 ///
 /// It wraps a store of the [`object_store`] crate, which handles the protocol and the credentials. Add that crate to
 /// your dependencies with the feature of your provider: `aws`, `gcp` or `azure`. The log has its own retries and time
-/// limits. Turn off the crate's retries, and raise its limit of 30 s, which a large upload on a slow link exceeds:
+/// limits. Turn off the crate's retries, and raise its limit of 30 s, which a large upload on a slow link exceeds.
+/// That limit also applies to the requests for credentials, so take those from a second client:
 ///
 // This crate enables no provider, so `src/cli/tests/cloud_providers` compiles the example.
 /// ```ignore
