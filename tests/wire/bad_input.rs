@@ -3,10 +3,11 @@
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use taffrail::storage::MemoryStorage;
 use taffrail::testkit::fuzzing;
-use taffrail::types::Compression;
+use taffrail::types::{Compression, LeaderEpoch};
 use taffrail::wire::Disconnect;
-use taffrail::{BatchBuilder, Record, TopicConfig};
+use taffrail::{BatchBuilder, Offset, Partition, ReadOptions, Record, TopicConfig};
 
 use super::client::Request;
 use super::{Broker, batch, batch_with, fetch, fetch_request, produce, produce_request, produce_result};
@@ -72,6 +73,51 @@ fn invalid_batches_get_error_codes_and_are_not_stored() {
     let legacy = Request::new(0, 2).i16(1).i32(1000).partition("orders", 0).bytes(&batch("a"));
     assert_eq!(produce_result(client.call(&legacy)), Err(43));
     assert_eq!(broker.log_end_offset(), 0);
+}
+
+/// Returns a zstd batch with one uncompressed frame for each window descriptor (RFC 8878). The last has the record.
+fn zstd_batch(window_descriptors: &[u8]) -> Vec<u8> {
+    let mut bytes = batch("a");
+    let records = bytes.split_off(61);
+    for (index, descriptor) in window_descriptors.iter().enumerate() {
+        let content = if index + 1 == window_descriptors.len() { &records[..] } else { &[] };
+        bytes.extend([0x28, 0xb5, 0x2f, 0xfd, 0, *descriptor]);
+        bytes.extend(&(content.len() << 3 | 1).to_le_bytes()[..3]);
+        bytes.extend(content);
+    }
+    let length = u32::try_from(bytes.len() - 12).unwrap();
+    bytes[8..12].copy_from_slice(&length.to_be_bytes());
+    bytes[22] = 4;
+    let checksum = crc_fast::crc32_iscsi(&bytes[21..]);
+    bytes[17..21].copy_from_slice(&checksum.to_be_bytes());
+    bytes
+}
+
+/// The descriptor of a window of 2^27 bytes. The next one is an eighth larger, and 8 more is twice as large.
+const LARGEST_WINDOW: u8 = 17 << 3;
+
+#[test]
+fn zstd_window_that_java_cannot_decode_is_refused() {
+    let broker = Broker::new();
+    let mut client = broker.connect();
+    for windows in [&[LARGEST_WINDOW + 1][..], &[LARGEST_WINDOW + 8], &[0, LARGEST_WINDOW + 8], &[0xff]] {
+        assert_eq!(produce(&mut client, "orders", &zstd_batch(windows)), Err(87), "{windows:?}");
+    }
+    assert_eq!(produce(&mut client, "orders", &zstd_batch(&[0, LARGEST_WINDOW])), Ok(0));
+}
+
+#[test]
+fn stored_batch_with_a_large_zstd_window_is_replicated_recovered_and_read() {
+    let storage = MemoryStorage::new(1);
+    let open = |storage: &MemoryStorage| Partition::builder("/orders-0").storage(storage.shared()).open().unwrap();
+    let follower = open(&storage);
+    let mut stored = zstd_batch(&[LARGEST_WINDOW + 8]);
+    stored[12..16].fill(0); // the leader epoch
+    let _ = follower.append_as_follower(&stored, LeaderEpoch(0)).unwrap();
+    follower.sync().unwrap();
+    let recovered = open(&storage.crash(1));
+    let fetched = recovered.read(Offset::ZERO, ReadOptions::new()).unwrap();
+    assert_eq!(fetched.iter().next().unwrap().value_str().unwrap(), "a");
 }
 
 #[test]

@@ -104,6 +104,10 @@ impl LogValidator<'_> {
         bytes: &[u8],
         recompression: Option<Recompression>,
     ) -> Result<ValidatedBatch> {
+        #[cfg(feature = "zstd")]
+        if let Some(records) = bytes.get(header::HEADER_BYTES..) {
+            crate::record::compression::check_readable_by_java(self.parse_header(bytes)?.compression(), records)?;
+        }
         let capacity = buffer_capacity(limit);
         let batches = Batches::parse_first(Bytes::copy_from_slice(bytes), limit, capacity)?;
         let batch = batches.get(0).ok_or(Error::Internal { reason: "a parsed batch is missing" })?;

@@ -177,6 +177,18 @@ pub(super) fn decompress(
     }
 }
 
+/// Fails if Kafka's Java client could not decompress `input`, although [`decompress`] may.
+#[cfg(feature = "zstd")]
+pub(crate) fn check_readable_by_java(codec: Compression, input: &[u8]) -> Result<(), Error> {
+    const MAX_WINDOW_BYTES: u64 = 1 << 27;
+    if codec == Compression::Zstd && zstd::largest_window(input) > MAX_WINDOW_BYTES {
+        return Err(Error::invalid_record(
+            "the zstd window exceeds 128 MiB, which Java clients cannot decode; use a window log of at most 27",
+        ));
+    }
+    Ok(())
+}
+
 /// Returns `out[start..]`, growing `out` so that the slice is at least `size` bytes long.
 #[inline]
 fn ensure_space(out: &mut Vec<u8>, start: usize, size: usize) -> &mut [u8] {

@@ -7,7 +7,10 @@
 use std::cell::Cell;
 
 use zstd::zstd_safe::zstd_sys::ZSTD_ErrorCode;
-use zstd::zstd_safe::{CCtx, CParameter, DCtx, compress_bound, get_error_name, get_frame_content_size, is_error_kind};
+use zstd::zstd_safe::{
+    CCtx, CParameter, DCtx, compress_bound, find_frame_compressed_size, get_error_name, get_frame_content_size,
+    is_error_kind,
+};
 
 use super::{Compression, ensure_space};
 use crate::record::BatchError;
@@ -64,6 +67,29 @@ pub(super) fn decompress(input: &[u8], limit: usize, min_capacity: usize) -> Res
     let result = decompress_with(&mut context, input, limit, min_capacity);
     let _ = DECODER.try_with(|cache| cache.set(Some(context)));
     result
+}
+
+/// Returns the largest window in bytes that a frame of `input` requires. Stops at the first invalid frame.
+pub(super) fn largest_window(mut input: &[u8]) -> u64 {
+    let mut largest = 0;
+    while !input.is_empty() {
+        largest = largest.max(window_of_frame(input).unwrap_or(0));
+        let Some(rest) = find_frame_compressed_size(input).ok().and_then(|size| input.get(size..)) else { break };
+        input = rest;
+    }
+    largest
+}
+
+/// Reads the window from a frame's header (RFC 8878, section 3.1.1.1). A skippable frame has none.
+fn window_of_frame(frame: &[u8]) -> Option<u64> {
+    const MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
+    const SINGLE_SEGMENT: u8 = 1 << 5;
+    let [flags, descriptor] = *frame.strip_prefix(&MAGIC)?.first_chunk()?;
+    if flags & SINGLE_SEGMENT != 0 {
+        return get_frame_content_size(frame).ok()?;
+    }
+    let base = 1_u64 << (10 + (descriptor >> 3));
+    Some(base + base / 8 * u64::from(descriptor & 7))
 }
 
 fn new_decompression_context() -> Result<DCtx<'static>, BatchError> {
