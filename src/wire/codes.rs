@@ -141,6 +141,8 @@ pub(super) fn for_partition(error: &Error) -> Error {
     match error.last_attempt() {
         // The partition was deleted or moved, or the node is shutting down.
         Error::Closed { .. } | Error::ReplicaUnderRepair { .. } => NOT_LEADER_OR_FOLLOWER,
+        // Java does not retry after BROKER_NOT_AVAILABLE.
+        _ if of(error) == 8 => NOT_LEADER_OR_FOLLOWER,
         _ => bare(error),
     }
 }
@@ -165,10 +167,101 @@ pub(super) fn for_coordinator(error: &Error) -> Error {
     }
 }
 
+/// Like [`for_partition`], for `Fetch`. Java's consumer throws after any code that it does not expect.
+pub(super) fn for_fetch(error: &Error) -> Error {
+    let error = for_partition(error);
+    // LEADER_NOT_AVAILABLE, REQUEST_TIMED_OUT, too few replicas, and NOT_CONTROLLER.
+    if matches!(of(&error), 5 | 7 | 19 | 20 | 41) { NOT_LEADER_OR_FOLLOWER } else { error }
+}
+
+/// Like [`for_fetch`], for `DescribeProducers` and `WriteTxnMarkers`. Java retries them after even fewer codes.
+pub(super) fn for_partition_admin(error: &Error) -> Error {
+    let error = for_fetch(error);
+    // REPLICA_NOT_AVAILABLE, a wrong leader epoch, and OFFSET_NOT_AVAILABLE.
+    if matches!(of(&error), 9 | 74 | 75 | 78) { NOT_LEADER_OR_FOLLOWER } else { error }
+}
+
+/// Like [`for_coordinator`], for `SyncGroup`. Java throws if the coordinator is loading, so the member must join again.
+pub(super) fn for_sync_group(error: &Error) -> Error {
+    if is_loading(error) { REBALANCE_IN_PROGRESS } else { for_coordinator(error) }
+}
+
+/// Like [`for_coordinator`], for the classic `Heartbeat`. Java does not expect a loading coordinator there either. As
+/// in Kafka, the heartbeat then succeeds, because the member's session starts anew once the group is loaded.
+pub(super) fn for_heartbeat(error: &Error) -> Option<Error> {
+    if is_loading(error) { None } else { Some(for_coordinator(error)) }
+}
+
+/// Like [`for_coordinator`], for `ListGroups`. It asks for this node's own groups, so the client must retry here
+/// instead of looking for another coordinator.
+pub(super) fn for_list_groups(error: &Error) -> Error {
+    let error = for_coordinator(error);
+    if of(&error) == of(&NOT_COORDINATOR) { COORDINATOR_LOAD_IN_PROGRESS } else { error }
+}
+
+fn is_loading(error: &Error) -> bool {
+    of(error) == of(&COORDINATOR_LOAD_IN_PROGRESS)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::config::{Retention, TopicConfig};
+
+    /// The codes of a partition that is changing its leader, or that lacks a node, its replicas or its controller.
+    const PARTITION_CONDITIONS: &[i16] = &[3, 5, 6, 7, 8, 9, 19, 20, 41, 74, 75, 78];
+    /// The same for a coordinator, which can also be loading, or lose its disk.
+    const COORDINATOR_CONDITIONS: &[i16] = &[5, 6, 7, 8, 9, 14, 15, 16, 19, 20, 38, 41, 56, 74, 75];
+    /// Those of these codes whose exception extends Java's `RetriableException`.
+    const RETRIABLE: &[i16] = &[3, 5, 6, 7, 9, 14, 15, 16, 19, 20, 41, 56, 74, 75, 78];
+
+    /// Each row names the class of kafka-clients 4.4.0 that handles a response, and the codes after which it goes on.
+    #[test]
+    fn java_clients_go_on_after_every_transient_condition() {
+        type Row = (&'static str, fn(&Error) -> Error, &'static [i16]);
+        let partitions: &[Row] = &[
+            ("Produce: Sender", for_partition, RETRIABLE),
+            ("Fetch: FetchCollector", for_fetch, &[3, 6, 9, 56, 74, 75, 78]),
+            ("ListOffsets: ListOffsetsHandler", for_partition, RETRIABLE),
+            ("DeleteRecords: DeleteRecordsHandler", for_partition, RETRIABLE),
+            ("DescribeProducers: DescribeProducersHandler", for_partition_admin, &[3, 6]),
+            ("WriteTxnMarkers: AbortTransactionHandler", for_partition_admin, &[3, 6, 8, 9]),
+        ];
+        let heartbeat = |error: &Error| for_heartbeat(error).unwrap_or(REBALANCE_IN_PROGRESS);
+        let coordinators: &[Row] = &[
+            ("JoinGroup: JoinGroupResponseHandler", for_coordinator, &[14, 15, 16, 27]),
+            ("SyncGroup: SyncGroupResponseHandler", for_sync_group, &[15, 16, 27]),
+            ("Heartbeat: HeartbeatResponseHandler", heartbeat, &[15, 16, 27]),
+            ("LeaveGroup: RemoveMembersFromConsumerGroupHandler", for_coordinator, &[14, 15, 16]),
+            ("ConsumerGroupHeartbeat: AbstractHeartbeatRequestManager", for_coordinator, &[14, 15, 16]),
+            ("OffsetCommit: OffsetCommitResponseHandler", for_coordinator, &[3, 7, 14, 15, 16]),
+            ("OffsetFetch: ListConsumerGroupOffsetsHandler", for_coordinator, &[14, 15, 16]),
+            ("OffsetDelete: DeleteConsumerGroupOffsetsHandler", for_coordinator, &[14, 15, 16]),
+            ("ListGroups: KafkaAdminClient", for_list_groups, &[14, 15]),
+            ("DescribeGroups: DescribeConsumerGroupsHandler", for_coordinator, &[14, 15, 16]),
+            ("DeleteGroups: DeleteGroupsHandler", for_coordinator, &[14, 15, 16]),
+            ("InitProducerId: FenceProducersHandler", for_coordinator, &[14, 15, 16, 51]),
+            ("The other requests of a transaction: TransactionManager", for_coordinator, RETRIABLE),
+            ("DescribeTransactions: DescribeTransactionsHandler", for_coordinator, &[14, 15, 16]),
+        ];
+        let mut unhandled = Vec::new();
+        for (rows, conditions) in [(partitions, PARTITION_CONDITIONS), (coordinators, COORDINATOR_CONDITIONS)] {
+            for (request, mapping, handled) in rows {
+                let mut sent: Vec<_> = conditions.iter().map(|code| of(&mapping(&from_code(*code)))).collect();
+                sent.retain(|code| !handled.contains(code));
+                if !sent.is_empty() {
+                    unhandled.push((request, sent));
+                }
+            }
+        }
+        assert_eq!(unhandled, []);
+    }
+
+    #[test]
+    fn loading_coordinator_answers_as_kafkas_does() {
+        assert_eq!(of(&for_sync_group(&COORDINATOR_LOAD_IN_PROGRESS)), 27);
+        assert!(for_heartbeat(&COORDINATOR_LOAD_IN_PROGRESS).is_none());
+    }
 
     #[test]
     fn messages_have_no_rust_names() {

@@ -158,8 +158,8 @@ fn read_ready_partitions(
             topic = find_topic(context, &partition.topic);
         }
         let read = match &topic {
-            Ok(topic) => reader.read(topic, &partition.request).map_err(|error| codes::for_partition(&error)),
-            Err(error) => Err(codes::for_partition(error)),
+            Ok(topic) => reader.read(topic, &partition.request).map_err(|error| codes::for_fetch(&error)),
+            Err(error) => Err(codes::for_fetch(error)),
         };
         let was_skipped = matches!(read, Ok(PartitionRead::Skipped(_)));
         let result = read.map(PartitionRead::into_fetch);

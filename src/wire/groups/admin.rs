@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{check_group, distinct, execute, execute_classic, to_code};
 use crate::cluster::rpc::group_messages::{encode_description, encode_summary};
-use crate::error::{Error, OtherError, Result};
+use crate::error::{Error, Result};
 use crate::log::group::state_machine::{
     ClassicMemberRecord, ClassicReply, ClassicRequest, Command, Epoch, GroupProtocol, GroupState,
 };
@@ -28,11 +28,8 @@ pub(in crate::wire) async fn list_groups(context: RequestContext, request: ListG
     let list = node.groups().local_coordinator().for_clients().list(node.local_topics());
     let groups = match context.call_coordinator(list).await {
         Ok(groups) => groups,
-        // `ListGroups` asks for this node's own groups, so the client must retry here instead of looking for another
-        // coordinator.
         Err(error) => {
-            let is_loading = matches!(error, Error::Other(OtherError::NotCoordinator { .. }));
-            let error = if is_loading { codes::COORDINATOR_LOAD_IN_PROGRESS } else { to_code(&error) };
+            let error = codes::for_list_groups(&error);
             return ListGroupsResponse { error: Some(error), ..ListGroupsResponse::default() };
         }
     };

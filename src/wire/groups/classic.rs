@@ -89,7 +89,7 @@ pub(in crate::wire) async fn sync_group(context: RequestContext, request: SyncGr
         Ok(_) => UNEXPECTED_REPLY,
         // The assignment exceeds a memory limit, so the group has started a new rebalance.
         Err(Error::RecordTooLarge { .. }) => codes::REBALANCE_IN_PROGRESS,
-        Err(error) => to_code(&error),
+        Err(error) => codes::for_sync_group(&to_code(&error)),
     };
     SyncGroupResponse { error: Some(error), ..SyncGroupResponse::default() }
 }
@@ -97,7 +97,8 @@ pub(in crate::wire) async fn sync_group(context: RequestContext, request: SyncGr
 pub(in crate::wire) async fn heartbeat(context: RequestContext, request: HeartbeatRequest) -> HeartbeatResponse {
     let member = identity(request.member_id, request.group_instance_id, request.generation_id);
     let result = send(&context, &request.group_id, ClassicRequest::Heartbeat(member)).await;
-    HeartbeatResponse { error: result.err().as_ref().map(to_code), ..HeartbeatResponse::default() }
+    let error = result.err().and_then(|error| codes::for_heartbeat(&to_code(&error)));
+    HeartbeatResponse { error, ..HeartbeatResponse::default() }
 }
 
 pub(in crate::wire) async fn leave_group(context: RequestContext, request: LeaveGroupRequest) -> LeaveGroupResponse {

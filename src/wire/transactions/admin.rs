@@ -56,7 +56,7 @@ pub(in crate::wire) async fn describe_producers(
             let mut described = DescribeProducersPartition { partition_index, ..Default::default() };
             match with_leader(&topic, partition_index, None, |partition| Ok(active_producers(partition))) {
                 Ok(producers) => described.active_producers = producers,
-                Err(error) => described.error = Some(error),
+                Err(error) => described.error = Some(codes::for_partition_admin(&error)),
             }
             partitions.push(described);
         }
@@ -194,7 +194,7 @@ pub(in crate::wire) async fn write_txn_markers(
             for partition_index in wanted.partition_indexes {
                 let error = match &topic {
                     Ok(topic) => abort(&context, topic, partition_index, producer).await.err(),
-                    Err(error) => Some(codes::for_partition(error)),
+                    Err(error) => Some(codes::for_partition_admin(error)),
                 };
                 partitions.push(PartitionError { partition_index, error });
             }
@@ -206,7 +206,7 @@ pub(in crate::wire) async fn write_txn_markers(
 }
 
 async fn abort(context: &RequestContext, topic: &Topic, index: u32, producer: ProducerIdentity) -> Result<()> {
-    let replica = topic.replica(index).map_err(|error| codes::for_partition(&error))?;
+    let replica = topic.replica(index).map_err(|error| codes::for_partition_admin(&error))?;
     let admin = context.node().txn_client().admin();
     let abort = admin.abort(context.node().groups().local_coordinator(), replica, producer, context.deadline());
     let action = format!("abort the transaction of producer {} in {}-{index}", producer.id.0, topic.name);
@@ -214,7 +214,7 @@ async fn abort(context: &RequestContext, topic: &Topic, index: u32, producer: Pr
     match context.executor().timeout_at(context.deadline(), abort).await {
         Some(Ok(())) => Ok(()),
         Some(Err(Error::ProducerFenced { .. })) => Err(codes::INVALID_PRODUCER_EPOCH),
-        Some(Err(error)) => Err(codes::for_partition(&error)),
+        Some(Err(error)) => Err(codes::for_partition_admin(&error)),
         None => Err(codes::REQUEST_TIMED_OUT),
     }
 }
