@@ -64,7 +64,10 @@ const RESTRICTED: &[(&str, &[&str])] = &[
     ),
     ("std::net", &["cluster/transport/tcp/", "wire/listener/"]),
     ("mio", &["wire/listener/"]),
-    ("rustls", &["cluster/transport/tcp/tls.rs", "wire/listener/tls.rs"]),
+    (
+        "rustls",
+        &["cluster/transport/tcp/certificate_advice.rs", "cluster/transport/tcp/tls.rs", "wire/listener/tls.rs"],
+    ),
     ("SystemTime", &["clock/mod.rs"]),
     ("Instant", &["clock/mod.rs"]),
     ("getrandom", &["util/random.rs"]),

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use taffrail::Transport;
 use taffrail::cluster::transport::{TcpTransport, TcpTransportBuilder, TlsConfig};
@@ -49,7 +50,10 @@ fn send_as_node_2(node: &TcpTransport, certificate: Option<&str>) -> impl Sized 
     let config = match certificate {
         Some(name) => {
             let key = PrivateKeyDer::from_pem_slice(&file(&format!("{name}.key"))).unwrap();
-            config.with_client_auth_cert(vec![parse(name)], key).unwrap()
+            // Unlike `with_client_auth_cert`, this also sends a certificate that rustls cannot parse.
+            let key = config.crypto_provider().key_provider.load_private_key(key).unwrap();
+            let certificate = SingleCertAndKey::from(CertifiedKey::new(vec![parse(name)], key));
+            config.with_client_cert_resolver(Arc::new(certificate))
         }
         None => config.with_no_client_auth(),
     };
@@ -137,6 +141,19 @@ fn certificate_of_another_node_is_rejected() {
 }
 
 #[test]
+fn unsupported_certificate_of_a_peer_is_explained() {
+    let authorities = [file("ca.pem"), file("p521.pem")].concat();
+    let tls = TlsConfig::from_pem(authorities, file("node-0.pem"), file("node-0.key")).unwrap();
+    let [node] = start(|id| builder(id).tls(tls.clone()));
+    for (certificate, advice) in
+        [("node-2-version-1", "issue it as version 3"), ("node-2-from-p521", "P-256"), ("node-2-authority", "CA:FALSE")]
+    {
+        let _stream = send_as_node_2(&node, Some(certificate));
+        expect_rejection(&node, advice);
+    }
+}
+
+#[test]
 fn handshake_that_arrives_byte_by_byte_times_out() {
     let [node] = start(|id| secure(id).connection_timeout(SHORT_TIMEOUT));
     let mut socket = dial(&node);
@@ -153,6 +170,8 @@ fn wrong_files_are_reported_at_startup() {
         (["ca.pem", "node-1.key", "node-1.key"], "invalid PEM for the node's certificate"),
         (["ca.pem", "node-1.pem", "node-1.pem"], "invalid PEM for the private key"),
         (["ca.pem", "node-1.pem", "node-2.key"], "cannot use the node's certificate with this private key"),
+        (["ca.pem", "node-2-version-1.pem", "node-2-version-1.key"], "issue it as version 3"),
+        (["ca.pem", "p521.pem", "p521.key"], "P-256"),
         (["ca.pem", "node-2.pem", "node-2.key"], "lacks the subject alternative name DNS:taffrail-node-1"),
     ] {
         let [authorities, chain, key] = names.map(file);

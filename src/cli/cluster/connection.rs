@@ -11,7 +11,7 @@ use rustls::{AlertDescription, CertificateError};
 use taffrail::NodeId;
 use taffrail::wire::{AdminClient, AdminError, SaslMechanism, ServerStatus};
 
-use super::tls::TlsArguments;
+use super::tls::{self, TlsArguments};
 use super::topology;
 use crate::Result;
 use crate::arguments::address::Address;
@@ -139,8 +139,21 @@ impl ConnectionArguments {
                     "the certificate of {address} is for another name; connect to that name, or add --tls-server-name"
                 )
             }
-            Some(rustls::Error::InvalidCertificate(reason)) => {
-                format!("the certificate of {address} is invalid: {reason}")
+            Some(cause @ rustls::Error::InvalidCertificate(_)) => {
+                format!("the certificate of {address} is invalid: {}", tls::describe(cause))
+            }
+            Some(rustls::Error::AlertReceived(
+                AlertDescription::BadCertificate
+                | AlertDescription::CertificateUnknown
+                | AlertDescription::DecryptError
+                | AlertDescription::UnsupportedCertificate,
+            )) => format!("{address} has refused --tls-cert; {}", tls::REQUIREMENTS),
+            // A server sends this if the client does not support its key.
+            Some(rustls::Error::AlertReceived(AlertDescription::HandshakeFailure)) => {
+                format!(
+                    "{address} has refused the handshake, perhaps because of its certificate; {}",
+                    tls::REQUIREMENTS
+                )
             }
             Some(rustls::Error::AlertReceived(AlertDescription::CertificateRequired)) => {
                 format!("{address} requires a client certificate; add --tls-cert and --tls-key")

@@ -4,10 +4,14 @@ use std::path::{Path, PathBuf};
 
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, ClientConnection, RootCertStore};
+use rustls::{CertificateError, ClientConfig, ClientConnection, RootCertStore};
 
 use crate::Result;
 use crate::directory::read_text;
+
+/// What rustls and *ring* require of a certificate.
+pub(super) const REQUIREMENTS: &str = "issue it as version 3 of X.509 with basicConstraints=CA:FALSE, sign it with \
+    SHA-256 or SHA-384, and give it and each CA a key that is RSA with 2048 to 4096 bits, P-256, P-384 or Ed25519";
 
 #[derive(Debug, clap::Args)]
 pub(super) struct TlsArguments {
@@ -43,7 +47,7 @@ impl TlsArguments {
         let config = match (&self.chain, &self.key) {
             (Some(chain), Some(key)) => builder
                 .with_client_auth_cert(read_certificates(chain)?, read_key(key)?)
-                .map_err(|error| format!("cannot use --tls-cert with --tls-key: {error}"))?,
+                .map_err(|error| format!("cannot use --tls-cert with --tls-key: {}", describe(&error)))?,
             (None, None) => builder.with_no_client_auth(),
             _ => return Err("--tls-cert and --tls-key need each other".into()),
         };
@@ -61,6 +65,20 @@ impl TlsArguments {
         } else {
             "check that it uses TLS, and that it trusts --tls-cert"
         }
+    }
+}
+
+/// Describes why a certificate was refused. The errors for what rustls does not support have only internal names.
+pub(super) fn describe(error: &rustls::Error) -> String {
+    match error {
+        rustls::Error::InvalidCertificate(
+            CertificateError::Other(_)
+            | CertificateError::UnsupportedSignatureAlgorithmContext { .. }
+            | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
+        )
+        | rustls::Error::General(_) => format!("the certificate is not supported; {REQUIREMENTS}"),
+        rustls::Error::InvalidCertificate(reason) => reason.to_string(),
+        _ => error.to_string(),
     }
 }
 

@@ -8,7 +8,7 @@ mod identity;
 mod in_process;
 mod queue;
 #[cfg(feature = "tcp")]
-mod tcp;
+pub(crate) mod tcp;
 
 use std::fmt;
 use std::sync::Arc;

@@ -15,6 +15,7 @@ use x509_cert::Certificate;
 use x509_cert::der::Decode as _;
 
 use super::socket::{Socket, Stream};
+use crate::cluster::transport::tcp::certificate_advice::{SUPPORTED_KEYS, advice_for};
 use crate::util::sync::RwLock;
 
 /// The certificate of a [`Listener`](crate::wire::Listener), and the authorities of its clients' certificates.
@@ -59,8 +60,10 @@ impl ServerTls {
         #[allow(deprecated, reason = "ring has no post-quantum key exchange, but builds much faster than AWS-LC")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let certificate = CertifiedKey::from_der(chain, key, &provider);
-        let certificate =
-            certificate.map_err(|error| invalid(format!("the certificate does not work with the key: {error}")))?;
+        let certificate = certificate.map_err(|error| match advice_for(&error) {
+            Some(advice) => invalid(format!("the certificate {advice}")),
+            None => invalid(format!("the certificate does not work with the key: {error}")),
+        })?;
         let verifier = WebPkiClientVerifier::no_client_auth();
         let config = server_config(provider, Arc::new(SingleCertAndKey::from(certificate)), Arc::clone(&verifier))?;
         Ok(Self { config, verifier, authorities_name: "`ServerTls::client_authorities`".into() })
@@ -135,13 +138,17 @@ impl SharedTls {
     fn explain(&self, error: io::Error) -> io::Error {
         let message = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
             Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)) => "the client does not use TLS",
-            Some(rustls::Error::NoCertificatesPresented) => "the client sent no certificate",
+            // A client withholds a certificate whose key the server does not support.
+            Some(rustls::Error::NoCertificatesPresented) => {
+                &format!("the client sent no certificate; if it has one, its key must be {SUPPORTED_KEYS}")
+            }
             Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
                 &format!("the client's certificate is not signed by an authority in {}", self.0.read().authorities_name)
             }
             Some(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext { .. })) => {
                 "the client's certificate has expired"
             }
+            Some(cause) if let Some(advice) = advice_for(cause) => &format!("the client's certificate {advice}"),
             _ => return error,
         };
         io::Error::other(message)

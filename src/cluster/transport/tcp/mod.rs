@@ -10,6 +10,8 @@
 //! Lock order: other locks can be acquired while the lock of [`Peers`] is held, but never the reverse. No other locks
 //! are nested, and no lock is held during blocking I/O.
 
+#[cfg(feature = "tls")]
+pub(crate) mod certificate_advice;
 mod connection;
 mod duplicates;
 mod handshake;

@@ -13,6 +13,7 @@ use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::version::TLS13;
 use rustls::{ClientConfig, ClientConnection, InvalidMessage, RootCertStore, ServerConfig, ServerConnection};
 
+use super::certificate_advice::{SUPPORTED_KEYS, advice_for};
 use super::socket::Socket;
 use crate::clock::{Clock as _, MonotonicTime, SystemClock};
 use crate::types::NodeId;
@@ -82,19 +83,19 @@ impl TlsConfig {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
         let verifier = verifier.build().map_err(invalid("invalid CA certificate"))?;
-        let unusable = "cannot use the node's certificate with this private key";
+        let unusable = explain_own("cannot use the node's certificate with this private key");
         let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&[&TLS13])
-            .map_err(invalid(unusable))?
+            .map_err(&unusable)?
             .with_client_cert_verifier(Arc::clone(&verifier))
             .with_single_cert(chain.clone(), key.clone_key())
-            .map_err(invalid(unusable))?;
+            .map_err(&unusable)?;
         let mut client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])
-            .map_err(invalid(unusable))?
+            .map_err(&unusable)?
             .with_root_certificates(roots)
             .with_client_auth_cert(chain.clone(), key)
-            .map_err(invalid(unusable))?;
+            .map_err(&unusable)?;
         // Disable session resumption, because a resumed session would not notice that a certificate has expired.
         server.send_tls13_tickets = 0;
         client.resumption = Resumption::disabled();
@@ -131,7 +132,7 @@ impl SharedTls {
     /// Fails if the peers would reject `node` with the new certificate.
     pub(super) fn replace(&self, config: TlsConfig, node: NodeId) -> io::Result<()> {
         check_name(&config.chain, node)?;
-        config.verify(&config.chain).map_err(invalid("other nodes would reject the certificate"))?;
+        config.verify(&config.chain).map_err(explain_own("other nodes would reject the certificate"))?;
         *self.0.lock() = config;
         Ok(())
     }
@@ -271,7 +272,13 @@ fn explain(error: &rustls::Error) -> io::Error {
     use rustls::CertificateError::{BadSignature, ExpiredContext, NotValidYetContext, UnknownIssuer};
     use rustls::Error::{AlertReceived, InvalidCertificate};
 
+    if let Some(advice) = advice_for(error) {
+        return io::Error::other(format!("the peer's certificate {advice}"));
+    }
     io::Error::other(match error {
+        rustls::Error::NoCertificatesPresented => {
+            format!("the peer sent no certificates; if it has one, its key must be {SUPPORTED_KEYS}")
+        }
         rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => "the peer does not use TLS".to_owned(),
         InvalidCertificate(UnknownIssuer | BadSignature) => {
             "the peer's certificate is not from a trusted CA".to_owned()
@@ -281,6 +288,14 @@ fn explain(error: &rustls::Error) -> io::Error {
         AlertReceived(alert) => format!("the peer sent the TLS alert {alert:?}; check this node's certificate"),
         _ => format!("TLS failed: {error}"),
     })
+}
+
+/// Converts an error about this node's own certificate.
+fn explain_own(context: &str) -> impl Fn(rustls::Error) -> io::Error {
+    move |error| match advice_for(&error) {
+        Some(advice) => invalid(context)(format!("the certificate {advice}")),
+        None => invalid(context)(error.to_string()),
+    }
 }
 
 fn invalid<E: fmt::Display>(context: &str) -> impl FnOnce(E) -> io::Error {

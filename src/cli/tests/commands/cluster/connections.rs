@@ -109,6 +109,35 @@ fn both_sides_explain_a_failed_handshake() {
 }
 
 #[test]
+fn unsupported_certificates_are_explained() {
+    let workspace = workspace_with_certificates();
+    for (name, advice) in [("node-2-version-1", "issue it as version 3"), ("p521", "P-256")] {
+        workspace.fails(&format!("serve data --listen 127.0.0.1:0 --tls-cert {name}.pem --tls-key {name}.key"), advice);
+        workspace.fails(&format!("cluster status {}", certificate(name)), advice);
+    }
+
+    let (mut server, address) =
+        serve(&workspace, "--tls-cert node-0.pem --tls-key node-0.key --tls-client-ca p521.pem");
+    let expect_note = watch_stderr(&mut server);
+    for (options, message, note) in [
+        (certificate("node-2-from-p521"), "P-256", "the client's certificate"),
+        (certificate("node-2-authority"), "CA:FALSE", "CA:FALSE"),
+        // A client whose key the server does not support sends no certificate.
+        (TRUST.to_owned(), "requires a client certificate", "P-256"),
+    ] {
+        workspace.fails(&format!("cluster status --server {address} {options}"), message);
+        expect_note(note);
+    }
+    drop(server);
+
+    for (name, authority, advice) in [("from-p521", "p521", "P-256"), ("authority", "node-2-authority", "CA:FALSE")] {
+        let (_server, address) =
+            serve(&workspace, &format!("--tls-cert node-2-{name}.pem --tls-key node-2-{name}.key"));
+        workspace.fails(&format!("cluster status --server {address} --tls-ca {authority}.pem"), advice);
+    }
+}
+
+#[test]
 fn unfinished_handshake_times_out() {
     let workspace = workspace_with_certificates();
     let (_server, address) = serve(&workspace, &format!("{MUTUAL_TLS} --idle-timeout 200ms"));
