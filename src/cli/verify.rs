@@ -80,11 +80,14 @@ pub(crate) fn print_next_steps(path: &Path, store: &Store, problems: &[Problem],
     Ok(())
 }
 
+pub(crate) const UNSUPPORTED_REMEDY: &str =
+    "read the data with the program that wrote it; `repair` leaves it unchanged";
+
 /// Says what to do about a kind of problem that `taffrail repair` never fixes. Returns `None` for the other kinds.
 pub(crate) const fn manual_remedy(problem: &Problem) -> Option<&'static str> {
     match problem.kind {
         ProblemKind::Directory => Some("restore or move the directory by hand; `repair` leaves it unchanged"),
-        ProblemKind::Unsupported => Some("read the data with the program that wrote it; `repair` leaves it unchanged"),
+        ProblemKind::Unsupported => Some(UNSUPPORTED_REMEDY),
         ProblemKind::UserMetadata => Some("have the application set its user metadata; `repair` cannot restore it"),
         ProblemKind::ObjectStore => Some("check --store, or restore the objects; `repair` does not change the store"),
         _ => None,

@@ -996,7 +996,8 @@ pub enum Error {
     },
     /// A message has a valid checksum but uses Kafka's legacy format (magic 0 or 1), which is not supported.
     #[error(
-        "{} contains a legacy message (magic {magic}) at byte {position}; rewrite the log with a newer broker first",
+        "{} has the unsupported message format of Kafka before 0.11 (magic {magic}) at byte {position}; read those \
+         records through a Kafka broker, and write them to a new topic",
         path.display()
     )]
     #[doc(alias = "UNSUPPORTED_FOR_MESSAGE_FORMAT")]

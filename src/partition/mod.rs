@@ -150,6 +150,7 @@ pub(crate) use self::{
 #[cfg(feature = "tools")]
 pub(crate) use self::{
     metadata::inventory::inventory_for_copy,
+    metadata::legacy_check::check_foreign_segments,
     metadata::partition_dir::enclosing_log,
     read_only::{BatchLocation, LogSource, PartitionFiles, PartitionSource, RemoteRecords, Tail, Visibility},
     verify::offline_repair::{is_affected_by_repair, repair_partition, schedule_replica_repair},

@@ -233,7 +233,12 @@ impl<'a> FileScan<'a> {
 
     /// Returns whether a valid message in Kafka's v0 or v1 format is next.
     pub(crate) fn is_legacy(&self) -> io::Result<bool> {
-        Ok(self.new_cursor().legacy_magic(self.position())?.is_some())
+        Ok(self.legacy_magic()?.is_some())
+    }
+
+    /// Returns the magic byte of the next message, if [it has one of those formats](Self::is_legacy).
+    pub(crate) fn legacy_magic(&self) -> io::Result<Option<i8>> {
+        self.new_cursor().legacy_magic(self.position())
     }
 
     /// Moves forward to the batch that ends at `entry.offset`, if valid headers lead there from `entry.position`.

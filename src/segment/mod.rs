@@ -75,6 +75,7 @@ pub(crate) use recovery::{
     InvalidTail, RecoveryChecks, RecoveryMode, RecoveryOptions, SegmentCorruption, SegmentRecovery, TailCause,
 };
 pub(crate) use roll::RollParams;
+pub(crate) use scan::find_legacy_message;
 pub(crate) use segment::DiskSpace;
 pub use segment::Segment;
 pub use timestamp_search::OffsetAndTimestamp;

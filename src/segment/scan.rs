@@ -262,6 +262,18 @@ impl<'a> BatchCursor<'a> {
     }
 }
 
+/// Returns the position and the magic byte of what follows the leading batches, if that is a v0 or v1 message.
+pub(crate) fn find_legacy_message(file: &dyn StorageFile) -> io::Result<Option<(u64, i8)>> {
+    /// Only the headers are needed.
+    const READ_BYTES: u64 = 16 << 10;
+    let mut cursor = BatchCursor::new(file, file.len()?, READ_BYTES);
+    let mut position = 0;
+    while let Ok(header) = cursor.parse_header(position)? {
+        position += header.size();
+    }
+    Ok(cursor.legacy_magic(position)?.map(|magic| (position, magic)))
+}
+
 fn is_zeros(bytes: &[u8]) -> bool {
     static ZEROS: [u8; 4096] = [0; 4096];
     // Comparing slices is much faster than testing each byte.

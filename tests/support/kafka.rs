@@ -27,6 +27,15 @@ pub(crate) fn format_broker(directory: &Path) {
     }
 }
 
+/// Returns a message in the format that Kafka wrote before 0.10 (`magic` 0) or before 0.11 (`magic` 1).
+pub(crate) fn legacy_message(offset: u64, magic: u8) -> Vec<u8> {
+    let timestamp: &[u8] = if magic == 1 { &1_500_000_000_000_i64.to_be_bytes() } else { &[] };
+    let body = [&[magic, 0], timestamp, b"\0\0\0\x01k\0\0\0\x01v"].concat();
+    let length = u32::try_from(body.len() + 4).unwrap();
+    let checksum = u32::try_from(crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32IsoHdlc, &body)).unwrap();
+    [&offset.to_be_bytes()[..], &length.to_be_bytes(), &checksum.to_be_bytes(), &body].concat()
+}
+
 pub(crate) fn fixture_path() -> PathBuf {
     repository().join("tests/data/kafka-partition-a")
 }

@@ -28,6 +28,7 @@ use directory::{PartitionFiles, SegmentFile};
 
 /// The largest decompressed size of a batch. A partition's directory does not have its topic's limit.
 const MAX_DECOMPRESSED_BYTES: usize = i32::MAX as usize;
+const LEGACY_FORMAT: &str = "the message format of Kafka before 0.11 is not supported";
 const OFFSET_ENTRY_BYTES: usize = 8;
 const TIME_ENTRY_BYTES: usize = 12;
 const TXN_ENTRY_BYTES: usize = 34;
@@ -112,11 +113,16 @@ fn dump_segment(path: &Path, out: Output) -> Result<Summary> {
     let mut stdout = BufWriter::new(io::stdout().lock());
     let mut problems = Vec::new();
     let mut first_zero = None;
+    let mut has_legacy_messages = false;
     let totals = scan(&[segment], &mut |event| {
         match &event {
             Event::Corrupt { bytes, reason } => problems.push(format!("{name} at byte {}: {reason}", bytes.start)),
             Event::Undecodable { position, reason, .. } => {
                 problems.push(format!("{name} at byte {position}: {reason}"));
+            }
+            Event::Legacy { bytes } => {
+                problems.push(format!("{name} at byte {}: {LEGACY_FORMAT}", bytes.start));
+                has_legacy_messages = true;
             }
             Event::Zeros { bytes } => first_zero = Some(bytes.start),
             _ => {}
@@ -132,7 +138,9 @@ fn dump_segment(path: &Path, out: Output) -> Result<Summary> {
              `taffrail verify` on the log that the file belongs to"
         ));
     }
-    if !summary.problems.is_empty() {
+    if has_legacy_messages {
+        out.text_or_note(verify::UNSUPPORTED_REMEDY)?;
+    } else if !summary.problems.is_empty() {
         out.text_or_note(verify::repair_advice(path, &Store::default()))?;
     }
     Ok(summary)
@@ -155,6 +163,8 @@ enum Event<'a> {
     Undecodable { position: u64, header: BatchHeader, reason: String },
     /// Bytes that do not form a valid batch.
     Corrupt { bytes: Range<u64>, reason: String },
+    /// Messages in a format of Kafka before 0.11.
+    Legacy { bytes: Range<u64> },
     /// Zeros at the end of the file. Only the verifier can tell preallocated space from lost records.
     Zeros { bytes: Range<u64> },
     /// The entries of the segment's indexes. An index that is missing or corrupt has none.
@@ -259,9 +269,7 @@ fn scan_segment(
                 }
             },
             Region::Corrupt { reason, .. } => on_event(Event::Corrupt { bytes, reason: reason.to_string() })?,
-            Region::Legacy => {
-                on_event(Event::Corrupt { bytes, reason: "unsupported legacy message format".to_owned() })?;
-            }
+            Region::Legacy => on_event(Event::Legacy { bytes })?,
             Region::Zeros => on_event(Event::Zeros { bytes })?,
             _ => on_event(Event::Corrupt { bytes, reason: "unrecognized data".to_owned() })?,
         }

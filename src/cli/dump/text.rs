@@ -47,6 +47,9 @@ pub(super) fn write_event(out: &mut impl Write, event: &Event<'_>) -> io::Result
         Event::Corrupt { bytes, reason } => {
             writeln!(out, "  {:>10} {:>9}  CORRUPT: {reason}", bytes.start, bytes.end - bytes.start)
         }
+        Event::Legacy { bytes } => {
+            writeln!(out, "  {:>10} {:>9}  {}", bytes.start, bytes.end - bytes.start, super::LEGACY_FORMAT)
+        }
         Event::Zeros { bytes } => {
             let label = "zeros, usually preallocated space";
             writeln!(out, "  {:>10} {:>9}  {label}", bytes.start, bytes.end - bytes.start)

@@ -41,7 +41,9 @@ pub(crate) fn for_each_batch(
             }
             Region::Zeros => return Ok(false),
             Region::Corrupt { reason, .. } => reason,
-            Region::Legacy => Corruption::Malformed { reason: "unsupported legacy message format".to_owned() },
+            Region::Legacy => {
+                Corruption::Malformed { reason: "the message format of Kafka before 0.11 is not supported".to_owned() }
+            }
         };
         return Err(Error::CorruptFile { path: path.to_owned(), reason });
     }

@@ -2,6 +2,7 @@
 
 pub(super) mod inventory;
 pub(crate) mod leader_epochs;
+pub(super) mod legacy_check;
 pub(super) mod offset_checkpoints;
 pub(super) mod partition_dir;
 pub(super) mod store;

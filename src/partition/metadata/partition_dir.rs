@@ -75,6 +75,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::inventory::{self, InventoryWriter};
+use super::legacy_check::check_foreign_segments;
 use super::offset_checkpoints::{CheckpointKind, OffsetCheckpoints};
 use crate::config::CorruptionPolicy;
 use crate::error::{Error, LogDirProblem, Result, TierProblem};
@@ -338,6 +339,7 @@ impl PartitionDir {
         }
         formats::check_files(&*storage, directory, &entries)?;
         check_not_tiered(directory, &entries)?;
+        check_foreign_segments(&*storage, directory, &entries)?;
         let had_lock_file = entries.iter().any(|entry| entry.name == LOCK_FILE_NAME);
         if !had_lock_file {
             sync_ancestors(&*storage, directory)?;
@@ -385,6 +387,7 @@ impl PartitionDir {
         let name = TopicPartition::from_directory_name(file_name)?;
         let entries = list_or_create_unsynced(&*storage, directory)?;
         check_tier_supported(directory, &entries)?;
+        check_foreign_segments(&*storage, directory, &entries)?;
         let had_lock_file = entries.iter().any(|entry| entry.name == LOCK_FILE_NAME);
         if had_lock_file {
             // Take the lock only to check that the partition is not open without a log elsewhere.

@@ -260,7 +260,11 @@ impl PartitionFiles {
             };
 
             // There is no valid batch at `position`. Decide whether the segment may end here.
-            if next_offset >= required_end {
+            let legacy_magic = match reason {
+                Corruption::Magic { .. } => scan.legacy_magic().map_err(io_error)?,
+                _ => None,
+            };
+            if next_offset >= required_end && legacy_magic.is_none() {
                 let is_active = next_segment.is_none();
                 let is_corrupt = is_active && self.is_unsynced_batch_corrupt(&mut scan, previous, path)?;
                 if !is_corrupt {
@@ -277,7 +281,11 @@ impl PartitionFiles {
                 if reason == Corruption::Unreadable { next_offset.max(self.local_log_start) } else { next_offset };
             let offsets = next_offset..next_valid_offset.unwrap_or(required_end.max(first_lost.plus(1)));
             if offsets.end > from {
-                return Err(Error::Corrupt { path: path.clone(), position, offsets, reason });
+                let path = path.clone();
+                return Err(match legacy_magic {
+                    Some(magic) => Error::LegacyFormat { path, position, magic },
+                    None => Error::Corrupt { path, position, offsets, reason },
+                });
             }
             if next_valid_offset.is_none() {
                 return Ok(Some(offsets.end));

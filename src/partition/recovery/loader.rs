@@ -18,7 +18,7 @@ use super::apply::Applier;
 use super::finish::finish_interrupted_operations;
 use super::plan::action::TailAction;
 use super::plan::{Planner, Policy};
-use super::report::RecoveryReport;
+use super::report::{CorruptRange, RecoveryReport};
 use super::scan::{RecoveringLog, Verification};
 use super::segment_checks::{check_known_ranges, check_segment_ends, mark_incomplete_segments};
 use super::segment_opener::SegmentOpener;
@@ -26,6 +26,7 @@ use super::survey::Survey;
 use crate::clock::Clock;
 use crate::config::{HighWatermarkMode, PartitionConfig};
 use crate::error::{Error, Result};
+use crate::partition::metadata::legacy_check::check_no_legacy_messages;
 use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::partition::metadata::store::LogMetadata;
 use crate::partition::metadata::timestamp_cache;
@@ -33,7 +34,7 @@ use crate::partition::producers::state::ProducerState;
 use crate::partition::producers::state_manager::ProducerFiles;
 use crate::partition::published::{LogOffsets, LogSegments};
 use crate::partition::write::local_log::LocalLogFiles;
-use crate::segment::{InvalidTail, SegmentConfig, SegmentReader};
+use crate::segment::{InvalidTail, SegmentConfig, SegmentFileName, SegmentReader};
 use crate::types::Offset;
 use crate::util::collections::SortedSet;
 use crate::util::sync::Mutex;
@@ -108,11 +109,26 @@ impl LogLoader<'_> {
 
         // Round 3: what is lost, and what must be stored?
         check_segment_ends(&applier.log, &survey.inventory)?;
+        check_damage_is_not_legacy(dir)?;
         mutants::inject!(REUSED_OFFSET if planner.needs_sync(), applier.log.discard_verified()?);
         let plan = planner.plan_end(&applier.log.describe())?;
         let (log, report) = applier.apply_end(plan)?;
         LoadedLog::new(log, config, report)
     }
+}
+
+/// Fails if a segment that seems to be corrupt has Kafka's old message formats, which no repair could help.
+fn check_damage_is_not_legacy(dir: &PartitionDir) -> Result<()> {
+    let ranges = dir.corruption.findings().ranges;
+    let segments: SortedSet<_> = ranges.iter().filter_map(CorruptRange::segment).collect();
+    for base in segments {
+        let result = check_no_legacy_messages(&*dir.storage, &SegmentFileName::log(base).path_in(&dir.path));
+        // A segment that cannot be read stays reported as corrupt.
+        if matches!(result, Err(Error::LegacyFormat { .. })) {
+            return result;
+        }
+    }
+    Ok(())
 }
 
 /// Verifies the part of the log that needs it, and deals with its invalid tail.

@@ -230,7 +230,11 @@ impl<'a> Scan<'a> {
                     (ProblemKind::Records, resume_offset, format!("{size} bytes are corrupt: {reason}"))
                 }
                 Region::Zeros => (ProblemKind::Records, None, format!("the last {size} bytes are zeros")),
-                Region::Legacy => (ProblemKind::Unsupported, None, "unsupported legacy message format".to_owned()),
+                Region::Legacy => (
+                    ProblemKind::Unsupported,
+                    None,
+                    "the message format of Kafka before 0.11 is not supported".to_owned(),
+                ),
             };
             // The indexes cannot be compared with a segment that has unreadable batches.
             indexes = None;

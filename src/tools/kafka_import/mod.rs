@@ -118,6 +118,7 @@ impl<'a> KafkaImport<'a> {
     /// - [`Error::InvalidLogDir`] if the source has no metadata log or changes during the import, or if the target is
     ///   inside the source or contains anything but an unfinished import.
     /// - [`Error::CorruptFile`] if the broker's metadata log cannot be read.
+    /// - [`Error::LegacyFormat`] if a segment has the message format of Kafka before 0.11. Nothing is written then.
     /// - [`Error::Locked`] if another import into the target is running.
     /// - [`Error::Io`] if a file cannot be read or written, or is a symbolic link or a special file.
     pub fn run(mut self) -> Result<ImportReport> {

@@ -9,6 +9,7 @@ use crate::error::{Error, LogDirProblem, Result};
 use crate::log::manager::log_dir::{KAFKA_METADATA_DIR, META_PROPERTIES_FILE};
 use crate::log::metadata::internal_topics::internal_topic_config;
 use crate::log::metadata::state_machine::is_internal;
+use crate::partition::check_foreign_segments;
 use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::properties::{self, MetaProperties};
 use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata};
@@ -66,6 +67,9 @@ impl<'a> Source<'a> {
         };
         let mut report = ImportReport { clean_shutdown: was_clean, ..ImportReport::default() };
         source.select_partitions(directories, &topics, node_id, &mut report)?;
+        for (name, files) in &source.partitions {
+            check_foreign_segments(storage, &directory.join(name.to_string()), files)?;
+        }
         source.report_topics(&metadata, topics, node_id, &mut report);
         Ok((source, report))
     }

@@ -28,7 +28,7 @@ use crate::log::metadata::metadata_log::MetadataLog;
 use crate::log::metadata::quorum::RaftLog;
 use crate::partition::{
     LogContext, OffsetCheckpoints, PartitionKind, PartitionVerifier, Problem, ProblemKind, StoredCheckpoints,
-    VerifiedPartition, is_affected_by_repair, repair_partition, schedule_replica_repair,
+    VerifiedPartition, check_foreign_segments, is_affected_by_repair, repair_partition, schedule_replica_repair,
 };
 use crate::storage::directory::{list, list_or_create, lock_unmanaged_partition, parent_of, remove, sync_directory};
 use crate::storage::{Storage, StorageLock};
@@ -128,6 +128,7 @@ impl Lock {
     fn acquire(storage: &Arc<dyn Storage>, path: &Path, layout: Layout) -> Result<Self> {
         if layout == Layout::SinglePartition {
             let entries = list(&**storage, path)?;
+            check_foreign_segments(&**storage, path, &entries)?;
             lock_unmanaged_partition(&**storage, path, &entries).map(Self::Partition)
         } else {
             LogDir::open(Arc::clone(storage), path, None).map(Self::Log)

@@ -21,6 +21,7 @@ mod errors;
 mod export;
 #[cfg(target_os = "linux")]
 mod hostile;
+mod legacy_format;
 mod monitoring;
 mod produce;
 mod runbook;
