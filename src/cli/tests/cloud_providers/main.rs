@@ -16,7 +16,7 @@ use object_store::aws::AmazonS3Builder;
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::{GcpCredential, GoogleCloudStorageBuilder};
 use object_store::{ClientOptions, RetryConfig, StaticCredentialProvider};
-use taffrail::tiering::{CloudStore, ObjectStore as _, PutCondition, PutOutcome};
+use taffrail::tiering::{CloudStore, ObjectStore as _, ObjectVersion, PutCondition, PutOutcome};
 
 use self::server::{DISCONNECT, FakeServer, error_response, response};
 
@@ -96,7 +96,7 @@ fn works_inside_the_runtime_of_an_application() {
 }
 
 #[test]
-fn errors_have_only_the_status_and_the_code() {
+fn errors_have_the_status_and_the_code() {
     for (status, code, kind, message) in [
         (403, "SignatureDoesNotMatch", ErrorKind::PermissionDenied, "HTTP status 403 (SignatureDoesNotMatch)"),
         (401, "", ErrorKind::PermissionDenied, "HTTP status 401"),
@@ -114,6 +114,40 @@ fn errors_have_only_the_status_and_the_code() {
             assert_eq!(server.requests().len(), 4);
         }
     }
+}
+
+fn explained_error(status: u16, code: &str, message: &str) -> String {
+    response(status, &[], &format!("<Error><Code>{code}</Code><Message>{message}</Message></Error>"))
+}
+
+#[test]
+fn errors_have_the_words_of_the_store() {
+    let disabled = "arn:aws:kms:eu-west-1:111122223333:key/1234abcd-12ab is disabled.";
+    let archived = "This operation is not permitted on an archived blob.";
+    let denied = "User: arn:aws:iam::1:role/log is not authorized to perform: s3:GetObject";
+    for (status, code, message, kind, expected) in [
+        (400, "KMS.DisabledException", disabled, ErrorKind::InvalidInput, disabled),
+        (409, "BlobArchived", &format!("{archived}\nRequestId:7\nTime:now"), ErrorKind::InvalidInput, archived),
+        (403, "InvalidObjectState", "It is archived", ErrorKind::InvalidInput, "It is archived"),
+        (412, "LeaseIdMissing", "It has a lease", ErrorKind::InvalidInput, "It has a lease"),
+        (403, "AccessDenied", denied, ErrorKind::PermissionDenied, denied),
+        (400, "KMS.ThrottlingException", "Rate exceeded", ErrorKind::Other, "Rate exceeded"),
+        (400, "RequestTimeout", "It&apos;s \u{1b}[2Jidle", ErrorKind::Other, r"It's \u{1b}[2Jidle"),
+        (400, "BadThing", "Not AKIAIOSFODNN7EXAMPLE, sig=secret", ErrorKind::InvalidInput, "Not ... ..."),
+    ] {
+        let server = FakeServer::start(&[&explained_error(status, code, message)]);
+        for provider in PROVIDERS {
+            let expected = format!("HTTP status {status} ({code}): {expected}");
+            assert_all_requests_fail(&provider(&server.url()), kind, &expected);
+        }
+    }
+}
+
+#[test]
+fn key_that_the_client_cannot_list_is_named() {
+    let server = FakeServer::start(&[&listing(7..8, false).replace("<Key>7</Key><Size>1", "<Key>.</Key><Size>1")]);
+    let error = s3(&server.url()).list("", None).unwrap_err();
+    assert!(error.kind() == ErrorKind::InvalidInput && error.to_string().contains("the key \".\""), "{error}");
 }
 
 #[test]
@@ -165,6 +199,54 @@ fn missing_object_and_range_are_not_errors() {
 }
 
 #[test]
+fn only_the_stores_own_answer_means_that_a_key_is_missing() {
+    let json = r#"{"error":{"code":404}}"#;
+    let other_code = "<Error><Code>ResourceNotFound</Code></Error>";
+    for body in ["", "<html><h1>404 Not Found</h1></html>", "404 page not found", json, other_code] {
+        let server = FakeServer::start(&[&response(404, &[], body)]);
+        for provider in PROVIDERS {
+            let store = provider(&server.url());
+            let errors = [
+                store.get("key", None).unwrap_err(),
+                put(&store, &PutCondition::IfVersion(ObjectVersion("\"abc\"\n17".to_owned()))).unwrap_err(),
+                store.list("", None).unwrap_err(),
+                store.delete(&["key".to_owned()]).unwrap_err(),
+            ];
+            for error in errors {
+                assert!(error.kind() == ErrorKind::Other && error.to_string().contains("proxy"), "{store}: {error}");
+            }
+        }
+    }
+    let server = FakeServer::start(&[&error_response(404, "BlobNotFound")]);
+    assert_eq!(azure(&server.url()).get("key", None).unwrap(), None);
+}
+
+/// Returns the response of GCS or Azure to a bulk deletion of one key.
+fn bulk_response(id: &str, status: &str, body: &str) -> String {
+    let answer = format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+    let part = format!("--end\r\nContent-Type: application/http\r\nContent-ID: {id}\r\n\r\n{answer}\r\n--end--\r\n");
+    response(200, &["content-type: multipart/mixed; boundary=end"], &part)
+}
+
+#[test]
+fn bulk_deletion_tells_a_missing_key_from_a_missing_bucket() {
+    let from_gcs = |message| {
+        bulk_response("<response-id+0>", "404 Not Found", &format!(r#"{{"error":{{"message":"{message}"}}}}"#))
+    };
+    let from_azure = |subject| bulk_response("0", &format!("404 The specified {subject} does not exist."), "");
+    let responses = [
+        [from_gcs("No such object: bucket/key"), from_gcs("The specified bucket does not exist.")],
+        [from_azure("blob"), from_azure("container")],
+    ];
+    for (provider, [no_key, no_bucket]) in [gcs, azure].into_iter().zip(responses) {
+        let server = FakeServer::start(&[&no_key, &no_bucket]);
+        let store = provider(&server.url());
+        store.delete(&["key".to_owned()]).unwrap();
+        assert_eq!(store.delete(&["key".to_owned()]).unwrap_err().to_string(), "the bucket does not exist");
+    }
+}
+
+#[test]
 fn each_provider_gets_its_own_condition() {
     let conditions = ["if-match: \"abc\"", "x-goog-if-generation-match: 17", "if-match: \"abc\""];
     for (provider, header) in PROVIDERS.into_iter().zip(conditions) {
@@ -210,5 +292,20 @@ fn listing_reads_further_pages_only_if_they_are_unsorted() {
     for (server, requests) in [(sorted, 1), (unsorted, 2)] {
         assert_eq!(s3(&server.url()).list("", None).unwrap(), expected);
         assert_eq!(server.requests().len(), requests);
+    }
+}
+
+#[test]
+fn each_page_of_a_listing_has_its_own_time_limit() {
+    let (empty, last) = (listing(0..0, true), listing(7..8, false));
+    let mut pages = vec![empty.as_str(); 64];
+    pages.push(&last);
+    let server = FakeServer::with_delay(&pages, Duration::from_millis(25));
+    assert_eq!(s3(&server.url()).timeout(Duration::from_secs(1)).list("", None).unwrap(), ["7"]);
+
+    for pages in [&[empty.as_str(), ""][..], &[&empty]] {
+        let stalled_or_endless = FakeServer::start(pages);
+        let store = s3(&stalled_or_endless.url()).timeout(Duration::from_millis(10));
+        assert_eq!(store.list("", None).unwrap_err().kind(), ErrorKind::TimedOut);
     }
 }

@@ -2,6 +2,7 @@
 
 mod client;
 mod failure;
+mod response;
 
 use std::num::NonZero;
 use std::ops::Range;
@@ -25,7 +26,8 @@ const MAX_THREADS: usize = 4;
 ///
 /// It wraps a store of the [`object_store`] crate, which handles the protocol and the credentials. Add that crate to
 /// your dependencies with the feature of your provider: `aws`, `gcp` or `azure`. The log has its own retries and time
-/// limits. Turn off the crate's retries, and raise its limit of 30 s, which a large upload on a slow link exceeds:
+/// limits. Turn off the crate's retries, and raise its limit of 30 s, which a large upload on a slow link exceeds.
+/// That limit also applies to the requests for credentials, so take those from a second client:
 ///
 // This crate enables no provider, so `src/cli/tests/cloud_providers` compiles the example.
 /// ```ignore
@@ -39,8 +41,9 @@ const MAX_THREADS: usize = 4;
 /// GCS allows about one write per second to an object. A write that gets the HTTP status 429 is therefore repeated
 /// after a second, up to ten times.
 ///
-/// An error has only the HTTP status and the provider's error code, or the kind of network failure. URLs and response
-/// bodies are left out, because they can contain credentials.
+/// An error has the HTTP status and the provider's code and message, or the kind of network failure. URLs, the rest of
+/// the response, and words of the message that resemble credentials are left out. A refusal that needs an operator,
+/// such as that for a disabled encryption key or an archived object, has the kind [`io::ErrorKind::InvalidInput`].
 pub struct CloudStore {
     client: Client,
     name: String,
@@ -71,6 +74,7 @@ impl CloudStore {
     /// Sets how long a request waits for its response, and for each further part of it. Default: 30 s.
     ///
     /// A write gets the same time again for every 4 MiB. By default, 64 MiB therefore need a link of 1 Mbit/s.
+    /// Each page of a listing gets the time again too, but a run of empty pages may take at most 100 times as long.
     #[must_use]
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.client.timeout = timeout;
