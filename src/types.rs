@@ -37,7 +37,7 @@ macro_rules! named_variants {
 
             fn from_str(text: &str) -> std::result::Result<Self, Self::Err> {
                 let names = <Self as $crate::types::Named>::NAMES;
-                if let Some((_, value)) = names.iter().find(|(name, _)| *name == text) {
+                if let Some((_, value)) = names.iter().find(|(name, _)| name.eq_ignore_ascii_case(text.trim())) {
                     return Ok(*value);
                 }
                 let reason = concat!("expected one of", $(" \"", $name, "\""),+);

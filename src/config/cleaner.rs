@@ -158,7 +158,7 @@ impl FromStr for Ratio {
     type Err = ParseError;
 
     fn from_str(text: &str) -> std::result::Result<Self, ParseError> {
-        match text.parse().map(Self::new) {
+        match text.trim().parse().map(Self::new) {
             Ok(ratio) if ratio.is_valid() => Ok(ratio),
             _ => Err(ParseError { input: text.to_owned(), reason: "expected a number between 0 and 1" }),
         }

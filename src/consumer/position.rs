@@ -54,11 +54,12 @@ impl FromStr for StartOffset {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        let parsed = match (text, text.strip_prefix("offset:")) {
+        let word = text.trim().to_ascii_lowercase();
+        let parsed = match (word.as_str(), word.strip_prefix("offset:")) {
             ("earliest", _) => Ok(Self::Earliest),
             ("latest", _) => Ok(Self::Latest),
             (_, Some(number)) => number.parse().map(Offset).map(Self::Offset),
-            (_, None) => text.parse().map(Timestamp).map(Self::Time),
+            (_, None) => word.parse().map(Timestamp).map(Self::Time),
         };
         parsed.map_err(|_| ParseError {
             input: text.to_owned(),

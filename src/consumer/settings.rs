@@ -93,7 +93,7 @@ const UNSUPPORTED_IN_READERS: &[Unsupported] = &[Unsupported {
 /// Applies `auto.offset.reset`, which covers both a missing position and one that is out of range. Also accepts
 /// librdkafka's names for its values.
 fn set_offset_reset(start: &mut StartOffset, options: &mut FetchOptions, text: &str) -> ParseResult<()> {
-    match text {
+    match text.trim().to_ascii_lowercase().as_str() {
         "earliest" | "smallest" | "beginning" => {
             *start = StartOffset::Earliest;
             options.offset_reset_policy = OffsetResetPolicy::Earliest;
@@ -109,7 +109,7 @@ fn set_offset_reset(start: &mut StartOffset, options: &mut FetchOptions, text: &
                     .to_owned(),
             );
         }
-        _ if text.starts_with("by_duration:") => {
+        choice if choice.starts_with("by_duration:") => {
             return Err("by_duration is not supported; pass StartOffset::Time to start_offset instead".to_owned());
         }
         _ => return Err(format!("expected \"earliest\" or \"latest\", got {text:?}")),

@@ -145,7 +145,7 @@ pub(crate) struct Lookup<'a> {
 
 impl<'a> Lookup<'a> {
     pub(crate) const fn new(kind: &'static str, key: &'a str, value: &'a str) -> Self {
-        Self { kind, key, value, outcome: None, valid_keys: Vec::new() }
+        Self { kind, key: key.trim_ascii(), value, outcome: None, valid_keys: Vec::new() }
     }
 
     /// Replaces the key if `table` lists it as another name of a property. Call this before searching any table.
@@ -178,7 +178,7 @@ impl<'a> Lookup<'a> {
                 }
                 // The value is not repeated in the error, because it may be a password.
                 let result = match accepted {
-                    Some(accepted) if accepted.eq_ignore_ascii_case(self.value) => Ok(()),
+                    Some(accepted) if accepted.eq_ignore_ascii_case(self.value.trim()) => Ok(()),
                     Some(accepted) => Err(format!("only {accepted:?} is supported: {reason}")),
                     None => Err(format!("not supported: {reason}")),
                 };
@@ -233,7 +233,7 @@ pub(crate) fn set<T>(field: &mut T, value: ParseResult<T>) -> ParseResult<()> {
 pub(crate) fn parse_enum<T: Copy>(variants: &[(&'static str, T)], text: &str) -> ParseResult<T> {
     let mut names = Vec::new();
     for &(name, value) in variants {
-        if name == text {
+        if name.eq_ignore_ascii_case(text.trim()) {
             return Ok(value);
         }
         names.push(name);
@@ -243,11 +243,11 @@ pub(crate) fn parse_enum<T: Copy>(variants: &[(&'static str, T)], text: &str) ->
 
 /// Parses `true` or `false`. Like Kafka, this ignores case.
 pub(crate) fn parse_bool(text: &str) -> ParseResult<bool> {
-    parse_enum(BOOLEAN, &text.to_ascii_lowercase())
+    parse_enum(BOOLEAN, text)
 }
 
 pub(crate) fn parse_number<T: FromStr<Err = ParseIntError>>(text: &str, unit: &str) -> ParseResult<T> {
-    text.parse().map_err(|error: ParseIntError| match error.kind() {
+    text.trim().parse().map_err(|error: ParseIntError| match error.kind() {
         IntErrorKind::PosOverflow => format!("{text} {unit} is too large"),
         _ => format!("expected a number of {unit}, got {text:?}"),
     })
@@ -255,7 +255,7 @@ pub(crate) fn parse_number<T: FromStr<Err = ParseIntError>>(text: &str, unit: &s
 
 /// Parses a non-negative integer, or returns `None` for the sentinel `unlimited`.
 fn parse_limit(text: &str, unit: &str, unlimited: i64) -> ParseResult<Option<u64>> {
-    match text.parse::<i64>() {
+    match text.trim().parse::<i64>() {
         Ok(value) if value == unlimited => Ok(None),
         Ok(value @ 0..) => Ok(Some(value.cast_unsigned())),
         _ => Err(format!("expected a number of {unit}, or {unlimited} for unlimited, got {text:?}")),

@@ -113,7 +113,7 @@ impl Setting {
     /// Rejects any value but the built-in default, for the given reason.
     pub(crate) fn require_default(&self, value: &str, reason: &str) -> Result<()> {
         let default = self.built_in_default();
-        if !value.eq_ignore_ascii_case(&default) {
+        if !value.trim().eq_ignore_ascii_case(&default) {
             return Err(invalid_setting(self.key, format!("only {default:?} is supported: {reason}")));
         }
         Ok(())

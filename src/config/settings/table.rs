@@ -285,7 +285,7 @@ fn parse_cleanup_policy(text: &str) -> ParseResult<CleanupPolicy> {
     if text.is_empty() {
         return Err("an empty policy is not supported; to keep all records, set retention.ms to -1".to_owned());
     }
-    let mut policies: Vec<_> = text.split(',').map(str::trim).collect();
+    let mut policies: Vec<_> = text.split(',').map(|policy| policy.trim().to_ascii_lowercase()).collect();
     policies.sort_unstable();
     policies.dedup();
     parse_enum(CleanupPolicy::NAMES, &policies.join(","))

@@ -217,8 +217,8 @@ fn rejects_invalid_settings() {
         ),
         (
             "taffrail.durability",
-            "Os",
-            "invalid setting taffrail.durability: expected one of [\"auto\", \"sync\", \"os\"], got \"Os\"",
+            "fast",
+            "invalid setting taffrail.durability: expected one of [\"auto\", \"sync\", \"os\"], got \"fast\"",
         ),
         (
             "taffrail.idle.after.ms",

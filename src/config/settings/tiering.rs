@@ -59,7 +59,7 @@ pub(super) fn parse_local_age(text: &str) -> ParseResult<Option<Duration>> {
 }
 
 pub(super) fn parse_local_limit(text: &str, unit: &str) -> ParseResult<Option<u64>> {
-    match text.parse::<i64>() {
+    match text.trim().parse::<i64>() {
         Ok(INHERITED) => Ok(None),
         Ok(NO_LIMIT) => Ok(Some(u64::MAX)),
         Ok(value @ 0..) => Ok(Some(value.cast_unsigned())),

@@ -59,6 +59,9 @@ impl TopicConfig {
     /// Every topic property of Kafka 4.4 is accepted at its default value. The keys `num.partitions` and
     /// `replication.factor` are accepted too. The [guide][crate::guide::configuration] lists all keys.
     ///
+    /// Spaces around a key, a number or a choice such as `compact` are ignored, and so is the case of a choice. The
+    /// names of groups are taken exactly.
+    ///
     /// ```
     /// use taffrail::TopicConfig;
     /// let config = TopicConfig::new().set("retention.ms", "60000")?.set("compression.type", "producer")?;
@@ -81,6 +84,7 @@ impl TopicConfig {
     ///   between settings are detected when the configuration is used.
     #[cfg_attr(not(feature = "cluster"), doc = "", doc = "[crate::guide::configuration]: crate#cargo-features")]
     pub fn set(mut self, key: &str, value: &str) -> Result<Self> {
+        let key = key.trim_ascii();
         let Some(setting) = table::find(key) else {
             let lookup = Lookup { valid_keys: table::keys(), ..Lookup::new("topic", key, value) };
             lookup.setters(COUNTS.iter().copied(), &mut self).finish()?;
