@@ -12,6 +12,7 @@ use crate::util::collections::SortedMap;
 use crate::util::random::secure_bytes;
 
 const HEADER: &str = "taffrail-users-v1 ";
+const BYTE_ORDER_MARK: char = '\u{feff}';
 const MAX_NAME_BYTES: usize = 255;
 
 /// The users who may log in to a [server](crate::wire::ServerBuilder::users), with salted hashes of their passwords.
@@ -51,9 +52,13 @@ impl Users {
     /// # Errors
     ///
     /// Returns [`Error::InvalidConfig`] if the name is empty, exceeds 255 bytes or has a control character, or if the
-    /// password is empty or has a NUL character.
+    /// password is empty or has a NUL character. A name must not start with `#` or end with a space either, because it
+    /// could not be read back from the [encoded](Self::encode) text.
     pub fn set_password(&mut self, name: &str, password: &str) -> Result<()> {
         check_name(name).map_err(invalid)?;
+        if is_comment(name) || name.ends_with(char::is_whitespace) {
+            return Err(invalid("a user name must not start with # or end with a space"));
+        }
         if password.is_empty() || password.contains('\0') {
             return Err(invalid("a password must not be empty or have a NUL character"));
         }
@@ -107,19 +112,24 @@ impl FromStr for Users {
 
     /// Parses the output of [`Users::encode`]. Returns [`Error::InvalidConfig`] with the number of an invalid line, but
     /// never with its secrets.
+    ///
+    /// Ignores a byte order mark, blank lines, the spaces around a line, and lines that start with `#`. A name that starts
+    /// with `#` is a comment too, and not a user.
     fn from_str(text: &str) -> Result<Self> {
-        let mut lines = text.lines();
-        let Some(secret) = lines.next().and_then(parse_header) else {
-            return Err(invalid("line 1 is not the header of a users file"));
+        let lines = (1_u64..).zip(text.trim_start_matches(BYTE_ORDER_MARK).lines().map(str::trim));
+        let mut lines = lines.filter(|(_, line)| !line.is_empty() && !is_comment(line));
+        let (number, header) = lines.next().unwrap_or((1, ""));
+        let Some(secret) = parse_header(header) else {
+            return Err(invalid(format!("line {number} is not the header of a users file")));
         };
         let mut users = Self { secret, credentials: SortedMap::new() };
-        for (number, line) in (2_u64..).zip(lines) {
-            if line.is_empty() {
-                continue;
-            }
+        for (number, line) in lines {
             let Some((name, credential)) = parse_line(line) else {
                 return Err(invalid(format!("line {number} is not a salted credential and a name")));
             };
+            if is_comment(name) {
+                continue;
+            }
             let credentials = users.credentials.entry(name.to_owned()).or_default();
             if credentials.iter().any(|other| other.hash == credential.hash) {
                 return Err(invalid(format!("line {number} repeats the user {name}")));
@@ -141,6 +151,10 @@ pub(crate) fn check_name(name: &str) -> std::result::Result<(), String> {
         return Err(format!("a user name must have 1 to {MAX_NAME_BYTES} bytes and no control characters"));
     }
     Ok(())
+}
+
+fn is_comment(text: &str) -> bool {
+    text.trim_start_matches(BYTE_ORDER_MARK).trim_start().starts_with('#')
 }
 
 fn parse_header(line: &str) -> Option<[u8; 32]> {
