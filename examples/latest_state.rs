@@ -81,13 +81,14 @@ fn run(path: &str) -> AppResult<()> {
 /// Sends each flight with the aircraft's tail number as its key.
 fn publish(log: &Log, path: &str) -> AppResult<State> {
     let text = std::fs::read_to_string(path).map_err(|error| format!("cannot read {path}: {error}"))?;
+    let text = text.trim_start_matches('\u{feff}'); // Some editors start a file with a byte order mark.
     let producer = log.producer().open()?;
     let mut state = State::default();
     for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty()) {
-        let flight: serde_json::Value =
+        let flight: serde_json::Map<_, _> =
             serde_json::from_str(line).map_err(|error| format!("{path}, line {number}: {error}"))?;
         // A compacted topic rejects records without a key.
-        let Some(tail) = flight["tail"].as_str() else { continue };
+        let Some(tail) = flight.get("tail").and_then(serde_json::Value::as_str) else { continue };
         let _ = producer.send(TOPIC, Record::new(line).key(tail))?;
         state.apply(tail, Some(line));
     }

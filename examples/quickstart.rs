@@ -27,6 +27,7 @@ pub(crate) fn main() -> ExitCode {
 
 fn run(path: &str) -> AppResult<()> {
     let text = std::fs::read_to_string(path).map_err(|error| format!("cannot read {path}: {error}"))?;
+    let text = text.trim_start_matches('\u{feff}'); // Some editors start a file with a byte order mark.
     let mut flights = Vec::new();
     for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty()) {
         let (tail, scheduled) = parse_flight(line).map_err(|error| format!("{path}, line {number}: {error}"))?;

@@ -46,6 +46,18 @@ pub(crate) fn last_line(example: &str, path: &str) -> String {
     output.stdout.lines().last().unwrap().to_owned()
 }
 
+#[test]
+fn file_from_windows_gives_the_same_result() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let flight = r#"{"tail":"N1","scheduled":"2013-01-01T05:15:00-05:00"}"#;
+    let [clean, windows] = ["clean.jsonl", "windows.jsonl"].map(|name| temp_dir.path().join(name));
+    fs::write(&clean, format!("{flight}\n")).unwrap();
+    fs::write(&windows, format!("\u{feff}{flight}\r\n\r\n")).unwrap();
+    for example in ["quickstart", "latest_state"] {
+        assert_eq!(last_line(example, windows.to_str().unwrap()), last_line(example, clean.to_str().unwrap()));
+    }
+}
+
 /// Guards against printing errors with their `Debug` representation.
 #[test]
 fn errors_print_one_line_and_fail() {
