@@ -1,4 +1,4 @@
-//! Opens the log directory that a command names, and reads the files that its options name.
+//! Opens the log directory that a command names.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -215,12 +215,4 @@ impl PausedLog {
             elapsed += step;
         }
     }
-}
-
-pub(crate) fn read(path: &Path) -> Result<Vec<u8>> {
-    Ok(fs::read(path).map_err(|error| format!("cannot read {}: {error}; check the path", path.display()))?)
-}
-
-pub(crate) fn read_text(path: &Path) -> Result<String> {
-    Ok(fs::read_to_string(path).map_err(|error| format!("cannot read {}: {error}; check the path", path.display()))?)
 }

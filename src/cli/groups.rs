@@ -11,8 +11,8 @@ use taffrail::lag::{GroupLag, InvalidOffset, PartitionLag};
 use taffrail::{Error, Offset, TopicPartition};
 
 use crate::Result;
-use crate::arguments::duration::parse_duration;
-use crate::arguments::selection::{POSITION_HELP, Position, Selector};
+use crate::arguments::quantity::{parse_duration, parse_integer};
+use crate::arguments::selection::{POSITION_HELP, Position, Selector, beyond_end};
 use crate::backend::{Access, Backend, Location, Reset};
 use crate::output::{Cell, Output, Row, describe_error, exit_code, note, note_dry_run, plural};
 
@@ -76,8 +76,11 @@ impl From<ResetTarget> for OffsetResetTarget {
 }
 
 fn parse_target(text: &str) -> Result<ResetTarget> {
-    if text.starts_with(['+', '-']) {
-        return Ok(ResetTarget::Shift(text.parse()?));
+    if text.trim_start().starts_with(['+', '-']) {
+        if text.contains(char::is_alphabetic) {
+            return Err("a shift is a number of offsets; write an age without a sign, such as 2h".into());
+        }
+        return Ok(ResetTarget::Shift(parse_integer(text)?));
     }
     Ok(ResetTarget::Position(text.parse()?))
 }
@@ -284,7 +287,8 @@ fn select_topics_of(
     Ok(partitions)
 }
 
-/// Returns the offset that a reset to `target` would commit, limited to the readable offsets of the partition.
+/// Returns the offset that a reset to `target` would commit, limited to the readable offsets of the partition. An
+/// explicit offset beyond its end is refused, because the group would skip every record.
 fn resolve_target(
     log: &mut dyn Backend,
     name: &TopicPartition,
@@ -294,6 +298,9 @@ fn resolve_target(
     let status = log.status(name)?;
     let (start, end) = (status.log_start_offset, status.last_stable_offset);
     let wanted = match target {
+        ResetTarget::Position(Position::Offset(offset)) if offset > status.high_watermark => {
+            return Err(beyond_end(offset, name, status.high_watermark).into());
+        }
         ResetTarget::Position(position) => i128::from(log.resolve(name, position)?.0),
         ResetTarget::Shift(delta) => {
             let current = committed.ok_or_else(|| format!("{name} has no committed offset to shift"))?;

@@ -6,7 +6,7 @@
 //! - `directory` opens a log for reading or writing.
 //! - `path_kind` finds out what a path holds, for the advice in error messages.
 //! - `store` opens the object store of a tiered log.
-//! - `arguments` parses addresses, durations, topic settings, and the selection of partitions and offsets.
+//! - `arguments` parses addresses, durations, sizes, topic settings and positions, and reads text files.
 //! - `output` prints tables, JSON, errors and progress bars.
 //! - `interrupt` handles Ctrl-C.
 #![deny(unsafe_code)]

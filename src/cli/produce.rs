@@ -1,6 +1,6 @@
 //! `taffrail produce`: writes the lines of stdin as records.
 
-use std::io::{self, BufRead as _, BufReader, Read as _, StdinLock};
+use std::io::{self, BufRead as _, BufReader, ErrorKind, Read};
 use std::process::ExitCode;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::Duration;
@@ -12,7 +12,8 @@ use taffrail::producer::{DefaultPartitioner, Partitioner as _, PartitionerContex
 use crate::Result;
 use crate::arguments::selection::Selector;
 use crate::arguments::settings;
-use crate::backend::outcome::{Failure, Outcome};
+use crate::arguments::text::{Decoded, line_content};
+use crate::backend::outcome::{Failure, Line, Outcome};
 use crate::backend::{Access, Location, Topic};
 use crate::interrupt::{self, Interrupt, Interrupted};
 use crate::output::record_json::{self, InputRecord};
@@ -27,6 +28,9 @@ const READ_BYTES: usize = 64 << 10;
 const MAX_QUEUED_READS: usize = 16;
 
 /// Write each line of stdin as a record
+///
+/// The input is text in UTF-8, or in UTF-16 with a byte order mark, and its lines end in LF or CRLF. Blank lines are
+/// skipped, and so are the spaces around a key. Use --raw to keep every byte.
 ///
 /// The command stops at the end of the input, at the first error or on Ctrl-C, and then prints how many records were
 /// acknowledged. It opens a directory as an application does, so retention and compaction run in the meantime.
@@ -50,9 +54,12 @@ pub(crate) struct Arguments {
     /// Write a tombstone for each line, with the line as its key
     #[arg(long, group = "format")]
     tombstones: bool,
-    /// Read records in the format of `consume --json`; only the value is required
+    /// Read records in the format of `consume --json`; only the value is required, and it can be any JSON
     #[arg(long, group = "format")]
     json_input: bool,
+    /// Split the input at each LF, and keep all other bytes, including binary data, carriage returns and empty lines
+    #[arg(long, conflicts_with = "json_input")]
+    raw: bool,
     /// Ignore the partition numbers of --json-input, so that each record goes to the partition of its key
     #[arg(long, requires = "json_input")]
     by_key: bool,
@@ -74,9 +81,9 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let topic = log.topic(&arguments.selector.topic)?;
     let interrupt = Interrupt::register()?;
     let mut writer = log.writer(&topic.name)?;
-    let input = read_in_background()?;
+    let input = read_in_background(arguments.raw)?;
     let mut outcome = Outcome::default();
-    let mut line_number = 0;
+    let mut line = Line { number: 1, earlier_records: 0 };
     let mut wait = interrupt::CHECK_INTERVAL;
     let should_stop = |outcome: &Outcome| outcome.first_failure.is_some() || interrupt.is_requested();
     while !should_stop(&outcome) {
@@ -84,18 +91,22 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         let is_idle = matches!(received, Err(RecvTimeoutError::Timeout));
         match received {
             Ok(Ok(lines)) => {
-                for line in lines.split(|byte| *byte == b'\n') {
-                    line_number += 1;
-                    match prepare(arguments, &topic, line) {
-                        Ok(record) => writer.send(line_number, record, &mut outcome),
-                        Err(error) => outcome.fail(line_number, &*error),
+                for bytes in lines.split(|byte| *byte == b'\n') {
+                    match prepare(arguments, &topic, bytes) {
+                        Ok(Some(record)) => {
+                            writer.send(line, record, &mut outcome);
+                            line.earlier_records += 1;
+                        }
+                        Ok(None) => {}
+                        Err(error) => outcome.fail(line, &*error),
                     }
+                    line.number += 1;
                     if should_stop(&outcome) {
                         break;
                     }
                 }
             }
-            Ok(Err(error)) => outcome.fail(line_number + 1, &*error),
+            Ok(Err(error)) => outcome.fail(line, &*error),
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => break,
         }
@@ -108,21 +119,23 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let topic = &topic.name;
     out.text(format_args!("wrote {} to {topic}", plural(outcome.acknowledged, "record")))?;
     out.json(&json!({"topic": topic, "records": outcome.acknowledged}))?;
-    if let Some(Failure { line_number, error }) = outcome.first_failure {
+    if let Some(Failure { line, error }) = outcome.first_failure {
         // Lines are sent without waiting for earlier ones, so some lines after the failed one may have succeeded.
-        let later = outcome.acknowledged - (line_number - 1);
+        let later = outcome.acknowledged - line.earlier_records;
         let later = if later > 0 { format!("; {} after it succeeded", plural(later, "line")) } else { String::new() };
-        return Err(format!("line {line_number}: {error}{later}").into());
+        return Err(format!("line {}: {error}{later}", line.number).into());
     }
     finished?;
     if interrupt.is_requested() { Err(Interrupted.into()) } else { Ok(ExitCode::SUCCESS) }
 }
 
 /// Reads stdin on another thread, because a blocked read cannot be interrupted.
-fn read_in_background() -> io::Result<Receiver<Result<Vec<u8>>>> {
+fn read_in_background(is_raw: bool) -> io::Result<Receiver<Result<Vec<u8>>>> {
     let (sender, receiver) = mpsc::sync_channel(MAX_QUEUED_READS);
     std::thread::Builder::new().spawn(move || {
-        let mut stdin = BufReader::with_capacity(READ_BYTES, io::stdin().lock());
+        let bytes = BufReader::with_capacity(READ_BYTES, io::stdin().lock());
+        let input: Box<dyn Read> = if is_raw { Box::new(bytes) } else { Box::new(Decoded::new(bytes)) };
+        let mut stdin = BufReader::with_capacity(READ_BYTES, input);
         while let Some(lines) = read_lines(&mut stdin).transpose() {
             if sender.send(lines).is_err() {
                 return;
@@ -134,10 +147,10 @@ fn read_in_background() -> io::Result<Receiver<Result<Vec<u8>>>> {
 
 /// Waits for the next line, and returns it with the complete lines that have already arrived after it. The last newline
 /// is removed. Returns `None` at the end of the input.
-fn read_lines(stdin: &mut BufReader<StdinLock<'_>>) -> Result<Option<Vec<u8>>> {
+fn read_lines(stdin: &mut BufReader<impl Read>) -> Result<Option<Vec<u8>>> {
     let mut lines = Vec::new();
     let mut limited = stdin.take(MAX_LINE_BYTES);
-    let length = limited.read_until(b'\n', &mut lines).map_err(|error| format!("cannot read stdin: {error}"))?;
+    let length = limited.read_until(b'\n', &mut lines).map_err(|error| describe_input_error(&error))?;
     if length == 0 {
         return Ok(None);
     }
@@ -154,17 +167,39 @@ fn read_lines(stdin: &mut BufReader<StdinLock<'_>>) -> Result<Option<Vec<u8>>> {
     Ok(Some(lines))
 }
 
-fn parse(arguments: &Arguments, line: &[u8]) -> Result<InputRecord> {
-    if arguments.json_input {
-        return record_json::parse(line);
+fn describe_input_error(error: &io::Error) -> String {
+    match error.kind() {
+        ErrorKind::InvalidData => format!("{error}, or use --raw to write its bytes as they are"),
+        _ => format!("cannot read stdin: {error}"),
     }
+}
+
+/// Returns `None` for a line that is skipped.
+fn parse(arguments: &Arguments, line: &[u8]) -> Result<Option<InputRecord>> {
+    if arguments.raw {
+        return split(arguments, line).map(Some);
+    }
+    let text = line_content(str::from_utf8(line)?).map_err(|error| describe_input_error(&error))?;
+    if text.trim_start().is_empty() {
+        return Ok(None);
+    }
+    let record = if arguments.json_input { record_json::parse(text)? } else { split(arguments, text.as_bytes())? };
+    Ok(Some(record))
+}
+
+/// Divides a line into a key and a value.
+fn split(arguments: &Arguments, line: &[u8]) -> Result<InputRecord> {
+    // Spaces that nobody sees would make it another key. Those of a value are data.
+    let to_key = |bytes: &[u8]| -> Result<Vec<u8>> {
+        Ok(if arguments.raw { bytes.into() } else { str::from_utf8(bytes)?.trim().into() })
+    };
     let mut record = InputRecord::default();
     if arguments.tombstones {
-        record.key = Some(line.to_vec());
+        record.key = Some(to_key(line)?);
     } else if let Some(separator) = &arguments.key_separator {
         let position = line.windows(separator.len()).position(|window| window == separator.as_bytes());
         let position = position.ok_or_else(|| format!("the key separator {separator:?} is missing"))?;
-        record.key = Some(line[..position].to_vec());
+        record.key = Some(to_key(&line[..position])?);
         record.value = Some(line[position + separator.len()..].to_vec());
     } else {
         record.key = arguments.key.clone().map(String::into_bytes);
@@ -173,9 +208,9 @@ fn parse(arguments: &Arguments, line: &[u8]) -> Result<InputRecord> {
     Ok(record)
 }
 
-/// Returns the record of a line, with the partition and the headers that the options give it.
-fn prepare(arguments: &Arguments, topic: &Topic, line: &[u8]) -> Result<InputRecord> {
-    let mut record = parse(arguments, line)?;
+/// Returns the record of a line if it has one, with the partition and the headers that the options give it.
+fn prepare(arguments: &Arguments, topic: &Topic, line: &[u8]) -> Result<Option<InputRecord>> {
+    let Some(mut record) = parse(arguments, line)? else { return Ok(None) };
     if arguments.by_key {
         record.partition = None;
     } else if let Some(index) = arguments.selector.partition {
@@ -186,7 +221,7 @@ fn prepare(arguments: &Arguments, topic: &Topic, line: &[u8]) -> Result<InputRec
     for (name, value) in &arguments.header {
         record.headers.push((name.clone(), Some(value.clone().into_bytes())));
     }
-    Ok(record)
+    Ok(Some(record))
 }
 
 /// Refuses a record from another topic if its partition number would separate it from the other records of its key.

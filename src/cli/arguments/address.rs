@@ -21,6 +21,7 @@ impl FromStr for Address {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         const EXPECTED: &str = "expected HOST:PORT or PORT, such as localhost:9092 or 9092";
 
+        let text = text.trim();
         let (host, port) = text.rsplit_once(':').unwrap_or((DEFAULT_HOST, text));
         // A URL has slashes, and a list has commas or spaces.
         if host.contains(['/', ',', ' ']) {

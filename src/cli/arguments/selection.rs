@@ -1,22 +1,28 @@
 //! The arguments that select partitions, and positions within them.
 
+use std::ops::Range;
 use std::str::FromStr;
-use std::time::UNIX_EPOCH;
 
+use jiff::civil::{self, Time};
+use jiff::fmt::temporal::Pieces;
 use taffrail::clock::{Clock as _, SystemClock};
-use taffrail::{Offset, Timestamp};
+use taffrail::{Offset, Timestamp, TopicPartition};
 
 use crate::Result;
-use crate::arguments::duration::parse_duration;
+use crate::arguments::quantity::{parse_duration, parse_integer};
 
 /// The help text for [`Position`].
 pub(crate) const POSITION_HELP: &str = "\
 A POSITION is one of:
   earliest, latest       the start or end of the log
   2000                   an offset
-  2024-05-01T12:00:00Z   the first record at or after this time in UTC; a date stands for its midnight
+  2024-05-01T12:00:00Z   the first record at or after this time; it is in UTC unless it ends in an offset such as
+                         +01:00, and a date stands for its midnight
   90m, 2h, 7d            the same for that long ago
   @1714564800000         the same for a timestamp in milliseconds";
+
+/// The years from 2010 to 2099, in seconds since the Unix epoch.
+const PLAUSIBLE_SECONDS: Range<u64> = 1_262_304_000..4_102_444_800;
 
 /// A topic or one of its partitions, written as `TOPIC` or `TOPIC:PARTITION`.
 #[derive(Clone, Debug)]
@@ -29,6 +35,7 @@ impl FromStr for Selector {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
+        let text = text.trim();
         let Some((topic, index)) = text.split_once(':') else {
             return Ok(Self { topic: text.to_owned(), partition: None });
         };
@@ -49,41 +56,76 @@ pub(crate) enum Position {
 }
 
 impl FromStr for Position {
-    type Err = String;
+    type Err = Box<dyn std::error::Error + Send + Sync>;
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let position = match text {
-            "earliest" => Some(Self::Earliest),
-            "latest" => Some(Self::Latest),
-            _ if text.bytes().all(|byte| byte.is_ascii_digit()) => {
-                text.parse().ok().map(|offset| Self::Offset(Offset(offset)))
-            }
-            _ => parse_time(text).map(Self::Time),
-        };
-        position.ok_or_else(|| "expected earliest, latest, an offset, a UTC time, or an age such as 2h".to_owned())
+    fn from_str(text: &str) -> Result<Self> {
+        let text = text.trim();
+        if text.eq_ignore_ascii_case("earliest") {
+            Ok(Self::Earliest)
+        } else if text.eq_ignore_ascii_case("latest") {
+            Ok(Self::Latest)
+        } else if let Some(millis) = text.strip_prefix('@') {
+            parse_timestamp(millis).map(Self::Time)
+        } else if !text.starts_with(|first: char| first.is_ascii_digit()) {
+            Err("expected earliest, latest, an offset, a time such as 2024-05-01T12:00Z, or an age such as 2h".into())
+        } else if text.contains(['-', '/', ':']) || text.matches('.').count() == 2 {
+            parse_date_time(text).map(Self::Time)
+        } else if text.contains(char::is_alphabetic) {
+            parse_age(text).map(Self::Time)
+        } else {
+            Ok(Self::Offset(Offset(parse_integer(text)?)))
+        }
     }
 }
 
-fn parse_time(text: &str) -> Option<Timestamp> {
-    if let Some(millis) = text.strip_prefix('@') {
-        return millis.parse().ok().map(Timestamp);
+fn parse_timestamp(text: &str) -> Result<Timestamp> {
+    let millis: i64 = parse_integer(text)?;
+    if millis.try_into().is_ok_and(|seconds| PLAUSIBLE_SECONDS.contains(&seconds)) {
+        return Err(format!("a timestamp is in milliseconds, but this looks like seconds; write @{millis}000").into());
     }
-    if let Ok(age) = parse_duration(text) {
-        let age_millis = i64::try_from(age.as_millis()).ok()?;
-        return SystemClock.wall().0.checked_sub(age_millis).map(Timestamp);
-    }
-    // `humantime` would ignore the time zone in `12:00:00.000+02:00`, and any text after the `Z` in `12:00:00Z`.
-    if let Some(zone_start) = text.find(['+', 'Z'])
-        && !matches!(&text[zone_start..], "Z" | "+00:00")
-    {
-        return None;
-    }
-    let time = match humantime::parse_rfc3339_weak(text) {
-        Ok(time) => time,
-        // A date stands for its midnight.
-        Err(_) => humantime::parse_rfc3339(&format!("{text}T00:00:00Z")).ok()?,
+    Ok(Timestamp(millis))
+}
+
+fn parse_age(text: &str) -> Result<Timestamp> {
+    let duration = match text.rsplit_once(' ') {
+        Some((duration, word)) if word.eq_ignore_ascii_case("ago") => duration,
+        _ => text,
     };
-    let since_epoch = time.duration_since(UNIX_EPOCH).ok()?;
-    let millis = i64::try_from(since_epoch.as_millis()).ok()?;
-    Some(Timestamp(millis))
+    let age = parse_duration(duration)?;
+    let age_millis = i64::try_from(age.as_millis()).map_err(|_| "the age is too large")?;
+    Ok(Timestamp(SystemClock.wall().0.saturating_sub(age_millis)))
+}
+
+fn parse_date_time(text: &str) -> Result<Timestamp> {
+    const EXPECTED: &str = "expected YYYY-MM-DD, or a time such as 2024-05-01T12:00:00+01:00";
+
+    // Many programs print a space before the zone, which ISO 8601 does not allow.
+    let text = text.to_ascii_uppercase().replace(" UTC", "Z").replace(" +", "+").replace(" -", "-");
+    let pieces = Pieces::parse(&text).map_err(|error| format!("{EXPECTED}: {error}"))?;
+    let offset_seconds = match pieces.to_numeric_offset() {
+        Some(offset) => offset.seconds(),
+        None if pieces.time_zone_annotation().is_some() => return Err(EXPECTED.into()),
+        None => 0,
+    };
+    // A `jiff::Timestamp` cannot hold the last day of 9999, which `consume` can print.
+    let local = pieces.date().to_datetime(pieces.time().unwrap_or(Time::midnight()));
+    let local_millis = local.duration_since(civil::date(1970, 1, 1).into()).as_millis();
+    Ok(Timestamp(i64::try_from(local_millis)? - i64::from(offset_seconds) * 1000))
+}
+
+/// Returns the time that `offset` would be as seconds, milliseconds, microseconds or nanoseconds, if that is plausible.
+pub(crate) fn as_plausible_time(offset: Offset) -> Option<Timestamp> {
+    let mut units_per_second = [1, 1_000, 1_000_000, 1_000_000_000].into_iter();
+    let units = units_per_second.find(|units| PLAUSIBLE_SECONDS.contains(&(offset.0 / units)))?;
+    let millis = u128::from(offset.0) * 1000 / u128::from(units);
+    millis.try_into().ok().map(Timestamp)
+}
+
+/// Describes an offset that is greater than the `end` of its partition.
+pub(crate) fn beyond_end(offset: Offset, partition: &TopicPartition, end: Offset) -> String {
+    let advice = match as_plausible_time(offset) {
+        Some(Timestamp(millis)) => format!("if it is a time, use the position @{millis}"),
+        None => "check the offset, or write @ before a time in milliseconds".to_owned(),
+    };
+    format!("offset {offset} is beyond the end of {partition}, which is at offset {end}; {advice}")
 }

@@ -10,9 +10,9 @@ use taffrail::partition::{DeletedSegment, FetchData};
 use taffrail::types::{IsolationLevel, LeaderEpoch, TopicId};
 use taffrail::{Offset, Timestamp, TopicConfig, TopicPartition};
 
-use super::outcome::Outcome;
+use super::outcome::{Line, Outcome};
 use crate::Result;
-use crate::arguments::selection::{Position, Selector};
+use crate::arguments::selection::{Position, Selector, as_plausible_time, beyond_end};
 use crate::arguments::settings::Settings;
 use crate::interrupt::Interrupt;
 use crate::output::record_json::InputRecord;
@@ -177,11 +177,16 @@ pub(crate) trait Backend {
         Ok(vec![partition])
     }
 
-    /// Returns the offset that `position` refers to. An explicit offset may be outside the log.
+    /// Returns the offset that `position` refers to. An explicit offset may be outside the log, unless it looks like a
+    /// time without its `@`.
     fn resolve(&mut self, partition: &TopicPartition, position: Position) -> Result<Offset> {
         match position {
             Position::Earliest => Ok(self.status(partition)?.log_start_offset),
             Position::Latest => Ok(self.status(partition)?.last_stable_offset),
+            Position::Offset(offset) if as_plausible_time(offset).is_some() => {
+                let end = self.status(partition)?.log_end_offset;
+                if offset > end { Err(beyond_end(offset, partition, end).into()) } else { Ok(offset) }
+            }
             Position::Offset(offset) => Ok(offset),
             Position::Time(time) => self.offset_for_timestamp(partition, time),
         }
@@ -190,7 +195,7 @@ pub(crate) trait Backend {
 
 /// Writes the lines of `produce` to one topic, in order, and adds their results to an [`Outcome`].
 pub(crate) trait Writer {
-    fn send(&mut self, line_number: u64, record: InputRecord, outcome: &mut Outcome);
+    fn send(&mut self, line: Line, record: InputRecord, outcome: &mut Outcome);
     /// Collects the results that are known. If the input `is_idle`, no record may wait for further ones.
     fn poll(&mut self, is_idle: bool, outcome: &mut Outcome);
     /// Waits for all results. An error means that a step after the writes has failed.

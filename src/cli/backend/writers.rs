@@ -7,7 +7,7 @@ use taffrail::producer::Delivery;
 use taffrail::{Log, Producer};
 
 use super::interface::Writer;
-use super::outcome::Outcome;
+use super::outcome::{Line, Outcome};
 use super::session::{OutcomeUnknown, Session, rejection};
 use crate::interrupt::Interrupt;
 use crate::output::record_json::InputRecord;
@@ -21,8 +21,8 @@ pub(super) struct DirectoryWriter<'a> {
     log: Log,
     producer: Producer,
     topic: &'a str,
-    /// The deliveries that have not been counted yet, with their line numbers.
-    pending: VecDeque<(u64, Delivery)>,
+    /// The deliveries that have not been counted yet, with their lines.
+    pending: VecDeque<(Line, Delivery)>,
 }
 
 impl<'a> DirectoryWriter<'a> {
@@ -32,19 +32,19 @@ impl<'a> DirectoryWriter<'a> {
 
     /// Waits for the oldest pending delivery, and records its result.
     fn wait_for_oldest(&mut self, outcome: &mut Outcome) {
-        let Some((line_number, delivery)) = self.pending.pop_front() else { return };
+        let Some((line, delivery)) = self.pending.pop_front() else { return };
         match delivery.wait() {
             Ok(_) => outcome.acknowledged += 1,
-            Err(error) => outcome.fail(line_number, &error),
+            Err(error) => outcome.fail(line, &error),
         }
     }
 }
 
 impl Writer for DirectoryWriter<'_> {
-    fn send(&mut self, line_number: u64, record: InputRecord, outcome: &mut Outcome) {
+    fn send(&mut self, line: Line, record: InputRecord, outcome: &mut Outcome) {
         match self.producer.send(self.topic, record.to_record()) {
-            Ok(delivery) => self.pending.push_back((line_number, delivery)),
-            Err(error) => outcome.fail(line_number, &error),
+            Ok(delivery) => self.pending.push_back((line, delivery)),
+            Err(error) => outcome.fail(line, &error),
         }
     }
 
@@ -70,48 +70,46 @@ impl Writer for DirectoryWriter<'_> {
 pub(super) struct ServerWriter<'a, 'b> {
     session: &'a mut Session<'b>,
     topic: &'a str,
-    /// The records of the next request. They are from consecutive lines, the last of which is `last_line`.
-    records: Vec<InputRecord>,
-    last_line: u64,
+    /// The records of the next request.
+    records: Vec<(Line, InputRecord)>,
     bytes: usize,
 }
 
 impl<'a, 'b> ServerWriter<'a, 'b> {
     pub(super) const fn new(session: &'a mut Session<'b>, topic: &'a str) -> Self {
-        Self { session, topic, records: Vec::new(), last_line: 0, bytes: 0 }
+        Self { session, topic, records: Vec::new(), bytes: 0 }
     }
 
     fn flush(&mut self, outcome: &mut Outcome) {
-        if self.records.is_empty() {
-            return;
-        }
         let inputs = mem::take(&mut self.records);
         self.bytes = 0;
-        let first_line = self.last_line + 1 - inputs.len() as u64;
-        let records: Vec<_> = inputs.iter().map(InputRecord::to_record).collect();
+        let (Some(&(first_line, _)), Some(&(last_line, _))) = (inputs.first(), inputs.last()) else { return };
+        let records: Vec<_> = inputs.iter().map(|(_, record)| record.to_record()).collect();
         match self.session.change(|client| client.produce(self.topic, &records)) {
             Ok(report) => {
                 outcome.acknowledged += report.acknowledged as u64;
                 if let Some((index, error)) = report.first_failure {
-                    outcome.fail(first_line + index as u64, &*rejection(error));
+                    let line = inputs.get(index).map_or(first_line, |(line, _)| *line);
+                    outcome.fail(line, &*rejection(error));
                 }
             }
-            Err(error) => outcome.fail(first_line, &*self.explain(error)),
+            Err(error) => outcome.fail(first_line, &*explain(error, last_line.number)),
         }
-    }
-
-    fn explain(&self, error: Box<dyn std::error::Error + Send + Sync>) -> Box<dyn std::error::Error + Send + Sync> {
-        let Some(OutcomeUnknown { reason }) = error.downcast_ref() else { return error };
-        let last_line = self.last_line;
-        format!("the lines from here to line {last_line} may or may not have been written: {reason}").into()
     }
 }
 
+fn explain(
+    error: Box<dyn std::error::Error + Send + Sync>,
+    last_line: u64,
+) -> Box<dyn std::error::Error + Send + Sync> {
+    let Some(OutcomeUnknown { reason }) = error.downcast_ref() else { return error };
+    format!("the lines from here to line {last_line} may or may not have been written: {reason}").into()
+}
+
 impl Writer for ServerWriter<'_, '_> {
-    fn send(&mut self, line_number: u64, record: InputRecord, outcome: &mut Outcome) {
+    fn send(&mut self, line: Line, record: InputRecord, outcome: &mut Outcome) {
         self.bytes += record.content_bytes();
-        self.records.push(record);
-        self.last_line = line_number;
+        self.records.push((line, record));
         if self.bytes >= REQUEST_BYTES || self.records.len() >= MAX_REQUEST_RECORDS {
             self.flush(outcome);
         }

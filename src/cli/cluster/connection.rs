@@ -15,7 +15,7 @@ use super::tls::TlsArguments;
 use super::topology;
 use crate::Result;
 use crate::arguments::address::Address;
-use crate::directory::read_text;
+use crate::arguments::text::read_text;
 use crate::output::{escape, format_duration};
 use crate::serve::parse_timeout;
 
@@ -30,7 +30,7 @@ pub(crate) struct ConnectionArguments {
     #[arg(long, global = true, value_name = "NAME")]
     #[arg(help = "Log in as this user, with the password in --password-file or $TAFFRAIL_PASSWORD")]
     user: Option<String>,
-    /// The file whose first line is the password
+    /// The file whose first line is the password, without the spaces around it
     #[arg(long, global = true, value_name = "FILE")]
     password_file: Option<PathBuf>,
     /// The way to log in: PLAIN, SCRAM-SHA-256 or SCRAM-SHA-512
@@ -106,7 +106,11 @@ impl ConnectionArguments {
             return Ok(password);
         }
         let password = match &self.password_file {
-            Some(path) => read_text(path)?.lines().next().unwrap_or_default().to_owned(),
+            Some(path) => {
+                let text = read_text(path)?;
+                let line = text.trim_start().lines().next();
+                line.ok_or_else(|| format!("{} has no password", path.display()))?.to_owned()
+            }
             None => env::var("TAFFRAIL_PASSWORD").map_err(|_| "--user needs --password-file or TAFFRAIL_PASSWORD")?,
         };
         Ok(self.password.get_or_init(|| password))
@@ -153,7 +157,7 @@ impl ConnectionArguments {
 
 fn parse_mechanism(text: &str) -> Result<SaslMechanism> {
     let mechanisms = [SaslMechanism::Plain, SaslMechanism::ScramSha256, SaslMechanism::ScramSha512];
-    let found = mechanisms.into_iter().find(|mechanism| mechanism.to_string().eq_ignore_ascii_case(text));
+    let found = mechanisms.into_iter().find(|mechanism| mechanism.to_string().eq_ignore_ascii_case(text.trim()));
     Ok(found.ok_or("expected PLAIN, SCRAM-SHA-256 or SCRAM-SHA-512")?)
 }
 

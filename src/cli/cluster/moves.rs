@@ -13,6 +13,7 @@ use taffrail::wire::{AdminClient, ServerStatus};
 use super::connection::Connection;
 use super::topology;
 use crate::Result;
+use crate::arguments::quantity::{is_unlimited, parse_size};
 use crate::output::{Cell, Output, Row, note, note_dry_run, plural};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -23,13 +24,17 @@ pub(super) struct MoveArguments {
     /// Start the moves, and wait for them; they continue after Ctrl-C
     #[arg(long)]
     write: bool,
-    /// The most that each node sends to new replicas per second, such as 20MiB [default: unlimited]
-    #[arg(long, value_name = "SIZE", value_parser = parse_throttle)]
-    throttle: Option<u64>,
+    /// The most that each node sends to new replicas per second, such as 20MiB
+    #[arg(long, value_name = "SIZE", default_value = "unlimited", value_parser = parse_throttle)]
+    throttle: Throttle,
     /// Do not wait for the moves
     #[arg(long)]
     no_wait: bool,
 }
+
+/// A limit in bytes per second, if there is one.
+#[derive(Clone, Copy, Debug)]
+struct Throttle(Option<u64>);
 
 #[derive(Clone, Copy)]
 pub(super) enum Goal<'a> {
@@ -51,7 +56,7 @@ pub(super) fn run(
         Goal::Drain(node) => client.plan_drain(node),
         Goal::ReplicationFactor(topic, replicas) => client.plan_replication_factor(topic, replicas),
     })?;
-    if let Some(throttle) = options.throttle {
+    if let Throttle(Some(throttle)) = options.throttle {
         plan = plan.throttle(throttle);
     }
     print_plan(&status, goal, &plan, out)?;
@@ -171,9 +176,12 @@ pub(super) fn cancel(mut connection: Connection<'_>, write: bool, out: Output) -
     Ok(ExitCode::SUCCESS)
 }
 
-fn parse_throttle(text: &str) -> Result<u64> {
-    let ByteSize(bytes) = text.parse()?;
-    if bytes == 0 { Err("must not be zero".into()) } else { Ok(bytes) }
+fn parse_throttle(text: &str) -> Result<Throttle> {
+    if is_unlimited(text) {
+        return Ok(Throttle(None));
+    }
+    let bytes = parse_size(text)?;
+    if bytes == 0 { Err("must not be zero".into()) } else { Ok(Throttle(Some(bytes))) }
 }
 
 pub(super) fn progress_row(progress: &ReassignmentProgress) -> Row {

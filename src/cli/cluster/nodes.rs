@@ -116,6 +116,6 @@ fn describe_quorum(cluster: &ClusterDescription, voters: &BTreeSet<NodeId>) -> S
 
 pub(super) fn parse_id(text: &str) -> Result<NodeId> {
     // Kafka's protocol limits ids to 31 bits.
-    let id: i32 = text.parse()?;
+    let id: i32 = text.trim().parse()?;
     Ok(NodeId(id.try_into()?))
 }

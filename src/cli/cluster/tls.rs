@@ -7,7 +7,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 
 use crate::Result;
-use crate::directory::read_text;
+use crate::arguments::text::read_text;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct TlsArguments {

@@ -16,6 +16,7 @@ use taffrail::types::IsolationLevel;
 use taffrail::{Offset, TopicPartition};
 
 use self::tail::Filter;
+use crate::arguments::quantity::parse_integer;
 use crate::arguments::selection::{POSITION_HELP, Position, Selector};
 use crate::backend::{Access, Backend, Location, Topic};
 use crate::output::{Output, escape, format_time, record_json};
@@ -50,13 +51,13 @@ pub(crate) struct Arguments {
     #[arg(long)]
     key: Option<OsString>,
     /// Print only the last records; between partitions, the timestamps decide which are last
-    #[arg(long, value_name = "COUNT")]
+    #[arg(long, value_name = "COUNT", value_parser = parse_integer::<usize>)]
     last: Option<usize>,
     /// Wait for new records at the end of the log
     #[arg(short, long)]
     follow: bool,
     /// Stop after this many records
-    #[arg(short = 'n', long, value_name = "COUNT")]
+    #[arg(short = 'n', long, value_name = "COUNT", value_parser = parse_integer::<u64>)]
     max_records: Option<u64>,
     /// Print only the values, unescaped, each followed by a newline; skips tombstones
     #[arg(long, conflicts_with = "json")]
@@ -83,7 +84,8 @@ impl FromStr for Source {
         if selector.partition.is_none() {
             return Err(format!("an offset requires a partition: {}:PARTITION@OFFSET", selector.topic));
         }
-        let offset = offset.parse().map_err(|_| format!("the offset must be a number, got {offset:?}"))?;
+        let offset =
+            parse_integer(offset).map_err(|error| format!("the offset must be a number, got {offset:?}: {error}"))?;
         Ok(Self { selector, offset: Some(Offset(offset)) })
     }
 }

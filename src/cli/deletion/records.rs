@@ -7,7 +7,7 @@ use taffrail::config::CleanupPolicy;
 use taffrail::{Offset, TopicPartition};
 
 use crate::Result;
-use crate::arguments::selection::{POSITION_HELP, Position, Selector};
+use crate::arguments::selection::{POSITION_HELP, Position, Selector, beyond_end};
 use crate::backend::{Access, Location};
 use crate::deletion::{self, Deletions};
 use crate::output::{Cell, Output, Row, note_dry_run};
@@ -48,11 +48,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         let offset = log.resolve(&name, arguments.before)?;
         let status = log.status(&name)?;
         if offset > status.high_watermark {
-            let end = status.high_watermark;
-            return Err(format!(
-                "offset {offset} is beyond the end of {name}, which is at offset {end}; use --before latest"
-            )
-            .into());
+            return Err(beyond_end(offset, &name, status.high_watermark).into());
         }
         let deleted = status.log_start_offset..offset.max(status.log_start_offset);
         let freed_bytes = deletion::freed_bytes(&log.segments(&name)?, offset);

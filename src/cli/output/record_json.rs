@@ -1,8 +1,13 @@
 //! The JSON form of a record, which `consume` writes and `produce` reads.
 //!
 //! A key or value is a string if it is valid UTF-8, `{"hex": "00ff"}` otherwise, or null. Headers are `[name, value]`
-//! pairs. The timestamp is in milliseconds since the Unix epoch.
+//! pairs. The timestamp is in milliseconds since the Unix epoch. In the input, any other JSON as a key or value
+//! stands for its own text.
 
+use std::collections::BTreeMap;
+
+use serde_json::error::Category;
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use taffrail::record::RecordView;
 use taffrail::{Record, Timestamp, TopicPartition};
@@ -77,23 +82,25 @@ fn format_bytes(bytes: Option<&[u8]>) -> Value {
 
 /// Parses a record, and ignores its offset. The `value` field is required even if it is null, so that
 /// omitting it by mistake cannot write a tombstone.
-pub(crate) fn parse(line: &[u8]) -> Result<InputRecord> {
-    let fields: serde_json::Map<_, _> = serde_json::from_slice(line).map_err(|_| "expected a JSON object")?;
+pub(crate) fn parse(line: &str) -> Result<InputRecord> {
+    let fields: Fields<'_> = serde_json::from_str(line).map_err(|error| describe_syntax_error(&error))?;
     let mut record = InputRecord::default();
-    for (name, value) in fields.iter().filter(|(_, value)| !value.is_null()) {
+    for (name, value) in fields.iter().filter(|(_, value)| value.get() != "null") {
+        let text = value.get();
         match name.as_str() {
             "key" => record.key = parse_bytes(value)?,
             "value" => record.value = parse_bytes(value)?,
             "headers" => record.headers = parse_headers(value)?,
             "partition" => {
-                let index = value.as_u64().and_then(|index| index.try_into().ok());
-                record.partition = Some(index.ok_or("the partition must be a number")?);
+                let index = text.parse().map_err(|_| "the partition must be a number, without quotes or a fraction")?;
+                record.partition = Some(index);
             }
             "timestamp" => {
-                let millis = value.as_i64().ok_or("the timestamp must be a number")?;
+                let millis =
+                    text.parse().map_err(|_| "the timestamp must be a number, without quotes or a fraction")?;
                 record.timestamp = Some(Timestamp(millis));
             }
-            "topic" => record.topic = value.as_str().map(str::to_owned),
+            "topic" => record.topic = serde_json::from_str(text).ok(),
             "offset" => {}
             _ => return Err(format!("unknown field {name:?}").into()),
         }
@@ -104,27 +111,49 @@ pub(crate) fn parse(line: &[u8]) -> Result<InputRecord> {
     Ok(record)
 }
 
-fn parse_bytes(value: &Value) -> Result<Option<Vec<u8>>> {
-    if value.is_null() {
-        return Ok(None);
+/// The fields of a JSON object, each with its exact text.
+type Fields<'a> = BTreeMap<String, &'a RawValue>;
+
+fn describe_syntax_error(error: &serde_json::Error) -> String {
+    const EXPECTED: &str = "expected a JSON object on each line";
+    match error.classify() {
+        Category::Syntax => format!("{EXPECTED}, but the JSON is invalid at column {}", error.column()),
+        Category::Eof => format!("{EXPECTED}, but this line ends early; `jq -c` prints each object on one line"),
+        Category::Data | Category::Io => format!("{EXPECTED}; if this is an array, split it with `jq -c '.[]'`"),
     }
-    if let Some(text) = value.as_str() {
-        return Ok(Some(text.as_bytes().to_vec()));
-    }
-    let Some(Value::String(digits)) = value.get("hex") else {
-        return Err("a key or value must be a string, null, or an object with the field \"hex\"".into());
-    };
-    let bytes = hex::decode(digits).map_err(|error| format!("invalid \"hex\" field: {error}"))?;
-    Ok(Some(bytes))
 }
 
-fn parse_headers(headers: &Value) -> Result<Vec<(String, Option<Vec<u8>>)>> {
-    const EXPECTED: &str = "the headers must be a list of [name, value] pairs";
-    let mut parsed = Vec::new();
-    for header in headers.as_array().ok_or(EXPECTED)? {
-        let pair = header.as_array().ok_or(EXPECTED)?;
-        let [Value::String(name), value] = pair.as_slice() else { return Err(EXPECTED.into()) };
-        parsed.push((name.clone(), parse_bytes(value)?));
+fn parse_bytes(value: &RawValue) -> Result<Option<Vec<u8>>> {
+    let text = value.get();
+    if text == "null" {
+        return Ok(None);
     }
-    Ok(parsed)
+    if let Some(content) = text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
+        // Most strings have no escapes, and need not be parsed a second time.
+        if !content.contains('\\') {
+            return Ok(Some(content.into()));
+        }
+        let string: String = serde_json::from_str(text).map_err(|_| "a string has an unpaired surrogate escape")?;
+        return Ok(Some(string.into_bytes()));
+    }
+    if text.starts_with('{')
+        && let Ok(fields) = serde_json::from_str::<Fields<'_>>(text)
+        && let (1, Some(digits)) = (fields.len(), fields.get("hex"))
+    {
+        return parse_hex(digits).map(Some);
+    }
+    Ok(Some(text.as_bytes().to_vec()))
+}
+
+fn parse_hex(digits: &RawValue) -> Result<Vec<u8>> {
+    const ADVICE: &str = "an object with only this field is binary data, so to write its JSON, pass that as a string";
+    let invalid = |reason: &dyn std::fmt::Display| format!("invalid \"hex\" field: {reason}; {ADVICE}");
+    let digits: String = serde_json::from_str(digits.get()).map_err(|_| invalid(&"expected a string"))?;
+    Ok(hex::decode(digits).map_err(|error| invalid(&error))?)
+}
+
+fn parse_headers(headers: &RawValue) -> Result<Vec<(String, Option<Vec<u8>>)>> {
+    let pairs: Vec<(String, &RawValue)> =
+        serde_json::from_str(headers.get()).map_err(|_| "the headers must be a list of [name, value] pairs")?;
+    pairs.into_iter().map(|(name, value)| Ok((name, parse_bytes(value)?))).collect()
 }

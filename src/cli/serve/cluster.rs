@@ -17,8 +17,9 @@ use super::reload::{Reloader, Validities};
 use super::security::SecurityArguments;
 use crate::Result;
 use crate::arguments::address::Address;
+use crate::arguments::quantity::parse_integer;
+use crate::arguments::text::read_text;
 use crate::directory;
-use crate::directory::read;
 use crate::interrupt::{CHECK_INTERVAL, Interrupt};
 use crate::store::Store;
 
@@ -41,7 +42,7 @@ pub(super) struct ClusterArguments {
     allow_nodes: Vec<RangeInclusive<NodeId>>,
     /// The nodes that elect the controller; a longer list adds voters, but a shorter one removes none [default: all
     /// peers]
-    #[arg(long, value_name = "ID,...", value_delimiter = ',', requires = "node_id")]
+    #[arg(long, value_name = "ID,...", value_delimiter = ',', value_parser = parse_integer::<u32>, requires = "node_id")]
     voters: Vec<u32>,
     /// Create the cluster if all peers have empty directories; a node that lost its disk rejoins instead, so this can
     /// be given at every start
@@ -248,7 +249,7 @@ fn bind_with_tls(
         let mut validities = Validities::default();
         let chain = validities.read(&dir.join(format!("node-{id}.pem")))?;
         let authorities = validities.read(&dir.join("ca.pem"))?;
-        let key = read(&dir.join(format!("node-{id}.key")))?;
+        let key = read_text(&dir.join(format!("node-{id}.key")))?;
         Ok((TlsConfig::from_pem(authorities, chain, key)?, validities))
     };
     let (config, validities) = load()?;
@@ -272,7 +273,7 @@ fn is_reachable(address: &str) -> bool {
 
 fn parse_ids(text: &str) -> Result<RangeInclusive<NodeId>> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let ids = NodeId(first.parse()?)..=NodeId(last.parse()?);
+    let ids = NodeId(parse_integer(first)?)..=NodeId(parse_integer(last)?);
     if ids.is_empty() {
         return Err("the lower id must come first".into());
     }
@@ -282,5 +283,5 @@ fn parse_ids(text: &str) -> Result<RangeInclusive<NodeId>> {
 fn parse_peer(text: &str) -> Result<(NodeId, String)> {
     let (id, address) = text.split_once('=').ok_or("expected ID=HOST:PORT or ID=PORT")?;
     let address: Address = address.parse()?;
-    Ok((NodeId(id.parse()?), address.to_string()))
+    Ok((NodeId(parse_integer(id)?), address.to_string()))
 }

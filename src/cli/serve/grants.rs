@@ -5,13 +5,16 @@ use std::path::Path;
 use std::sync::Arc;
 
 use parking_lot::RwLock;
-use taffrail::wire::{Access, Authorizer, Operation, Resource};
+use taffrail::wire::{Access, Authorizer, Operation, Resource, Users};
 
 use crate::Result;
-use crate::directory::read;
+use crate::arguments::text::{entries, read_text};
 
 /// These have the state of all groups and transactions, so no prefix matches them.
 const INTERNAL_TOPICS: [&str; 2] = ["__consumer_offsets", "__transaction_state"];
+
+const EXPECTED_FIELDS: &str = "expected RIGHTS KIND NAME USER";
+const QUOTES: [char; 4] = ['"', '\'', '“', '‘'];
 
 /// The server's authorizer.
 pub(super) struct Permissions {
@@ -19,6 +22,18 @@ pub(super) struct Permissions {
     pub(super) admins: Vec<String>,
     /// Without grants, everyone may describe the cluster, and has full access to topics, groups and transactional ids.
     pub(super) grants: Option<Arc<RwLock<Grants>>>,
+}
+
+impl Permissions {
+    /// Warns about each user with grants who is not in `users`. This is not an error, because users can be created later.
+    pub(super) fn warn_about_unknown_grantees(&self, users: &Users) {
+        let Some(grants) = &self.grants else { return };
+        for user in grants.read().0.keys() {
+            if !users.names().any(|name| name == user) {
+                tracing::warn!("the user {user:?} has grants, but is not in the --users file; check the name");
+            }
+        }
+    }
 }
 
 impl Authorizer for Permissions {
@@ -43,15 +58,12 @@ pub(super) struct Grants(BTreeMap<String, Vec<Grant>>);
 
 impl Grants {
     pub(super) fn load(path: &Path) -> Result<Self> {
-        let text = String::from_utf8(read(path)?).map_err(|_| format!("{} is not UTF-8 text", path.display()))?;
+        let text = read_text(path)?;
         let mut grants: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for (number, line) in (1_u64..).zip(text.lines().map(str::trim)) {
-            if line.is_empty() || line.starts_with('#') {
-                continue;
-            }
+        for (number, line) in entries(&text) {
             let (user, grant) =
                 parse_line(line).map_err(|error| format!("line {number} of {}: {error}", path.display()))?;
-            grants.entry(user.to_owned()).or_default().push(grant);
+            grants.entry(user).or_default().push(grant);
         }
         Ok(Self(grants))
     }
@@ -106,39 +118,83 @@ impl Grant {
 }
 
 /// Parses `RIGHTS KIND NAME USER`. The user comes last, because the subject of a certificate can have spaces.
-fn parse_line(line: &str) -> Result<(&str, Grant)> {
-    use Operation::{Alter, AlterConfigs, Create, Delete, Describe, DescribeConfigs, Read, Write};
-
-    let (rights, rest) = split_word(line)?;
-    let (kind, rest) = split_word(rest)?;
-    let (name, user) = split_word(rest)?;
+fn parse_line(line: &str) -> Result<(String, Grant)> {
+    let mut operations = vec![Operation::Describe, Operation::DescribeConfigs];
+    let (mut word, mut rest) = split_keyword(line)?;
+    if parse_right(word).is_none() {
+        return Err(format!("expected read, write or manage, but found {word:?}").into());
+    }
+    while let Some(granted) = parse_right(word) {
+        operations.extend(granted);
+        (word, rest) = split_keyword(rest)?;
+    }
+    let kind = match word.to_ascii_lowercase().replace(['-', '_'], "").as_str() {
+        "topic" => Kind::Topic,
+        "group" => Kind::Group,
+        "transactionalid" => Kind::TransactionalId,
+        _ => return Err(format!("expected topic, group or transactional-id, or a right, but found {word:?}").into()),
+    };
+    let (name, user) = rest.split_once(char::is_whitespace).ok_or(EXPECTED_FIELDS)?;
     if user.split_whitespace().any(|word| word.starts_with('#')) {
         return Err("a comment needs a line of its own".into());
     }
-    let mut operations = vec![Describe, DescribeConfigs];
-    for right in rights.split(',') {
-        match right {
-            "read" => operations.push(Read),
-            "write" => operations.push(Write),
-            "manage" => operations.extend([Create, Delete, Alter, AlterConfigs]),
-            _ => return Err(format!("expected read, write or manage, but found {right:?}").into()),
-        }
-    }
-    let kind = match kind {
-        "topic" => Kind::Topic,
-        "group" => Kind::Group,
-        "transactional-id" => Kind::TransactionalId,
-        _ => return Err(format!("expected topic, group or transactional-id, but found {kind:?}").into()),
-    };
-    let names = match name.split_once('*') {
-        None => Names::Exact(name.to_owned()),
-        Some((prefix, "")) => Names::Prefix(prefix.to_owned()),
-        Some(_) => return Err("a name can have a * only at its end".into()),
-    };
-    Ok((user, Grant { operations, kind, names }))
+    let names = parse_names(name)?;
+    Ok((parse_user(user)?, Grant { operations, kind, names }))
 }
 
-fn split_word(text: &str) -> Result<(&str, &str)> {
-    let (word, rest) = text.split_once(char::is_whitespace).ok_or("expected RIGHTS KIND NAME USER")?;
-    Ok((word, rest.trim_start()))
+/// Splits off a right or a kind, which ends at a comma or a space.
+fn split_keyword(text: &str) -> Result<(&str, &str)> {
+    let is_separator = |character: char| character == ',' || character.is_whitespace();
+    let (word, rest) = text.split_once(is_separator).ok_or(EXPECTED_FIELDS)?;
+    Ok((word, rest.trim_start_matches(is_separator)))
+}
+
+fn parse_right(word: &str) -> Option<&'static [Operation]> {
+    use Operation::{Alter, AlterConfigs, Create, Delete, Read, Write};
+
+    match word.to_ascii_lowercase().as_str() {
+        "read" => Some(&[Read]),
+        "write" => Some(&[Write]),
+        "manage" => Some(&[Create, Delete, Alter, AlterConfigs]),
+        _ => None,
+    }
+}
+
+fn parse_names(name: &str) -> Result<Names> {
+    if name.starts_with(QUOTES) {
+        return Err("write the name without quotes".into());
+    }
+    if name.contains(',') {
+        return Err("a grant can have only one name; write a line for each, or a prefix that ends with *".into());
+    }
+    match name.split_once('*') {
+        None => Ok(Names::Exact(name.to_owned())),
+        Some((prefix, "")) => Ok(Names::Prefix(prefix.to_owned())),
+        Some(_) => Err("a name can have a * only at its end".into()),
+    }
+}
+
+/// Parses the name of a user, which may have Kafka's prefix `User:`. Refuses the notations that would match no client.
+pub(super) fn parse_user(text: &str) -> Result<String> {
+    let user = match text.trim().split_once(':') {
+        Some((prefix, user)) if prefix.eq_ignore_ascii_case("User") => user.trim_start(),
+        _ => text.trim(),
+    };
+    let is_subject = user.contains('=');
+    // A subject escapes the separators within its values.
+    let unescaped = user.replace(r"\,", "").replace(r"\;", "");
+    let problem = if user.is_empty() {
+        "the name of the user is missing"
+    } else if user.starts_with('*') || user.ends_with('*') {
+        "there is no wildcard for users; name each of them"
+    } else if user.starts_with(QUOTES) {
+        "write the user without quotes"
+    } else if unescaped.contains(';') || (!is_subject && user.contains(',')) {
+        "expected only one user; name each of them separately"
+    } else if is_subject && (user.starts_with('/') || unescaped.contains(", ") || user.contains(" = ")) {
+        "write a subject as in RFC 4514, without spaces around its separators, such as CN=ann,O=Example"
+    } else {
+        return Ok(user.to_owned());
+    };
+    Err(problem.into())
 }

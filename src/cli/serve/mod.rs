@@ -33,7 +33,7 @@ use self::capacity::Capacity;
 use self::security::TlsFiles;
 use crate::Result;
 use crate::arguments::address::Address;
-use crate::arguments::duration::parse_duration;
+use crate::arguments::quantity::{is_unlimited, parse_duration, parse_size};
 use crate::arguments::settings::Settings;
 use crate::directory;
 use crate::interrupt::{CHECK_INTERVAL, Interrupt};
@@ -67,8 +67,8 @@ pub(crate) struct Arguments {
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_timeout)]
     idle_timeout: Duration,
     /// The memory that one user's topics may take, and likewise its offsets, producer ids and other kinds of state
-    #[arg(long, value_name = "SIZE", default_value = "128MiB")]
-    max_state_bytes: bytesize::ByteSize,
+    #[arg(long, value_name = "SIZE", default_value = "128MiB", value_parser = parse_size)]
+    max_state_bytes: u64,
     /// The time that an empty group of the classic protocol waits for more members before its first rebalance
     #[arg(long, value_name = "TIME", default_value = "3s", value_parser = parse_duration)]
     initial_rebalance_delay: Duration,
@@ -85,8 +85,8 @@ pub(crate) struct Arguments {
     #[arg(long, value_name = "TIME", default_value = "7d", value_parser = parse_interval)]
     scrub_interval: Interval,
     /// The bytes per second that those passes verify
-    #[arg(long, value_name = "SIZE", default_value = "4MiB")]
-    scrub_rate: bytesize::ByteSize,
+    #[arg(long, value_name = "SIZE", default_value = "4MiB", value_parser = parse_size)]
+    scrub_rate: u64,
     /// Create a topic when a client first asks for it
     #[arg(long, help_heading = "New topics")]
     auto_create_topics: bool,
@@ -121,7 +121,7 @@ pub(crate) struct Arguments {
 struct Interval(Option<Duration>);
 
 fn parse_interval(text: &str) -> Result<Interval> {
-    if text == "never" {
+    if is_unlimited(text) {
         return Ok(Interval(None));
     }
     Ok(Interval(Some(parse_timeout(text)?)))
@@ -210,11 +210,11 @@ fn open_and_serve(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         .groups(groups)
         .retention_check_interval(arguments.retention_check_interval)
         .scrub_interval(arguments.scrub_interval.0)
-        .scrub_bytes_per_second(arguments.scrub_rate.0)
+        .scrub_bytes_per_second(arguments.scrub_rate)
         .advertised_address(host, port);
     let log = cluster.open(dir, builder, arguments.durability, security, &interrupt, &mut reloader)?;
     let mut server = Server::builder(&log)
-        .max_state_bytes(arguments.max_state_bytes.as_u64().try_into().unwrap_or(usize::MAX))
+        .max_state_bytes(arguments.max_state_bytes.try_into().unwrap_or(usize::MAX))
         .auto_create_topics(arguments.auto_create_topics)
         .topic_defaults(defaults)
         .max_connections(capacity.connections)
@@ -225,6 +225,9 @@ fn open_and_serve(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     }
     if let Some(users) = users {
         security.warn_about_unknown_admins(&users);
+        if let Some(permissions) = &permissions {
+            permissions.warn_about_unknown_grantees(&users);
+        }
         server = server.users(users);
     }
     if let Some(permissions) = permissions {

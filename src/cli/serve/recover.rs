@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use taffrail::NodeId;
 use taffrail::cluster::{PartitionRecovery, RecoveryPlan, SurvivingData};
 
+use crate::arguments::quantity::parse_integer;
 use crate::output::{Cell, Output, Row, json_object, note, note_dry_run, plural};
 use crate::store::Store;
 use crate::{Result, directory};
@@ -35,7 +36,7 @@ pub(crate) struct Arguments {
     #[arg(long, value_name = "NAME")]
     cluster_id: String,
     /// The nodes that keep their data; the first must have been a voter, and becomes the only one
-    #[arg(long, value_name = "ID,...", value_delimiter = ',', required = true)]
+    #[arg(long, value_name = "ID,...", value_delimiter = ',', value_parser = parse_integer::<u32>, required = true)]
     survivors: Vec<u32>,
     #[command(flatten)]
     store: Store,

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 use taffrail::wire::{Listener, Protection, Server, ServerTls, Users};
 
-use super::grants::{Grants, Permissions};
+use super::grants::{Grants, Permissions, parse_user};
 use super::reload::{Reloader, Validities};
 use super::users;
 use crate::Result;
-use crate::directory::read;
+use crate::arguments::text::read_text;
 
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("authentication").args(["users", "tls_client_ca"]).multiple(true))]
@@ -30,7 +30,7 @@ pub(super) struct SecurityArguments {
     tls_client_ca: Option<PathBuf>,
     /// Let only this user change the cluster; without --users, a certificate's subject such as CN=ann; can be repeated
     /// [default: everyone, or nobody with --grants]
-    #[arg(long = "admin", value_name = "NAME", requires = "authentication")]
+    #[arg(long = "admin", value_name = "NAME", value_parser = parse_user, requires = "authentication")]
     admins: Vec<String>,
     /// Deny other users everything that this file does not grant, with lines such as: read,write topic orders-* ann
     #[arg(long, value_name = "FILE", requires = "authentication")]
@@ -111,7 +111,7 @@ pub(super) struct TlsFiles {
 impl TlsFiles {
     pub(super) fn load(&self) -> Result<(ServerTls, Validities)> {
         let mut validities = Validities::default();
-        let tls = ServerTls::from_pem(validities.read(&self.chain)?, read(&self.key)?);
+        let tls = ServerTls::from_pem(validities.read(&self.chain)?, read_text(&self.key)?);
         let tls = tls.map_err(|error| format!("cannot use --tls-cert with --tls-key: {error}"))?;
         let Some(path) = &self.client_authorities else { return Ok((tls, validities)) };
         let tls = tls.client_authorities(validities.read(path)?);

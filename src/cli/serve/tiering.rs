@@ -1,9 +1,9 @@
 //! The flags for the node's use of its object store.
 
-use bytesize::ByteSize;
 use taffrail::config::TieringConfig;
 
 use crate::Result;
+use crate::arguments::quantity;
 use crate::store::Store;
 
 #[derive(Debug, clap::Args)]
@@ -50,10 +50,8 @@ impl TieringArguments {
 }
 
 fn parse_size(text: &str) -> Result<u64> {
-    match text.parse() {
-        Ok(ByteSize(bytes @ 1..)) => Ok(bytes),
-        _ => Err("expected a positive size, such as 64MiB".into()),
-    }
+    let bytes = quantity::parse_size(text)?;
+    if bytes == 0 { Err("expected a positive size, such as 64MiB".into()) } else { Ok(bytes) }
 }
 
 fn parse_object_size(text: &str) -> Result<u64> {

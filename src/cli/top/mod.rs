@@ -12,7 +12,7 @@ use ratatui::crossterm::event::{self, Event, KeyCode, KeyModifiers};
 use serde_json::{Value, json};
 
 use crate::Result;
-use crate::arguments::duration::parse_duration;
+use crate::arguments::quantity::parse_duration;
 use crate::backend::{Access, Location};
 use crate::interrupt::{self, Interrupt};
 use crate::output::{Output, STALENESS_FIELD, json_object};

@@ -10,7 +10,7 @@ use x509_cert::Certificate;
 use x509_cert::der::Decode as _;
 
 use crate::Result;
-use crate::directory::read;
+use crate::arguments::text::read_text;
 
 /// A certificate is reported for this long before it expires.
 const WARNING_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -21,10 +21,10 @@ pub(in crate::serve) struct Validities(Vec<Validity>);
 
 impl Validities {
     /// Adds the certificates of a PEM file, and returns its contents.
-    pub(in crate::serve) fn read(&mut self, path: &Path) -> Result<Vec<u8>> {
-        let contents = read(path)?;
+    pub(in crate::serve) fn read(&mut self, path: &Path) -> Result<String> {
+        let contents = read_text(path)?;
         // The caller's TLS configuration decides which certificates are malformed.
-        for encoded in CertificateDer::pem_slice_iter(&contents).map_while(Result::ok) {
+        for encoded in CertificateDer::pem_slice_iter(contents.as_bytes()).map_while(Result::ok) {
             let Ok(certificate) = Certificate::from_der(&encoded) else { continue };
             let fields = certificate.tbs_certificate();
             self.0.push(Validity {

@@ -13,7 +13,7 @@ use taffrail::wire::Users;
 
 use self::replacement::Replacement;
 use crate::Result;
-use crate::directory::read_text;
+use crate::arguments::text::{entries, read_text, trimmed_lines};
 use crate::output::{Output, plural};
 
 /// Edit the file of users for serve --users
@@ -49,7 +49,7 @@ enum Command {
     },
     /// Replace plain-text passwords with hashes
     Convert {
-        /// A file whose lines have the form NAME:PASSWORD
+        /// A file whose lines have the form NAME:PASSWORD, or start with # if they are comments
         file: PathBuf,
     },
 }
@@ -67,7 +67,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
 pub(super) fn load(path: &Path) -> Result<Users> {
     let text = read_text(path)?;
     let path = path.display();
-    if text.trim().is_empty() {
+    if entries(&text).next().is_none() {
         return Err(format!("{path} has no users; add one with `taffrail users set {path} NAME`").into());
     }
     if is_plain_text(&text) {
@@ -79,7 +79,7 @@ pub(super) fn load(path: &Path) -> Result<Users> {
 fn set(path: &Path, name: &str, out: Output) -> Result<()> {
     let password = read_password()?;
     let replacement = Replacement::start(path)?;
-    let is_new = !path.try_exists()? || read_text(path)?.trim().is_empty();
+    let is_new = !path.try_exists()? || entries(&read_text(path)?).next().is_none();
     let mut users = if is_new { Users::new() } else { load(path)? };
     users.set_password(name, &password).map_err(reason)?;
     save(replacement, &users, out)
@@ -111,13 +111,21 @@ fn convert(path: &Path, out: Output) -> Result<()> {
         return Err(format!("{path} is not a file of plain-text passwords").into());
     }
     let mut users = Users::new();
-    for (number, line) in (1_u64..).zip(text.lines()) {
-        if line.is_empty() {
-            continue;
-        }
+    for (number, line) in entries(&text) {
         let Some((name, password)) = line.split_once(':') else {
             return Err(format!("line {number} of {path} is not NAME:PASSWORD").into());
         };
+        let (name, password) = (name.trim_end(), password.trim_start());
+        if name.starts_with(';') || name.starts_with("//") {
+            return Err(format!("line {number} of {path} looks like a comment, but a comment starts with #").into());
+        }
+        if password.split_whitespace().skip(1).any(|word| word.starts_with('#')) {
+            return Err(format!(
+                "line {number} of {path}: a comment needs a line of its own; if the # is part of the password, remove \
+                 the line, and add that user with `taffrail users set`"
+            )
+            .into());
+        }
         if users.names().any(|other| other == name) {
             return Err(format!("line {number} of {path} repeats the user {name}").into());
         }
@@ -134,16 +142,16 @@ fn save(replacement: Replacement, users: &Users, out: Output) -> Result<()> {
     Ok(())
 }
 
-/// Returns `true` if the first line has the form `NAME:PASSWORD`, and no line is a salted credential.
+/// Returns `true` if some entry has the form `NAME:PASSWORD`, and none is a salted credential.
 fn is_plain_text(text: &str) -> bool {
-    let first_line = text.trim_start().lines().next().unwrap_or_default();
-    first_line.contains(':') && !text.lines().any(|line| line.starts_with("SCRAM-SHA-"))
+    entries(text).any(|(_, line)| line.contains(':')) && !entries(text).any(|(_, line)| line.starts_with("SCRAM-SHA-"))
 }
 
 fn read_password() -> Result<String> {
     if !io::stdin().is_terminal() {
-        let line = io::stdin().lines().next().ok_or("stdin has no password")?;
-        return Ok(line?);
+        let line = trimmed_lines(io::stdin().lock()).find(|line| !line.as_ref().is_ok_and(String::is_empty));
+        let line = line.ok_or("stdin has no password")?;
+        return Ok(line.map_err(|error| format!("cannot read the password from stdin: {error}"))?);
     }
     let password = prompt("Password: ")?;
     let repeated = prompt("Repeat it: ")?;

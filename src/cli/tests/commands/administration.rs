@@ -66,7 +66,7 @@ fn dry_run_of_a_reset_matches_the_reset() {
     let workspace = Workspace::with_orders(10);
     workspace.fails("groups data billing --reset -1 --topic orders", "no committed offset");
     for (target, expected) in
-        [("4 --topic orders:0", 4), ("-3", 1), ("+2", 3), ("99", 10), ("earliest", 0), ("latest", 10), ("@0", 0)]
+        [("4 --topic orders:0", 4), ("-3", 1), ("+2", 3), ("+99", 10), ("earliest", 0), ("latest", 10), ("@0", 0)]
     {
         let line = format!("groups data billing --json --reset {target}");
         let planned = workspace.run(&line).success().json();
@@ -81,7 +81,8 @@ fn dry_run_of_a_reset_matches_the_reset() {
 fn reset_warns_about_an_offset_outside_the_partition() {
     let workspace = Workspace::with_orders(3);
     let reset = |target| workspace.run(&format!("groups data billing --topic orders --reset {target}")).success();
-    for (target, wanted, used) in [("1000", 1000, 3), ("1000 --write", 1000, 3), ("+1", 4, 3), ("-5", -2, 0)] {
+    reset("3 --write");
+    for (target, wanted, used) in [("+1", 4, 3), ("-5", -2, 0)] {
         let warning = format!("warning: offset {wanted} is outside orders-0 (0..3), so the reset uses {used}\n");
         assert!(reset(target).stderr.contains(&warning), "{target}");
     }

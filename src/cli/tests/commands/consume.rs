@@ -35,10 +35,7 @@ fn invalid_arguments_are_rejected() {
         ("d orders --from", "a value is required for '--from"),
         ("d orders --from today", "--from"),
         ("d orders --from 18446744073709551615s1000ms", "--from"),
-        ("d orders --from 2024-05-01T12:00:00+02:00", "a UTC time"),
-        ("d orders --from 2024-05-01T12:00:00.000+02:00", "a UTC time"),
-        ("d orders --from 2024-05-01T12:00:00.000-05:00", "a UTC time"),
-        ("d orders --from 2024-05-01T12:00:00Z+0200", "a UTC time"),
+        ("d orders --from 2024-05-01T12:00:00Z+0200", "a time such as"),
         ("d orders --from @1 --from latest", "cannot be used multiple times"),
         ("d orders --tail", "unexpected argument '--tail'"),
     ] {

@@ -190,7 +190,7 @@ fn unknown_names_are_reported_before_the_log_is_opened() {
     workspace.fails("topics data/orders-0", "specify the log's directory, data,");
     workspace.fails("dump data", "add TOPIC:PARTITION");
     workspace.fails("top data", "needs a terminal");
-    assert_eq!(workspace.run("configure data orders --retention-size=-1 --write").code, Some(2));
+    assert_eq!(workspace.run("configure data orders --retention-size=-2 --write").code, Some(2));
     assert!(workspace.snapshot() == before);
 }
 

@@ -22,6 +22,7 @@ mod export;
 mod freshness;
 #[cfg(target_os = "linux")]
 mod hostile;
+mod input;
 mod monitoring;
 mod produce;
 mod remote;

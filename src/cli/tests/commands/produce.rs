@@ -18,7 +18,7 @@ fn consume(workspace: &Workspace) -> Vec<String> {
 fn lines_become_records_with_keys_headers_and_tombstones() {
     let workspace = Workspace::with_orders(0);
     for (flags, input) in [
-        ("", &b"plain\n\n-\n\xff\t\x1b[2J\\ \xc3\xa9"[..]),
+        ("--raw", &b"plain\n\n-\n\xff\t\x1b[2J\\ \xc3\xa9"[..]),
         ("--key k --header a=1 --header b=", b"with key\n"),
         ("--key-separator =>", b"x=>y=>z\n"),
         ("--tombstones", b"x\n"),
@@ -39,7 +39,7 @@ fn lines_of_any_length_survive_the_boundaries_between_reads() {
     let mut input = lines.collect::<Vec<_>>().join(&b'\n');
     input.extend_from_slice(b"\n\n\n");
     let workspace = Workspace::with_orders(0);
-    workspace.run_with_input("produce data orders:0", &input).success();
+    workspace.run_with_input("produce data orders:0 --raw", &input).success();
     let values = workspace.command("consume data orders --values").output().unwrap().stdout;
     assert!(values == input, "{} bytes became {}", input.len(), values.len());
 }
@@ -66,7 +66,7 @@ fn invalid_line_stops_the_command_and_is_named() {
     for (line, expected) in [
         ("text", "expected a JSON object"),
         (r#"{"key": "k"}"#, "the value is missing"),
-        (r#"{"value": 1}"#, "must be a string"),
+        (r#"{"value": "v", "timestamp": "5"}"#, "must be a number"),
         (r#"{"value": "v", "kye": "k"}"#, "unknown field"),
         (r#"{"value": "v", "partition": 9}"#, "has no partition 9"),
         (&too_large, "max_message_bytes"),

@@ -2,6 +2,7 @@
 
 mod audit;
 mod expiry;
+mod files;
 mod grants;
 #[cfg(unix)]
 mod reload;
