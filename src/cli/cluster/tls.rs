@@ -7,7 +7,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{CertificateError, ClientConfig, ClientConnection, RootCertStore};
 
 use crate::Result;
-use crate::directory::read_text;
+use crate::arguments::text::read_text;
 
 /// What rustls and *ring* require of a certificate.
 pub(super) const REQUIREMENTS: &str = "issue it as version 3 of X.509 with basicConstraints=CA:FALSE, sign it with \

@@ -22,6 +22,7 @@ mod export;
 mod freshness;
 #[cfg(target_os = "linux")]
 mod hostile;
+mod input;
 mod legacy_format;
 mod monitoring;
 mod on_call;
