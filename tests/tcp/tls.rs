@@ -169,7 +169,7 @@ fn wrong_files_are_reported_at_startup() {
         (["node-1.key", "node-1.pem", "node-1.key"], "invalid PEM for the CA certificates"),
         (["ca.pem", "node-1.key", "node-1.key"], "invalid PEM for the node's certificate"),
         (["ca.pem", "node-1.pem", "node-1.pem"], "invalid PEM for the private key"),
-        (["ca.pem", "node-1.pem", "node-2.key"], "cannot use the node's certificate with this private key"),
+        (["ca.pem", "node-1.pem", "node-2.key"], "does not match the key"),
         (["ca.pem", "node-2-version-1.pem", "node-2-version-1.key"], "issue it as version 3"),
         (["ca.pem", "p521.pem", "p521.key"], "P-256"),
         (["ca.pem", "node-2.pem", "node-2.key"], "lacks the subject alternative name DNS:taffrail-node-1"),

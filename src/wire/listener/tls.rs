@@ -15,7 +15,7 @@ use x509_cert::Certificate;
 use x509_cert::der::Decode as _;
 
 use super::socket::{Socket, Stream};
-use crate::cluster::transport::tcp::certificate_advice::{SUPPORTED_KEYS, advice_for};
+use crate::cluster::transport::tcp::certificate_advice::{SUPPORTED_KEYS, advice_for, parse_certificates};
 use crate::util::sync::RwLock;
 
 /// The certificate of a [`Listener`](crate::wire::Listener), and the authorities of its clients' certificates.
@@ -52,7 +52,7 @@ impl ServerTls {
     /// Returns [`ErrorKind::InvalidInput`] if an argument cannot be parsed, or if the key does not match the
     /// certificate.
     pub fn from_pem(chain: impl AsRef<[u8]>, key: impl AsRef<[u8]>) -> io::Result<Self> {
-        let chain = CertificateDer::pem_slice_iter(chain.as_ref()).collect::<Result<_, _>>();
+        let chain = parse_certificates(chain.as_ref());
         let chain = chain.map_err(|error| invalid(format!("invalid PEM for the certificate: {error}")))?;
         // Replace the parser's error, because it can quote the private key.
         let key = PrivateKeyDer::from_pem_slice(key.as_ref());

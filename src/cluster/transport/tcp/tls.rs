@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustls::client::{Resumption, verify_server_name};
-use rustls::pki_types::pem::{self, PemObject};
+use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::version::TLS13;
 use rustls::{ClientConfig, ClientConnection, InvalidMessage, RootCertStore, ServerConfig, ServerConnection};
 
-use super::certificate_advice::{SUPPORTED_KEYS, advice_for};
+use super::certificate_advice::{SUPPORTED_KEYS, advice_for, parse_certificates};
 use super::socket::Socket;
 use crate::clock::{Clock as _, MonotonicTime, SystemClock};
 use crate::types::NodeId;
@@ -259,11 +259,6 @@ fn check_name(chain: &[CertificateDer<'_>], node: NodeId) -> io::Result<()> {
         name.to_str()
     );
     Err(io::Error::new(ErrorKind::InvalidInput, message))
-}
-
-fn parse_certificates(bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, pem::Error> {
-    let certificates = CertificateDer::pem_slice_iter(bytes).collect::<Result<Vec<_>, _>>()?;
-    if certificates.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(certificates) }
 }
 
 /// Converts a TLS error to a message for operators. Unlike some messages of rustls, it never contains the current time,
