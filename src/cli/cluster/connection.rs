@@ -60,8 +60,7 @@ impl ConnectionArguments {
 
     fn connect_to(&self, address: &Address) -> Result<Connection<'_>> {
         let session = self.tls.session(&address.host)?;
-        let socket = self
-            .open_socket(address)
+        let socket = open_socket(address, self.timeout)
             .map_err(|error| format!("cannot connect to {address}: {error}; start that node, or check --server"))?;
         let is_private = session.is_some() || socket.peer_addr()?.ip().to_canonical().is_loopback();
         if self.user.is_some() && !is_private && !self.insecure {
@@ -84,21 +83,6 @@ impl ConnectionArguments {
             client,
             may_need_login: self.user.is_none(),
         })
-    }
-
-    fn open_socket(&self, address: &Address) -> io::Result<TcpStream> {
-        let mut result = Err(io::Error::other("the host has no address"));
-        for candidate in address.to_socket_addrs()? {
-            result = TcpStream::connect_timeout(&candidate, self.timeout);
-            if result.is_ok() {
-                break;
-            }
-        }
-        let socket = result?;
-        socket.set_nodelay(true)?;
-        socket.set_read_timeout(Some(self.timeout))?;
-        socket.set_write_timeout(Some(self.timeout))?;
-        Ok(socket)
     }
 
     fn password(&self) -> Result<&str> {
@@ -168,6 +152,21 @@ impl ConnectionArguments {
     }
 }
 
+fn open_socket(address: &Address, timeout: Duration) -> io::Result<TcpStream> {
+    let mut result = Err(io::Error::other("the host has no address"));
+    for candidate in address.to_socket_addrs()? {
+        result = TcpStream::connect_timeout(&candidate, timeout);
+        if result.is_ok() {
+            break;
+        }
+    }
+    let socket = result?;
+    socket.set_nodelay(true)?;
+    socket.set_read_timeout(Some(timeout))?;
+    socket.set_write_timeout(Some(timeout))?;
+    Ok(socket)
+}
+
 fn parse_mechanism(text: &str) -> Result<SaslMechanism> {
     let mechanisms = [SaslMechanism::Plain, SaslMechanism::ScramSha256, SaslMechanism::ScramSha512];
     let found = mechanisms.into_iter().find(|mechanism| mechanism.to_string().eq_ignore_ascii_case(text.trim()));
@@ -211,6 +210,14 @@ impl Connection<'_> {
         let address =
             topology::address(status, node).ok_or_else(|| format!("node {node} has no address for clients"))?;
         self.arguments.connect_to(&address)
+    }
+
+    /// Returns whether the client address of `node` refuses a connection, or does not accept one quickly.
+    pub(super) fn is_unreachable(&self, status: &ServerStatus, node: NodeId) -> bool {
+        const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+        let timeout = PROBE_TIMEOUT.min(self.timeout());
+        let fails = |address| open_socket(&address, timeout).is_err();
+        node != status.node && topology::address(status, node).is_some_and(fails)
     }
 
     pub(super) fn status(&mut self) -> Result<ServerStatus> {

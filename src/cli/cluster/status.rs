@@ -50,13 +50,15 @@ pub(super) fn run(mut connection: Connection<'_>, arguments: &Arguments, out: Ou
         }
     }
     let reassignments = connection.call(AdminClient::reassignments)?;
+    let unreachable = unreachable_nodes(&connection, &status, cluster);
+    let node_row = |node: &NodeDescription| node_row(&status, cluster, node, unreachable.contains(&node.id));
     let sections: [(&str, Vec<Row>); 4] = [
-        ("nodes", cluster.nodes.iter().map(|node| node_row(&status, cluster, node)).collect()),
+        ("nodes", cluster.nodes.iter().map(node_row).collect()),
         ("partitions", partitions),
         ("moves", reassignments.iter().map(moves::progress_row).collect()),
         ("possible_loss", cluster.possible_loss.iter().map(losses::loss_row).collect()),
     ];
-    let mut problems = problems(cluster);
+    let mut problems = problems(cluster, &unreachable);
     problems.extend(data_problems);
     let advice: Vec<_> = cluster.awaiting_rebalance.iter().map(|node| advise_rebalance(*node)).collect();
     if out.json {
@@ -112,6 +114,15 @@ fn node_statuses(connection: &Connection<'_>, status: &ServerStatus) -> Vec<Serv
     statuses
 }
 
+/// Returns the nodes that appear active only because there is no controller to fence them.
+fn unreachable_nodes(connection: &Connection<'_>, status: &ServerStatus, cluster: &ClusterDescription) -> Vec<NodeId> {
+    if cluster.quorum.leader.is_some() {
+        return Vec::new();
+    }
+    let active = cluster.nodes.iter().filter(|node| node.is_active).map(|node| node.id);
+    active.filter(|node| connection.is_unreachable(status, *node)).collect()
+}
+
 fn status_of(connection: &Connection<'_>, status: &ServerStatus, node: NodeId) -> Result<ServerStatus> {
     let other = connection.connect_to_node(status, node)?.status()?;
     if other.node != node {
@@ -128,11 +139,14 @@ fn advise_rebalance(node: NodeId) -> String {
     format!("node {node} holds no replica of your topics; run `taffrail cluster rebalance` to give it a share")
 }
 
-fn problems(cluster: &ClusterDescription) -> Vec<String> {
+fn problems(cluster: &ClusterDescription, unreachable: &[NodeId]) -> Vec<String> {
     let mut problems = Vec::new();
     if cluster.quorum.leader.is_none() {
         problems
             .push("there is no controller, so this status may be outdated; start a majority of the voters".to_owned());
+    }
+    for node in unreachable {
+        problems.push(format!("node {node} cannot be reached from this machine; check that it is running"));
     }
     for node in cluster.nodes.iter().filter(|node| !node.is_active) {
         problems.push(format!(
@@ -168,7 +182,7 @@ fn problems(cluster: &ClusterDescription) -> Vec<String> {
     problems
 }
 
-fn node_row(status: &ServerStatus, cluster: &ClusterDescription, node: &NodeDescription) -> Row {
+fn node_row(status: &ServerStatus, cluster: &ClusterDescription, node: &NodeDescription, is_unreachable: bool) -> Row {
     let quorum = &cluster.quorum;
     let voter = quorum.voters.iter().find(|member| member.id == node.id);
     let learner = quorum.learners.iter().find(|member| member.id == node.id);
@@ -183,6 +197,7 @@ fn node_row(status: &ServerStatus, cluster: &ClusterDescription, node: &NodeDesc
     };
     let state = match (node.is_active, node.is_cordoned) {
         (false, _) => "fenced",
+        (true, _) if is_unreachable => "unreachable",
         (true, true) => "cordoned",
         (true, false) => "active",
     };

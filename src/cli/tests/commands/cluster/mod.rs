@@ -122,6 +122,12 @@ fn recover_from_the_loss_of_two_disks(nodes: &mut Nodes) {
     nodes.contact = survivor;
     nodes.destroy(&lost);
     wait_until("the quorum is down", || nodes.run("status").stdout.contains("there is no controller"));
+    let status = nodes.run("status").stdout;
+    for node in lost {
+        // A controller that has survived can still have fenced the node.
+        let is_named = |problem| status.contains(&format!("node {node} {problem}"));
+        assert!(is_named("cannot be reached") || is_named("is fenced"), "{status}");
+    }
     nodes.stop(survivor);
 
     let recover = format!("recover data-{survivor} --cluster-id second --survivors {survivor} --write --json");
