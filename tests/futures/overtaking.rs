@@ -31,14 +31,15 @@ fn let_other_threads_run() {
 }
 
 fn closure_of_a_dropped_consumer_does_not_wait_for_itself(fixture: &Fixture) {
-    let mut consumer = block_on(fixture.log.consumer("g").assign([("t", 0)]).open_async()).unwrap();
+    let topic = fixture.create_topic(1);
+    let mut consumer = block_on(fixture.log.consumer(&topic).assign([(&topic, 0)]).open_async()).unwrap();
     let (events, received) = std::sync::mpsc::channel();
     let (keep_waiting, dropped) = std::sync::mpsc::channel::<()>();
     let log = fixture.log.clone();
     let mut call = Box::pin(consumer.call(move |_| {
         events.send("started").unwrap();
         dropped.recv().unwrap_err();
-        log.commit_offset("g", ("t", 0), Offset(0))?;
+        log.commit_offset(&topic, (&topic, 0), Offset(0))?;
         events.send("committed").unwrap();
         Ok(())
     }));
