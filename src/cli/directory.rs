@@ -37,9 +37,9 @@ pub(crate) fn warn_of_unconfirmed(offsets: &BTreeMap<TopicPartition, Range<Offse
     }
     if !offsets.is_empty() {
         note(
-            "warning: those records may have been acknowledged, but are above this node's stored high watermark; if \
-             the other nodes are lost, keep the directory of the node that was backed up, and run `taffrail recover` \
-             on it to get them back",
+            "warning: those records may have been acknowledged, but are above this node's stored high watermark; \
+             `taffrail consume --server` reads them from the cluster; if the other nodes are lost, keep the node's own \
+             directory, and run `taffrail recover` on it to get them back",
         );
     }
 }

@@ -12,7 +12,8 @@ use taffrail::{Error, Offset, TopicPartition};
 
 use crate::Result;
 use crate::arguments::quantity::{parse_duration, parse_integer};
-use crate::arguments::selection::{POSITION_HELP, Position, Selector, beyond_end};
+use crate::arguments::selection::{POSITION_HELP, Position, Selector};
+use crate::arguments::text::parse_name;
 use crate::backend::{Access, Backend, Location, Reset};
 use crate::output::{Cell, Output, Row, describe_error, exit_code, note, note_dry_run, plural};
 
@@ -27,6 +28,7 @@ pub(crate) struct Arguments {
     #[command(flatten)]
     location: Location,
     /// The group to show by partition, to reset or to delete
+    #[arg(value_parser = parse_name)]
     group: Option<String>,
     /// Measure rates for this long, such as 10s; needed to estimate TIME TO CATCH UP, and TIME TO DELETION by size
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, conflicts_with = "change")]
@@ -210,12 +212,14 @@ fn describe_problem(lag: &PartitionLag) -> Option<String> {
 fn reset(arguments: &Arguments, group: &str, target: ResetTarget, out: Output) -> Result<ExitCode> {
     let log = &mut *arguments.location.open(Access::Plan { write: arguments.write })?;
     let selector = arguments.topic.as_ref();
+    // A group that is said to be running, but does not exist, has a mistyped name.
+    let may_create = selector.is_some() && !arguments.running;
     let committed: BTreeMap<_, _> = match log.describe_group(group) {
         Ok(found) => {
             check_movable(log, &found, arguments.running)?;
             found.offsets.into_iter().map(|offset| (offset.partition, offset.committed.offset)).collect()
         }
-        Err(error) if selector.is_some() && matches!(error.downcast_ref(), Some(Error::UnknownGroup { .. })) => {
+        Err(error) if may_create && matches!(error.downcast_ref(), Some(Error::UnknownGroup { .. })) => {
             note(format_args!("note: the group {group:?} does not exist, so the reset creates it"));
             BTreeMap::new()
         }
@@ -287,8 +291,7 @@ fn select_topics_of(
     Ok(partitions)
 }
 
-/// Returns the offset that a reset to `target` would commit, limited to the readable offsets of the partition. An
-/// explicit offset beyond its end is refused, because the group would skip every record.
+/// Returns the offset that a reset to `target` would commit, limited to the readable offsets of the partition.
 fn resolve_target(
     log: &mut dyn Backend,
     name: &TopicPartition,
@@ -298,10 +301,7 @@ fn resolve_target(
     let status = log.status(name)?;
     let (start, end) = (status.log_start_offset, status.last_stable_offset);
     let wanted = match target {
-        ResetTarget::Position(Position::Offset(offset)) if offset > status.high_watermark => {
-            return Err(beyond_end(offset, name, status.high_watermark).into());
-        }
-        ResetTarget::Position(position) => i128::from(log.resolve(name, position)?.0),
+        ResetTarget::Position(position) => i128::from(log.resolve_for_change(name, position)?.0),
         ResetTarget::Shift(delta) => {
             let current = committed.ok_or_else(|| format!("{name} has no committed offset to shift"))?;
             i128::from(current.0) + i128::from(delta)

@@ -5,14 +5,13 @@ use std::process::ExitCode;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::Duration;
 
-use clap::builder::NonEmptyStringValueParser;
 use serde_json::json;
 use taffrail::producer::{DefaultPartitioner, Partitioner as _, PartitionerContext};
 
 use crate::Result;
 use crate::arguments::selection::Selector;
 use crate::arguments::settings;
-use crate::arguments::text::{Decoded, line_content};
+use crate::arguments::text::{Decoded, line_content, parse_name};
 use crate::backend::outcome::{Failure, Line, Outcome};
 use crate::backend::{Access, Location, Topic};
 use crate::interrupt::{self, Interrupt, Interrupted};
@@ -46,10 +45,10 @@ pub(crate) struct Arguments {
     #[arg(value_name = "TOPIC[:PARTITION]")]
     selector: Selector,
     /// The key of all records
-    #[arg(long, group = "format")]
+    #[arg(long, group = "format", value_parser = parse_name)]
     key: Option<String>,
-    /// Split each line into a key and a value at the first occurrence of this text
-    #[arg(long, value_name = "TEXT", group = "format", value_parser = NonEmptyStringValueParser::new())]
+    /// Split each line into a key and a value at the first occurrence of this text; \t stands for a tab
+    #[arg(long, value_name = "TEXT", group = "format", value_parser = parse_separator)]
     key_separator: Option<String>,
     /// Write a tombstone for each line, with the line as its key
     #[arg(long, group = "format")]
@@ -69,6 +68,14 @@ pub(crate) struct Arguments {
     /// A header for all records; can be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = settings::parse_pair)]
     header: Vec<(String, String)>,
+}
+
+fn parse_separator(text: &str) -> Result<String> {
+    match text {
+        "" => Err("the separator must not be empty".into()),
+        r"\t" => Ok("\t".to_owned()),
+        _ => Ok(text.to_owned()),
+    }
 }
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
@@ -169,7 +176,7 @@ fn read_lines(stdin: &mut BufReader<impl Read>) -> Result<Option<Vec<u8>>> {
 
 fn describe_input_error(error: &io::Error) -> String {
     match error.kind() {
-        ErrorKind::InvalidData => format!("{error}, or use --raw to write its bytes as they are"),
+        ErrorKind::InvalidData => format!("{error}, or use --raw if it is binary data"),
         _ => format!("cannot read stdin: {error}"),
     }
 }
@@ -189,14 +196,14 @@ fn parse(arguments: &Arguments, line: &[u8]) -> Result<Option<InputRecord>> {
 
 /// Divides a line into a key and a value.
 fn split(arguments: &Arguments, line: &[u8]) -> Result<InputRecord> {
-    // Spaces that nobody sees would make it another key. Those of a value are data.
-    let to_key = |bytes: &[u8]| -> Result<Vec<u8>> {
-        Ok(if arguments.raw { bytes.into() } else { str::from_utf8(bytes)?.trim().into() })
-    };
+    let to_key = |bytes: &[u8]| if arguments.raw { Ok(bytes.to_vec()) } else { parse_key(str::from_utf8(bytes)?) };
     let mut record = InputRecord::default();
     if arguments.tombstones {
         record.key = Some(to_key(line)?);
     } else if let Some(separator) = &arguments.key_separator {
+        // The indentation of a line is not a separator.
+        let indentation = if arguments.raw { 0 } else { line.iter().take_while(|byte| **byte == b' ').count() };
+        let line = &line[indentation..];
         let position = line.windows(separator.len()).position(|window| window == separator.as_bytes());
         let position = position.ok_or_else(|| format!("the key separator {separator:?} is missing"))?;
         record.key = Some(to_key(&line[..position])?);
@@ -206,6 +213,17 @@ fn split(arguments: &Arguments, line: &[u8]) -> Result<InputRecord> {
         record.value = Some(line.to_vec());
     }
     Ok(record)
+}
+
+/// Removes the spaces that nobody sees, because they would make it another key. Those of a value are data.
+fn parse_key(text: &str) -> Result<Vec<u8>> {
+    let key = text.trim();
+    if key.starts_with('"') {
+        return Err(
+            "the key starts with a quote, as in CSV; remove the quotes, or use --raw if they belong to it".into()
+        );
+    }
+    Ok(key.into())
 }
 
 /// Returns the record of a line if it has one, with the partition and the headers that the options give it.

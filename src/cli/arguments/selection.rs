@@ -10,6 +10,7 @@ use taffrail::{Offset, Timestamp, TopicPartition};
 
 use crate::Result;
 use crate::arguments::quantity::{parse_duration, parse_integer};
+use crate::output::format_time;
 
 /// The help text for [`Position`].
 pub(crate) const POSITION_HELP: &str = "\
@@ -23,6 +24,9 @@ A POSITION is one of:
 
 /// The years from 2010 to 2099, in seconds since the Unix epoch.
 const PLAUSIBLE_SECONDS: Range<u64> = 1_262_304_000..4_102_444_800;
+
+/// Describes an error of [`check_unit`].
+pub(crate) const OTHER_UNIT: &str = "a timestamp is in milliseconds, but this one seems to have another unit";
 
 /// A topic or one of its partitions, written as `TOPIC` or `TOPIC:PARTITION`.
 #[derive(Clone, Debug)]
@@ -64,6 +68,8 @@ impl FromStr for Position {
             Ok(Self::Earliest)
         } else if text.eq_ignore_ascii_case("latest") {
             Ok(Self::Latest)
+        } else if text.eq_ignore_ascii_case("now") {
+            Ok(Self::Time(SystemClock.wall()))
         } else if let Some(millis) = text.strip_prefix('@') {
             parse_timestamp(millis).map(Self::Time)
         } else if !text.starts_with(|first: char| first.is_ascii_digit()) {
@@ -79,11 +85,17 @@ impl FromStr for Position {
 }
 
 fn parse_timestamp(text: &str) -> Result<Timestamp> {
-    let millis: i64 = parse_integer(text)?;
-    if millis.try_into().is_ok_and(|seconds| PLAUSIBLE_SECONDS.contains(&seconds)) {
-        return Err(format!("a timestamp is in milliseconds, but this looks like seconds; write @{millis}000").into());
+    let time = Timestamp(parse_integer(text)?);
+    check_unit(time).map_err(|millis| format!("{OTHER_UNIT}; write @{millis}"))?;
+    Ok(time)
+}
+
+/// Fails with the time that was probably meant, if `time` looks like seconds, microseconds or nanoseconds.
+pub(crate) fn check_unit(time: Timestamp) -> Result<(), Timestamp> {
+    match u64::try_from(time.0).ok().and_then(|number| as_plausible_time(Offset(number))) {
+        Some(meant) if meant != time => Err(meant),
+        _ => Ok(()),
     }
-    Ok(Timestamp(millis))
 }
 
 fn parse_age(text: &str) -> Result<Timestamp> {
@@ -124,8 +136,8 @@ pub(crate) fn as_plausible_time(offset: Offset) -> Option<Timestamp> {
 /// Describes an offset that is greater than the `end` of its partition.
 pub(crate) fn beyond_end(offset: Offset, partition: &TopicPartition, end: Offset) -> String {
     let advice = match as_plausible_time(offset) {
-        Some(Timestamp(millis)) => format!("if it is a time, use the position @{millis}"),
-        None => "check the offset, or write @ before a time in milliseconds".to_owned(),
+        Some(time) => format!("if it is the time {}, use the position @{time}", format_time(time)),
+        None => "check the offset, or write a time as 2024-05-01T12:00Z, or as @ and its milliseconds".to_owned(),
     };
     format!("offset {offset} is beyond the end of {partition}, which is at offset {end}; {advice}")
 }

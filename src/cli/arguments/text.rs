@@ -13,6 +13,16 @@ const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// Returns the text of a file, without the spaces around its lines.
 pub(crate) fn read_text(path: &Path) -> Result<String> {
+    read_with_advice(path, "")
+}
+
+/// Like [`read_text`], for certificates and keys, which also have binary formats.
+pub(crate) fn read_pem(path: &Path) -> Result<String> {
+    read_with_advice(path, ", or convert it to PEM with openssl if it is DER or PKCS #12")
+}
+
+/// Adds `advice` to the error for a file that is not text.
+fn read_with_advice(path: &Path, advice: &str) -> Result<String> {
     let name = path.display();
     let cannot_read = |error| format!("cannot read {name}: {error}; check the path");
     let file = File::open(path).map_err(cannot_read)?;
@@ -21,12 +31,18 @@ pub(crate) fn read_text(path: &Path) -> Result<String> {
         match line {
             Ok(line) => text.extend([line.as_str(), "\n"]),
             Err(error) if error.kind() == ErrorKind::InvalidData => {
-                return Err(format!("line {number} of {name}: {error}").into());
+                return Err(format!("line {number} of {name}: {error}{advice}").into());
             }
             Err(error) => return Err(cannot_read(error).into()),
         }
     }
     Ok(text)
+}
+
+/// Parses an argument that can be any text. A shell's loop over a file with CRLF leaves a carriage return at its end.
+#[expect(clippy::unnecessary_wraps, reason = "clap needs this signature")]
+pub(crate) fn parse_name(text: &str) -> Result<String> {
+    Ok(text.trim_end_matches('\r').to_owned())
 }
 
 /// Returns the lines of [`read_text`] that are neither blank nor comments, with their numbers.

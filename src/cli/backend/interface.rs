@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use taffrail::admin::{GroupDescription, OffsetResetTarget};
+use taffrail::clock::{Clock as _, SystemClock};
 use taffrail::consumer::PartitionSelector;
 use taffrail::lag::GroupLag;
 use taffrail::partition::{DeletedSegment, FetchData};
@@ -15,6 +16,7 @@ use crate::Result;
 use crate::arguments::selection::{Position, Selector, as_plausible_time, beyond_end};
 use crate::arguments::settings::Settings;
 use crate::interrupt::Interrupt;
+use crate::output::format_time;
 use crate::output::record_json::InputRecord;
 
 /// What a command is going to do with its log.
@@ -189,6 +191,30 @@ pub(crate) trait Backend {
             }
             Position::Offset(offset) => Ok(offset),
             Position::Time(time) => self.offset_for_timestamp(partition, time),
+        }
+    }
+
+    /// Like [`Self::resolve`], for a change that deletes or skips the records before `position`. Refuses a position
+    /// beyond the end, because a slip of the hand would affect every record.
+    fn resolve_for_change(&mut self, partition: &TopicPartition, position: Position) -> Result<Offset> {
+        /// The time can come from the clock of another machine.
+        const CLOCK_TOLERANCE_MILLIS: i64 = 60_000;
+
+        let status = self.status(partition)?;
+        let offset = self.resolve(partition, position)?;
+        let passes_all_records = offset >= status.last_stable_offset && offset > status.log_start_offset;
+        match position {
+            Position::Offset(_) if offset > status.high_watermark => {
+                Err(beyond_end(offset, partition, status.high_watermark).into())
+            }
+            Position::Time(time) if passes_all_records && time.0 > SystemClock.wall().0 + CLOCK_TOLERANCE_MILLIS => {
+                let time = format_time(time);
+                Err(format!(
+                    "{time} is in the future, and after all records of {partition}; check the date and the zone"
+                )
+                .into())
+            }
+            _ => Ok(offset),
         }
     }
 }

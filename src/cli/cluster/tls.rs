@@ -7,7 +7,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{CertificateError, ClientConfig, ClientConnection, RootCertStore};
 
 use crate::Result;
-use crate::arguments::text::read_text;
+use crate::arguments::text::read_pem;
 
 /// What rustls and *ring* require of a certificate.
 pub(super) const REQUIREMENTS: &str = "issue it as version 3 of X.509 with basicConstraints=CA:FALSE, sign it with \
@@ -83,7 +83,7 @@ pub(super) fn describe(error: &rustls::Error) -> String {
 }
 
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
-    let text = read_text(path)?;
+    let text = read_pem(path)?;
     match CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>() {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
         _ => Err(format!("{} has no certificates in PEM format", path.display()).into()),
@@ -91,7 +91,7 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
 }
 
 fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>> {
-    let text = read_text(path)?;
+    let text = read_pem(path)?;
     // Replace the parser's error, because it can quote the private key.
     Ok(PrivateKeyDer::from_pem_slice(text.as_bytes())
         .map_err(|_| "--tls-key must be an unencrypted key in PEM format")?)

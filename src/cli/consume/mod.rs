@@ -94,6 +94,7 @@ impl FromStr for Source {
 type Ends = BTreeMap<TopicPartition, Option<Offset>>;
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
+    check_range(arguments)?;
     let log = &mut *arguments.location.open(Access::ReadRecords)?;
     let isolation = if arguments.uncommitted { IsolationLevel::ReadUncommitted } else { IsolationLevel::ReadCommitted };
     let filter = Filter { isolation, key: arguments.key.as_deref().map(OsStr::as_encoded_bytes) };
@@ -119,6 +120,15 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     }
     directory::warn_of_unconfirmed(&unconfirmed);
     Ok(ExitCode::SUCCESS)
+}
+
+fn check_range(arguments: &Arguments) -> Result<()> {
+    let is_reversed = match (arguments.from, arguments.until) {
+        (Position::Time(from), Some(Position::Time(until))) => from > until,
+        (Position::Offset(from), Some(Position::Offset(until))) => from > until,
+        _ => false,
+    };
+    if is_reversed { Err("--from is after --until; swap them".into()) } else { Ok(()) }
 }
 
 /// Adds each partition of the sources that is not in `ends` yet, and seeks to its start. An explicit offset takes

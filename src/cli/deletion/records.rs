@@ -7,7 +7,7 @@ use taffrail::config::CleanupPolicy;
 use taffrail::{Offset, TopicPartition};
 
 use crate::Result;
-use crate::arguments::selection::{POSITION_HELP, Position, Selector, beyond_end};
+use crate::arguments::selection::{POSITION_HELP, Position, Selector};
 use crate::backend::{Access, Location};
 use crate::deletion::{self, Deletions};
 use crate::output::{Cell, Output, Row, note_dry_run};
@@ -44,12 +44,8 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let mut deletions = Deletions::new();
     let mut planned_rows = Vec::new();
     for name in log.select(&arguments.selector)? {
-        // Resolve first, because the end of a running log advances.
-        let offset = log.resolve(&name, arguments.before)?;
+        let offset = log.resolve_for_change(&name, arguments.before)?;
         let status = log.status(&name)?;
-        if offset > status.high_watermark {
-            return Err(beyond_end(offset, &name, status.high_watermark).into());
-        }
         let deleted = status.log_start_offset..offset.max(status.log_start_offset);
         let freed_bytes = deletion::freed_bytes(&log.segments(&name)?, offset);
         planned_rows.push(row(&name, &deleted, freed_bytes));

@@ -18,7 +18,7 @@ use super::security::SecurityArguments;
 use crate::Result;
 use crate::arguments::address::Address;
 use crate::arguments::quantity::parse_integer;
-use crate::arguments::text::read_text;
+use crate::arguments::text::read_pem;
 use crate::directory;
 use crate::interrupt::{CHECK_INTERVAL, Interrupt};
 use crate::store::Store;
@@ -249,7 +249,7 @@ fn bind_with_tls(
         let mut validities = Validities::default();
         let chain = validities.read(&dir.join(format!("node-{id}.pem")))?;
         let authorities = validities.read(&dir.join("ca.pem"))?;
-        let key = read_text(&dir.join(format!("node-{id}.key")))?;
+        let key = read_pem(&dir.join(format!("node-{id}.key")))?;
         Ok((TlsConfig::from_pem(authorities, chain, key)?, validities))
     };
     let (config, validities) = load()?;

@@ -14,7 +14,7 @@ use crate::arguments::text::{entries, read_text};
 const INTERNAL_TOPICS: [&str; 2] = ["__consumer_offsets", "__transaction_state"];
 
 const EXPECTED_FIELDS: &str = "expected RIGHTS KIND NAME USER";
-const QUOTES: [char; 4] = ['"', '\'', '“', '‘'];
+pub(super) const QUOTES: [char; 4] = ['"', '\'', '“', '‘'];
 
 /// The server's authorizer.
 pub(super) struct Permissions {
@@ -192,7 +192,7 @@ pub(super) fn parse_user(text: &str) -> Result<String> {
     } else if unescaped.contains(';') || (!is_subject && user.contains(',')) {
         "expected only one user; name each of them separately"
     } else if is_subject && (user.starts_with('/') || unescaped.contains(", ") || user.contains(" = ")) {
-        "write a subject as in RFC 4514, without spaces around its separators, such as CN=ann,O=Example"
+        "write a subject as `openssl x509 -noout -subject -nameopt RFC2253` prints it, such as CN=ann,O=Example"
     } else {
         return Ok(user.to_owned());
     };

@@ -11,7 +11,7 @@ use super::grants::{Grants, Permissions, parse_user};
 use super::reload::{Reloader, Validities};
 use super::users;
 use crate::Result;
-use crate::arguments::text::read_text;
+use crate::arguments::text::read_pem;
 
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("authentication").args(["users", "tls_client_ca"]).multiple(true))]
@@ -111,7 +111,7 @@ pub(super) struct TlsFiles {
 impl TlsFiles {
     pub(super) fn load(&self) -> Result<(ServerTls, Validities)> {
         let mut validities = Validities::default();
-        let tls = ServerTls::from_pem(validities.read(&self.chain)?, read_text(&self.key)?);
+        let tls = ServerTls::from_pem(validities.read(&self.chain)?, read_pem(&self.key)?);
         let tls = tls.map_err(|error| format!("cannot use --tls-cert with --tls-key: {error}"))?;
         let Some(path) = &self.client_authorities else { return Ok((tls, validities)) };
         let tls = tls.client_authorities(validities.read(path)?);

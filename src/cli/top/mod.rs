@@ -15,7 +15,7 @@ use crate::Result;
 use crate::arguments::quantity::parse_duration;
 use crate::backend::{Access, Location};
 use crate::interrupt::{self, Interrupt};
-use crate::output::{Output, STALENESS_FIELD, json_object};
+use crate::output::{Output, STALENESS_FIELD, json_object, note};
 use sampler::{Entry, Sampler};
 use screen::Screen;
 
@@ -64,8 +64,10 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
 
 /// Prints samples until the process is killed or the pipe is closed.
 fn print_samples(sampler: &mut Sampler<'_>, interval: Duration) -> Result<ExitCode> {
-    // Rates need an earlier sample.
-    sampler.sample();
+    // Rates need an earlier sample. Its errors must not wait for the next one, which is slow during an outage.
+    for error in sampler.sample().errors {
+        note(format_args!("warning: {error}"));
+    }
     loop {
         std::thread::sleep(interval);
         let sample = sampler.sample();

@@ -56,9 +56,9 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         );
     }
     log.check_settings(topic, settings)?;
-    let (deletions, estimated_bytes) = estimate_retention(log, &stored, &new)?;
+    let Estimate { deletions, waiting_records, bytes: estimated_bytes } = estimate_retention(log, &stored, &new)?;
     deletion::warn_about_unread_records(log, &deletions);
-    let records: u64 = deletions.values().map(|offsets| offsets.end.0 - offsets.start.0).sum();
+    let records = deletions.values().map(|offsets| offsets.end.0 - offsets.start.0).sum::<u64>() - waiting_records;
     let estimate =
         format!("about {} ({})", plural(records, "record"), deletion::format_local_size(&stored, estimated_bytes));
     let (freed_bytes, summary) = if !*write {
@@ -81,6 +81,10 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         "freed_bytes": freed_bytes,
     }))?;
     out.text(format_args!("retention {summary}"))?;
+    if waiting_records > 0 {
+        let records = plural(waiting_records, "older record");
+        out.text(format_args!("it also deletes {records} once the rest of their segment has expired"))?;
+    }
     if new.get_cleanup_policy().compacts() && !old.get_cleanup_policy().compacts() {
         out.text("compaction also deletes each record whose key occurs again later; it keeps records without a key")?;
     }
@@ -90,13 +94,23 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the offsets and the bytes that the retention of `config` would delete now. The estimate ignores
-/// `Retention::hold_for_groups`, which can keep records that a group has not read.
-fn estimate_retention(log: &mut dyn Backend, topic: &Topic, config: &TopicConfig) -> Result<(Deletions, u64)> {
-    let mut deletions = Deletions::new();
-    let mut freed_bytes = 0;
+/// What a retention would delete.
+#[derive(Default)]
+struct Estimate {
+    /// The offsets that are beyond its limits.
+    deletions: Deletions,
+    /// How many of those stay for now, because they share a segment with newer records.
+    waiting_records: u64,
+    /// The size of the others.
+    bytes: u64,
+}
+
+/// Estimates what the retention of `config` would delete. This ignores `Retention::hold_for_groups`, which can keep
+/// records that a group has not read.
+fn estimate_retention(log: &mut dyn Backend, topic: &Topic, config: &TopicConfig) -> Result<Estimate> {
+    let mut estimate = Estimate::default();
     if !config.get_cleanup_policy().deletes() {
-        return Ok((deletions, freed_bytes));
+        return Ok(estimate);
     }
     let effective = config.partition_config();
     let retention = effective.get_retention();
@@ -129,11 +143,13 @@ fn estimate_retention(log: &mut dyn Backend, topic: &Topic, config: &TopicConfig
                 break;
             }
             new_start = new_start.max(segment.end_offset);
-            freed_bytes += segment.bytes;
+            estimate.bytes += segment.bytes;
         }
-        deletions.insert(partition, status.log_start_offset..new_start);
+        let end = new_start.max(first_unexpired);
+        estimate.waiting_records += end.0 - new_start.0;
+        estimate.deletions.insert(partition, status.log_start_offset..end);
     }
-    Ok((deletions, freed_bytes))
+    Ok(estimate)
 }
 
 /// Estimates where the size limit of `config` would make a tiered partition start, as if all records had one size.

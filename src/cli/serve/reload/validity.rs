@@ -10,7 +10,7 @@ use x509_cert::Certificate;
 use x509_cert::der::Decode as _;
 
 use crate::Result;
-use crate::arguments::text::read_text;
+use crate::arguments::text::read_pem;
 
 /// A certificate is reported for this long before it expires.
 const WARNING_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -22,7 +22,7 @@ pub(in crate::serve) struct Validities(Vec<Validity>);
 impl Validities {
     /// Adds the certificates of a PEM file, and returns its contents.
     pub(in crate::serve) fn read(&mut self, path: &Path) -> Result<String> {
-        let contents = read_text(path)?;
+        let contents = read_pem(path)?;
         // The caller's TLS configuration decides which certificates are malformed.
         for encoded in CertificateDer::pem_slice_iter(contents.as_bytes()).map_while(Result::ok) {
             let Ok(certificate) = Certificate::from_der(&encoded) else { continue };

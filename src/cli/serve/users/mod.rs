@@ -12,9 +12,12 @@ use taffrail::Error;
 use taffrail::wire::Users;
 
 use self::replacement::Replacement;
+use super::grants::QUOTES;
 use crate::Result;
-use crate::arguments::text::{entries, read_text, trimmed_lines};
+use crate::arguments::text::{entries, parse_name, read_text, trimmed_lines};
 use crate::output::{Output, plural};
+
+const WITHOUT_PREFIX: &str = "write the name without Kafka's prefix User:";
 
 /// Edit the file of users for serve --users
 ///
@@ -33,6 +36,7 @@ enum Command {
         /// The file of users, which is created if it does not exist
         file: PathBuf,
         /// The user's name
+        #[arg(value_parser = parse_name)]
         name: String,
     },
     /// Remove a user
@@ -77,6 +81,9 @@ pub(super) fn load(path: &Path) -> Result<Users> {
 }
 
 fn set(path: &Path, name: &str, out: Output) -> Result<()> {
+    if name.starts_with("User:") {
+        return Err(WITHOUT_PREFIX.into());
+    }
     let password = read_password()?;
     let replacement = Replacement::start(path)?;
     let is_new = !path.try_exists()? || entries(&read_text(path)?).next().is_none();
@@ -108,7 +115,7 @@ fn convert(path: &Path, out: Output) -> Result<()> {
     let text = read_text(path)?;
     let path = path.display();
     if !is_plain_text(&text) {
-        return Err(format!("{path} is not a file of plain-text passwords").into());
+        return Err(format!("{path} is not a file of plain-text passwords, with only lines of NAME:PASSWORD").into());
     }
     let mut users = Users::new();
     for (number, line) in entries(&text) {
@@ -116,15 +123,8 @@ fn convert(path: &Path, out: Output) -> Result<()> {
             return Err(format!("line {number} of {path} is not NAME:PASSWORD").into());
         };
         let (name, password) = (name.trim_end(), password.trim_start());
-        if name.starts_with(';') || name.starts_with("//") {
-            return Err(format!("line {number} of {path} looks like a comment, but a comment starts with #").into());
-        }
-        if password.split_whitespace().skip(1).any(|word| word.starts_with('#')) {
-            return Err(format!(
-                "line {number} of {path}: a comment needs a line of its own; if the # is part of the password, remove \
-                 the line, and add that user with `taffrail users set`"
-            )
-            .into());
+        if let Some(problem) = find_doubt(name, password) {
+            return Err(format!("line {number} of {path}: {problem}").into());
         }
         if users.names().any(|other| other == name) {
             return Err(format!("line {number} of {path} repeats the user {name}").into());
@@ -132,6 +132,28 @@ fn convert(path: &Path, out: Output) -> Result<()> {
         users.set_password(name, password).map_err(|error| format!("line {number} of {path}: {}", reason(error)))?;
     }
     save(replacement, &users, out)
+}
+
+/// Returns why a line with this name and password may mean something else.
+fn find_doubt(name: &str, password: &str) -> Option<String> {
+    /// How the hashes of `htpasswd` and `crypt` start.
+    const HASHES: [&str; 8] = ["$apr1$", "$2a$", "$2b$", "$2y$", "$5$", "$6$", "$y$", "{SHA}"];
+
+    if name.starts_with(';') || name.starts_with("//") {
+        return Some("this looks like a comment, but a comment starts with #".to_owned());
+    }
+    let problem = if password.split_whitespace().skip(1).any(|word| word.starts_with('#')) {
+        "a comment needs a line of its own"
+    } else if name.starts_with(QUOTES) || password.starts_with(QUOTES) {
+        "write the name and the password without quotes"
+    } else if name.eq_ignore_ascii_case("User") && password.contains(':') {
+        WITHOUT_PREFIX
+    } else if HASHES.iter().any(|prefix| password.starts_with(prefix)) {
+        "expected the password, and not its hash"
+    } else {
+        return None;
+    };
+    Some(format!("{problem}; if the line is right, remove it, and add that user with `taffrail users set`"))
 }
 
 fn save(replacement: Replacement, users: &Users, out: Output) -> Result<()> {

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::saved_forms;
 use crate::serve::serve;
 use crate::support::wait_until;
-use crate::{Running, Workspace};
+use crate::{Run, Running, Workspace};
 
 /// Returns the key and value of each record.
 fn records(workspace: &Workspace) -> Vec<Value> {
@@ -78,6 +78,29 @@ fn input_that_is_not_text_stops_at_its_line() {
         assert!(!run.stderr.contains("after it"), "{run:?}");
         assert_eq!(records(&workspace), [json!([null, "a"])]);
     }
+}
+
+#[test]
+fn keys_are_split_as_they_look() {
+    assert_eq!(produced(r"--key-separator \t", b"ann\t1\n\t2"), json!([["ann", "1"], ["", "2"]]));
+    let workspace = Workspace::with_orders(0);
+    Run::of(workspace.command("produce data orders --key-separator").arg(" "), b"  ann 1").success();
+    Run::of(workspace.command("produce data orders --key").arg("bob\r"), b"2").success();
+    assert_eq!(records(&workspace), [json!(["ann", "1"]), json!(["bob", "2"])]);
+}
+
+#[test]
+fn doubtful_line_is_refused_with_its_cause() {
+    let workspace = Workspace::with_orders(0);
+    for (flags, line, cause) in [
+        ("--key-separator ,", r#""Smith, J",2"#, "starts with a quote"),
+        ("--tombstones", r#""ann""#, "starts with a quote"),
+        ("--json-input", r#"{"value":1,"timestamp":1714564800}"#, "write 1714564800000"),
+    ] {
+        workspace.run_with_input(&format!("produce data orders {flags}"), line.as_bytes()).refused(cause);
+    }
+    let copied = br#"{"value":1,"offset":7,"timestamp":1714564800}"#;
+    assert_eq!(produced("--json-input", copied), json!([[null, "1"]]));
 }
 
 #[test]

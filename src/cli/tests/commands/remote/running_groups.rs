@@ -75,6 +75,7 @@ fn running_group_shows_its_node_and_moves_only_on_request() {
         workspace.fails(&format!("{groups} --delete {write}"), "has 1 member; stop its consumers");
     }
     let reset = format!("{groups} --reset 7 --topic orders:0 --running");
+    workspace.fails(&format!("{} --write", reset.replace("billing", "biling")), "biling");
     let plan = workspace.ok(&reset);
     assert_eq!(log.committed_offset("billing", ("orders", 0)).unwrap().unwrap().offset.0, 10);
     assert_eq!(workspace.ok(&format!("{reset} --write")), plan);

@@ -33,6 +33,10 @@ fn doubtful_line_in_a_file_of_passwords_is_refused() {
         (&b"bob:secret # until May"[..], "a comment needs a line of its own"),
         (b"//carl:secret", "a comment starts with #"),
         (b";carl:secret", "a comment starts with #"),
+        (b"User:bob:secret", "without Kafka's prefix"),
+        (b"bob:$apr1$salt$hash", "not its hash"),
+        (b"\"bob:secret\"", "without quotes"),
+        (b"bob:\"secret\"", "without quotes"),
         (b"bob:s\xe9cret", "not valid UTF-8"),
     ] {
         fs::write(workspace.path("users"), [b"ann:secret\n", line].concat()).unwrap();
@@ -132,5 +136,23 @@ fn certificates_do_not_depend_on_how_they_were_saved() {
         let (_server, address) = start(&workspace, MUTUAL_TLS);
         let tls = "--tls-ca ca.pem --tls-cert node-0.pem --tls-key node-0.key --tls-server-name taffrail-node-0";
         workspace.ok(&format!("topics --server {address} {tls}"));
+    }
+}
+
+#[test]
+fn malformed_certificate_is_explained_without_its_contents() {
+    let workspace = workspace();
+    let key_and_chain = [file("node-0.key"), file("node-0.pem")].concat();
+    let one_line = key_and_chain.iter().map(|byte| if *byte == b'\n' { b' ' } else { *byte }).collect();
+    fs::write(workspace.path("key"), file("node-0.key")).unwrap();
+    for (chain, cause) in [
+        (one_line, "line breaks"),
+        (b"\x30\x82\x01\x00".to_vec(), "convert it to PEM"),
+        ([file("ca.pem"), file("node-0.pem")].concat(), "before those of its authorities"),
+    ] {
+        fs::write(workspace.path("chain"), chain).unwrap();
+        let run = workspace.run("serve data --listen 127.0.0.1:0 --tls-cert chain --tls-key key");
+        run.refused(cause);
+        assert!(run.stderr.len() < 400, "{run:?}");
     }
 }
