@@ -268,10 +268,19 @@ pub(crate) fn find_legacy_message(file: &dyn StorageFile) -> io::Result<Option<(
     const READ_BYTES: u64 = 16 << 10;
     let mut cursor = BatchCursor::new(file, file.len()?, READ_BYTES);
     let mut position = 0;
+    let mut last_batch = None;
     while let Ok(header) = cursor.parse_header(position)? {
+        last_batch = Some((position, header));
         position += header.size();
     }
-    Ok(cursor.legacy_magic(position)?.map(|magic| (position, magic)))
+    let Some(magic) = cursor.legacy_magic(position)? else { return Ok(None) };
+    // A corrupt length can lead into a value that contains such a message.
+    if let Some((start, header)) = last_batch
+        && cursor.verify_contents(start, header)?.is_err()
+    {
+        return Ok(None);
+    }
+    Ok(Some((position, magic)))
 }
 
 fn is_zeros(bytes: &[u8]) -> bool {

@@ -155,23 +155,52 @@ fn rejects_unknown_format_version() {
     open_on(&storage, PartitionConfig::new()).unwrap();
 }
 
+/// Returns a v0 or v1 message: magic, attributes, a timestamp (v1 only), a null key and a value.
+fn legacy_message(magic: u8) -> Vec<u8> {
+    let mut body = vec![magic, 0];
+    if magic == 1 {
+        body.extend_from_slice(&1_700_000_000_000_i64.to_be_bytes());
+    }
+    body.extend_from_slice(&(-1_i32).to_be_bytes());
+    body.extend_from_slice(&5_i32.to_be_bytes());
+    body.extend_from_slice(b"value");
+    let mut crc_and_body = crc32(&body).to_be_bytes().to_vec();
+    crc_and_body.extend_from_slice(&body);
+    let mut message = 0_i64.to_be_bytes().to_vec();
+    message.extend_from_slice(&i32::try_from(crc_and_body.len()).unwrap().to_be_bytes());
+    message.extend_from_slice(&crc_and_body);
+    message
+}
+
+#[test]
+fn corrupt_length_does_not_turn_a_value_into_a_legacy_message() {
+    const SEGMENT: &str = "data/wal-0/00000000000000000000.log";
+    for length in 49..110_u32 {
+        let storage = MemoryStorage::new(1);
+        let partition = open_on(&storage, PartitionConfig::new()).unwrap();
+        for _ in 0..3 {
+            partition.append(&mut batch(&[Record::new(&legacy_message(1))])).unwrap().wait().unwrap();
+        }
+        partition.roll().unwrap();
+        partition.close().unwrap();
+        let mut bytes = storage.contents(SEGMENT).unwrap().to_vec();
+        let intact_length = u32::from_be_bytes(bytes[8..12].try_into().unwrap());
+        bytes[8..12].copy_from_slice(&length.to_be_bytes());
+        storage.set_contents(SEGMENT, &bytes).unwrap();
+        let partition = open_on(&storage, PartitionConfig::new()).unwrap();
+        assert_eq!(partition.verify().unwrap().len(), usize::from(length != intact_length), "length {length}");
+        partition.close().unwrap();
+        if let Err(error) = open_on(&storage, PartitionConfig::new()) {
+            panic!("length {length}: {error}");
+        }
+    }
+}
+
 #[test]
 fn rejects_legacy_message_formats() {
     for magic in [0_u8, 1] {
         let storage = MemoryStorage::new(1);
-        // A v0 or v1 message: magic, attributes, a timestamp (v1 only), a null key and a value.
-        let mut body = vec![magic, 0];
-        if magic == 1 {
-            body.extend_from_slice(&1_700_000_000_000_i64.to_be_bytes());
-        }
-        body.extend_from_slice(&(-1_i32).to_be_bytes());
-        body.extend_from_slice(&5_i32.to_be_bytes());
-        body.extend_from_slice(b"value");
-        let mut crc_and_body = crc32(&body).to_be_bytes().to_vec();
-        crc_and_body.extend_from_slice(&body);
-        let mut message = 0_i64.to_be_bytes().to_vec();
-        message.extend_from_slice(&i32::try_from(crc_and_body.len()).unwrap().to_be_bytes());
-        message.extend_from_slice(&crc_and_body);
+        let message = legacy_message(magic);
         storage.set_contents("data/wal-0/00000000000000000000.log", &message).unwrap();
         let error = open_on(&storage, PartitionConfig::new()).unwrap_err();
         assert!(
