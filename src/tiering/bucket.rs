@@ -19,6 +19,8 @@ use crate::types::Timestamp;
 use crate::util::metrics;
 
 const MAX_KEYS_PER_DELETE: usize = 1000;
+/// Starts the detail of each error that the store itself has returned.
+const FAILED_REQUEST: &str = "failed to";
 /// The attempts before an object counts as missing or corrupt. A transfer can end early, and the manifest that listed
 /// the object can be out of date.
 pub(crate) const CORRUPT_ATTEMPTS: u32 = 5;
@@ -56,9 +58,14 @@ pub(crate) struct Found<T> {
     pub(crate) version: Option<ObjectVersion>,
 }
 
-/// Returns `true` if an object is missing or corrupt.
-pub(crate) const fn is_damage(error: &Error) -> bool {
-    matches!(error, Error::Tier { problem: TierProblem::Missing | TierProblem::Corrupt, .. })
+/// Returns `true` if an object is missing or corrupt. A missing bucket says nothing about any object: it may be a disk
+/// that is not mounted, or the answer of a wrong server.
+pub(crate) fn is_damage(error: &Error) -> bool {
+    match error {
+        Error::Tier { problem: TierProblem::Missing, detail, .. } => !detail.starts_with(FAILED_REQUEST),
+        Error::Tier { problem: TierProblem::Corrupt, .. } => true,
+        _ => false,
+    }
 }
 
 /// Repeats a `read` that finds damage, because one faulty transfer must not make anyone give up on an object.
@@ -328,10 +335,20 @@ impl Bucket {
         loop {
             let page = self.list(&prefix.to_string(), keys.last().map(String::as_str))?;
             if page.is_empty() {
-                return Ok(keys);
+                break;
             }
             keys.extend(page);
         }
+        // A client can take a proxy's error page for the end of a listing. The manifest's key is always the last one.
+        let manifest = prefix.manifest_key();
+        if keys.last() != Some(&manifest) && self.exists(&manifest)? {
+            return Err(self.raise(&manifest, TierProblem::Unavailable, "the listing lacks this object, which exists"));
+        }
+        Ok(keys)
+    }
+
+    pub(super) fn exists(&self, key: &str) -> Result<bool> {
+        Ok(self.get(key, Some(&(0..1)))?.is_some())
     }
 
     /// Returns the ids of a partition's data objects, in the order of their keys.
@@ -421,7 +438,7 @@ impl Bucket {
                 io::ErrorKind::InvalidInput => TierProblem::Misconfigured,
                 _ => TierProblem::Unavailable,
             };
-            let error = self.raise(key, problem, format!("failed to {action}: {cause}"));
+            let error = self.raise(key, problem, format!("{FAILED_REQUEST} {action}: {cause}"));
             if problem != TierProblem::Unavailable {
                 return Err(error);
             }

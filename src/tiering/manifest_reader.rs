@@ -147,7 +147,7 @@ impl ManifestReader {
                 // A listing starts after the given key, so pass one that sorts just before this one.
                 keys = self.bucket.list(&self.prefix.to_string(), key.strip_suffix("data"))?;
             }
-            if keys.binary_search(&key).is_err() {
+            if keys.binary_search(&key).is_err() && !self.bucket.exists(&key)? {
                 return Err(self.bucket.missing(&key));
             }
             offset = object.end;

@@ -97,7 +97,7 @@ impl UnreadableObject {
         offsets: Option<Range<Offset>>,
     ) -> Result<Self> {
         match error {
-            Error::Tier { problem: problem @ (TierProblem::Missing | TierProblem::Corrupt), .. } => {
+            Error::Tier { problem, .. } if super::bucket::is_damage(&error) => {
                 Ok(Self { partition: partition.clone(), key, problem, offsets })
             }
             other => Err(other),

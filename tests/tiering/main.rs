@@ -31,3 +31,4 @@ mod tools;
 #[cfg(unix)]
 mod untrusted_stores;
 mod uploads;
+mod wrong_answers;

@@ -272,5 +272,6 @@ impl LocalBatch {
 }
 
 const fn is_outage(error: &Error) -> bool {
-    matches!(error, Error::Tier { problem: TierProblem::Unavailable | TierProblem::AccessDenied, .. })
+    use TierProblem::{AccessDenied, Misconfigured, Unavailable};
+    matches!(error, Error::Tier { problem: Unavailable | AccessDenied | Misconfigured, .. })
 }
