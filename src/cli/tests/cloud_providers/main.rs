@@ -134,6 +134,8 @@ fn errors_have_the_words_of_the_store() {
         (400, "KMS.ThrottlingException", "Rate exceeded", ErrorKind::Other, "Rate exceeded"),
         (400, "RequestTimeout", "It&apos;s \u{1b}[2Jidle", ErrorKind::Other, r"It's \u{1b}[2Jidle"),
         (400, "BadThing", "Not AKIAIOSFODNN7EXAMPLE, sig=secret", ErrorKind::InvalidInput, "Not ... ..."),
+        (400, "BadThing", "Not wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY", ErrorKind::InvalidInput, "Not ..."),
+        (400, "BadThing", "Not 3f2a9c1e-0000-4000-8000-0123456789ab", ErrorKind::InvalidInput, "Not ..."),
     ] {
         let server = FakeServer::start(&[&explained_error(status, code, message)]);
         for provider in PROVIDERS {
@@ -199,10 +201,27 @@ fn missing_object_and_range_are_not_errors() {
 }
 
 #[test]
+fn only_the_stores_own_answer_means_that_a_range_is_after_the_end() {
+    let server = FakeServer::start(&[&response(416, &[], "<html>proxy</html>"), &error_response(416, "InvalidRange")]);
+    let store = s3(&server.url());
+    assert_eq!(store.get("key", Some(5..9)).unwrap_err().kind(), ErrorKind::Other);
+    assert_eq!(store.get("key", None).unwrap_err().kind(), ErrorKind::Other);
+}
+
+#[test]
+fn listing_that_repeats_its_page_ends() {
+    let server = FakeServer::start(&[&listing(1..5, true)]);
+    let error = s3(&server.url()).list("", None).unwrap_err();
+    assert!(error.to_string().contains("repeats itself") && server.requests().len() == 3, "{error}");
+}
+
+#[test]
 fn only_the_stores_own_answer_means_that_a_key_is_missing() {
     let json = r#"{"error":{"code":404}}"#;
     let other_code = "<Error><Code>ResourceNotFound</Code></Error>";
-    for body in ["", "<html><h1>404 Not Found</h1></html>", "404 page not found", json, other_code] {
+    for body in
+        ["", "<html><h1>404 Not Found</h1></html>", "404 page not found", "No such object here", json, other_code]
+    {
         let server = FakeServer::start(&[&response(404, &[], body)]);
         for provider in PROVIDERS {
             let store = provider(&server.url());

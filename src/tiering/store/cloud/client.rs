@@ -40,11 +40,14 @@ pub(super) struct Client {
 impl Client {
     pub(super) async fn get(self, key: String, range: Option<Range<u64>>) -> Result<Option<Object>, Failure> {
         let path = Path::parse(key)?;
+        let has_range = range.is_some();
         let request = self.store.get_opts(&path, GetOptions::new().with_range(range));
         let response = match timeout(self.timeout, request).await?.map_err(Failure::from) {
             Ok(response) => response,
             Err(Failure::NoObject) => return Ok(None),
-            Err(Failure::RangeAfterEnd) => return Ok(Some(Object::new(Bytes::new(), ObjectVersion::default()))),
+            Err(Failure::RangeAfterEnd) if has_range => {
+                return Ok(Some(Object::new(Bytes::new(), ObjectVersion::default())));
+            }
             Err(failure) => return Err(failure),
         };
         let version = encode_version(response.meta.e_tag.as_deref(), response.meta.version.as_deref());
@@ -122,9 +125,18 @@ impl Client {
         let mut keys = BTreeSet::new();
         // The first keys of a store that does not sort them, such as S3 Express, are known only at the end.
         let mut is_sorted = true;
+        let mut first_key = None;
+        let mut repetitions = 0;
         while keys.len() < KEYS_PER_LIST || !is_sorted {
             let Some(object) = self.across_pages(objects.next()).await? else { break };
             let key = String::from(object?.location);
+            if *first_key.get_or_insert_with(|| key.clone()) == key {
+                repetitions += 1;
+            }
+            // An object and a folder can have the same key.
+            if repetitions > 2 {
+                return Err(Failure::Other("the listing repeats itself; a proxy may ignore its continuation token"));
+            }
             // A web console stores the folder `a/` as an object, which is listed as `a`.
             if !key.starts_with(&prefix) || key <= after {
                 continue;

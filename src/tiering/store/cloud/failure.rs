@@ -12,7 +12,7 @@ use super::response::Response;
 
 const MISSING_KEY_CODES: &[&str] = &["NoSuchKey", "BlobNotFound"];
 /// For one key of a bulk deletion, the clients of GCS and Azure keep the message, but not the code.
-const MISSING_KEY_MESSAGES: &[&str] = &["No such object", "The specified blob does not exist"];
+const MISSING_KEY_MESSAGES: &[&str] = &["No such object:", "The specified blob does not exist"];
 const MISSING_BUCKET_MESSAGES: &[&str] =
     &["The specified bucket does not exist", "The specified container does not exist"];
 const MISSING_BUCKET_CODES: &[&str] = &["NoSuchBucket", "ContainerNotFound"];
@@ -147,7 +147,7 @@ impl Failure {
             _ if may_be_conflict && (response.code.is_none() || response.code_contains(CONFLICT_WORDS)) => {
                 return Self::Conflict;
             }
-            Some(416) => return Self::RangeAfterEnd,
+            Some(416) if response.has_code(&["InvalidRange"]) => return Self::RangeAfterEnd,
             // S3 answers like this for an archived object.
             Some(403) if response.has_code(&["InvalidObjectState"]) => ErrorKind::InvalidInput,
             Some(401 | 403) => ErrorKind::PermissionDenied,

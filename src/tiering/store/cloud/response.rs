@@ -124,9 +124,11 @@ fn clean_message(message: &str) -> Option<String> {
 fn may_be_credential(word: &str) -> bool {
     let is_name = |run: &str| {
         let lowercase = run.chars().filter(char::is_ascii_lowercase).count();
-        run.chars().all(|c| c.is_ascii_alphabetic()) && lowercase * 3 >= run.len() * 2
+        !run.contains(|c: char| c.is_ascii_digit()) && lowercase * 3 >= run.len() * 2
     };
-    let mut runs = word.split(|c: char| !c.is_ascii_alphanumeric());
+    // Secrets have these characters too. In the name of a resource of AWS, they separate its parts.
+    let joiners = if word.contains("arn:") { "" } else { "/+-_~" };
+    let mut runs = word.split(|c: char| !c.is_ascii_alphanumeric() && !joiners.contains(c));
     word.contains('=') || word.contains("://") || runs.any(|run| run.len() >= MIN_CREDENTIAL_LEN && !is_name(run))
 }
 
