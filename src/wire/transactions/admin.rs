@@ -215,6 +215,6 @@ async fn abort(context: &RequestContext, topic: &Topic, index: u32, producer: Pr
         Some(Ok(())) => Ok(()),
         Some(Err(Error::ProducerFenced { .. })) => Err(codes::INVALID_PRODUCER_EPOCH),
         Some(Err(error)) => Err(codes::for_partition_admin(&error)),
-        None => Err(codes::REQUEST_TIMED_OUT),
+        None => Err(codes::for_partition_admin(&codes::REQUEST_TIMED_OUT)),
     }
 }
