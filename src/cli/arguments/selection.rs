@@ -10,7 +10,6 @@ use taffrail::{Offset, Timestamp, TopicPartition};
 
 use crate::Result;
 use crate::arguments::quantity::{parse_duration, parse_integer};
-use crate::output::format_time;
 
 /// The help text for [`Position`].
 pub(crate) const POSITION_HELP: &str = "\
@@ -24,9 +23,6 @@ A POSITION is one of:
 
 /// The years from 2010 to 2099, in seconds since the Unix epoch.
 const PLAUSIBLE_SECONDS: Range<u64> = 1_262_304_000..4_102_444_800;
-
-/// Describes an error of [`check_unit`].
-pub(crate) const OTHER_UNIT: &str = "a timestamp is in milliseconds, but this one seems to have another unit";
 
 /// A topic or one of its partitions, written as `TOPIC` or `TOPIC:PARTITION`.
 #[derive(Clone, Debug)]
@@ -85,17 +81,16 @@ impl FromStr for Position {
 }
 
 fn parse_timestamp(text: &str) -> Result<Timestamp> {
-    let time = Timestamp(parse_integer(text)?);
-    check_unit(time).map_err(|millis| format!("{OTHER_UNIT}; write @{millis}"))?;
-    Ok(time)
+    check_millis(parse_integer(text)?, "@")
 }
 
-/// Fails with the time that was probably meant, if `time` looks like seconds, microseconds or nanoseconds.
-pub(crate) fn check_unit(time: Timestamp) -> Result<(), Timestamp> {
-    match u64::try_from(time.0).ok().and_then(|number| as_plausible_time(Offset(number))) {
-        Some(meant) if meant != time => Err(meant),
-        _ => Ok(()),
+/// Refuses a timestamp that looks like seconds. The message has the right spelling, which starts with `prefix`.
+pub(crate) fn check_millis(millis: i64, prefix: &str) -> Result<Timestamp> {
+    if millis.try_into().is_ok_and(|seconds| PLAUSIBLE_SECONDS.contains(&seconds)) {
+        let message = format!("a timestamp is in milliseconds, but this looks like seconds; write {prefix}{millis}000");
+        return Err(message.into());
     }
+    Ok(Timestamp(millis))
 }
 
 fn parse_age(text: &str) -> Result<Timestamp> {
@@ -136,7 +131,7 @@ pub(crate) fn as_plausible_time(offset: Offset) -> Option<Timestamp> {
 /// Describes an offset that is greater than the `end` of its partition.
 pub(crate) fn beyond_end(offset: Offset, partition: &TopicPartition, end: Offset) -> String {
     let advice = match as_plausible_time(offset) {
-        Some(time) => format!("if it is the time {}, use the position @{time}", format_time(time)),
+        Some(Timestamp(millis)) => format!("if it is a time, use the position @{millis}"),
         None => "check the offset, or write a time as 2024-05-01T12:00Z, or as @ and its milliseconds".to_owned(),
     };
     format!("offset {offset} is beyond the end of {partition}, which is at offset {end}; {advice}")

@@ -210,7 +210,7 @@ pub(crate) trait Backend {
             Position::Time(time) if passes_all_records && time.0 > SystemClock.wall().0 + CLOCK_TOLERANCE_MILLIS => {
                 let time = format_time(time);
                 Err(format!(
-                    "{time} is in the future, and after all records of {partition}; check the date and the zone"
+                    "{time} is in the future, and after all records of {partition}; check its year, zone and unit"
                 )
                 .into())
             }

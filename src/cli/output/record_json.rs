@@ -13,7 +13,7 @@ use taffrail::record::RecordView;
 use taffrail::{Record, Timestamp, TopicPartition};
 
 use crate::Result;
-use crate::arguments::selection::{OTHER_UNIT, check_unit};
+use crate::arguments::selection::check_millis;
 
 /// A record from the input of `produce`.
 #[derive(Debug, Default)]
@@ -100,10 +100,8 @@ pub(crate) fn parse(line: &str) -> Result<InputRecord> {
                 let millis =
                     text.parse().map_err(|_| "the timestamp must be a number, without quotes or a fraction")?;
                 // A line with an offset comes from a log, so its timestamp is not a typing error.
-                if !fields.contains_key("offset") {
-                    check_unit(Timestamp(millis)).map_err(|meant| format!("{OTHER_UNIT}; write {meant}"))?;
-                }
-                record.timestamp = Some(Timestamp(millis));
+                let is_copy = fields.contains_key("offset");
+                record.timestamp = Some(if is_copy { Timestamp(millis) } else { check_millis(millis, "")? });
             }
             "topic" => record.topic = serde_json::from_str(text).ok(),
             "offset" => {}

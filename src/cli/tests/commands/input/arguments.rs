@@ -63,8 +63,6 @@ fn ambiguous_arguments_are_refused_with_their_cause() {
         ("consume data orders --from", "30M", "30m for minutes"),
         ("consume data orders --from", "1,000", "thousands"),
         ("consume data orders --from", "@1798977600", "@1798977600000"),
-        ("consume data orders --from", "@1798977600000000", "write @1798977600000"),
-        ("consume data orders --from", "@1798977600000000000", "write @1798977600000"),
         ("consume data orders --from 5s --until", "20s", "swap them"),
         ("consume data orders --from", "01/02/2024", "YYYY-MM-DD"),
         ("consume data orders --from", "2024-02-30", "day"),
@@ -116,7 +114,7 @@ fn change_to_an_offset_past_the_end_is_refused() {
 fn change_to_a_time_in_the_future_is_refused() {
     let workspace = Workspace::with_orders(3);
     on_both_backends(&workspace, |log| {
-        for time in ["2172-01-05", "@20270105120000", "9999-12-31T23:59:59.999Z"] {
+        for time in ["2172-01-05", "@20270105120000", "@1798977600000000", "9999-12-31T23:59:59.999Z"] {
             workspace.fails(&format!("groups {log} g --topic orders --write --reset {time}"), "is in the future");
             workspace.fails(&format!("delete-records {log} orders --write --before {time}"), "is in the future");
             assert_eq!(workspace.ok(&format!("consume {log} orders --until {time}")).lines().count(), 3);
@@ -127,6 +125,7 @@ fn change_to_a_time_in_the_future_is_refused() {
 #[test]
 fn retention_warns_of_old_records_in_a_segment_with_newer_ones() {
     let workspace = Workspace::with_orders(0);
+    workspace.ok("configure data orders --set segment.ms=never --write");
     workspace
         .run_with_input("produce data orders --json-input", b"{\"value\":1,\"timestamp\":5}\n{\"value\":2}")
         .success();
