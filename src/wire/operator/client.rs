@@ -53,9 +53,9 @@ type Result<T> = std::result::Result<T, AdminError>;
 /// know a request closes the connection.
 ///
 /// The methods for topics, records and groups work on any server, and name the permissions that they need. Of the
-/// methods for the cluster, those that only read need [`Operation::Describe`](crate::wire::Operation::Describe) on the
-/// cluster, which reveals the names of all topics. The others need [`Operation::Alter`](crate::wire::Operation::Alter)
-/// on the cluster. Of these, a standalone server supports [`status`](Self::status) and the methods for one replica.
+/// methods for the cluster, those that only read need [`Operation::Describe`] on the cluster, which reveals the names
+/// of all topics. The others need [`Operation::Alter`] on the cluster. Of these, a standalone server supports
+/// [`status`](Self::status) and the methods for one replica.
 ///
 /// # Errors
 ///
