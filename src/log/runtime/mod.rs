@@ -47,7 +47,7 @@ pub(crate) mod job_queue;
 pub(crate) mod next_deadline;
 pub(crate) mod parallelism;
 pub(crate) mod partition_workers;
-#[cfg(feature = "tiering")]
+#[cfg(any(feature = "tiering", feature = "wire"))]
 pub(crate) mod request_pool;
 pub(crate) mod scheduled_task;
 pub(crate) mod scheduler;

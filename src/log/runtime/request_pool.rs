@@ -1,4 +1,4 @@
-//! Threads for requests to an object store.
+//! Threads for requests to an object store, and for the blocking calls of a server.
 //!
 //! A request can hang for a long time, so these threads are never joined: closing the log does not wait for them. They
 //! start on demand, and exit when they are idle. Without background threads, each tick runs the jobs that were queued
@@ -21,7 +21,6 @@ const MAX_IDLE_TIME: Duration = Duration::from_secs(30);
 const SPAWN_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The time without a free thread after which a pool starts a spare one.
 const SPARE_THREAD_DELAY: Duration = Duration::from_millis(250);
-const MAX_SPARE_THREADS: usize = 128;
 
 /// Runs blocking jobs in the order of their submission, on a bounded number of threads.
 pub(crate) struct RequestPool {
@@ -54,11 +53,13 @@ impl RequestPool {
 
     /// Creates a pool that slowly grows beyond `threads` while all of them are stuck, so that the requests which hang
     /// do not stop the others.
+    #[cfg(feature = "tiering")]
     pub(crate) fn with_spare_threads(
         scheduler: &Arc<Scheduler>,
         thread_name: &'static str,
         threads: usize,
     ) -> Arc<Self> {
+        const MAX_SPARE_THREADS: usize = 128;
         Self::with_limits(scheduler, thread_name, threads, threads + MAX_SPARE_THREADS)
     }
 
