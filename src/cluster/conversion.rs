@@ -18,7 +18,6 @@ use crate::error::{CloseReason, Error, LogDirProblem, Result};
 use crate::ids::{DirectoryId, MetadataLogId};
 use crate::log::manager::log_dir::{LogDir, check_meta_properties};
 use crate::log::metadata::controller_client::ControllerMode;
-use crate::log::metadata::metadata_log::MetadataLog;
 use crate::log::metadata::quorum_controller::QuorumController;
 use crate::log::metadata::state_machine::{Command, MetadataImage};
 use crate::log::node::Node;
@@ -144,7 +143,7 @@ fn read_metadata(log_dir: &LogDir, clock: &Arc<dyn Clock>) -> Result<sync::Arc<M
     let node_id = log_dir.read_meta_properties()?.map_or_default(|meta| meta.node_id);
     let was_clean = log_dir.remove_clean_shutdown_file()?;
     let checkpoints = Arc::new(OffsetCheckpoints::open(Arc::clone(&log_dir.storage), &log_dir.directory, was_clean)?);
-    let metadata_log = MetadataLog::open(log_dir, &checkpoints, clock)?;
+    let metadata_log = log_dir.open_metadata_log(&checkpoints, clock)?;
     let controller = QuorumController::open(metadata_log, node_id)?;
     controller.partition().close_with_reason(CloseReason::LogClosed)?;
     checkpoints.save()?;

@@ -13,11 +13,12 @@ use super::rpc::router::Router;
 use super::rpc::transport_monitor::{MonitoredTransport, NamedTransport};
 use crate::config::{ClusterConfig, invalid_setting};
 use crate::error::{Error, LogDirProblem, Result};
+use crate::log::manager::base_components::BaseComponents;
 use crate::log::manager::log_dir::{LogDir, METADATA_DIR, NODE_STATE_FILE, check_meta_properties};
 use crate::log::metadata::controller_client::ControllerMode;
 use crate::log::node::Node;
 use crate::log::runtime::scheduler::Scheduler;
-use crate::log::startup::{BaseComponents, NodeOptions, Startup, check_no_unfinished_repair, validate_cluster_id};
+use crate::log::startup::{NodeOptions, Startup, check_no_unfinished_repair, validate_cluster_id};
 use crate::storage::checkpoint::properties::MetaProperties;
 use crate::types::NodeId;
 

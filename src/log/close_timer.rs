@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::group::client::PendingReply;
-use super::group::state_machine::OFFSETS_TOPIC;
+use super::metadata::state_machine::OFFSETS_TOPIC;
 use super::node::Node;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};

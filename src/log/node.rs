@@ -75,9 +75,13 @@ use std::thread::ThreadId;
 use std::{fmt, mem};
 
 use super::admin::topic_changes::Admin;
+use super::coordinator::runtime::CoordinatorRuntime;
+use super::fetch::partition_client::{LocalPartitionClient, PartitionClient};
 use super::fetch::read_service::ReadService;
+use super::group::client::GroupClient;
 use super::group::coordinator::GroupCoordinator;
 use super::group::local_route::LocalRoute;
+use super::manager::base_components::BaseComponents;
 use super::manager::local_topics::{LocalTopics, Topic};
 use super::manager::log_manager::LogManager;
 use super::manager::maintenance::Maintenance;
@@ -94,21 +98,17 @@ use super::produce::{BatchSender, SenderOptions, UnseenFailures};
 use super::runtime::environment::Environment;
 use super::runtime::scheduler::{NodeTasks, Scheduler};
 use super::runtime::thread_wait::ThreadWait;
-use super::startup::{BaseComponents, NodeOptions, open_standalone};
+use super::startup::{NodeOptions, open_standalone};
 use super::tier::manager::UploadManager;
+use super::transaction::client::TransactionClient;
+use super::transaction::coordinator::TransactionCoordinator;
+use super::transaction::standalone::StandaloneTransactions;
 use crate::clock::{Clock, MonotonicTime};
 use crate::error::{CloseReason, Error, Result};
 use crate::storage::checkpoint::properties::MetaProperties;
 use crate::types::TopicPartition;
 use crate::util::sync::{Mutex, MutexGuard, ProcessLocal};
 use crate::util::trace;
-
-use super::coordinator::runtime::CoordinatorRuntime;
-use super::fetch::partition_client::{LocalPartitionClient, PartitionClient};
-use super::group::client::GroupClient;
-use super::transaction::client::TransactionClient;
-use super::transaction::coordinator::TransactionCoordinator;
-use super::transaction::standalone::StandaloneTransactions;
 
 /// The components shared by a log and all its clients.
 pub(crate) struct Node {

@@ -11,11 +11,11 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::manager::base_components::BaseComponents;
 use super::manager::disk_reserve::DiskReserve;
 use super::manager::log_dir::{LogDir, METADATA_DIR, check_meta_properties};
 use super::manager::log_manager::{LogManager, LogManagerOptions};
 use super::metadata::cache::MetadataCache;
-use super::metadata::metadata_log::MetadataLog;
 use super::metadata::quorum_controller::QuorumController;
 use super::runtime::environment::{Environment, mix_seed};
 use super::runtime::scheduler::Scheduler;
@@ -147,7 +147,9 @@ impl<'a> Startup<'a> {
 
     /// Loads the metadata log, and checks that it belongs to a standalone log with the expected cluster id.
     fn load_standalone(&self, node_id: NodeId) -> Result<QuorumController> {
-        let controller = MetadataLog::open(&self.log_dir, &self.checkpoints, &self.options.clock)
+        let controller = self
+            .log_dir
+            .open_metadata_log(&self.checkpoints, &self.options.clock)
             .and_then(|log| QuorumController::open(log, node_id))
             .map_err(|error| as_metadata_error(&self.log_dir, error))?;
         let image = controller.image();
@@ -166,16 +168,6 @@ impl<'a> Startup<'a> {
         }
         Ok(controller)
     }
-}
-
-/// The components on which the controller builds, and what startup found in the directory.
-pub(crate) struct BaseComponents {
-    pub(crate) env: Arc<Environment>,
-    pub(crate) scheduler: Arc<Scheduler>,
-    pub(crate) metadata: Arc<MetadataCache>,
-    pub(crate) log_manager: Arc<LogManager>,
-    pub(crate) meta: Option<MetaProperties>,
-    pub(crate) was_clean: bool,
 }
 
 /// Locks the directory of a standalone log, and loads its controller.

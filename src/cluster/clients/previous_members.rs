@@ -9,9 +9,10 @@ use super::groups;
 use crate::cluster::process::LocalProcess;
 use crate::cluster::rpc::router::Router;
 use crate::log::group::coordinator::GroupCoordinator;
-use crate::log::group::state_machine::{OFFSETS_TOPIC, Restart};
+use crate::log::group::state_machine::Restart;
 use crate::log::leader::Leader;
 use crate::log::manager::local_topics::Topic;
+use crate::log::metadata::state_machine::OFFSETS_TOPIC;
 use crate::log::runtime::executor::{BoxFuture, join_all};
 use crate::util::trace;
 

@@ -20,7 +20,6 @@ use crate::error::{CloseReason, Error, ErrorKind, LogDirProblem, Result};
 use crate::ids::{DirectoryId, MetadataLogId, NodeEpoch};
 use crate::log::manager::log_dir::LogDir;
 use crate::log::metadata::feed::MetadataFeed;
-use crate::log::metadata::metadata_log::MetadataLog;
 use crate::log::metadata::quorum_controller::QuorumController;
 use crate::log::metadata::state_machine::{MetadataImage, PreviousRun};
 use crate::log::runtime::environment::mix_seed;
@@ -169,7 +168,7 @@ impl ClusterDirectory {
             &log_dir.directory,
             /* clean shutdown */ false,
         )?);
-        let log = MetadataLog::open(log_dir, &checkpoints, clock)?;
+        let log = log_dir.open_metadata_log(&checkpoints, clock)?;
         if config.voters.len() > 1 {
             log.partition().close_with_reason(CloseReason::LogClosed)?;
             checkpoints.save()?;

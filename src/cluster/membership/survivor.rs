@@ -16,7 +16,6 @@ use crate::clock::Clock;
 use crate::error::{CloseReason, Error, LogDirProblem, Result};
 use crate::ids::{DirectoryId, MetadataLogId, PartitionId};
 use crate::log::manager::log_dir::LogDir;
-use crate::log::metadata::metadata_log::MetadataLog;
 use crate::log::metadata::quorum::record::RaftRecord;
 use crate::log::metadata::quorum::{EntryId, ReplicaKey, VoterSet};
 use crate::log::metadata::state_machine::{MetadataImage, MetadataPosition};
@@ -127,7 +126,7 @@ impl Survivor {
         let was_clean = log_dir.remove_clean_shutdown_file()?;
         let checkpoints =
             Arc::new(OffsetCheckpoints::open(Arc::clone(&log_dir.storage), &log_dir.directory, was_clean)?);
-        let mut log = MetadataLog::open(log_dir, &checkpoints, clock)?;
+        let mut log = log_dir.open_metadata_log(&checkpoints, clock)?;
         let (mut raft_log, _) = log.load()?;
 
         // The voter's identity is replaced too, so that it does not matter whether the old one is intact.

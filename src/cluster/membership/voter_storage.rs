@@ -145,7 +145,7 @@ impl VoterStorage {
         has_joined_cluster: bool,
     ) -> Result<Option<LocalVoter>> {
         let identity = VoterIdentity::read(log_dir)?;
-        let log = MetadataLog::open(log_dir, &self.checkpoints, &self.clock)?;
+        let log = log_dir.open_metadata_log(&self.checkpoints, &self.clock)?;
         let is_newly_formatted = identity.is_some() && !has_joined_cluster;
         // An empty log may have lost its segments and the votes in them. With the same identity, this node could then
         // vote twice in one epoch, so the log is not used.
@@ -196,7 +196,7 @@ impl VoterStorage {
 
     fn create_log(&self, log_dir: &LogDir) -> Result<MetadataLog> {
         self.remove_checkpoints()?;
-        MetadataLog::open(log_dir, &self.checkpoints, &self.clock)
+        log_dir.open_metadata_log(&self.checkpoints, &self.clock)
     }
 
     /// Creates the controller and the consensus protocol on an open metadata log.

@@ -15,9 +15,9 @@ use super::{GroupLag, LagAlert, LagMonitor, LagMonitorBuilder, MonitorRegistry, 
 use crate::clock::{Clock, ManualClock};
 use crate::config::{Retention, TopicConfig};
 use crate::error::Result;
-use crate::log::group::state_machine::{OFFSETS_TOPIC, OffsetAndMetadata};
+use crate::log::group::state_machine::OffsetAndMetadata;
 use crate::log::metadata::internal_topics::STANDALONE_PARTITIONS;
-use crate::log::metadata::state_machine::Command;
+use crate::log::metadata::state_machine::{Command, OFFSETS_TOPIC};
 use crate::log::node::Node;
 use crate::log::state_machine::partition_for::partition_for;
 use crate::partition::Partition;

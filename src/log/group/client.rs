@@ -26,13 +26,13 @@ use crate::log::group::state_machine::{
     Command, CommittedOffsets, Contact, GroupList, GroupSnapshot, GroupSummary, HeartbeatIntent, HeartbeatRequest,
     HeartbeatResponse, MAX_GRACE_PERIOD, MemberIdentity, MemberReport, OffsetAndMetadata, Reply,
 };
+use crate::log::manager::base_components::BaseComponents;
 use crate::log::manager::local_topics::{LocalTopics, Topic};
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{BoxFuture, Task, join_all, race};
 use crate::log::runtime::next_deadline::earlier;
 use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::log::runtime::scheduler::Scheduler;
-use crate::log::startup::BaseComponents;
 use crate::log::state_machine::ProducerIdentity;
 use crate::types::{Offset, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;

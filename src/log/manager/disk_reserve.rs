@@ -20,8 +20,8 @@ use bytes::Bytes;
 
 use super::log_dir::METADATA_DIR;
 use crate::error::{Error, Result, is_out_of_space};
+use crate::log::metadata::state_machine::STATE_TOPIC;
 use crate::log::metadata::state_machine::is_internal;
-use crate::log::transaction::state_machine::STATE_TOPIC;
 use crate::partition::journal;
 use crate::storage::directory::PROBE_FILE_NAME;
 use crate::storage::{BootId, DirEntry, FileStorage, LockMode, Storage, StorageFile, StorageLock};

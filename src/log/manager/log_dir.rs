@@ -27,11 +27,14 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crate::clock::Clock;
 use crate::config::MAX_PARTITIONS;
 use crate::error::{Error, LogDirProblem, Result};
 use crate::ids::{DirectoryId, NodeEpoch};
 use crate::log::manager::backup_dir;
 use crate::log::metadata::format_check::check_formats;
+use crate::log::metadata::metadata_log::MetadataLog;
+use crate::partition::OffsetCheckpoints;
 use crate::partition::journal::JournalStamp;
 use crate::partition::{CheckpointKind, FLAGS_FILE, is_own_file, is_tier_file};
 use crate::segment::SegmentFileName;
@@ -159,6 +162,15 @@ impl LogDir {
 
     pub(crate) fn error(&self, reason: LogDirProblem) -> Error {
         Error::InvalidLogDir { path: self.directory.clone(), reason }
+    }
+
+    /// Opens the metadata log, creating it if necessary.
+    pub(crate) fn open_metadata_log(
+        &self,
+        checkpoints: &Arc<OffsetCheckpoints>,
+        clock: &Arc<dyn Clock>,
+    ) -> Result<MetadataLog> {
+        MetadataLog::open(&self.storage, &self.directory, checkpoints, clock)
     }
 
     /// Reads `meta.properties`, or returns `None` if it does not exist.

@@ -1,6 +1,7 @@
 //! Manages the log directory and its partitions: opening, flushing, compaction, retention and disk space.
 
 pub(crate) mod backup_dir;
+pub(crate) mod base_components;
 pub(crate) mod batch_file;
 pub(crate) mod disk_reserve;
 #[cfg_attr(not(feature = "tiering"), path = "eviction_disabled.rs")]

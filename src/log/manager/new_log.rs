@@ -10,7 +10,6 @@ use crate::clock::Clock;
 use crate::config::PartitionConfig;
 use crate::error::{CloseReason, Error, LogDirProblem, Result};
 use crate::ids::DirectoryId;
-use crate::log::metadata::metadata_log::MetadataLog;
 use crate::log::metadata::quorum_controller::QuorumController;
 use crate::log::metadata::state_machine::{Command, MetadataImage};
 use crate::partition::{CheckpointKind, LogContext, OffsetCheckpoints, Partition, PartitionKind};
@@ -71,7 +70,7 @@ impl NewLog {
         commands: Vec<Command>,
     ) -> Result<sync::Arc<MetadataImage>> {
         let node_id = NodeId::default();
-        let metadata_log = MetadataLog::open(&self.dir, &self.checkpoints, &self.clock)?;
+        let metadata_log = self.dir.open_metadata_log(&self.checkpoints, &self.clock)?;
         let mut controller = QuorumController::open(metadata_log, node_id)?;
         let now = self.clock.now();
         // Run the controller once without inputs, so that this node, the only voter, completes its election.

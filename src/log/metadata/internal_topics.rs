@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use crate::config::{CleanupPolicy, ClusterConfig, Durability, TopicConfig};
 use crate::error::{Error, Result};
-use crate::log::group::state_machine::OFFSETS_TOPIC;
-use crate::log::transaction::state_machine::MAX_STATE_BATCH_BYTES;
+use crate::log::metadata::state_machine::OFFSETS_TOPIC;
 
 /// The partition count in a standalone log, which has no other nodes to spread its coordinators over.
 pub(crate) const STANDALONE_PARTITIONS: u32 = 1;
@@ -17,6 +16,9 @@ const SEGMENT_BYTES: u32 = 100 << 20;
 /// The batch size limit of the offsets topic. It is large enough for the concurrent commits of many members to fit in
 /// one batch.
 const MAX_OFFSETS_BATCH_BYTES: u32 = 64 << 20;
+/// The batch size limit of the transactions' topic. It fits a record that lists every partition of the largest
+/// transaction.
+const MAX_STATE_BATCH_BYTES: u32 = 16 << 20;
 /// The coordinators read their partitions from the start, so they need no tombstone for long.
 const DELETE_RETENTION: Duration = Duration::from_hours(24);
 

@@ -19,22 +19,21 @@
 //! snapshot marker has been appended to the log. Until then it is kept in `received-snapshot.taffrail`, in the same
 //! format.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::feed::{Snapshot, encode_snapshot, parse_snapshot};
 use crate::clock::Clock;
 use crate::config::{Durability, PartitionConfig};
 use crate::error::{Error, Result, Unreadable};
-use crate::log::manager::log_dir::{LogDir, METADATA_DIR};
 use crate::log::metadata::quorum::record::RaftRecord;
 use crate::log::metadata::quorum::{EntryId, Persist, RaftLog, RaftLogLoader};
 pub(crate) use crate::log::metadata::state_machine::MAX_SNAPSHOT_BYTES;
 use crate::partition::{AppendTicket, LogContext, OffsetCheckpoints, Partition, PartitionKind, ReadLimit, ReadOptions};
 use crate::record::builder::{BatchBuilder, Record};
 use crate::storage::checkpoint::{check_readable_size, read_framed, write_framed};
-use crate::storage::directory::make_private;
-use crate::storage::formats;
+use crate::storage::directory::{METADATA_DIR, make_private, sync_directory};
+use crate::storage::{Storage, formats};
 use crate::types::{Offset, TopicId};
 use crate::util::trace;
 
@@ -52,16 +51,21 @@ const REWRITE_BATCH_BYTES: usize = 512 << 10;
 #[derive(Debug)]
 pub(crate) struct MetadataLog {
     partition: Partition,
-    storage: Arc<dyn crate::storage::Storage>,
-    path: std::path::PathBuf,
+    storage: Arc<dyn Storage>,
+    path: PathBuf,
     clock: Arc<dyn Clock>,
     builder: BatchBuilder,
 }
 
 impl MetadataLog {
-    /// Opens the metadata partition, creating it if necessary.
-    pub(crate) fn open(log_dir: &LogDir, checkpoints: &Arc<OffsetCheckpoints>, clock: &Arc<dyn Clock>) -> Result<Self> {
-        let path = log_dir.path(METADATA_DIR);
+    /// Opens the metadata partition of the log in `directory`, creating it if necessary.
+    pub(crate) fn open(
+        storage: &Arc<dyn Storage>,
+        directory: &Path,
+        checkpoints: &Arc<OffsetCheckpoints>,
+        clock: &Arc<dyn Clock>,
+    ) -> Result<Self> {
+        let path = directory.join(METADATA_DIR);
         let context = LogContext {
             checkpoints: Arc::clone(checkpoints),
             topic_id: METADATA_TOPIC_ID,
@@ -75,14 +79,14 @@ impl MetadataLog {
             .max_message_bytes(SEGMENT_BYTES);
         let partition = Partition::builder(&path)
             .config(config)
-            .storage(Arc::clone(&log_dir.storage))
+            .storage(Arc::clone(storage))
             .clock(Arc::clone(clock))
             .in_log(context)
             .open()?;
-        log_dir.sync()?;
+        sync_directory(&**storage, directory)?;
         Ok(Self {
             partition,
-            storage: Arc::clone(&log_dir.storage),
+            storage: Arc::clone(storage),
             path,
             clock: Arc::clone(clock),
             builder: BatchBuilder::new(),

@@ -12,11 +12,11 @@ use std::sync::Arc;
 use super::controller_client::{ControllerClient, ControllerMode};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, OtherError, Result};
+use crate::log::manager::base_components::BaseComponents;
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::metadata::state_machine::{Command, PRODUCER_ID_BLOCK_SIZE, Reply};
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Scheduler;
-use crate::log::startup::BaseComponents;
 use crate::types::ProducerId;
 use crate::util::sync::{Mutex, Notify};
 

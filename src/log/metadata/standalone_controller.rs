@@ -14,13 +14,13 @@ use super::internal_topics::internal_topic_config;
 use super::quorum_controller::QuorumController;
 use crate::error::{Error, Result};
 use crate::ids::DirectoryId;
+use crate::log::manager::base_components::BaseComponents;
 use crate::log::manager::log_manager::{LogManager, TopicErrors};
 use crate::log::manager::topic_import::{TopicImport, find_imports};
 use crate::log::metadata::state_machine::{
     Action, Command, MetadataImage, Reply, SKIPPED_PRODUCER_IDS, epoch_after_restore, is_internal,
 };
 use crate::log::runtime::environment::{Environment, mix_seed};
-use crate::log::startup::BaseComponents;
 use crate::log::state_machine::StateMachine;
 use crate::partition::DiskFullHandler as _;
 use crate::storage::checkpoint::properties::MetaProperties;

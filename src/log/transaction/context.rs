@@ -6,13 +6,14 @@
 use std::sync::Arc;
 
 use super::marker_write::MarkerWrite;
-use super::state_machine::{Action, Command, Reply, STATE_TOPIC, TransactionCoordinatorShard};
+use super::state_machine::{Action, Command, Reply, TransactionCoordinatorShard};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::ClusterConfig;
 use crate::log::coordinator::runtime::{CoordinatorContext, CoordinatorKind};
 use crate::log::coordinator::shard_driver::Responder;
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
 use crate::log::metadata::internal_topics::STANDALONE_PARTITIONS;
+use crate::log::metadata::state_machine::STATE_TOPIC;
 use crate::log::runtime::completion::Completion;
 use crate::log::runtime::next_deadline::earlier;
 use crate::log::state_machine::{ProducerIdentity, StateMachine};

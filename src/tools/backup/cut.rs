@@ -22,8 +22,9 @@ use bytes::Bytes;
 
 use crate::config::PartitionConfig;
 use crate::error::Result;
-use crate::log::group::state_machine::{Event as GroupEvent, GroupCoordinatorShard, OFFSETS_TOPIC};
+use crate::log::group::state_machine::{Event as GroupEvent, GroupCoordinatorShard};
 use crate::log::manager::backup_dir::FileCopy;
+use crate::log::metadata::state_machine::OFFSETS_TOPIC;
 use crate::log::metadata::state_machine::is_internal;
 use crate::log::state_machine::CoordinatorShard;
 use crate::log::transaction::state_machine::{

@@ -14,9 +14,9 @@ use crate::clock::ClockReading;
 use crate::error::Result;
 use crate::log::coordinator::shard_loader::LoadedShard;
 use crate::log::group::state_machine::{
-    Command as GroupCommand, Event as GroupEvent, GroupCoordinatorShard, OFFSETS_TOPIC, OffsetCommit,
+    Command as GroupCommand, Event as GroupEvent, GroupCoordinatorShard, OffsetCommit,
 };
-use crate::log::metadata::state_machine::TopicImage;
+use crate::log::metadata::state_machine::{OFFSETS_TOPIC, TopicImage};
 use crate::log::state_machine::partition_for::partition_for;
 use crate::log::state_machine::{CoordinatorRecord, CoordinatorShard, ProducerIdentity, StateMachine};
 use crate::log::transaction::state_machine::{

@@ -9,10 +9,11 @@ use crate::consumer::CommittedOffset;
 use crate::error::{Error, Result};
 use crate::lag::GroupLag;
 use crate::log::admin::groups::{GroupDescription, GroupListing, GroupOffset, group_description, group_offset};
-use crate::log::group::state_machine::{AssignableTopic, Command, OFFSETS_TOPIC, TopicsSnapshot};
+use crate::log::group::state_machine::{AssignableTopic, Command, TopicsSnapshot};
 use crate::log::log::{Log, LogBuilder};
 use crate::log::manager::backup_dir::{BackupInfo, FileList, backup_info};
 use crate::log::manager::local_topics::TopicNames;
+use crate::log::metadata::state_machine::OFFSETS_TOPIC;
 use crate::log::state_machine::partition_for::partition_for;
 use crate::partition::{LogSource, ReadOnlyPartition};
 #[cfg(feature = "tiering")]

@@ -24,7 +24,6 @@ use crate::log::manager::log_dir::{
     LogDir, META_PROPERTIES_FILE, METADATA_DIR, NODE_STATE_FILE, REPAIR_MARKER_FILE, VOTER_FILE,
 };
 use crate::log::metadata::feed::Snapshot;
-use crate::log::metadata::metadata_log::MetadataLog;
 use crate::log::metadata::quorum::RaftLog;
 use crate::partition::{
     LogContext, OffsetCheckpoints, PartitionKind, PartitionVerifier, Problem, ProblemKind, StoredCheckpoints,
@@ -299,7 +298,7 @@ fn replace_metadata(
     }
     sync_directory(storage, &directory)?;
     checkpoints.remove(&TopicPartition::from_directory_name(METADATA_DIR)?);
-    let mut log = MetadataLog::open(log_dir, checkpoints, &(Arc::new(SystemClock) as Arc<dyn Clock>))?;
+    let mut log = log_dir.open_metadata_log(checkpoints, &(Arc::new(SystemClock) as Arc<dyn Clock>))?;
     match snapshot {
         Some((last_included, bytes)) => log.write_snapshot(raft_log, *last_included, bytes)?,
         None => log.append_all(raft_log)?,

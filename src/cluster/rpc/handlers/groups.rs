@@ -157,8 +157,7 @@ mod tests {
     use crate::cluster::peers::testing::new_router;
     use crate::config::TopicConfig;
     use crate::error::{Error, OtherError};
-    use crate::log::group::state_machine::OFFSETS_TOPIC;
-    use crate::log::metadata::state_machine::Command as AdminCommand;
+    use crate::log::metadata::state_machine::{Command as AdminCommand, OFFSETS_TOPIC};
     use crate::log::node::Node;
     use crate::protocol::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
     use crate::types::{LeaderEpoch, NodeId, TopicId};

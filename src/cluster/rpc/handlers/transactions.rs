@@ -10,11 +10,11 @@ use crate::cluster::rpc::router::{RequestContext, Router};
 use crate::cluster::transaction::marker_channel::MarkerChannel;
 use crate::error::{Error, Result};
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
+use crate::log::metadata::state_machine::STATE_TOPIC;
 use crate::log::state_machine::ProducerIdentity;
 use crate::log::transaction::client::expect_identity;
 use crate::log::transaction::coordinator::{Resolution, TransactionCoordinator};
 use crate::log::transaction::request::TxnRequest;
-use crate::log::transaction::state_machine::STATE_TOPIC;
 use crate::protocol::{
     AddPartitionsToTxnRequest, AddPartitionsToTxnResponse, EndTxnRequest, EndTxnResponse, InitProducerIdRequest,
     InitProducerIdResponse, PartitionError, RenewLeaseRequest, RenewLeaseResponse, ResolveTransactionRequest,

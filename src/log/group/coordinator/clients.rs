@@ -8,9 +8,10 @@ use super::{GroupCoordinator, GroupRequest, VerifiedAt};
 use crate::error::{Error, OtherError, Result};
 use crate::log::coordinator::client_timeout::with_client_timeout;
 use crate::log::group::state_machine::{
-    ClassicReply, ClassicRequest, Command, GroupCoordinatorShard, GroupSummary, OFFSETS_TOPIC, Reply,
+    ClassicReply, ClassicRequest, Command, GroupCoordinatorShard, GroupSummary, Reply,
 };
 use crate::log::manager::local_topics::{LocalTopics, Target};
+use crate::log::metadata::state_machine::OFFSETS_TOPIC;
 use crate::types::{Offset, ProducerId, TopicId};
 
 /// The timeout for the controller to confirm an election. After it, the client gets `NOT_COORDINATOR`.

@@ -14,11 +14,11 @@ use crate::log::coordinator::runtime::{CoordinatorContext, CoordinatorKind};
 use crate::log::coordinator::shard_driver::{Input, Responder};
 use crate::log::group::state_machine::{
     Action, AssignableTopic, Command, GroupCoordinatorShard, HeartbeatIntent, HeartbeatRequest, MemberDetails,
-    MemberReport, OFFSETS_TOPIC, Reply, TopicsSnapshot,
+    MemberReport, Reply, TopicsSnapshot,
 };
 use crate::log::metadata::cache::MetadataCache;
 use crate::log::metadata::internal_topics::STANDALONE_PARTITIONS;
-use crate::log::metadata::state_machine::{MetadataImage, PartitionImage, TopicImage, is_internal};
+use crate::log::metadata::state_machine::{MetadataImage, OFFSETS_TOPIC, PartitionImage, TopicImage, is_internal};
 use crate::log::runtime::completion::Completion;
 use crate::log::state_machine::StateMachine;
 use crate::types::ProducerId;

@@ -26,14 +26,14 @@ use crate::log::coordinator::runtime::{CoordinatorKind, CoordinatorRuntime, shar
 use crate::log::coordinator::shard_driver::{Input, Responder};
 use crate::log::coordinator::txn_marker::{MarkerResponder, TxnMarkerEntry};
 use crate::log::group::state_machine::{
-    Command, Contact, GroupList, HeartbeatRequest, HeartbeatResponse, OFFSETS_TOPIC, OffsetAndMetadata, Reply, Restart,
-    TopicsSnapshot,
+    Command, Contact, GroupList, HeartbeatRequest, HeartbeatResponse, OffsetAndMetadata, Reply, Restart, TopicsSnapshot,
 };
+use crate::log::manager::base_components::BaseComponents;
 use crate::log::metadata::controller_client::ControllerClient;
+use crate::log::metadata::state_machine::OFFSETS_TOPIC;
 use crate::log::runtime::completion::Completion;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{BoxFuture, join_all};
-use crate::log::startup::BaseComponents;
 use crate::log::state_machine::ProducerIdentity;
 use crate::types::{LeaderEpoch, Offset, ProducerId, TopicId, TopicPartition};
 use crate::util::sync::{Mutex, MutexGuard, Notify};

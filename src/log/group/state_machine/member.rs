@@ -31,7 +31,6 @@
 
 use std::time::Duration;
 
-use super::OFFSETS_TOPIC;
 use super::partition_set::PartitionSet;
 use super::protocol::{
     Epoch, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, Incarnation, MemberDetails, MemberIdentity,
@@ -39,6 +38,7 @@ use super::protocol::{
 };
 use crate::clock::{MonotonicTime, SteppedClock};
 use crate::error::{Error, MembershipProblem, Result};
+use crate::log::metadata::state_machine::OFFSETS_TOPIC;
 use crate::types::TopicId;
 use crate::util::random::Random;
 

@@ -148,9 +148,6 @@ pub(crate) use state::GroupCoordinatorShard;
 pub(crate) use topics::{AssignableTopic, TopicsSnapshot, compile_pattern};
 pub(crate) use validation::{check_details, check_group_id, check_timeout};
 
-/// The internal topic that stores group metadata and committed offsets.
-pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
-
 /// Maximum size of a committed offset's metadata (Kafka's `offset.metadata.max.bytes`).
 pub(crate) const MAX_OFFSET_METADATA_BYTES: usize = 4096;
 

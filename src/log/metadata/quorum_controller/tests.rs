@@ -90,7 +90,7 @@ impl Fixture {
         let log_dir = LogDir::open(storage.shared(), path, None).unwrap();
         let checkpoints =
             Arc::new(OffsetCheckpoints::open(storage.shared(), path, /* clean shutdown */ false).unwrap());
-        let log = MetadataLog::open(&log_dir, &checkpoints, &clock).unwrap();
+        let log = log_dir.open_metadata_log(&checkpoints, &clock).unwrap();
         let script = Arc::default();
         let shared = Arc::clone(&script);
         let factory: QuorumFactory = Box::new(move |_, _| Ok(Box::new(ScriptedQuorum(Arc::clone(&shared)))));

@@ -69,7 +69,9 @@ pub(crate) use image::settings::{SettingName, Settings};
 pub(crate) use image::{MetadataImage, TopicImage};
 pub(crate) use loss_report::LossReport;
 pub(crate) use membership::MAX_PEER_ADDRESS_BYTES;
-pub(crate) use names::{check_allowed_topic_name, check_cluster_id, check_topic_id, is_internal};
+pub(crate) use names::{
+    OFFSETS_TOPIC, STATE_TOPIC, check_allowed_topic_name, check_cluster_id, check_topic_id, is_internal,
+};
 pub(crate) use node::{NodeImage, NodeStatus};
 pub(crate) use partition::{PartitionImage, PartitionOrigin, PendingRemoval, Reassignment};
 pub(crate) use planner::{Targets, nodes_awaiting_rebalance, plan_drain, plan_rebalance, plan_replication_factor};

@@ -2,10 +2,13 @@
 
 use crate::types::{TopicId, check_topic_name};
 
+/// The internal topic that stores group metadata and committed offsets.
+pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
+/// The internal topic that stores transaction state.
+pub(crate) const STATE_TOPIC: &str = "__transaction_state";
 /// The coordinators' state topics, which are created on demand. They must stay compacted. Their partition count must
 /// not change, because group ids and transactional ids are mapped to partitions by hash.
-const INTERNAL_TOPICS: &[&str] = &[OFFSETS_TOPIC, "__transaction_state"];
-pub(super) const OFFSETS_TOPIC: &str = "__consumer_offsets";
+const INTERNAL_TOPICS: &[&str] = &[OFFSETS_TOPIC, STATE_TOPIC];
 /// Prefixes reserved for taffrail's own directories and for Kafka's metadata log.
 const RESERVED_PREFIXES: &[&str] = &["__taffrail_", "__cluster_metadata"];
 

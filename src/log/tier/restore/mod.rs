@@ -25,11 +25,10 @@ use self::source::{MAX_ATTEMPTS, NewCatalog, Source, Takeover};
 use crate::config::BucketAccess;
 use crate::error::{Error, LogDirProblem, Result, TierProblem};
 use crate::ids::DirectoryId;
-use crate::log::group::state_machine::OFFSETS_TOPIC;
 use crate::log::manager::log_dir::RESTORE_MARKER_FILE;
 use crate::log::manager::new_log::{NewLog, TargetListing};
 use crate::log::metadata::state_machine::{
-    BucketIdentity, Command, TopicImage, check_allowed_topic_name, check_topic_id, is_internal,
+    BucketIdentity, Command, OFFSETS_TOPIC, TopicImage, check_allowed_topic_name, check_topic_id, is_internal,
 };
 use crate::log::runtime::environment::mix_seed;
 use crate::log::runtime::scheduler::Scheduler;

@@ -61,12 +61,6 @@ pub(crate) use lease::RENEWAL_INTERVAL;
 use state::PartitionsByTopic;
 pub(crate) use state::{BumpReason, TransactionCoordinatorShard, TransactionMetadata, TransactionState};
 
-/// The internal topic that stores transaction state.
-pub(crate) const STATE_TOPIC: &str = "__transaction_state";
-
-/// The batch size limit of [`STATE_TOPIC`], which fits a record that lists every partition of the largest transaction.
-pub(crate) const MAX_STATE_BATCH_BYTES: u32 = 16 << 20;
-
 /// Kafka's default for `transaction.max.timeout.ms`.
 pub(crate) const MAX_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 

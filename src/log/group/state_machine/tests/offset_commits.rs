@@ -1,6 +1,7 @@
 //! Tests committing, fetching, resetting and deleting offsets, with and without transactions.
 
 use super::*;
+use crate::log::metadata::state_machine::OFFSETS_TOPIC;
 
 fn fetch(harness: &mut Harness, topics: &[&str], require_stable: bool) -> Result<Vec<u64>> {
     let partitions = Some(topics.iter().map(|topic| partition(topic)).collect());
