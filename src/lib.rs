@@ -162,19 +162,37 @@ pub mod cluster;
 #[cfg(feature = "log")]
 pub mod consumer;
 #[cfg(feature = "log")]
+mod controller;
+#[cfg(feature = "log")]
+mod coordinator;
+#[cfg(feature = "log")]
+mod directory;
+#[cfg(feature = "log")]
+mod group;
+#[cfg(feature = "log")]
 pub mod lag;
 #[cfg(feature = "log")]
 mod log;
 #[cfg(feature = "log")]
+mod metadata;
+#[cfg(feature = "log")]
+mod node;
+#[cfg(feature = "log")]
 pub mod producer;
 #[cfg(feature = "log")]
 mod protocol;
+#[cfg(feature = "log")]
+mod runtime;
+#[cfg(feature = "log")]
+mod state_machine;
 #[cfg(feature = "testkit")]
 pub mod testkit;
 #[cfg(feature = "tiering")]
 pub mod tiering;
 #[cfg(feature = "tools")]
 pub mod tools;
+#[cfg(feature = "log")]
+mod transaction;
 #[cfg(feature = "wire")]
 pub mod wire;
 
@@ -194,7 +212,7 @@ pub use types::{Acks, Compression, IsolationLevel, NodeId, Offset, Timestamp, To
 pub use self::{
     config::TopicConfig,
     consumer::{Consumer, ConsumerRecord, ConsumerRecords, Reader, StartOffset},
-    log::log::{Log, LogBuilder},
+    log::{Log, LogBuilder},
     producer::{Appender, Delivery, Producer, RecordMetadata, TransactionalProducer},
 };
 

@@ -15,10 +15,10 @@ use crate::config::ClusterConfig;
 #[cfg(doc)]
 use crate::error::Error;
 use crate::error::Result;
-use crate::log::log::{Log, LogBuilder, NodeOpener};
-use crate::log::metadata::quorum::{MetadataQuorum, QuorumContext};
-use crate::log::node::Node;
-use crate::log::startup::NodeOptions;
+use crate::log::{Log, LogBuilder, NodeOpener};
+use crate::metadata::quorum::{MetadataQuorum, QuorumContext};
+use crate::node::Node;
+use crate::node::startup::NodeOptions;
 use crate::types::NodeId;
 
 impl LogBuilder {

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use crate::clock::{ClockReading, MonotonicTime, WallBounds};
 use crate::config::invalid_setting;
-use crate::log::metadata::state_machine::MetadataImage;
-use crate::log::runtime::background_errors::report_error;
-use crate::log::runtime::environment::Environment;
+use crate::metadata::state_machine::MetadataImage;
+use crate::runtime::background_errors::report_error;
+use crate::runtime::environment::Environment;
 use crate::types::{NodeId, Timestamp};
 use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;

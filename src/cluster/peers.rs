@@ -22,22 +22,22 @@ use super::transaction::routing::ClusterTransactions;
 use crate::cluster::rpc::appender::LeaderAppender;
 use crate::cluster::transaction::marker_channel::MarkerChannel;
 use crate::config::ClusterConfig;
-use crate::log::fetch::partition_client::PartitionClient;
-use crate::log::fetch::read_service::ReadService;
-use crate::log::group::client::{CoordinatorRoute, GroupClient};
-use crate::log::group::coordinator::GroupCoordinator;
-use crate::log::manager::local_topics::LocalTopics;
-use crate::log::manager::retention_holds::HoldingGroups;
-use crate::log::manager::retention_loss::LossHistory;
-use crate::log::metadata::cache::MetadataCache;
-use crate::log::metadata::controller_client::{ControllerClient, Membership};
-use crate::log::metadata::producer_ids::ProducerIdManager;
-use crate::log::peers::Peers;
-use crate::log::produce::{BatchSender, SenderOptions};
-use crate::log::runtime::scheduler::{NetworkPoller, Scheduler};
-use crate::log::transaction::client::TransactionClient;
-use crate::log::transaction::coordinator::TransactionMode;
+use crate::controller::client::{ControllerClient, Membership};
+use crate::controller::producer_ids::ProducerIdManager;
+use crate::directory::local_topics::LocalTopics;
+use crate::directory::retention_loss::LossHistory;
+use crate::group::client::{CoordinatorRoute, GroupClient};
+use crate::group::coordinator::GroupCoordinator;
+use crate::metadata::cache::MetadataCache;
+use crate::node::fetch::partition_client::PartitionClient;
+use crate::node::fetch::read_service::ReadService;
+use crate::node::peers::Peers;
+use crate::node::produce::{BatchSender, SenderOptions};
+use crate::node::retention_holds::HoldingGroups;
 use crate::partition::DecompressionSlots;
+use crate::runtime::scheduler::{NetworkPoller, Scheduler};
+use crate::transaction::client::TransactionClient;
+use crate::transaction::coordinator::TransactionMode;
 
 /// Registers the handlers of each component, and creates its client.
 pub(super) struct ClusterPeers {
@@ -181,8 +181,8 @@ pub(super) mod testing {
 
     use super::{Arc, ClusterPeers, Router};
     use crate::cluster::transport::InProcessNetwork;
-    use crate::log::node::Node;
-    use crate::log::runtime::environment::Environment;
+    use crate::node::Node;
+    use crate::runtime::environment::Environment;
     use crate::storage::MemoryStorage;
 
     /// Returns the router of a node in a cluster.

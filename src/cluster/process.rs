@@ -2,8 +2,8 @@
 
 use std::sync::OnceLock;
 
+use crate::group::state_machine::{NodeProcess, Restart};
 use crate::ids::NodeEpoch;
-use crate::log::group::state_machine::{NodeProcess, Restart};
 use crate::types::NodeId;
 use crate::util::sync::Notify;
 

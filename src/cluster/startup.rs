@@ -12,13 +12,13 @@ use super::rpc::handlers;
 use super::rpc::router::Router;
 use super::rpc::transport_monitor::{MonitoredTransport, NamedTransport};
 use crate::config::{ClusterConfig, invalid_setting};
+use crate::controller::client::ControllerMode;
+use crate::directory::base_components::BaseComponents;
+use crate::directory::log_dir::{LogDir, METADATA_DIR, NODE_STATE_FILE, check_meta_properties};
 use crate::error::{Error, LogDirProblem, Result};
-use crate::log::manager::base_components::BaseComponents;
-use crate::log::manager::log_dir::{LogDir, METADATA_DIR, NODE_STATE_FILE, check_meta_properties};
-use crate::log::metadata::controller_client::ControllerMode;
-use crate::log::node::Node;
-use crate::log::runtime::scheduler::Scheduler;
-use crate::log::startup::{NodeOptions, Startup, check_no_unfinished_repair, validate_cluster_id};
+use crate::node::Node;
+use crate::node::startup::{NodeOptions, Startup, check_no_unfinished_repair, validate_cluster_id};
+use crate::runtime::scheduler::Scheduler;
 use crate::storage::checkpoint::properties::MetaProperties;
 use crate::types::NodeId;
 
@@ -40,7 +40,7 @@ pub(crate) fn open_member(
     let (log_dir, meta) = lock_directory(&options, node_id, &config)?;
     #[cfg(feature = "tiering")]
     if options.tier.store.is_none() {
-        crate::log::manager::store_checks::check_no_tiered_replica(&log_dir)?;
+        crate::directory::store_checks::check_no_tiered_replica(&log_dir)?;
     }
     let mut directory =
         ClusterDirectory::open(&log_dir, node_id, &config, member.format_if_empty, &*options.clock, options.seed)?;

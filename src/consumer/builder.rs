@@ -18,12 +18,12 @@ use super::processing_manager::ProcessingManager;
 use super::rebalance::RebalanceListener;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
-use crate::log::group::state_machine::{
+use crate::group::state_machine::{
     Assignor, DEFAULT_MAX_POLL_INTERVAL, MemberConfig, MemberDetails, Subscription, check_group_id,
 };
-use crate::log::node::Node;
-use crate::log::runtime::call_order::Subject;
-use crate::log::runtime::turn::Turn;
+use crate::node::Node;
+use crate::runtime::clients::call_order::Subject;
+use crate::runtime::clients::turn::Turn;
 use crate::types::{IsolationLevel, TopicPartition};
 use crate::util::collections::SortedSet;
 

@@ -5,8 +5,8 @@ use std::hash::{Hash, Hasher};
 use super::position::Position;
 use crate::clock::MonotonicTime;
 use crate::error::Result;
-use crate::log::group::state_machine::{self, OffsetCommit};
-use crate::log::node::Node;
+use crate::group::state_machine::{self, OffsetCommit};
+use crate::node::Node;
 use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 
 /// A consumer group's committed offset for one partition. Equivalent to Kafka's `OffsetAndMetadata`.

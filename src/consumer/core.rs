@@ -17,7 +17,7 @@ use super::processing_manager::{AwaitedRecord, Drained, ProcessingManager};
 use super::subscription_state::{PartitionSelector, TopicPartitionState};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, MembershipProblem, OtherError, Result};
-use crate::log::group::state_machine::{GroupSnapshot, PartitionSet, PendingRevocation, TransactionOffsets};
+use crate::group::state_machine::{GroupSnapshot, PartitionSet, PendingRevocation, TransactionOffsets};
 use crate::types::TopicPartition;
 use crate::util::sync::signal_waker;
 

@@ -7,14 +7,14 @@ use super::fetcher::Fetcher;
 use super::membership::MembershipManager;
 use crate::config::invalid_setting;
 use crate::config::settings::closest_name;
+use crate::coordinator::keep_alive::KeepAlive;
 use crate::error::{Error, MembershipProblem, Result};
-use crate::log::close_timer::CloseTimer;
-use crate::log::coordinator::keep_alive::KeepAlive;
-use crate::log::group::state_machine::{
+use crate::group::state_machine::{
     Epoch, MemberConfig, MemberDetails, MemberIdentity, PartitionSet, Subscription, check_details, check_timeout,
 };
-use crate::log::metadata::state_machine::is_internal;
-use crate::log::node::Node;
+use crate::metadata::state_machine::is_internal;
+use crate::node::Node;
+use crate::node::close_timer::CloseTimer;
 use crate::types::TopicPartition;
 use crate::util::trace;
 

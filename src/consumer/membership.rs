@@ -14,15 +14,15 @@ use std::time::Duration;
 
 use crate::clock::MonotonicTime;
 use crate::error::{CloseReason, Error, MembershipProblem, Result};
-use crate::log::close_timer::CloseTimer;
-use crate::log::group::client::PendingReply;
-use crate::log::group::coordinator::{LocalMember, LocalMemberId};
-use crate::log::group::state_machine::{
+use crate::group::client::PendingReply;
+use crate::group::coordinator::{LocalMember, LocalMemberId};
+use crate::group::state_machine::{
     AssignmentChanges, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, MemberConfig, MemberIdentity,
     MemberStateMachine, OffsetsOwner, PartitionSet, PendingRevocation, Subscription,
 };
-use crate::log::node::Node;
-use crate::log::runtime::scheduler::COMPLETION_POLL_INTERVAL;
+use crate::node::Node;
+use crate::node::close_timer::CloseTimer;
+use crate::runtime::scheduler::COMPLETION_POLL_INTERVAL;
 use crate::util::random::Random;
 use crate::util::sync::{self, Mutex, Signal};
 use crate::util::trace;
@@ -392,8 +392,8 @@ mod tests {
     use super::*;
     use crate::clock::ManualClock;
     use crate::config::TopicConfig;
-    use crate::log::group::state_machine::MemberDetails;
-    use crate::log::metadata::state_machine::Command;
+    use crate::group::state_machine::MemberDetails;
+    use crate::metadata::state_machine::Command;
     use crate::storage::MemoryStorage;
     use crate::types::Timestamp;
 

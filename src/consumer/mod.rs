@@ -56,7 +56,7 @@ mod waker;
 #[cfg(all(test, not(loom)))]
 mod tests;
 
-pub use crate::log::group::state_machine::Assignor;
+pub use crate::group::state_machine::Assignor;
 #[cfg(feature = "async")]
 pub use asynchronous::{AsyncConsumer, AsyncConsumerTransaction, AsyncReader};
 pub use builder::ConsumerBuilder;

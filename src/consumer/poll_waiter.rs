@@ -17,8 +17,8 @@ use super::consumer_records::ConsumerRecords;
 use super::fetcher::{FailedPartitions, FetchBound, FetchOutcome, Fetcher};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
-use crate::log::runtime::clock_driver::ClockDriver;
-use crate::log::runtime::scheduler::NodeListenerGuard;
+use crate::runtime::clock_driver::ClockDriver;
+use crate::runtime::scheduler::NodeListenerGuard;
 
 /// The least time between two errors from the same source, if the poll can wait. Kafka: `retry.backoff.ms`.
 const MIN_ERROR_INTERVAL: Duration = Duration::from_millis(100);

@@ -7,8 +7,8 @@ use std::fmt;
 use std::str::FromStr;
 
 use crate::error::Error;
-pub use crate::log::fetch::position::Position;
-use crate::log::fetch::read_service::OffsetSpec;
+pub use crate::node::fetch::position::Position;
+use crate::node::fetch::read_service::OffsetSpec;
 use crate::types::{Offset, ParseError, Timestamp, named_variants, serde_as_text};
 
 /// The offset at which to start reading a partition that has no position yet. Kafka: `auto.offset.reset`.

@@ -11,7 +11,7 @@ use super::position::{OffsetResetPolicy, Position, StartOffset};
 use super::subscription_state::PartitionSelector;
 use super::waker::PollWaker;
 use crate::error::{Error, Result};
-use crate::log::node::Node;
+use crate::node::Node;
 use crate::types::{IsolationLevel, Offset, Timestamp, TopicPartition};
 use crate::util::sync::ProcessLocal;
 

@@ -23,8 +23,8 @@ use super::core::ConsumerCore;
 use super::position::Position;
 use super::subscription_state::PartitionSelector;
 use crate::error::{Error, Result};
-use crate::log::close_timer::CloseTimer;
-use crate::log::group::state_machine::{AssignmentChanges, PartitionSet, PendingRevocation};
+use crate::group::state_machine::{AssignmentChanges, PartitionSet, PendingRevocation};
+use crate::node::close_timer::CloseTimer;
 use crate::types::TopicPartition;
 use crate::util::trace;
 

@@ -11,7 +11,7 @@ use crate::config::settings::{
 #[cfg(doc)]
 use crate::error::Error;
 use crate::error::Result;
-use crate::log::group::state_machine::Assignor;
+use crate::group::state_machine::Assignor;
 use crate::types::{IsolationLevel, Named};
 
 /// librdkafka's names for Kafka's properties.

@@ -6,14 +6,14 @@
 
 use super::compute::{LagInputs, RetentionLimits, resume_offset};
 use crate::clock::MonotonicTime;
+use crate::directory::local_topics::{Topic, Topics};
 use crate::error::{Error, OtherError, Result};
-use crate::log::fetch::partition_client::RetryPolicy;
-use crate::log::fetch::read_service::{LeaderStats, LocateSpec, PartitionQuery};
-use crate::log::group::state_machine::{Command, CommittedOffsets, OffsetAndMetadata, Reply};
-use crate::log::manager::local_topics::{Topic, Topics};
-use crate::log::manager::retention_holds::HeldGroupOffsets;
-use crate::log::node::Node;
-use crate::log::runtime::executor::join_all;
+use crate::group::state_machine::{Command, CommittedOffsets, OffsetAndMetadata, Reply};
+use crate::node::Node;
+use crate::node::fetch::partition_client::RetryPolicy;
+use crate::node::fetch::read_service::{LeaderStats, LocateSpec, PartitionQuery};
+use crate::node::retention_holds::HeldGroupOffsets;
+use crate::runtime::executor::join_all;
 use crate::types::{Offset, Timestamp, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 

@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use super::settings::MonitorSettings;
 use crate::clock::MonotonicTime;
+use crate::coordinator::runtime::shard_index;
+use crate::directory::local_topics::Topic;
 use crate::error::Result;
-use crate::log::coordinator::runtime::shard_index;
-use crate::log::fetch::partition_client::RetryPolicy;
-use crate::log::group::client::GroupClient;
-use crate::log::group::state_machine::{GroupSummary, Incarnation};
-use crate::log::manager::local_topics::Topic;
-use crate::log::node::Node;
-use crate::log::runtime::executor::{BoxFuture, join_all};
+use crate::group::client::GroupClient;
+use crate::group::state_machine::{GroupSummary, Incarnation};
+use crate::node::Node;
+use crate::node::fetch::partition_client::RetryPolicy;
+use crate::runtime::executor::{BoxFuture, join_all};
 use crate::types::Offset;
 use crate::util::collections::SortedSet;
 

@@ -4,9 +4,9 @@ use super::GroupLag;
 use super::collector::{LagTarget, collect};
 use super::compute::{LagInputs, aggregate_group_lag, compute_partition_lag};
 use super::monitor::MonitorRegistry;
+use crate::directory::local_topics::TopicNames;
 use crate::error::Result;
-use crate::log::manager::local_topics::TopicNames;
-use crate::log::node::Node;
+use crate::node::Node;
 use crate::types::TopicPartition;
 use crate::util::collections::{SortedMap, SortedSet};
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 use super::LagAlert;
 use crate::clock::MonotonicTime;
 use crate::config::BucketAccess;
+use crate::directory::local_topics::Topics;
 use crate::error::ErrorKind;
-use crate::log::fetch::read_service::LeaderStats;
-use crate::log::manager::local_topics::Topics;
+use crate::node::fetch::read_service::LeaderStats;
 use crate::types::TopicPartition;
 use crate::util::collections::SortedMap;
 

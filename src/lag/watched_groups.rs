@@ -18,10 +18,10 @@ use super::offset_ranking::OffsetRanking;
 use super::settings::MonitorSettings;
 use super::{LagAlert, PartitionLag};
 use crate::clock::{ClockReading, MonotonicTime};
+use crate::directory::local_topics::Topics;
+use crate::group::state_machine::{CommittedOffsets, GroupState, OffsetAndMetadata};
 use crate::ids::PartitionId;
-use crate::log::group::state_machine::{CommittedOffsets, GroupState, OffsetAndMetadata};
-use crate::log::manager::local_topics::Topics;
-use crate::log::node::Node;
+use crate::node::Node;
 use crate::types::{LeaderEpoch, Offset, Timestamp, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 

@@ -16,9 +16,9 @@ use super::context::{SendMode, ThreadRole};
 use super::delivery::{Delivery, RecordMetadata};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
-use crate::log::runtime::client_thread::{ClientThread, Reply};
-use crate::log::runtime::yield_point::{SharedYieldPoint, YieldPoint, yield_if_due};
 use crate::record::builder::Record;
+use crate::runtime::clients::client_thread::{ClientThread, Reply};
+use crate::runtime::clients::yield_point::{SharedYieldPoint, YieldPoint, yield_if_due};
 
 impl ProducerBuilder {
     /// Opens a producer for `async` code, and starts its thread.

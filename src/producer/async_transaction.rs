@@ -23,10 +23,10 @@ use super::transaction_manager::TransactionManager;
 #[cfg(doc)]
 use crate::error::Error;
 use crate::error::Result;
-use crate::log::group::state_machine::{DEFAULT_MAX_POLL_INTERVAL, TransactionOffsets};
-use crate::log::runtime::client_thread::{ClientThread, Reply};
-use crate::log::runtime::yield_point::yield_if_due;
+use crate::group::state_machine::{DEFAULT_MAX_POLL_INTERVAL, TransactionOffsets};
 use crate::record::builder::Record;
+use crate::runtime::clients::client_thread::{ClientThread, Reply};
+use crate::runtime::clients::yield_point::yield_if_due;
 
 impl TransactionalProducerBuilder {
     /// Opens a transactional producer for `async` code, and starts its two threads.

@@ -9,7 +9,7 @@ use super::partitioner::{DefaultPartitioner, Partitioner};
 use crate::clock::MonotonicTime;
 use crate::config::invalid_setting;
 use crate::error::{Error, Result};
-use crate::log::node::Node;
+use crate::node::Node;
 use crate::types::{Acks, Compression};
 
 /// The behaviour of `send` when the producer's buffer memory is exhausted.

@@ -12,11 +12,11 @@ use super::sync_backlog::SyncBacklog;
 use super::sync_thread::{SyncJob, SyncThread};
 use super::transaction_manager::TransactionManager;
 use crate::error::{CloseReason, Error, OtherError, Result};
-use crate::log::node::Node;
-use crate::log::produce::{BatchSender, FailureKey, ProducerTransaction, SenderOptions};
-use crate::log::runtime::client_thread::ClientThread;
-use crate::log::runtime::executor::Task;
-use crate::log::state_machine::ProducerIdentity;
+use crate::node::Node;
+use crate::node::produce::{BatchSender, FailureKey, ProducerTransaction, SenderOptions};
+use crate::runtime::clients::client_thread::ClientThread;
+use crate::runtime::executor::Task;
+use crate::state_machine::ProducerIdentity;
 use crate::types::{Acks, ProducerId};
 use crate::util::sync::Mutex;
 

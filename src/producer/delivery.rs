@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::partition_queue::{BatchCompletion, is_too_large};
 use crate::error::{Error, Result};
-use crate::log::produce::Acknowledgement;
+use crate::node::produce::Acknowledgement;
 use crate::types::{Offset, Timestamp};
 
 /// The partition, offset and timestamp of an acknowledged record.

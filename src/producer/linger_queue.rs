@@ -29,8 +29,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::clock::MonotonicTime;
-use crate::log::runtime::scheduled_task::ScheduledTask;
-use crate::log::runtime::scheduler::Scheduler;
+use crate::runtime::scheduled_task::ScheduledTask;
+use crate::runtime::scheduler::Scheduler;
 use crate::util::collections::SortedMap;
 use crate::util::sync::{Mutex, MutexGuard};
 

@@ -67,10 +67,10 @@ use std::time::Duration;
 
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
-use crate::log::node::Node;
-use crate::log::runtime::client_thread::ClientThread;
-use crate::log::runtime::executor::Task;
+use crate::node::Node;
 use crate::record::builder::Record;
+use crate::runtime::clients::client_thread::ClientThread;
+use crate::runtime::executor::Task;
 use crate::types::{ProducerId, Timestamp};
 use crate::util::sync::ProcessLocal;
 

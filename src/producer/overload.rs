@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use super::builder::BufferFullPolicy;
 use crate::error::Result;
-use crate::log::produce::PartitionSender;
-use crate::log::runtime::scheduler::Scheduler;
+use crate::node::produce::PartitionSender;
+use crate::runtime::scheduler::Scheduler;
 
 /// An overload can also end without a notification, through time or the progress of other partitions.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);

@@ -19,8 +19,8 @@
 //! [`Log::reopen_partition`](crate::Log::reopen_partition).
 
 use crate::error::{Error, Result};
-use crate::log::node::Node;
-use crate::log::produce::StandaloneLeader;
+use crate::node::Node;
+use crate::node::produce::StandaloneLeader;
 use crate::partition::AppendInfo;
 use crate::record::builder::BatchBuilder;
 use crate::types::{ProducerEpoch, ProducerId, Sequence};

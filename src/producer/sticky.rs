@@ -6,7 +6,7 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use crate::log::manager::local_topics::{Route, Topic};
+use crate::directory::local_topics::{Route, Topic};
 use crate::util::random::Random;
 use crate::util::sync::Mutex;
 

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use crate::log::produce::{StandaloneLeader, WeakLeader};
+use crate::node::produce::{StandaloneLeader, WeakLeader};
 use crate::partition::AppendTicket;
 use crate::util::sync::Mutex;
 

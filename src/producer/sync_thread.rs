@@ -9,8 +9,8 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, Sender, bounded};
 
 use crate::error::Result;
-use crate::log::runtime::client_thread::ClientThread;
-use crate::log::runtime::scheduler::Scheduler;
+use crate::runtime::clients::client_thread::ClientThread;
+use crate::runtime::scheduler::Scheduler;
 
 /// Limits the jobs that callers leave behind when they keep timing out on a stalled disk.
 const MAX_UNFINISHED_JOBS: usize = 64;

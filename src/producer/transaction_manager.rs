@@ -25,11 +25,11 @@ use std::sync::Arc;
 
 use crate::error::{Error, Result};
 use crate::ids::PartitionId;
-use crate::log::node::Node;
-use crate::log::produce::StandaloneLeader;
-use crate::log::state_machine::ProducerIdentity;
-use crate::log::transaction::client::TransactionClient;
-use crate::log::transaction::held_leases::HeldLease;
+use crate::node::Node;
+use crate::node::produce::StandaloneLeader;
+use crate::state_machine::ProducerIdentity;
+use crate::transaction::client::TransactionClient;
+use crate::transaction::held_leases::HeldLease;
 use crate::types::{TopicId, TopicPartition};
 use crate::util::collections::SortedSet;
 use crate::util::sync::{Mutex, Notify};

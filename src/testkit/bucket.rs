@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use crate::config::TieringConfig;
 use crate::error::{Result, TierProblem};
-use crate::log::tier::upload::draft::Draft;
-use crate::log::tier::upload::objects::NewObject;
+use crate::node::tier::upload::draft::Draft;
+use crate::node::tier::upload::objects::NewObject;
 use crate::tiering::ObjectStore;
 use crate::tiering::bucket::Bucket;
 use crate::tiering::format::{CATALOG_KEY, Encoded, Manifest, ObjectEntry, ObjectId, PROBE_KEY, PartitionPrefix};

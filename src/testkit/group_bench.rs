@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::GroupConfig;
-use crate::log::group::state_machine::{
+use crate::group::state_machine::{
     AssignableTopic, Command, GroupCoordinatorShard, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse,
     MemberDetails, MemberReport, Reply, Subscription, TopicsSnapshot,
 };
-use crate::log::state_machine::{EventContext, StateMachine};
+use crate::state_machine::{EventContext, StateMachine};
 use crate::types::{Offset, Timestamp, TopicId};
 
 const TOPIC: &str = "orders";

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use crate::group::state_machine::{Event, GroupCoordinatorShard};
 use crate::ids::PartitionId;
-use crate::log::group::state_machine::{Event, GroupCoordinatorShard};
-use crate::log::state_machine::CoordinatorShard;
+use crate::state_machine::CoordinatorShard;
 use crate::types::TopicId;
 
 /// Encodes a `ConsumerGroupTargetAssignmentMember` record and returns its key and value.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::clock::ClockReading;
 use crate::config::ClusterConfig;
 use crate::error::Result;
-use crate::log::log::Log;
+use crate::log::Log;
 use crate::partition::{CompactionReport, CompactionStatus, MaintenanceReport, Partition};
 use crate::storage::Storage;
 use crate::types::NodeId;

@@ -94,7 +94,7 @@ pub use crate::cluster::rpc::router::frame_kind::frame_kind;
 pub use crate::error::other::OtherError;
 #[doc(hidden)]
 #[cfg(feature = "internals")]
-pub use crate::log::runtime::disk_time::spend_disk_time;
+pub use crate::runtime::disk_time::spend_disk_time;
 #[doc(hidden)]
 #[cfg(all(feature = "internals", debug_assertions, not(loom)))]
 pub use crate::util::sync::disk_waits::find_disk_waits;

@@ -10,14 +10,14 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use crate::error::{Error, Result};
-use crate::log::metadata::feed::{MetadataFeed, encode_snapshot, parse_snapshot};
-use crate::log::metadata::metadata_log::{
+use crate::metadata::feed::{MetadataFeed, encode_snapshot, parse_snapshot};
+use crate::metadata::metadata_log::{
     MAX_SNAPSHOT_BYTES, METADATA_TOPIC_ID, RECEIVED_SNAPSHOT_FILE, SEGMENT_BYTES, SNAPSHOT_FILE, SNAPSHOT_VERSION,
     unreadable_log_error,
 };
-use crate::log::metadata::quorum::record::RaftRecord;
-use crate::log::metadata::quorum::{EntryId, HardState, RaftLog, RaftLogLoader};
-use crate::log::metadata::state_machine::MetadataImage;
+use crate::metadata::quorum::record::RaftRecord;
+use crate::metadata::quorum::{EntryId, HardState, RaftLog, RaftLogLoader};
+use crate::metadata::state_machine::MetadataImage;
 use crate::partition::PartitionSource;
 use crate::record::batches::Batches;
 use crate::record::builder::{BatchBuilder, Record};

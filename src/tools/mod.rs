@@ -18,7 +18,7 @@ pub(crate) mod read_only;
 mod restore;
 pub mod verify;
 
-pub use crate::log::manager::backup_dir::BackupInfo;
+pub use crate::directory::backup_dir::BackupInfo;
 pub use backup::{BackupOptions, BackupReport};
 pub use kafka_export::{ExportReport, KafkaExport};
 pub use kafka_import::{ImportReport, ImportedTopic, KafkaImport, SkippedSetting};

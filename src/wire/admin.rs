@@ -10,9 +10,9 @@ use super::security::{Operation, Resource};
 use crate::cluster::membership::ClusterMember;
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, OtherError, Result, TierProblem};
-use crate::log::metadata::state_machine::{Command, MetadataImage, Reply, SettingChange};
-use crate::log::runtime::executor::{BoxFuture, join_all};
-use crate::log::state_machine::StateMachine as _;
+use crate::metadata::state_machine::{Command, MetadataImage, Reply, SettingChange};
+use crate::runtime::executor::{BoxFuture, join_all};
+use crate::state_machine::StateMachine as _;
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::Arc;
 

@@ -9,11 +9,11 @@ use super::operator::handlers::respond;
 use super::operator::{data, messages};
 use super::outcome::Outcome;
 use super::{codes, configs, fetch, groups, metadata, offsets, produce, topics, transactions};
-use crate::log::runtime::executor::BoxFuture;
 use crate::protocol::{
     ApiVersion, ApiVersionsRequest, ApiVersionsResponse, FinalizedFeatureKey, Format, Message, Request,
     SaslAuthenticateRequest, SaslHandshakeRequest, SupportedFeatureKey,
 };
+use crate::runtime::executor::BoxFuture;
 
 /// Returns every supported request.
 pub(super) fn all() -> Vec<Api> {

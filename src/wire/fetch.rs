@@ -17,8 +17,8 @@ use super::outcome::Outcome;
 use super::pool::{FREE_BYTES, Reservation};
 use super::security::Operation;
 use crate::cluster::rpc::consumer_sessions::{FetchSession, ReportedOffsets, SessionError, SessionTopic, TopicKey};
+use crate::directory::local_topics::Topic;
 use crate::error::{Error, Result};
-use crate::log::manager::local_topics::Topic;
 use crate::partition::{Partition, RawFetch, ReadOptions};
 use crate::protocol::{
     AbortedTransaction, FetchPartition, FetchPartitionData, FetchRequest, FetchResponse, Message as _, non_negative,

@@ -8,10 +8,10 @@ use super::security::{Operation, Resource};
 use super::{codes, topics};
 use crate::cluster::membership::ClusterMember;
 use crate::cluster::replica::ClusterReplica;
+use crate::directory::local_topics::{Route, Topic};
+use crate::directory::replica::Replica;
 use crate::error::{Error, Result};
-use crate::log::manager::local_topics::{Route, Topic};
-use crate::log::metadata::state_machine::{check_allowed_topic_name, is_internal};
-use crate::log::replica::Replica;
+use crate::metadata::state_machine::{check_allowed_topic_name, is_internal};
 use crate::protocol::{
     DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse, FindCoordinatorRequest,
     FindCoordinatorResponse, FoundCoordinator, MetadataRequest, MetadataRequestTopic, MetadataResponse,

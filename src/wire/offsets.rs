@@ -10,12 +10,12 @@ use super::codes;
 use super::context::RequestContext;
 use super::context::audit::{Change, Scope};
 use super::security::Operation;
+use crate::directory::local_topics::Topic;
 use crate::error::{Error, OtherError, Result};
+use crate::metadata::state_machine::is_internal;
 #[cfg(feature = "tiering")]
-use crate::log::fetch::read_service::remote_search::RemoteSearch;
-use crate::log::fetch::read_service::{LookupSource, PartitionQuery};
-use crate::log::manager::local_topics::Topic;
-use crate::log::metadata::state_machine::is_internal;
+use crate::node::fetch::read_service::remote_search::RemoteSearch;
+use crate::node::fetch::read_service::{LookupSource, PartitionQuery};
 use crate::partition::{OffsetAndTimestamp, Partition};
 use crate::protocol::{
     DeleteRecordsPartitionResult, DeleteRecordsRequest, DeleteRecordsResponse, DeleteRecordsTopicResult,

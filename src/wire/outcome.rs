@@ -4,8 +4,8 @@ use bytes::Bytes;
 
 use super::disconnect::Disconnect;
 use super::pool::Reservation;
-use crate::log::runtime::executor::BoxFuture;
 use crate::protocol::Message;
+use crate::runtime::executor::BoxFuture;
 
 /// The action that the connection takes once a handler has finished.
 pub(super) enum Outcome {

@@ -27,10 +27,10 @@ use super::security::{Operation, Resource};
 use crate::clock::MonotonicTime;
 use crate::cluster::rpc::appender::{AppendOptions, Attempt, BatchSource};
 use crate::cluster::rpc::kafka_append::{AppendLimits, append_request};
+use crate::directory::local_topics::Topic;
+use crate::directory::replica::Replica;
 use crate::error::{Error, OtherError, Result};
-use crate::log::manager::local_topics::Topic;
-use crate::log::metadata::state_machine::is_internal;
-use crate::log::replica::Replica;
+use crate::metadata::state_machine::is_internal;
 use crate::partition::{DecompressionSlots, Partition};
 use crate::protocol::{
     BatchIndexAndErrorMessage, PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceData,

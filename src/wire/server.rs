@@ -20,12 +20,12 @@ use crate::cluster::membership::ClusterMember;
 use crate::cluster::rpc::consumer_sessions::SessionCache;
 use crate::config::TopicConfig;
 use crate::error::{Error, Result};
-use crate::log::log::Log;
-use crate::log::node::Node;
-#[cfg(feature = "tcp")]
-use crate::log::runtime::environment::Environment;
-use crate::log::transaction::state_machine::ConnectionId;
+use crate::log::Log;
+use crate::node::Node;
 use crate::partition::{LARGE_SLOTS, SMALL_SLOTS};
+#[cfg(feature = "tcp")]
+use crate::runtime::environment::Environment;
+use crate::transaction::state_machine::ConnectionId;
 use crate::util::sync::{Mutex, RwLock};
 
 /// The number of requests that may copy or search the log's state at once.

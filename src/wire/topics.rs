@@ -13,7 +13,7 @@ use crate::cluster::membership::ClusterMember;
 use crate::config::TopicConfig;
 use crate::error::{Error, OtherError, Result};
 use crate::ids::PartitionId;
-use crate::log::metadata::state_machine::{self, Command, Reply};
+use crate::metadata::state_machine::{self, Command, Reply};
 use crate::protocol::{
     CreatableTopic, CreatableTopicConfigs, CreatableTopicResult, CreatePartitionsRequest, CreatePartitionsResponse,
     CreatePartitionsTopic, CreatePartitionsTopicResult, CreateTopicsRequest, CreateTopicsResponse,

@@ -2,8 +2,8 @@
 
 use super::quorum::QuorumDescription;
 use crate::cluster::membership::ClusterMember;
-use crate::log::metadata::state_machine::{TopicImage, nodes_awaiting_rebalance};
-use crate::log::node::Node;
+use crate::metadata::state_machine::{TopicImage, nodes_awaiting_rebalance};
+use crate::node::Node;
 use crate::types::{LeaderEpoch, NodeId, Offset, TopicId, TopicPartition};
 
 /// The nodes of a cluster and its unhealthy partitions, returned by

@@ -12,8 +12,8 @@ use crate::cluster::membership::{ClusterMember, Readiness};
 use crate::config::ClusterConfig;
 use crate::error::{Error, Result};
 use crate::ids::PartitionId;
-use crate::log::metadata::state_machine::Command;
-use crate::log::node::Node;
+use crate::metadata::state_machine::Command;
+use crate::node::Node;
 use crate::types::{NodeId, TopicPartition};
 
 /// A handle for administering the nodes, leaders, voters and replicas of a cluster, returned by

@@ -8,10 +8,10 @@ use super::description::DataLoss;
 use super::reassignment::ReassignmentPlan;
 use crate::clock::MonotonicTime;
 use crate::cluster::membership::ClusterMember;
+use crate::controller::client::Membership as _;
 use crate::error::{Error, Result};
 use crate::ids::PartitionId;
-use crate::log::metadata::controller_client::Membership as _;
-use crate::log::metadata::state_machine::{self, Command, Reply, Targets};
+use crate::metadata::state_machine::{self, Command, Reply, Targets};
 use crate::types::NodeId;
 
 /// Operations that share one deadline. `Cluster` documents their effects and errors.

@@ -3,10 +3,10 @@
 use std::fmt;
 use std::num::NonZeroU64;
 
-use crate::log::fetch::partition_client::RetryPolicy;
-use crate::log::fetch::read_service::{LocateSpec, PartitionQuery};
-use crate::log::metadata::state_machine::Targets;
-use crate::log::node::Node;
+use crate::metadata::state_machine::Targets;
+use crate::node::Node;
+use crate::node::fetch::partition_client::RetryPolicy;
+use crate::node::fetch::read_service::{LocateSpec, PartitionQuery};
 use crate::types::{NodeId, TopicPartition};
 
 /// The replicas that partitions should have. [`Cluster::reassign`](crate::cluster::Cluster::reassign) carries out a

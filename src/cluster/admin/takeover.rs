@@ -3,9 +3,9 @@
 //! Raising the catalog's owner epoch keeps the former cluster from claiming any manifest. The new leaders claim the
 //! manifests with that owner epoch, which ends the uploads of former leaders that are still running.
 
+use crate::directory::tier::remote::TierOptions;
 use crate::error::{Error, Result, TierProblem};
-use crate::log::metadata::state_machine::MetadataImage;
-use crate::log::tier::remote::TierOptions;
+use crate::metadata::state_machine::MetadataImage;
 use crate::tiering::bucket::{Bucket, Replacement, Stored};
 use crate::tiering::format::{CATALOG_KEY, Catalog};
 

@@ -32,10 +32,10 @@ use crate::cluster::rpc::consumer_sessions::{INITIAL_EPOCH, NO_SESSION};
 use crate::cluster::rpc::fetch_service::needs_consumer_action;
 use crate::error::{Error, OtherError, Result};
 use crate::ids::PartitionId;
-use crate::log::fetch::prefetcher::Demand;
-use crate::log::fetch::read_service::{FetchSpec, PartitionQuery};
-use crate::log::runtime::executor::Task;
+use crate::node::fetch::prefetcher::Demand;
+use crate::node::fetch::read_service::{FetchSpec, PartitionQuery};
 use crate::partition::RawFetch;
+use crate::runtime::executor::Task;
 use crate::types::{IsolationLevel, NodeId};
 use crate::util::collections::{SortedMap, SortedSet};
 

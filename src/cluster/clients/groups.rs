@@ -4,8 +4,8 @@ use crate::clock::MonotonicTime;
 use crate::cluster::rpc::group_messages::{self as messages, only_group};
 use crate::cluster::rpc::router::Router;
 use crate::error::{Error, Result};
-use crate::log::group::coordinator::GroupRequest;
-use crate::log::group::state_machine::{Command, GroupList, Reply, Restart, check_offsets};
+use crate::group::coordinator::GroupRequest;
+use crate::group::state_machine::{Command, GroupList, Reply, Restart, check_offsets};
 use crate::protocol::{
     ConsumerGroupDescribeRequest, DeleteGroupsRequest, ListGroupsRequest, OffsetCommitRequest, OffsetDeleteRequest,
     OffsetDeleteRequestPartition, OffsetDeleteRequestTopic, OffsetFetchRequest, OffsetFetchRequestGroup,

@@ -23,9 +23,9 @@ use crate::clock::MonotonicTime;
 use crate::config::ClusterConfig;
 use crate::error::Result;
 use crate::ids::PartitionId;
-use crate::log::fetch::prefetcher::{AssignedPartition, Assignment, Demand, Lookup, PrefetchOptions, Prefetcher};
-use crate::log::fetch::read_service::{OffsetSpec, PartitionQuery};
-use crate::log::runtime::executor::{Executor, Task};
+use crate::node::fetch::prefetcher::{AssignedPartition, Assignment, Demand, Lookup, PrefetchOptions, Prefetcher};
+use crate::node::fetch::read_service::{OffsetSpec, PartitionQuery};
+use crate::runtime::executor::{Executor, Task};
 use crate::types::{IsolationLevel, NodeId, Offset};
 use crate::util::collections::{SortedMap, SortedSet};
 

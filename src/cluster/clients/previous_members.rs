@@ -8,12 +8,12 @@ use std::sync::Arc;
 use super::groups;
 use crate::cluster::process::LocalProcess;
 use crate::cluster::rpc::router::Router;
-use crate::log::group::coordinator::GroupCoordinator;
-use crate::log::group::state_machine::Restart;
-use crate::log::leader::Leader;
-use crate::log::manager::local_topics::Topic;
-use crate::log::metadata::state_machine::OFFSETS_TOPIC;
-use crate::log::runtime::executor::{BoxFuture, join_all};
+use crate::directory::leader::Leader;
+use crate::directory::local_topics::Topic;
+use crate::group::coordinator::GroupCoordinator;
+use crate::group::state_machine::Restart;
+use crate::metadata::state_machine::OFFSETS_TOPIC;
+use crate::runtime::executor::{BoxFuture, join_all};
 use crate::util::trace;
 
 pub(crate) async fn release(router: Arc<Router>, coordinator: Arc<GroupCoordinator>, process: Arc<LocalProcess>) {

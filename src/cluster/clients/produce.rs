@@ -9,16 +9,16 @@ use bytes::Bytes;
 use crate::cluster::rpc::appender::{AppendOptions, Attempt, BatchSource, LeaderAppender};
 use crate::cluster::rpc::conditions::encode_condition;
 use crate::cluster::rpc::router::Router;
+use crate::directory::leader::Leader;
 use crate::error::{Error, OtherError, Result, TimeoutReason};
-use crate::log::leader::Leader;
-use crate::log::produce::{Acknowledgement, ClosedBatch};
-use crate::log::runtime::executor::{Task, yield_now};
+use crate::node::produce::{Acknowledgement, ClosedBatch};
 use crate::partition::{AppendCondition, LocalBatch};
 use crate::protocol::{
     ConditionalProduceRequest, PartitionProduceData, ProduceRequest, ProduceResponse, ProduceResultsRequest,
     TopicProduceData, encode_acks,
 };
 use crate::record::builder::BatchBuilder;
+use crate::runtime::executor::{Task, yield_now};
 use crate::types::{Acks, NodeId, TopicId};
 use crate::util::collections::SortedMap;
 use crate::util::sync::{Mutex, Notify};

@@ -5,12 +5,12 @@
 
 use crate::clock::MonotonicTime;
 use crate::cluster::rpc::router::Router;
+use crate::directory::local_topics::{LocalTopics, Target};
 use crate::error::{Error, Result};
-use crate::log::group::state_machine::Subscription;
-use crate::log::manager::local_topics::{LocalTopics, Target};
-use crate::log::metadata::state_machine::is_internal;
-use crate::log::runtime::executor::{BoxFuture, join_all, race};
+use crate::group::state_machine::Subscription;
+use crate::metadata::state_machine::is_internal;
 use crate::protocol::FindControllerRequest;
+use crate::runtime::executor::{BoxFuture, join_all, race};
 use crate::types::NodeId;
 use crate::util::collections::SortedSet;
 

@@ -7,12 +7,11 @@ use std::time::Duration;
 use crate::cluster::rpc::consumer_sessions::{FINAL_EPOCH, INITIAL_EPOCH, NO_SESSION, next_epoch};
 use crate::cluster::rpc::fetch_service::MAX_FETCH_BYTES;
 use crate::cluster::rpc::router::Router;
+use crate::directory::leader::is_routing_error;
+use crate::directory::local_topics::LocalTopics;
 use crate::error::{Error, OtherError, Result};
 use crate::ids::PartitionId;
-use crate::log::fetch::read_service::{FetchSpec, LeaderStats, LocateSpec, OffsetSpec, PartitionQuery, ReadService};
-use crate::log::leader::is_routing_error;
-use crate::log::manager::local_topics::LocalTopics;
-use crate::log::runtime::executor::{BoxFuture, yield_now};
+use crate::node::fetch::read_service::{FetchSpec, LeaderStats, LocateSpec, OffsetSpec, PartitionQuery, ReadService};
 use crate::partition::RawFetch;
 use crate::protocol::{
     AbortedTransaction, EARLIEST_TIMESTAMP, FetchPartition, FetchPartitionData, FetchRequest, FetchResponse,
@@ -20,6 +19,7 @@ use crate::protocol::{
     ListOffsetsResponse, ListOffsetsTopic, PENDING_UPLOAD_TIMESTAMP, PartitionStatsQuery, PartitionStatsRequest,
     PartitionStatsResponse, START_UPLOAD_TIMESTAMP, check_error_field, group_by_topic,
 };
+use crate::runtime::executor::{BoxFuture, yield_now};
 use crate::segment::AbortedRange;
 use crate::types::{IsolationLevel, NodeId, Offset, TopicId};
 use crate::util::trace;

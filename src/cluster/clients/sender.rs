@@ -12,8 +12,8 @@ use std::task::{Context, Poll, Waker};
 use super::send_window::{SendContext, SendWindow};
 use crate::clock::MonotonicTime;
 use crate::error::Error;
-use crate::log::produce::{BatchSender, ClosedBatch, NetworkLoad, PartitionSender, Readiness};
-use crate::log::runtime::executor::{LazyTimer, Task, current_waker};
+use crate::node::produce::{BatchSender, ClosedBatch, NetworkLoad, PartitionSender, Readiness};
+use crate::runtime::executor::{LazyTimer, Task, current_waker};
 use crate::types::{TopicId, TopicPartition};
 use crate::util::sync::{Mutex, Notify};
 

@@ -4,7 +4,7 @@
 
 use std::collections::VecDeque;
 
-use crate::log::metadata::state_machine::{DiskSpeed, DiskVerdict};
+use crate::metadata::state_machine::{DiskSpeed, DiskVerdict};
 
 /// The number of samples from which the speed is derived: 6 s.
 const WINDOW: usize = 12;

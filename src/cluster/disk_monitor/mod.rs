@@ -11,7 +11,7 @@
 //!   roles. The same may happen on every node, so fencing could stop all other partitions too.
 //!
 //! Shorter stalls are only reported. The controller compares the nodes, and may declare one disk *slow*
-//! (`log/metadata/state_machine/membership/slow_disks.rs`). Such a node is not fenced.
+//! (`metadata/state_machine/membership/slow_disks.rs`). Such a node is not fenced.
 
 mod hangs;
 mod history;
@@ -28,8 +28,8 @@ use self::history::{History, Sample};
 use self::storage::{Activity, Blocked, MonitoredStorage};
 use super::rejoin_backoff::{PROBE_INTERVAL, RejoinBackoff};
 use crate::error::{is_out_of_descriptors, is_out_of_space};
-use crate::log::metadata::state_machine::{DiskSpeed, DiskVerdict};
-use crate::log::runtime::executor::{Executor, Task, race};
+use crate::metadata::state_machine::{DiskSpeed, DiskVerdict};
+use crate::runtime::executor::{Executor, Task, race};
 use crate::storage::Storage;
 use crate::storage::directory::probe_directory;
 use crate::types::{NodeId, TopicPartition};

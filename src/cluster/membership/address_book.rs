@@ -23,7 +23,7 @@ use std::time::Duration;
 use crate::clock::MonotonicTime;
 use crate::cluster::transport::Transport;
 use crate::ids::NodeEpoch;
-use crate::log::metadata::state_machine::{MAX_PEER_ADDRESS_BYTES, MetadataImage};
+use crate::metadata::state_machine::{MAX_PEER_ADDRESS_BYTES, MetadataImage};
 use crate::protocol::{NodeAddress, SearchingNode, stored_struct};
 use crate::types::NodeId;
 use crate::util::collections::SortedMap;

@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::quorum_host::QuorumHost;
+use crate::directory::store_checks::no_store_error;
+use crate::directory::tier::catalog_gate::CatalogGate;
 use crate::error::Result;
-use crate::log::manager::store_checks::no_store_error;
-use crate::log::metadata::feed::MetadataFeed;
-use crate::log::metadata::state_machine::{Command, MetadataImage, Reply};
-use crate::log::runtime::background_errors::report_error;
-use crate::log::runtime::executor::{BoxFuture, race};
-use crate::log::runtime::scheduler::Scheduler;
-use crate::log::tier::catalog::{self, CatalogController};
-use crate::log::tier::catalog_gate::CatalogGate;
+use crate::metadata::feed::MetadataFeed;
+use crate::metadata::state_machine::{Command, MetadataImage, Reply};
+use crate::node::tier::catalog::{self, CatalogController};
+use crate::runtime::background_errors::report_error;
+use crate::runtime::executor::{BoxFuture, race};
+use crate::runtime::scheduler::Scheduler;
 use crate::util::sync::{self, Notify};
 
 /// Keeps the error of a controller without a store among the background errors.

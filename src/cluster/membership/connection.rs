@@ -12,9 +12,9 @@ use crate::clock::MonotonicTime;
 use crate::cluster::rpc::router::{Call, RawCall, RawRequest, Router};
 use crate::config::ClusterConfig;
 use crate::error::{Error, ErrorKind, OtherError, Result, TimeoutReason};
-use crate::log::runtime::environment::Environment;
-use crate::log::runtime::executor::{Executor, race};
 use crate::protocol::Request;
+use crate::runtime::environment::Environment;
+use crate::runtime::executor::{Executor, race};
 use crate::types::NodeId;
 use crate::util::trace::Subject as _;
 

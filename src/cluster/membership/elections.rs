@@ -15,15 +15,15 @@ use super::connection::ControllerConnection;
 use super::publisher::MetadataPublisher;
 use crate::clock::MonotonicTime;
 use crate::cluster::rpc::router::Router;
+use crate::directory::local_topics::LocalTopics;
 use crate::error::{Error, OtherError, Result};
 use crate::ids::{NodeEpoch, PartitionId};
-use crate::log::manager::local_topics::LocalTopics;
-use crate::log::metadata::state_machine::{MetadataImage, PartitionImage, TopicImage};
-use crate::log::runtime::executor::{BoxFuture, join_all, race};
+use crate::metadata::state_machine::{MetadataImage, PartitionImage, TopicImage};
 use crate::protocol::{
     AcknowledgeLossRequest, ElectByLogsRequest, OfflinePartition, ReplicaLogInfo, ReplicaLogInfoRequest,
     ReplicaLogInfoResponse, ReportLossRequest,
 };
+use crate::runtime::executor::{BoxFuture, join_all, race};
 use crate::types::{LeaderEpoch, NodeId};
 use crate::util::collections::SortedMap;
 use crate::util::trace;

@@ -7,8 +7,8 @@
 //! A partition that lacks only replicas whose nodes were closed is reported at the level `info`, so that a clean deploy
 //! logs no warning.
 
-use crate::log::metadata::state_machine::{MetadataImage, NodeStatus, PartitionImage, TopicImage};
-use crate::log::runtime::environment::Environment;
+use crate::metadata::state_machine::{MetadataImage, NodeStatus, PartitionImage, TopicImage};
+use crate::runtime::environment::Environment;
 use crate::types::NodeId;
 use crate::util::metrics::{self, Metric};
 use crate::util::trace::{self, Subject as _};

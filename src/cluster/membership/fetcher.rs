@@ -16,10 +16,10 @@ use super::connection::{ControllerConnection, invalid_response, is_unavailable, 
 use super::directory::check_log_id;
 use super::quorum_host::KnownHistory;
 use crate::error::{Error, LogDirProblem, OtherError, Result, Unreadable};
-use crate::log::metadata::feed::{MetadataFeed, Snapshot};
-use crate::log::metadata::metadata_log::MAX_SNAPSHOT_BYTES;
-use crate::log::metadata::quorum::{Entry, EntryId};
-use crate::log::metadata::state_machine::MetadataImage;
+use crate::metadata::feed::{MetadataFeed, Snapshot};
+use crate::metadata::metadata_log::MAX_SNAPSHOT_BYTES;
+use crate::metadata::quorum::{Entry, EntryId};
+use crate::metadata::state_machine::MetadataImage;
 use crate::protocol::{
     FetchMetadataRequest, FetchSnapshotPartition, FetchSnapshotRequest, FetchSnapshotTopic, QuorumState, SnapshotId,
     check_error_field,

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::connection::ControllerConnection;
 use crate::cluster::replica_manager::ReplicaManager;
-use crate::log::runtime::executor::race;
+use crate::runtime::executor::race;
 
 /// The number of checks for which the followers must have been silent. Counting them excludes pauses of this node.
 const SILENT_CHECKS: u32 = 8;

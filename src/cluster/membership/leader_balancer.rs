@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::ClusterMember;
-use crate::log::manager::local_topics::LocalTopics;
-use crate::log::metadata::controller_client::Membership as _;
-use crate::log::metadata::state_machine::Command;
+use crate::controller::client::Membership as _;
+use crate::directory::local_topics::LocalTopics;
+use crate::metadata::state_machine::Command;
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::trace;
 

@@ -16,16 +16,16 @@ use crate::clock::{MonotonicTime, WallBounds};
 use crate::cluster::clocks::ClockCheck;
 use crate::cluster::disk_monitor::DiskMonitor;
 use crate::cluster::process::LocalProcess;
+use crate::directory::log_manager::LogManager;
 use crate::error::{Error, OtherError, Result};
 use crate::ids::{MetadataLogId, NodeEpoch};
-use crate::log::manager::log_manager::LogManager;
-use crate::log::metadata::state_machine::{DiskVerdict, PreviousRun, Registration};
-use crate::log::runtime::environment::Environment;
-use crate::log::runtime::executor::race;
+use crate::metadata::state_machine::{DiskVerdict, PreviousRun, Registration};
 use crate::protocol::{
     BrokerHeartbeatRequest, BrokerHeartbeatResponse, BrokerRegistrationRequest, FindControllerRequest, Listener,
     check_error_field,
 };
+use crate::runtime::environment::Environment;
+use crate::runtime::executor::race;
 use crate::types::NodeId;
 use crate::util::sync::Mutex;
 use crate::util::trace;

@@ -65,20 +65,20 @@ use super::replica_manager::{ControllerChannel, ReplicaManager, ReplicationFacto
 use super::rpc::router::Router;
 use crate::clock::MonotonicTime;
 use crate::config::ClusterConfig;
+use crate::controller::client::{ControllerClient, Membership};
+use crate::directory::log_manager::LogManager;
 use crate::error::{CloseReason, Error, Result};
 use crate::ids::{IncarnationId, NodeEpoch, PartitionId};
-use crate::log::manager::log_manager::LogManager;
-use crate::log::metadata::cache::MetadataCache;
-use crate::log::metadata::controller_client::{ControllerClient, Membership};
-use crate::log::metadata::state_machine::{Command, IsrChange, MetadataImage, Registration, ReplicaReport, Reply};
-use crate::log::runtime::environment::Environment;
-use crate::log::runtime::executor::{BoxFuture, Task, race};
-use crate::log::runtime::scheduler::Scheduler;
+use crate::metadata::cache::MetadataCache;
+use crate::metadata::state_machine::{Command, IsrChange, MetadataImage, Registration, ReplicaReport, Reply};
 use crate::partition::Partition;
 use crate::protocol::{
     AllocateProducerIdsRequest, AlterPartitionData, AlterPartitionRequest, AlterPartitionTopic, BrokerState,
     ChangeVotersRequest, QuorumState, ReportDivergenceRequest, check_error_field, group_by_topic,
 };
+use crate::runtime::environment::Environment;
+use crate::runtime::executor::{BoxFuture, Task, race};
+use crate::runtime::scheduler::Scheduler;
 use crate::types::{LeaderEpoch, NodeId};
 use crate::util::trace;
 

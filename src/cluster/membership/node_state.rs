@@ -6,10 +6,10 @@
 
 use super::address_book::Addresses;
 use crate::config::ClusterConfig;
+use crate::directory::log_dir::{LogDir, NODE_STATE_FILE};
 use crate::error::{LogDirProblem, Result};
 use crate::ids::{DirectoryId, MetadataLogId, PartitionId};
-use crate::log::manager::log_dir::{LogDir, NODE_STATE_FILE};
-use crate::log::metadata::state_machine::{MetadataImage, MetadataPosition};
+use crate::metadata::state_machine::{MetadataImage, MetadataPosition};
 use crate::protocol::{stored, stored_struct};
 use crate::storage::checkpoint::framed::{read_correcting, write_framed};
 use crate::storage::formats;

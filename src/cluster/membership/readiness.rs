@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::log::metadata::state_machine::MetadataImage;
+use crate::metadata::state_machine::MetadataImage;
 use crate::types::{NodeId, TopicPartition};
 
 /// The result of [`Cluster::readiness`](crate::cluster::Cluster::readiness). If a node has several problems, this is

@@ -13,12 +13,12 @@ use super::voter_changes;
 use crate::clock::{ClockReading, MonotonicTime, WallBounds};
 use crate::cluster::clocks::NodeClocks;
 use crate::error::{Error, Result};
-use crate::log::metadata::feed::{MetadataFeed, Snapshot};
-use crate::log::metadata::state_machine::{Command, MetadataImage, MetadataPosition, Reply};
-use crate::log::runtime::executor::race;
+use crate::metadata::feed::{MetadataFeed, Snapshot};
+use crate::metadata::state_machine::{Command, MetadataImage, MetadataPosition, Reply};
 use crate::protocol::{
     ChangeVotersRequest, ChangeVotersResponse, FetchMetadataRequest, FetchMetadataResponse, MetadataEntry, SnapshotId,
 };
+use crate::runtime::executor::race;
 use crate::types::{NodeId, Offset, Timestamp};
 use crate::util::collections::SortedMap;
 use crate::util::sync::{self, Mutex, Notify};
@@ -104,7 +104,7 @@ impl ControllerService {
 
     #[cfg(feature = "tiering")]
     async fn check_store(&self, command: Command) -> Result<Command> {
-        use crate::log::tier::catalog::retirement::{wait_for_leaders, widen_conflicts};
+        use crate::node::tier::catalog::retirement::{wait_for_leaders, widen_conflicts};
 
         let log_manager = self.host.log_manager();
         let image = self.feed.image();

@@ -6,9 +6,9 @@ use super::connection::ControllerConnection;
 use super::lifecycle::Lifecycle;
 use super::service::ControllerService;
 use crate::error::{Error, Result, TimeoutReason};
-use crate::log::metadata::state_machine::MetadataImage;
-use crate::log::runtime::executor::race;
+use crate::metadata::state_machine::MetadataImage;
 use crate::protocol::FetchMetadataRequest;
+use crate::runtime::executor::race;
 use crate::types::NodeId;
 
 /// Transfers the partition leaderships of `node_id`, which is this node. If it is the active controller and the other

@@ -13,13 +13,13 @@ use super::node_state::{NodeState, Recovery};
 use super::succession::{SUPERSEDED_FILE, is_superseded};
 use super::voter_storage::VoterIdentity;
 use crate::clock::Clock;
+use crate::directory::log_dir::LogDir;
 use crate::error::{CloseReason, Error, LogDirProblem, Result};
 use crate::ids::{DirectoryId, MetadataLogId, PartitionId};
-use crate::log::manager::log_dir::LogDir;
-use crate::log::metadata::quorum::record::RaftRecord;
-use crate::log::metadata::quorum::{EntryId, ReplicaKey, VoterSet};
-use crate::log::metadata::state_machine::{MetadataImage, MetadataPosition};
-use crate::log::startup::check_no_unfinished_repair;
+use crate::metadata::quorum::record::RaftRecord;
+use crate::metadata::quorum::{EntryId, ReplicaKey, VoterSet};
+use crate::metadata::state_machine::{MetadataImage, MetadataPosition};
+use crate::node::startup::check_no_unfinished_repair;
 use crate::partition::OffsetCheckpoints;
 use crate::types::{NodeId, TopicPartition};
 

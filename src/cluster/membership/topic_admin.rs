@@ -9,9 +9,9 @@ use crate::clock::{ClockReading, MonotonicTime};
 use crate::cluster::rpc::admin_messages::AdminRequest;
 use crate::config::TopicConfig;
 use crate::error::{Error, Result};
-use crate::log::metadata::state_machine::{Command, MetadataImage, NodeImage, Reply, check_default_factor};
-use crate::log::runtime::background_errors::report_error;
-use crate::log::state_machine::StateMachine;
+use crate::metadata::state_machine::{Command, MetadataImage, NodeImage, Reply, check_default_factor};
+use crate::runtime::background_errors::report_error;
+use crate::state_machine::StateMachine;
 use crate::types::{NodeId, TopicId};
 
 /// One administrative call.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::work_queue::WorkQueue;
 use crate::cluster::disk_monitor::ReplicaDisk;
 use crate::cluster::replication::ActiveNodes;
-use crate::log::metadata::state_machine::{PendingRemoval, Reassignment};
+use crate::metadata::state_machine::{PendingRemoval, Reassignment};
 use crate::types::{LeaderEpoch, NodeId, PartitionState, TierId};
 
 /// The metadata that determines a replica's role.

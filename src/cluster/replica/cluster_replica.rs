@@ -58,15 +58,11 @@ use super::write_health::WriteHealth;
 use crate::clock::MonotonicTime;
 use crate::cluster::disk_monitor::ReplicaDisk;
 use crate::cluster::replication::{IsrChange, IsrOutcome, PartitionMetadata, Replication};
+use crate::directory::replica::{Replica, ReplicaRole};
+use crate::directory::tier::catalog_gate::CatalogGate;
 use crate::error::{Error, OtherError, Result};
 use crate::ids::PartitionId;
-use crate::log::metadata::state_machine::ReplicaCondition;
-use crate::log::replica::{Replica, ReplicaRole};
-use crate::log::runtime::executor::{Executor, LazyTimer, current_waker};
-use crate::log::runtime::job_queue::{Job, JobQueue};
-use crate::log::runtime::next_deadline::earlier;
-use crate::log::runtime::partition_workers::PartitionWorkers;
-use crate::log::tier::catalog_gate::CatalogGate;
+use crate::metadata::state_machine::ReplicaCondition;
 use crate::partition::{
     AppendInfo, AppendOrigin, AppendPreconditions, AppendTicket, Partition, RawFetch, ReadOptions, RecoveryReport,
     ValidatedBatch,
@@ -74,6 +70,10 @@ use crate::partition::{
 use crate::record::builder::BatchBuilder;
 use crate::record::control::{EndTxnMarker, TransactionVersion};
 use crate::record::header::BatchHeader;
+use crate::runtime::executor::{Executor, LazyTimer, current_waker};
+use crate::runtime::job_queue::{Job, JobQueue};
+use crate::runtime::next_deadline::earlier;
+use crate::runtime::partition_workers::PartitionWorkers;
 #[cfg(feature = "tiering")]
 use crate::tiering::bucket::RestartPoint;
 use crate::types::{LeaderEpoch, NodeId, Offset};
@@ -145,7 +145,7 @@ pub(crate) enum RoleChangeOutcome {
 pub(crate) struct ControllerQueues {
     /// Leaders that have an ISR change to propose.
     pub(crate) isr_changes: WorkQueue,
-    /// Leaders that confirm a [`PendingRemoval`](crate::log::metadata::state_machine::PendingRemoval).
+    /// Leaders that confirm a [`PendingRemoval`](crate::metadata::state_machine::PendingRemoval).
     pub(crate) confirmations: WorkQueue,
     /// Replicas to report as offline, and then to recover.
     pub(crate) failures: WorkQueue,

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::clock::MonotonicTime;
-use crate::log::runtime::job_queue::{Job, JobQueue};
-use crate::log::runtime::partition_workers::PartitionWorkers;
-use crate::log::runtime::worker_pool::Speed;
+use crate::runtime::job_queue::{Job, JobQueue};
+use crate::runtime::partition_workers::PartitionWorkers;
+use crate::runtime::worker_pool::Speed;
 use crate::types::Offset;
 use crate::util::memory_budget::MemoryBudget;
 use crate::util::size_class::AtomicSizeClass;
@@ -130,7 +130,7 @@ impl RecentOffsets {
 mod tests {
     use super::*;
     use crate::clock::ManualClock;
-    use crate::log::runtime::executor::Executor;
+    use crate::runtime::executor::Executor;
 
     /// Returns queues whose jobs never run.
     fn stalled_queues() -> ReplicaIo {

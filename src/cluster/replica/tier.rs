@@ -3,8 +3,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use crate::directory::tier::catalog_gate::CatalogGate;
 use crate::error::{Error, Result, TierProblem};
-use crate::log::tier::catalog_gate::CatalogGate;
 use crate::partition::Partition;
 use crate::types::{Fault, Offset, TierId};
 

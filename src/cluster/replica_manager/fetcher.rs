@@ -14,11 +14,11 @@ use crate::cluster::rpc::router::Router;
 use crate::config::ClusterConfig;
 use crate::error::Result;
 use crate::ids::{NodeEpoch, PartitionId};
-use crate::log::runtime::executor::race;
 use crate::protocol::{
     FetchRequest, FetchResponse, FetchTopic, ForgottenTopic, InterruptFetchRequest, ReplicaFetchRequest, ReplicaState,
     check_error_field, group_by_topic,
 };
+use crate::runtime::executor::race;
 use crate::types::NodeId;
 use crate::util::trace;
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::cluster::replica::{ClusterReplica, PartitionFetch};
-use crate::log::runtime::executor::Executor;
+use crate::runtime::executor::Executor;
 use crate::util::size_class::{MAX_SMALL_BYTES, SizeClass};
 
 /// The longest that a fetch waits for syncs. The leader's other partitions are not replicated meanwhile.

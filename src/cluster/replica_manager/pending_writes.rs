@@ -15,8 +15,8 @@ use super::partition_map::PartitionMap;
 use crate::clock::MonotonicTime;
 use crate::cluster::replica::PartitionFetch;
 use crate::ids::PartitionId;
-use crate::log::runtime::executor::Executor;
-use crate::log::runtime::job_queue::{Job, SLOW_JOB, wait_for_fast_jobs};
+use crate::runtime::executor::Executor;
+use crate::runtime::job_queue::{Job, SLOW_JOB, wait_for_fast_jobs};
 use crate::util::collections::SortedMap;
 use crate::util::size_class::SizeClass;
 

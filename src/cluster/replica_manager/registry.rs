@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::partition_map::PartitionMap;
 use crate::cluster::replica::ClusterReplica;
 use crate::ids::{NodeEpoch, PartitionId};
-use crate::log::runtime::executor::Task;
+use crate::runtime::executor::Task;
 use crate::util::sync::Mutex;
 
 /// Looks up replicas by id. Fetch sessions and work queues store only ids, so they do not keep deleted partitions

@@ -30,12 +30,12 @@ use crate::cluster::replica::{Assignment, ClusterReplica, ControllerQueues};
 use crate::cluster::rpc::router::Router;
 use crate::error::{Error, OtherError, Result, TimeoutReason};
 use crate::ids::PartitionId;
-use crate::log::runtime::background_errors::report_error;
-use crate::log::runtime::executor::{Executor, Task};
 use crate::partition::{Partition, Patch, RepairStep, ScrubCursor, ScrubStep, SegmentRepair, WantedRange};
 use crate::protocol::{
     DeletedBatchesRequest, DeletedBatchesResponse, RepairFetchRequest, RepairFetchResponse, Request,
 };
+use crate::runtime::background_errors::report_error;
+use crate::runtime::executor::{Executor, Task};
 use crate::types::{NodeId, Offset};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::Mutex;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::fetch_sessions::FetchSessions;
 use crate::clock::MonotonicTime;
 use crate::cluster::rpc::router::Router;
-use crate::log::runtime::executor::Executor;
+use crate::runtime::executor::Executor;
 use crate::types::NodeId;
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::{Mutex, Notify};

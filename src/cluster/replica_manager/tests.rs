@@ -13,16 +13,16 @@ use crate::cluster::replica::{
 };
 use crate::cluster::replication::{FetchPosition, IsrReplication, ReplicationContext};
 use crate::config::{ClusterConfig, Durability, PartitionConfig};
+use crate::directory::replica::Replica;
 use crate::error::{Error, OtherError, Result};
 use crate::ids::{NodeEpoch, PartitionId};
-use crate::log::replica::Replica;
-use crate::log::runtime::executor::{Executor, Task};
-use crate::log::runtime::partition_workers::PartitionWorkers;
 use crate::partition::{
     AppendPreconditions, AppendTicket, DecompressionSlots, LogContext, OffsetCheckpoints, Partition, PartitionKind,
 };
 use crate::protocol::{FetchPartitionData, FetchRequest, FetchResponse, FetchTopic, ForgottenTopic, ReplicaState};
 use crate::record::{BatchBuilder, Record};
+use crate::runtime::executor::{Executor, Task};
+use crate::runtime::partition_workers::PartitionWorkers;
 use crate::storage::MemoryStorage;
 use crate::types::{Fault, LeaderEpoch, NodeId, Offset, PartitionState, Timestamp, TopicId};
 

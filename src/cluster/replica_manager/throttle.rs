@@ -1,6 +1,6 @@
 //! The configured rate at which a node sends records to the new replicas of reassigned partitions (KIP-73).
 
-use crate::log::metadata::state_machine::{SettingName, Settings};
+use crate::metadata::state_machine::{SettingName, Settings};
 use crate::types::NodeId;
 
 /// The settings of a node that limit reassignments without a throttle of their own, in bytes per second.

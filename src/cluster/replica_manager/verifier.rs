@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::registry::Registry;
 use crate::cluster::replica::ControllerQueues;
-use crate::log::runtime::executor::Executor;
+use crate::runtime::executor::Executor;
 use crate::util::trace;
 
 /// The pause after a round in which no replica could be read.

@@ -1,7 +1,7 @@
 //! The request that carries an administrative command to the controller.
 
 use crate::error::{Error, Result};
-use crate::log::metadata::state_machine::{Command, Reply};
+use crate::metadata::state_machine::{Command, Reply};
 use crate::protocol::{check_error_field, enum_layout, request, structs};
 
 structs! {

@@ -13,14 +13,10 @@ use bytes::Bytes;
 
 use super::conditions::Mismatch;
 use crate::clock::MonotonicTime;
+use crate::directory::replica::Replica;
 use crate::error::{Error, Result};
-use crate::log::fetch::read_service::{PartitionQuery, ReadService};
-use crate::log::produce::Acknowledgement;
-use crate::log::replica::Replica;
-use crate::log::runtime::executor::BoxFuture;
-use crate::log::runtime::job_queue::Job;
-use crate::log::state_machine::ProducerIdentity;
-use crate::log::transaction::client::TransactionClient;
+use crate::node::fetch::read_service::{PartitionQuery, ReadService};
+use crate::node::produce::Acknowledgement;
 use crate::partition::{
     AppendCondition, AppendInfo, AppendOrigin, AppendPreconditions, DecompressionSlots, LocalBatch, Partition,
     ValidatedBatch,
@@ -28,6 +24,10 @@ use crate::partition::{
 use crate::record::control::TransactionVersion;
 use crate::record::header::BatchHeader;
 use crate::record::rewrite::recompression::Recompression;
+use crate::runtime::executor::BoxFuture;
+use crate::runtime::job_queue::Job;
+use crate::state_machine::ProducerIdentity;
+use crate::transaction::client::TransactionClient;
 use crate::types::{Acks, LeaderEpoch, Sequence, TopicId};
 
 /// Validates and appends batches, verifies their transactions, and waits for the required acknowledgement.

@@ -11,10 +11,10 @@
 use std::sync::Arc;
 
 use crate::config::TimestampType;
+use crate::directory::replica::Replica;
 use crate::error::{Error, Result};
-use crate::log::fetch::read_service::{PartitionQuery, ReadService};
-use crate::log::produce::Acknowledgement;
-use crate::log::replica::Replica;
+use crate::node::fetch::read_service::{PartitionQuery, ReadService};
+use crate::node::produce::Acknowledgement;
 use crate::partition::{AppendCondition, Partition, ReadOptions};
 use crate::protocol::ProduceCondition;
 use crate::record::header::BatchHeader;

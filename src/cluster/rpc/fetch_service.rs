@@ -15,17 +15,17 @@ use std::task::Waker;
 use super::consumer_sessions::{ConsumerRead, FetchSession, SessionCache, TopicKey};
 use super::session_reads::{FinishedRead, SessionReads};
 use crate::clock::MonotonicTime;
+use crate::directory::leader::is_routing_error;
+use crate::directory::local_topics::LocalTopics;
+use crate::directory::replica::Replica;
 use crate::error::{Error, OtherError, Result};
-use crate::log::fetch::read_service::{FetchSpec, PartitionQuery, ReadService};
-use crate::log::leader::is_routing_error;
-use crate::log::manager::local_topics::LocalTopics;
-use crate::log::replica::Replica;
-use crate::log::runtime::environment::Environment;
-use crate::log::runtime::executor::{Executor, race};
+use crate::node::fetch::read_service::{FetchSpec, PartitionQuery, ReadService};
 use crate::partition::{RawFetch, ReadOptions};
 use crate::protocol::{
     AbortedTransaction, FetchPartition, FetchPartitionData, FetchRequest, FetchResponse, FetchableTopicResponse,
 };
+use crate::runtime::environment::Environment;
+use crate::runtime::executor::{Executor, race};
 use crate::segment::AbortedRange;
 use crate::types::{NodeId, Offset, TopicId};
 use crate::util::collections::{SortedMap, SortedSet};

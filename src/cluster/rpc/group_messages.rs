@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
-use crate::ids::PartitionId;
-use crate::log::group::state_machine::{
+use crate::group::state_machine::{
     Assignor, CommittedOffsets, Epoch, GroupList, GroupProtocol, GroupSnapshot, GroupState, GroupSummary,
     HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, Incarnation, MemberDescription, MemberDetails, MemberReport,
     OffsetAndMetadata, OffsetCommit, PartitionSet, ReconciliationPhase, Reply, Revocation, Subscription,
     decode_partitions, encode_partitions,
 };
+use crate::ids::PartitionId;
 use crate::protocol::{
     Assignment, ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, CoordinatorIncarnation,
     DescribedAssignment, DescribedGroup, DescribedMember, DescribedTopicPartitions, ListGroupsResponse, ListedGroup,

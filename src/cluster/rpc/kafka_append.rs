@@ -9,11 +9,11 @@ use bytes::Bytes;
 use super::appender::{
     AppendOptions, Attempt, TransactionStart, UnverifiedBatch, append_validated, check_encoded, retry_if_guard_cleared,
 };
+use crate::directory::replica::Replica;
 use crate::error::{Error, Result};
-use crate::log::replica::Replica;
-use crate::log::runtime::executor::race;
-use crate::log::transaction::client::TransactionClient;
 use crate::record::control::TransactionVersion;
+use crate::runtime::executor::race;
+use crate::transaction::client::TransactionClient;
 
 /// Limits the work of one request of a Kafka client, which can have any number of batches.
 pub(crate) trait AppendLimits: Sync {

@@ -14,9 +14,9 @@ use std::task::Poll;
 use std::time::Duration;
 
 use crate::error::Result;
-use crate::log::runtime::executor::{Executor, Task};
-use crate::log::runtime::job_queue::{Job, JobQueue, wait_for_fast_jobs};
 use crate::partition::RawFetch;
+use crate::runtime::executor::{Executor, Task};
+use crate::runtime::job_queue::{Job, JobQueue, wait_for_fast_jobs};
 use crate::util::collections::SortedSet;
 use crate::util::sync::Mutex;
 
@@ -211,8 +211,8 @@ fn size(result: &Result<RawFetch>) -> usize {
 mod tests {
     use super::*;
     use crate::clock::ManualClock;
-    use crate::log::runtime::partition_workers::PartitionWorkers;
-    use crate::log::runtime::worker_pool::Speed;
+    use crate::runtime::partition_workers::PartitionWorkers;
+    use crate::runtime::worker_pool::Speed;
 
     #[test]
     fn session_reads_no_more_than_one_response_and_drops_what_nobody_collects() {

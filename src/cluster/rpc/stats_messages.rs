@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use crate::directory::retention_loss::{RecentLoss, RetentionLoss};
 use crate::error::{Error, Result};
-use crate::log::fetch::read_service::LeaderStats;
-use crate::log::manager::retention_loss::{RecentLoss, RetentionLoss};
+use crate::node::fetch::read_service::LeaderStats;
 use crate::partition::{AppendTotals, PartitionStats, SegmentSummary};
 use crate::protocol::{LossData, PartitionStatsData, SegmentData, check_error_field};
 

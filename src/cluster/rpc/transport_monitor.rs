@@ -12,10 +12,10 @@ use std::time::Duration;
 use crate::clock::{MonotonicTime, SteppedClock};
 use crate::cluster::transport::{Frame, Transport};
 use crate::config::invalid_setting;
-use crate::log::runtime::background_errors::report_error;
-use crate::log::runtime::environment::Environment;
-use crate::log::runtime::scheduler::Watchdog;
 use crate::panic_guard::PanicGuard;
+use crate::runtime::background_errors::report_error;
+use crate::runtime::environment::Environment;
+use crate::runtime::scheduler::Watchdog;
 use crate::types::NodeId;
 use crate::util::sync::Mutex;
 

@@ -8,20 +8,20 @@ use std::sync::Arc;
 
 use crate::clock::MonotonicTime;
 use crate::cluster::rpc::router::Router;
+use crate::coordinator::txn_marker::TxnMarkerEntry;
+use crate::directory::leader::is_routing_error;
+use crate::directory::local_topics::LocalTopics;
 use crate::error::{Error, OtherError, Result};
-use crate::log::coordinator::txn_marker::TxnMarkerEntry;
-use crate::log::group::coordinator::GroupCoordinator;
-use crate::log::leader::is_routing_error;
-use crate::log::manager::local_topics::LocalTopics;
-use crate::log::runtime::executor::race;
-use crate::log::runtime::job_queue::Job;
-use crate::log::transaction::coordinator::wait_limit;
-use crate::log::transaction::marker_write::MarkerWrite;
-use crate::log::transaction::request::TxnRequest;
+use crate::group::coordinator::GroupCoordinator;
 use crate::protocol::{
     WritableTxnMarker, WritableTxnMarkerTopic, WriteTxnMarkersRequest, check_error_field, group_by_topic,
 };
 use crate::record::control::{TransactionResult, TransactionVersion};
+use crate::runtime::executor::race;
+use crate::runtime::job_queue::Job;
+use crate::transaction::coordinator::wait_limit;
+use crate::transaction::marker_write::MarkerWrite;
+use crate::transaction::request::TxnRequest;
 use crate::types::{NodeId, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::mutants;

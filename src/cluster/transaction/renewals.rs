@@ -6,13 +6,13 @@
 use std::sync::Arc;
 
 use crate::cluster::rpc::router::Router;
+use crate::coordinator::runtime::shard_index;
+use crate::directory::leader::Leader;
 use crate::error::{Error, Result};
-use crate::log::coordinator::runtime::shard_index;
-use crate::log::leader::Leader;
-use crate::log::state_machine::ProducerIdentity;
-use crate::log::transaction::coordinator::TransactionCoordinator;
-use crate::log::transaction::state_machine::RENEWAL_INTERVAL;
 use crate::protocol::RenewLeaseRequest;
+use crate::state_machine::ProducerIdentity;
+use crate::transaction::coordinator::TransactionCoordinator;
+use crate::transaction::state_machine::RENEWAL_INTERVAL;
 use crate::util::trace;
 
 /// Renews the lease of `producer`, whose transactional id is `id`, until the coordinator has ended its transaction.

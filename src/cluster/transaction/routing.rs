@@ -12,23 +12,23 @@ use super::marker_channel::MarkerChannel;
 use super::renewals;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::cluster::rpc::handlers::transactions as handlers;
+use crate::coordinator::runtime::shard_index;
+use crate::coordinator::txn_marker::TxnMarkerEntry;
+use crate::directory::leader::Leader;
 use crate::error::{Error, Result};
-use crate::log::coordinator::runtime::shard_index;
-use crate::log::coordinator::txn_marker::TxnMarkerEntry;
-use crate::log::leader::Leader;
-use crate::log::metadata::cache::MetadataCache;
-use crate::log::runtime::executor::{BoxFuture, Task};
-use crate::log::state_machine::ProducerIdentity;
-use crate::log::transaction::context::{PendingMarkers, TransactionContext};
-use crate::log::transaction::coordinator::{Resolution, TransactionCoordinator, TransactionMode};
-use crate::log::transaction::marker_write::MarkerWrite;
-use crate::log::transaction::request::TxnRequest;
-use crate::log::transaction::state_machine::Reply;
+use crate::metadata::cache::MetadataCache;
 use crate::protocol::{
     AddPartitionsToTxnRequest, AddPartitionsToTxnTopic, AddPartitionsToTxnTransaction, EndTxnRequest,
     InitProducerIdRequest, SetTransactionTimeoutRequest, check_error_field, group_by_topic,
 };
 use crate::record::control::TransactionResult;
+use crate::runtime::executor::{BoxFuture, Task};
+use crate::state_machine::ProducerIdentity;
+use crate::transaction::context::{PendingMarkers, TransactionContext};
+use crate::transaction::coordinator::{Resolution, TransactionCoordinator, TransactionMode};
+use crate::transaction::marker_write::MarkerWrite;
+use crate::transaction::request::TxnRequest;
+use crate::transaction::state_machine::Reply;
 use crate::types::{ProducerEpoch, ProducerId, TopicPartition};
 use crate::util::sync::Mutex;
 use crate::util::trace::{self, Subject as _};

@@ -27,7 +27,7 @@ use super::reader::{Reader, ReaderBuilder};
 #[cfg(doc)]
 use crate::error::Error;
 use crate::error::Result;
-use crate::log::runtime::yield_point::yield_if_due;
+use crate::runtime::clients::yield_point::yield_if_due;
 use crate::types::{Offset, TopicPartition};
 
 impl ConsumerBuilder {

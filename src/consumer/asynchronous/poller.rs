@@ -27,11 +27,11 @@ use crate::consumer::position::{FetchPosition, Position};
 use crate::consumer::processing::{Dispatcher, PendingRecord, ProcessingTracker};
 use crate::consumer::waker::PollWaker;
 use crate::error::{Error, ErrorKind, Result};
-use crate::log::node::Node;
-use crate::log::runtime::call_order::Subject;
-use crate::log::runtime::client_thread::{ClientThread, Reply};
-use crate::log::runtime::turn::Turn;
-use crate::log::runtime::yield_point::{YieldPoint, yield_if_due};
+use crate::node::Node;
+use crate::runtime::clients::call_order::Subject;
+use crate::runtime::clients::client_thread::{ClientThread, Reply};
+use crate::runtime::clients::turn::Turn;
+use crate::runtime::clients::yield_point::{YieldPoint, yield_if_due};
 use crate::types::TopicId;
 
 /// The longest time for which a consumer returns single records from one poll before it polls again. The limit is

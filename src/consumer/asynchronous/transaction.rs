@@ -15,7 +15,7 @@ use crate::consumer::poll_waiter;
 #[cfg(doc)]
 use crate::consumer::transaction::ConsumerTransaction;
 use crate::error::{Error, Result};
-use crate::log::group::state_machine::TransactionOffsets;
+use crate::group::state_machine::TransactionOffsets;
 use crate::producer::{AsyncTransaction, AsyncTransactionalProducer, CommitFailure};
 
 impl AsyncConsumer {

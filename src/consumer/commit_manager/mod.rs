@@ -31,7 +31,7 @@ use super::processing::QueueHandle;
 use super::subscription_state::{SubscriptionState, TopicPartitionState};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
-use crate::log::group::state_machine::TransactionOffsets;
+use crate::group::state_machine::TransactionOffsets;
 use crate::types::{TopicId, TopicPartition};
 
 pub(super) type CommitCallback = Box<dyn FnOnce(Result<()>) + Send>;

@@ -14,8 +14,8 @@ use crate::consumer::prefetch::background_call::BackgroundCall;
 use crate::consumer::subscription_state::{EndOffset, SubscriptionState};
 use crate::error::{Error, OtherError, Result};
 use crate::ids::PartitionId;
-use crate::log::fetch::read_service::{OffsetSpec, PartitionQuery};
-use crate::log::node::Node;
+use crate::node::Node;
+use crate::node::fetch::read_service::{OffsetSpec, PartitionQuery};
 use crate::types::{IsolationLevel, Offset};
 use crate::util::collections::SortedMap;
 

@@ -3,10 +3,10 @@
 //! The application can do nothing about such an outage but poll again, and a loop with `?` would end instead. Each
 //! failed request is therefore reported as a background error, and is repeated.
 
+use crate::directory::leader::is_routing_error;
 use crate::error::{Error, MembershipProblem, Result};
-use crate::log::leader::is_routing_error;
-use crate::log::runtime::background_errors::report_error;
-use crate::log::runtime::environment::Environment;
+use crate::runtime::background_errors::report_error;
+use crate::runtime::environment::Environment;
 
 /// Reports the error of `result` in the background if an outage has caused it. Returns any other error.
 pub(in crate::consumer) fn wait_out(env: &Environment, result: Result<()>) -> Result<()> {

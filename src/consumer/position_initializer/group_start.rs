@@ -9,11 +9,11 @@ use crate::clock::MonotonicTime;
 use crate::config::invalid_setting;
 use crate::consumer::committed_offset::CommittedOffset;
 use crate::error::{Error, Result};
-use crate::log::fetch::read_service::{OffsetSpec, PartitionQuery};
-use crate::log::group::coordinator::GroupRequest;
-use crate::log::group::state_machine::{Command, Subscription, compile_pattern};
-use crate::log::metadata::state_machine::is_internal;
-use crate::log::node::Node;
+use crate::group::coordinator::GroupRequest;
+use crate::group::state_machine::{Command, Subscription, compile_pattern};
+use crate::metadata::state_machine::is_internal;
+use crate::node::Node;
+use crate::node::fetch::read_service::{OffsetSpec, PartitionQuery};
 use crate::types::{IsolationLevel, Offset, TopicId, TopicPartition};
 use crate::util::collections::SortedSet;
 

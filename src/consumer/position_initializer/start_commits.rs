@@ -7,7 +7,7 @@
 use crate::consumer::committed_offset::CommittedOffset;
 use crate::consumer::fetcher::Fetcher;
 use crate::error::Result;
-use crate::log::group::client::PendingReply;
+use crate::group::client::PendingReply;
 use crate::types::TopicPartition;
 use crate::util::trace;
 

@@ -2,7 +2,7 @@
 
 use std::task::{Context, Poll, Waker};
 
-use crate::log::runtime::executor::BoxFuture;
+use crate::runtime::executor::BoxFuture;
 use crate::util::sync::Mutex;
 
 /// A future that the attempts of one or more polls drive.

@@ -18,12 +18,12 @@ use bytes::Bytes;
 use super::position::FetchPosition;
 use super::subscription_state::{Buffered, SubscriptionState, TopicPartitionState};
 use crate::clock::MonotonicTime;
+use crate::directory::leader::is_routing_error;
+use crate::directory::local_topics::Target;
 use crate::error::{Error, Result};
 use crate::ids::PartitionId;
-use crate::log::fetch::prefetcher::{AssignedPartition, Assignment, Demand, Lookup};
-use crate::log::fetch::read_service::{FetchSpec, OffsetSpec, PartitionQuery};
-use crate::log::leader::is_routing_error;
-use crate::log::manager::local_topics::Target;
+use crate::node::fetch::prefetcher::{AssignedPartition, Assignment, Demand, Lookup};
+use crate::node::fetch::read_service::{FetchSpec, OffsetSpec, PartitionQuery};
 use crate::partition::RawFetch;
 use crate::types::{IsolationLevel, NodeId, Offset};
 

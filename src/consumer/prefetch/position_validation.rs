@@ -9,11 +9,11 @@ use std::task::{Poll, Waker, ready};
 use super::background_call::BackgroundCall;
 use crate::consumer::position::Position;
 use crate::consumer::subscription_state::TopicPartitionState;
+use crate::directory::local_topics::Target;
 use crate::error::{Error, Result};
-use crate::log::fetch::partition_client::RetryPolicy;
-use crate::log::fetch::read_service::{LocateSpec, PartitionQuery};
-use crate::log::manager::local_topics::Target;
-use crate::log::node::Node;
+use crate::node::Node;
+use crate::node::fetch::partition_client::RetryPolicy;
+use crate::node::fetch::read_service::{LocateSpec, PartitionQuery};
 use crate::types::TopicPartition;
 
 /// Asks the leaders about a reader's positions, one at a time. A request outlives a poll that times out.

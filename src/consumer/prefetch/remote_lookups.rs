@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use crate::consumer::subscription_state::{SubscriptionState, TopicPartitionState};
+use crate::directory::local_topics::Target;
 use crate::error::Result;
 use crate::ids::PartitionId;
-use crate::log::fetch::prefetcher::{AssignedPartition as _, Lookup};
-use crate::log::fetch::read_service::{OffsetSpec, PartitionQuery};
-use crate::log::manager::local_topics::Target;
-use crate::log::node::Node;
-use crate::log::runtime::executor::BoxFuture;
+use crate::node::Node;
+use crate::node::fetch::prefetcher::{AssignedPartition as _, Lookup};
+use crate::node::fetch::read_service::{OffsetSpec, PartitionQuery};
+use crate::runtime::executor::BoxFuture;
 use crate::types::{IsolationLevel, Offset};
 use crate::util::collections::SortedMap;
 use crate::util::sync::{self, Mutex, Signal, signal_waker};

@@ -2,8 +2,8 @@
 #![allow(clippy::unused_self, reason = "the signatures are those of the real module")]
 
 use crate::consumer::subscription_state::{SubscriptionState, TopicPartitionState};
-use crate::log::fetch::read_service::OffsetSpec;
-use crate::log::node::Node;
+use crate::node::Node;
+use crate::node::fetch::read_service::OffsetSpec;
 use crate::types::IsolationLevel;
 use crate::util::sync::Signal;
 

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use super::dispatcher::Dispatcher;
-use crate::log::runtime::client_gauges::GaugeSource;
-use crate::log::runtime::environment::Environment;
+use crate::runtime::clients::client_gauges::GaugeSource;
+use crate::runtime::environment::Environment;
 use crate::util::collections::SortedMap;
 use crate::util::metrics::{self, Combine, GaugeShare};
 use crate::util::sync::Mutex;

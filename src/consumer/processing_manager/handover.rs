@@ -11,9 +11,9 @@ use crate::consumer::fetcher::{Fetcher, Handling};
 use crate::consumer::processing::QueueHandle;
 use crate::consumer::subscription_state::TopicPartitionState;
 use crate::error::Error;
+use crate::group::state_machine::{PartitionSet, PendingRevocation};
 use crate::ids::PartitionId;
-use crate::log::group::state_machine::{PartitionSet, PendingRevocation};
-use crate::log::runtime::next_deadline::earlier;
+use crate::runtime::next_deadline::earlier;
 use crate::types::{Offset, TopicPartition};
 use crate::util::collections::SortedMap;
 

@@ -14,9 +14,9 @@ use super::processing::{Dispatcher, Gate, PendingGauges, PendingOptions, Process
 use super::subscription_state::TopicPartitionState;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
-use crate::log::group::state_machine::{PartitionSet, PendingRevocation};
-use crate::log::runtime::background_errors::report_error;
-use crate::log::runtime::next_deadline::earlier;
+use crate::group::state_machine::{PartitionSet, PendingRevocation};
+use crate::runtime::background_errors::report_error;
+use crate::runtime::next_deadline::earlier;
 use crate::types::TopicPartition;
 use crate::util::sync::listener_waker;
 

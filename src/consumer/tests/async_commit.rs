@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::group::GroupFixture;
 use crate::consumer::{Consumer, ListenerResult, RebalanceContext, RebalanceListener};
 use crate::error::{Error, Result};
-use crate::log::metadata::state_machine::Command as ControllerCommand;
+use crate::metadata::state_machine::Command as ControllerCommand;
 use crate::types::{Offset, TopicPartition};
 use crate::util::sync::Mutex;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::{Fixture, append_transactional, end_transaction, insert_topic};
 use crate::config::{Durability, PartitionConfig};
 use crate::consumer::fetcher::{FetchOptions, FetchOutcome, Fetcher};
-use crate::log::manager::local_topics::Topics;
+use crate::directory::local_topics::Topics;
 use crate::partition::Partition;
 use crate::record::builder::{BatchBuilder, Record};
 use crate::record::control::TransactionResult;

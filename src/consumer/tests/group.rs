@@ -8,13 +8,13 @@ use crate::clock::ManualClock;
 use crate::config::{Durability, TopicConfig};
 use crate::consumer::{Consumer, ConsumerBuilder, ListenerResult, RebalanceContext, RebalanceListener, StartOffset};
 use crate::error::Error;
-use crate::log::group::state_machine::{
+use crate::group::state_machine::{
     Command as GroupCommand, HeartbeatIntent, HeartbeatRequest, MemberDetails, MemberReport, OffsetAndMetadata, Reply,
 };
-use crate::log::metadata::state_machine::Command as ControllerCommand;
-use crate::log::node::Node;
-use crate::log::state_machine::ProducerIdentity;
+use crate::metadata::state_machine::Command as ControllerCommand;
+use crate::node::Node;
 use crate::record::control::TransactionResult;
+use crate::state_machine::ProducerIdentity;
 use crate::storage::MemoryStorage;
 use crate::types::{LeaderEpoch, Offset, Timestamp, TopicPartition};
 use crate::util::collections::SortedSet;
@@ -158,7 +158,7 @@ fn seek_overrides_unstable_offset() {
 fn transaction_offsets_carry_member_and_positions() {
     let fixture = GroupFixture::new();
     let mut consumer = fixture.consumer().open().unwrap();
-    let commit_error = |offsets: crate::log::group::state_machine::TransactionOffsets| {
+    let commit_error = |offsets: crate::group::state_machine::TransactionOffsets| {
         fixture
             .node
             .groups()

@@ -14,9 +14,9 @@ use super::consumer_records::{ConsumerRecords, PartitionRecords};
 use super::reader::{Reader, ReaderBuilder};
 use crate::clock::{Clock, ManualClock};
 use crate::config::{Durability, PartitionConfig, TopicConfig};
+use crate::directory::local_topics::{Topic, Topics};
 use crate::error::Error;
-use crate::log::manager::local_topics::{Topic, Topics};
-use crate::log::node::Node;
+use crate::node::Node;
 use crate::partition::Partition;
 use crate::record::builder::{BatchBuilder, Record};
 use crate::record::control::{EndTxnMarker, TransactionResult, marker_batch};
@@ -87,7 +87,7 @@ fn insert_topic(topics: &mut Topics, name: &str, id: u8, partitions: Vec<Partiti
         name: Arc::clone(&name),
         id: TopicId([id; 16]),
         config,
-        routes: partitions.into_iter().map(crate::log::manager::local_topics::Route::standalone).collect(),
+        routes: partitions.into_iter().map(crate::directory::local_topics::Route::standalone).collect(),
     };
     topics.insert(name, Arc::new(topic));
 }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use super::{Fixture, append, append_at, drain, insert_topic, offsets, poll_once};
 use crate::consumer::{OffsetResetPolicy, Position};
+use crate::directory::local_topics::Topics;
 use crate::error::Error;
-use crate::log::manager::local_topics::Topics;
 use crate::partition::{Partition, TruncateMode};
 use crate::record::builder::{BatchBuilder, Record};
 use crate::types::{LeaderEpoch, Offset, Timestamp};

@@ -9,9 +9,9 @@ use std::time::Duration;
 use super::{Fixture, append, insert_topic, one_partition};
 use crate::clock::{Clock, MonotonicTime, SystemClock};
 use crate::consumer::{ConsumerRecords, PartitionSelector, Reader};
+use crate::directory::local_topics::Topics;
 use crate::error::{Error, Result};
-use crate::log::manager::local_topics::Topics;
-use crate::log::node::Node;
+use crate::node::Node;
 use crate::types::Timestamp;
 use crate::util::sync::Mutex;
 

@@ -7,7 +7,7 @@ use super::{BATCH_BYTES, Fixture, MILLISECOND, SECOND, retention_secs, topic_par
 use crate::config::{Ratio, Retention};
 use crate::error::Error;
 use crate::lag::{InvalidOffset, LagAlert, LagMonitor, RetentionMargin};
-use crate::log::metadata::state_machine::Command;
+use crate::metadata::state_machine::Command;
 use crate::partition::TruncateMode;
 use crate::types::Offset;
 use crate::util::metrics;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::{BATCH_BYTES, Fixture, SECOND, retention_secs, topic_partition};
 use crate::config::{Retention, TopicConfig};
+use crate::group::state_machine::{Command, OffsetAndMetadata};
 use crate::lag::{LagAlert, Rate};
-use crate::log::group::state_machine::{Command, OffsetAndMetadata};
 use crate::partition::TruncateMode;
 use crate::types::Offset;
 use crate::util::metrics::to_f64;

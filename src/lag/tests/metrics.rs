@@ -10,8 +10,8 @@ use ::metrics::{
 
 use super::{BATCH_BYTES, Fixture, SECOND, retention_secs, topic_partition};
 use crate::config::{CleanupPolicy, TopicConfig};
-use crate::log::group::state_machine::Command as GroupCommand;
-use crate::log::metadata::state_machine::Command;
+use crate::group::state_machine::Command as GroupCommand;
+use crate::metadata::state_machine::Command;
 use crate::record::builder::{BatchBuilder, Record};
 use crate::util::collections::SortedMap;
 use crate::util::metrics::{MetricKind, all};

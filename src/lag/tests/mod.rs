@@ -15,13 +15,13 @@ use super::{GroupLag, LagAlert, LagMonitor, LagMonitorBuilder, MonitorRegistry, 
 use crate::clock::{Clock, ManualClock};
 use crate::config::{Retention, TopicConfig};
 use crate::error::Result;
-use crate::log::group::state_machine::OffsetAndMetadata;
-use crate::log::metadata::internal_topics::STANDALONE_PARTITIONS;
-use crate::log::metadata::state_machine::{Command, OFFSETS_TOPIC};
-use crate::log::node::Node;
-use crate::log::state_machine::partition_for::partition_for;
+use crate::group::state_machine::OffsetAndMetadata;
+use crate::metadata::internal_topics::STANDALONE_PARTITIONS;
+use crate::metadata::state_machine::{Command, OFFSETS_TOPIC};
+use crate::node::Node;
 use crate::partition::Partition;
 use crate::record::builder::{BatchBuilder, Record};
+use crate::state_machine::partition_for::partition_for;
 use crate::storage::{Fault, MemoryStorage, OperationKind};
 use crate::types::{LeaderEpoch, Offset, Timestamp, TopicPartition};
 use crate::util::sync::Mutex;

@@ -6,7 +6,7 @@ use super::{BATCH_BYTES, Fixture, SECOND, retention_secs, topic_partition};
 use crate::config::{Retention, TopicConfig};
 use crate::consumer::MembershipManager;
 use crate::error::Error;
-use crate::log::group::state_machine::{MemberConfig, MemberDetails, Subscription};
+use crate::group::state_machine::{MemberConfig, MemberDetails, Subscription};
 use crate::record::builder::{BatchBuilder, Record};
 use crate::record::control::{EndTxnMarker, TransactionResult, marker_batch};
 use crate::record::header::{set_base_offset, set_leader_epoch};
@@ -171,7 +171,7 @@ fn omits_deleted_topics() {
     fixture
         .node
         .admin()
-        .execute("t", crate::log::metadata::state_machine::Command::DeleteTopic { name: "t".to_owned() })
+        .execute("t", crate::metadata::state_machine::Command::DeleteTopic { name: "t".to_owned() })
         .unwrap();
     let lag = fixture.lag("billing").unwrap();
     assert_eq!(lag.partitions.iter().map(|lag| lag.partition.to_string()).collect::<Vec<_>>(), ["u-0"]);

@@ -4,11 +4,11 @@ use std::fmt;
 
 use super::{Appender, AppenderBuilder, max_batch_size};
 use crate::error::{Error, Result};
-use crate::log::runtime::yield_point::yield_if_due;
 use crate::producer::Producer;
 use crate::producer::async_producer::{AsyncProducer, DeliveryFuture};
 use crate::producer::builder::BufferFullPolicy;
 use crate::record::builder::Record;
+use crate::runtime::clients::yield_point::yield_if_due;
 use crate::types::Offset;
 
 impl AppenderBuilder {

@@ -20,13 +20,13 @@ use super::metadata::TopicRoute;
 use crate::clock::MonotonicTime;
 use crate::config::invalid_setting;
 use crate::error::{Error, Result};
-use crate::log::fetch::position::Position;
-use crate::log::node::Node;
-use crate::log::runtime::call_order::Subject;
-use crate::log::runtime::turn::Turn;
+use crate::node::Node;
+use crate::node::fetch::position::Position;
 use crate::partition::{AppendCondition, BatchLimits};
 use crate::record::builder::{BatchBuilder, Record};
 use crate::record::header::HEADER_BYTES;
+use crate::runtime::clients::call_order::Subject;
+use crate::runtime::clients::turn::Turn;
 use crate::types::{Offset, Timestamp, TopicId, TopicPartition};
 
 /// Builder for an [`Appender`], created by [`Log::appender`](crate::Log::appender).

@@ -15,13 +15,13 @@ use bytes::Bytes;
 use super::{BatchCompletion, BatchMetadata, FlushScope, PartitionQueue, ProducerBatch};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
-use crate::log::produce::{Acknowledgement, ClosedBatch, MAX_IN_FLIGHT, PartitionSender, Readiness};
-use crate::log::runtime::executor::Task;
+use crate::node::produce::{Acknowledgement, ClosedBatch, MAX_IN_FLIGHT, PartitionSender, Readiness};
 use crate::partition::AppendCondition;
 use crate::producer::context::ProducerContext;
 use crate::producer::linger_queue::BatchId;
 use crate::producer::overload::Overload;
 use crate::record::builder::BatchBuilder;
+use crate::runtime::executor::Task;
 use crate::types::Compression;
 use crate::util::sync::Mutex;
 

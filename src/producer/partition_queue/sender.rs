@@ -7,7 +7,7 @@ use super::BatchCompletion;
 use super::cluster_sender::ClusterSender;
 use super::standalone_sender::StandaloneSender;
 use crate::error::{Error, Result};
-use crate::log::produce::Acknowledgement;
+use crate::node::produce::Acknowledgement;
 use crate::producer::overload::Overload;
 
 /// Delivers the batches of one partition queue, and waits for their acknowledgements. It owns the send lock.

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::{Fixture, HOUR, records_per_batch};
 use crate::clock::MonotonicTime;
-use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::record::builder::Record;
+use crate::runtime::scheduled_task::ScheduledTask;
 use crate::types::Acks;
 
 const MS: Duration = Duration::from_millis(1);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::{Fixture, HOUR, START, records_per_batch, unsynced_config};
 use crate::clock::{Clock as _, SystemClock};
 use crate::error::Error;
-use crate::log::node::Node;
+use crate::node::Node;
 use crate::producer::{BufferFullPolicy, Producer, ProducerBuilder};
 use crate::record::builder::Record;
 use crate::storage::OperationKind;

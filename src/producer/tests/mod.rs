@@ -14,8 +14,8 @@ use std::time::Duration;
 use super::{Producer, ProducerBuilder};
 use crate::clock::ManualClock;
 use crate::config::{Durability, PartitionConfig, TopicConfig};
-use crate::log::manager::local_topics::{Topic, Topics};
-use crate::log::node::Node;
+use crate::directory::local_topics::{Topic, Topics};
+use crate::node::Node;
 use crate::partition::{Partition, ReadOptions};
 use crate::storage::MemoryStorage;
 use crate::types::{Offset, Timestamp, TopicId};
@@ -78,7 +78,7 @@ impl Fixture {
             name: Arc::clone(&name),
             id: TopicId([id; 16]),
             config: TopicConfig::default(),
-            routes: partitions.into_iter().map(crate::log::manager::local_topics::Route::standalone).collect(),
+            routes: partitions.into_iter().map(crate::directory::local_topics::Route::standalone).collect(),
         };
         self.topics.insert(name, Arc::new(topic));
         self.node.local_topics().publish(self.topics.clone());

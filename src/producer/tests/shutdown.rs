@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::{Fixture, unsynced_config};
 use crate::config::PartitionConfig;
 use crate::error::Error;
-use crate::log::runtime::scheduled_task::ScheduledTask as _;
 use crate::record::builder::Record;
+use crate::runtime::scheduled_task::ScheduledTask as _;
 use crate::storage::OperationKind;
 
 #[test]
@@ -31,7 +31,7 @@ fn log_close_flushes_and_rejects_new_sends() {
     let fixture = Fixture::new(1, &PartitionConfig::new());
     let mut producer = fixture.lingering_producer();
     let delivery = producer.send("orders", Record::new("a")).unwrap();
-    crate::log::runtime::scheduled_task::ScheduledTask::close(&*producer.accumulator);
+    crate::runtime::scheduled_task::ScheduledTask::close(&*producer.accumulator);
     assert_eq!(fixture.record_counts(), [1]);
     for result in [producer.send("orders", Record::new("b")), producer.try_send("orders", Record::new("c"))] {
         assert!(matches!(result, Err(Error::Closed { .. })));
@@ -68,7 +68,7 @@ fn concurrent_close_completes_all_deliveries() {
                 deliveries
             });
             (0..round * 50).for_each(|_| std::hint::spin_loop());
-            crate::log::runtime::scheduled_task::ScheduledTask::close(&*producer.accumulator);
+            crate::runtime::scheduled_task::ScheduledTask::close(&*producer.accumulator);
             let deliveries = sender.join().unwrap();
             assert!(deliveries.iter().all(|delivery| matches!(delivery.try_wait(), Some(Ok(_)))));
         });

@@ -14,7 +14,7 @@ use self::nodes::{Nodes, Options, StartHook};
 use crate::clock::{Clock, MonotonicTime};
 use crate::config::ClusterConfig;
 use crate::error::Result;
-use crate::log::log::{Log, LogBuilder};
+use crate::log::{Log, LogBuilder};
 use crate::storage::{MemoryStorage, Storage};
 use crate::types::NodeId;
 

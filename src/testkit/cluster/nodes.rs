@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::world::World;
 use crate::config::ClusterConfig;
 use crate::error::Result;
-use crate::log::log::{Log, LogBuilder};
+use crate::log::{Log, LogBuilder};
 use crate::storage::{MemoryStorage, Storage};
 use crate::types::NodeId;
 use crate::util::sync::Mutex;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use super::network::Network;
 use crate::clock::{Clock, ManualClock, MonotonicTime};
 use crate::cluster::transport::{Frame, Transport};
-use crate::log::log::Log;
+use crate::log::Log;
 use crate::storage::MemoryStorage;
 use crate::types::{NodeId, Timestamp};
 use crate::util::sync::Mutex;

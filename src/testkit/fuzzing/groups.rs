@@ -6,13 +6,13 @@ use super::take_up_to;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::GroupConfig;
 use crate::error::Result;
-use crate::ids::PartitionId;
-use crate::log::group::state_machine::{
+use crate::group::state_machine::{
     Action, AssignableTopic, Command, Epoch, GroupCoordinatorShard, GroupSnapshot, GroupState, HeartbeatIntent,
     HeartbeatRequest, MemberReport, Reply, TopicsSnapshot,
 };
-use crate::log::state_machine::{CoordinatorShard, EventContext, ProducerIdentity, StateMachine};
+use crate::ids::PartitionId;
 use crate::record::control::TransactionResult;
+use crate::state_machine::{CoordinatorShard, EventContext, ProducerIdentity, StateMachine};
 use crate::testkit::group_bench::SimulatedMember;
 use crate::types::{Offset, ProducerEpoch, ProducerId, Timestamp, TopicId};
 use crate::util::collections::SortedSet;

@@ -23,15 +23,15 @@ pub use tiering::{TieringReport, tiered_objects};
 pub use wire::{WireReport, generate_request, wire};
 
 use crate::clock::ClockReading;
-use crate::log::metadata::quorum::raft_log::RaftLogLoader;
-use crate::log::metadata::quorum::record::{RaftRecord, write_checksum};
-use crate::log::metadata::state_machine::MetadataImage;
-use crate::log::state_machine::{CoordinatorShard, EventContext, StateMachine};
-use crate::log::transaction::state_machine::{Action, Command, TransactionCoordinatorShard};
+use crate::metadata::quorum::raft_log::RaftLogLoader;
+use crate::metadata::quorum::record::{RaftRecord, write_checksum};
+use crate::metadata::state_machine::MetadataImage;
 use crate::record::batches::Batches;
 use crate::record::control::{ControlRecord, EndTxnMarker, TransactionResult, marker_batch};
 use crate::record::header::BatchHeader;
+use crate::state_machine::{CoordinatorShard, EventContext, StateMachine};
 use crate::storage::checkpoint::{OffsetCheckpoint, framed, parse_epochs, partition_metadata, render_epochs};
+use crate::transaction::state_machine::{Action, Command, TransactionCoordinatorShard};
 use crate::types::{Offset, ProducerEpoch, ProducerId, Timestamp};
 
 /// Parses `bytes` as each checkpoint and metadata file format, and checks that accepted input round-trips.

@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use crate::log::metadata::state_machine::MetadataImage;
+use crate::metadata::state_machine::MetadataImage;
 use crate::protocol::SaslHandshakeRequest;
 use crate::util::sync::Arc;
 use crate::wire::sasl::SaslState;

@@ -9,8 +9,8 @@ use crate::clock::{ManualClock, MonotonicTime};
 use crate::cluster::transport::InProcessNetwork;
 use crate::config::{ClusterConfig, TopicConfig};
 use crate::error::Error;
-use crate::log::log::{Log, LogBuilder};
-use crate::log::metadata::state_machine::Command;
+use crate::log::{Log, LogBuilder};
+use crate::metadata::state_machine::Command;
 use crate::storage::{Fault, MemoryStorage};
 use crate::types::NodeId;
 

@@ -19,8 +19,8 @@ pub use self::in_process::InProcessVoters;
 #[cfg(feature = "raft")]
 pub use crate::cluster::quorum::RaftQuorum;
 pub use crate::ids::{DirectoryId, QuorumId};
-pub use crate::log::metadata::quorum::record::RaftRecord;
-pub use crate::log::metadata::quorum::{
+pub use crate::metadata::quorum::record::RaftRecord;
+pub use crate::metadata::quorum::{
     Entry, EntryId, HardState, InvalidMessage, MetadataQuorum, NotLeader, Output, Persist, PersistSeq, QuorumContext,
     QuorumFactory, QuorumStatus, RaftLog, RaftLogLoader, ReplicaKey, ReplicaStatus, Role, SingleNodeQuorum,
     VoterChange, VoterChangeError, VoterSet,

@@ -21,18 +21,18 @@
 use bytes::Bytes;
 
 use crate::config::PartitionConfig;
+use crate::directory::backup_dir::FileCopy;
 use crate::error::Result;
-use crate::log::group::state_machine::{Event as GroupEvent, GroupCoordinatorShard};
-use crate::log::manager::backup_dir::FileCopy;
-use crate::log::metadata::state_machine::OFFSETS_TOPIC;
-use crate::log::metadata::state_machine::is_internal;
-use crate::log::state_machine::CoordinatorShard;
-use crate::log::transaction::state_machine::{
-    Event as TransactionEvent, TransactionCoordinatorShard, TransactionMetadata, TransactionState,
-};
+use crate::group::state_machine::{Event as GroupEvent, GroupCoordinatorShard};
+use crate::metadata::state_machine::OFFSETS_TOPIC;
+use crate::metadata::state_machine::is_internal;
 use crate::record::batches::Batches;
 use crate::record::control::TransactionResult;
 use crate::record::header::BatchHeader;
+use crate::state_machine::CoordinatorShard;
+use crate::transaction::state_machine::{
+    Event as TransactionEvent, TransactionCoordinatorShard, TransactionMetadata, TransactionState,
+};
 use crate::types::{IsolationLevel, Offset, ProducerId, Timestamp, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 

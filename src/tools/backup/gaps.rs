@@ -10,8 +10,8 @@ use std::ops::Range;
 use std::path::Path;
 
 use super::options::BackupReport;
+use crate::directory::backup_dir::{FileList, GAPS_FILE};
 use crate::error::{Error, Result};
-use crate::log::manager::backup_dir::{FileList, GAPS_FILE};
 use crate::storage::checkpoint::{framed, read_framed};
 use crate::storage::{Storage, formats};
 use crate::tools::read_only::stored_log::StoredLog;

@@ -8,8 +8,8 @@ use std::ops::{ControlFlow, Range};
 
 use super::segment_copy::{CopyReader, empty_segment, ending_with};
 use super::staging::Staging;
+use crate::directory::backup_dir::FileCopy;
 use crate::error::{Error, Result};
-use crate::log::manager::backup_dir::FileCopy;
 use crate::partition::RemoteRecords;
 use crate::record::header::crc32c;
 use crate::types::{Offset, TopicPartition};

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::staging::Staging;
-use crate::log::manager::backup_dir::{BackupDir, FileCopy};
+use crate::directory::backup_dir::{BackupDir, FileCopy};
 use crate::partition::BatchLocation;
 use crate::segment::SegmentFileName;
 use crate::storage::StorageFile;

@@ -6,8 +6,8 @@
 use std::io::IoSlice;
 
 use super::options::BackupOptions;
+use crate::directory::backup_dir::{BackupDir, BackupFile, COPY_BYTES, FileCopy};
 use crate::error::{Error, Result};
-use crate::log::manager::backup_dir::{BackupDir, BackupFile, COPY_BYTES, FileCopy};
 use crate::storage::checkpoint::read_all;
 use crate::tools::progress::Progress;
 use crate::util::collections::SortedMap;

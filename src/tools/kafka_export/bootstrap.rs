@@ -5,8 +5,8 @@
 //! settings and their partitions to the snapshot, all in version 0.
 
 use super::settings::Settings;
-use crate::log::metadata::internal_topics::KAFKA_PARTITIONS;
-use crate::log::metadata::state_machine::{TopicImage, is_internal};
+use crate::metadata::internal_topics::KAFKA_PARTITIONS;
+use crate::metadata::state_machine::{TopicImage, is_internal};
 use crate::protocol::{Encoder, Field};
 use crate::tools::kafka_metadata::{
     CONFIG, ConfigRecord, FRAME_VERSION, PARTITION, PRODUCER_IDS, PartitionRecord, ProducerIdsRecord, TOPIC,

@@ -11,19 +11,17 @@ use bytes::Bytes;
 
 use super::partition::{Maxima, open_producers};
 use crate::clock::ClockReading;
+use crate::coordinator::shard_loader::LoadedShard;
 use crate::error::Result;
-use crate::log::coordinator::shard_loader::LoadedShard;
-use crate::log::group::state_machine::{
-    Command as GroupCommand, Event as GroupEvent, GroupCoordinatorShard, OffsetCommit,
-};
-use crate::log::metadata::state_machine::{OFFSETS_TOPIC, TopicImage};
-use crate::log::state_machine::partition_for::partition_for;
-use crate::log::state_machine::{CoordinatorRecord, CoordinatorShard, ProducerIdentity, StateMachine};
-use crate::log::transaction::state_machine::{
-    Event as TransactionEvent, TransactionCoordinatorShard, TransactionMetadata, TransactionState,
-};
+use crate::group::state_machine::{Command as GroupCommand, Event as GroupEvent, GroupCoordinatorShard, OffsetCommit};
+use crate::metadata::state_machine::{OFFSETS_TOPIC, TopicImage};
 use crate::partition::{PartitionSource, ProducerState};
 use crate::record::{Batches, TransactionResult};
+use crate::state_machine::partition_for::partition_for;
+use crate::state_machine::{CoordinatorRecord, CoordinatorShard, ProducerIdentity, StateMachine};
+use crate::transaction::state_machine::{
+    Event as TransactionEvent, TransactionCoordinatorShard, TransactionMetadata, TransactionState,
+};
 use crate::types::{Offset, ProducerId, TopicPartition};
 use crate::util::collections::SortedMap;
 

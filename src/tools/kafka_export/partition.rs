@@ -14,11 +14,11 @@ use bytes::Bytes;
 use super::target::Target;
 use crate::config::TopicConfig;
 use crate::error::{Error, Result};
-use crate::log::state_machine::ProducerIdentity;
 use crate::partition::{BatchLocation, PartitionFiles, PartitionSource, ProducerState, RemoteRecords};
 use crate::record::{
     BatchHeader, Batches, ControlRecord, EndTxnMarker, marker_batch, set_base_offset, set_leader_epoch,
 };
+use crate::state_machine::ProducerIdentity;
 use crate::storage::StorageFile;
 use crate::storage::checkpoint::write_atomically;
 use crate::types::{LeaderEpoch, Offset, ProducerId, TopicId, TopicPartition};

@@ -9,7 +9,7 @@ use crate::config::settings::setting::Setting;
 use crate::config::settings::table::SETTINGS;
 use crate::config::{Durability, TopicConfig};
 use crate::error::{Error, Result};
-use crate::log::metadata::state_machine::TopicImage;
+use crate::metadata::state_machine::TopicImage;
 use crate::tools::kafka_import::SkippedSetting;
 use crate::util::collections::SortedMap;
 

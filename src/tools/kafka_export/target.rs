@@ -7,9 +7,9 @@
 use std::path::{Path, PathBuf};
 
 use super::bootstrap::starts_exported_records;
+use crate::directory::batch_file::for_each_batch;
+use crate::directory::log_dir::{KAFKA_METADATA_DIR, META_PROPERTIES_FILE};
 use crate::error::{Error, LogDirProblem, Result};
-use crate::log::manager::batch_file::for_each_batch;
-use crate::log::manager::log_dir::{KAFKA_METADATA_DIR, META_PROPERTIES_FILE};
 use crate::partition::CheckpointKind;
 use crate::record::{BatchBuilder, ControlRecord, Record, set_base_offset};
 use crate::segment::SegmentFileName;

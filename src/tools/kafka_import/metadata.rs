@@ -7,8 +7,8 @@ use std::path::Path;
 use bytes::Bytes;
 
 use crate::config::MAX_PARTITIONS;
+use crate::directory::batch_file::for_each_batch;
 use crate::error::{Error, Result};
-use crate::log::manager::batch_file::for_each_batch;
 use crate::protocol::{Field, decode_prefix};
 use crate::record::Batch;
 use crate::segment::SegmentFileName;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use crate::directory::backup_dir::backup_info;
+use crate::directory::log_dir::META_PROPERTIES_FILE;
 use crate::error::{Error, Result};
-use crate::log::manager::backup_dir::backup_info;
-use crate::log::manager::log_dir::META_PROPERTIES_FILE;
 use crate::storage::checkpoint::{clean_shutdown_file, properties};
 use crate::storage::directory::{LOCK_FILE_NAME, if_exists, is_seen_locked, list, list_if_exists};
 use crate::tools::read_only::stored_log::StoredLog;

@@ -4,18 +4,18 @@ use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
+use crate::admin::groups::{GroupDescription, GroupListing, GroupOffset, group_description, group_offset};
 use crate::clock::Clock;
 use crate::consumer::CommittedOffset;
+use crate::directory::backup_dir::{BackupInfo, FileList, backup_info};
+use crate::directory::local_topics::TopicNames;
 use crate::error::{Error, Result};
+use crate::group::state_machine::{AssignableTopic, Command, TopicsSnapshot};
 use crate::lag::GroupLag;
-use crate::log::admin::groups::{GroupDescription, GroupListing, GroupOffset, group_description, group_offset};
-use crate::log::group::state_machine::{AssignableTopic, Command, TopicsSnapshot};
-use crate::log::log::{Log, LogBuilder};
-use crate::log::manager::backup_dir::{BackupInfo, FileList, backup_info};
-use crate::log::manager::local_topics::TopicNames;
-use crate::log::metadata::state_machine::OFFSETS_TOPIC;
-use crate::log::state_machine::partition_for::partition_for;
+use crate::log::{Log, LogBuilder};
+use crate::metadata::state_machine::OFFSETS_TOPIC;
 use crate::partition::{LogSource, ReadOnlyPartition};
+use crate::state_machine::partition_for::partition_for;
 #[cfg(feature = "tiering")]
 use crate::tiering::bucket::Bucket;
 use crate::tools::backup::{BackupOptions, BackupReport, Gaps, backup};

@@ -8,18 +8,18 @@ use std::sync::Arc;
 
 use crate::clock::ClockReading;
 use crate::config::{Durability, PartitionConfig, TopicConfig, UNKNOWN_TOPIC_DECOMPRESSED_BYTES};
-use crate::error::{Error, LogDirProblem, Result};
-use crate::log::coordinator::shard_loader::LoadedShard;
-use crate::log::group::state_machine::{Command, GroupCoordinatorShard, Reply};
-use crate::log::manager::backup_dir;
-use crate::log::manager::log_dir::{
+use crate::coordinator::shard_loader::LoadedShard;
+use crate::directory::backup_dir;
+use crate::directory::log_dir::{
     METADATA_DIR, NODE_STATE_FILE, check_no_import_needed, is_partition_listing, parse_partition_dir,
     reject_partition_dir,
 };
-use crate::log::metadata::format_check::check_formats;
-use crate::log::metadata::state_machine::{MetadataImage, TopicImage, check_allowed_topic_name, is_internal};
-use crate::log::state_machine::StateMachine;
+use crate::error::{Error, LogDirProblem, Result};
+use crate::group::state_machine::{Command, GroupCoordinatorShard, Reply};
+use crate::metadata::format_check::check_formats;
+use crate::metadata::state_machine::{MetadataImage, TopicImage, check_allowed_topic_name, is_internal};
 use crate::partition::{LogSource, PartitionSource, ReadOnlyPartition, ReadOptions, Visibility};
+use crate::state_machine::StateMachine;
 use crate::storage::checkpoint::clean_shutdown_file;
 use crate::storage::directory::{file_exists, list};
 use crate::tools::metadata_files::{read_image, read_voters};

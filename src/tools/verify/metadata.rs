@@ -22,18 +22,18 @@ use bytes::Bytes;
 use super::report::LostSettings;
 use crate::config::TopicConfig;
 use crate::error::{Error, Result};
-use crate::log::metadata::feed::{Snapshot, decode_entry, encode_entry, parse_snapshot};
-use crate::log::metadata::metadata_log::{MAX_SNAPSHOT_BYTES, RECEIVED_SNAPSHOT_FILE, SNAPSHOT_FILE, SNAPSHOT_VERSION};
-use crate::log::metadata::quorum::record::RaftRecord;
-use crate::log::metadata::quorum::{Entry, EntryId, HardState, RaftLog, RaftLogLoader};
-use crate::log::metadata::state_machine::{
+use crate::metadata::feed::{Snapshot, decode_entry, encode_entry, parse_snapshot};
+use crate::metadata::metadata_log::{MAX_SNAPSHOT_BYTES, RECEIVED_SNAPSHOT_FILE, SNAPSHOT_FILE, SNAPSHOT_VERSION};
+use crate::metadata::quorum::record::RaftRecord;
+use crate::metadata::quorum::{Entry, EntryId, HardState, RaftLog, RaftLogLoader};
+use crate::metadata::state_machine::{
     BucketImage, Event, MetadataImage, PRODUCER_ID_BLOCK_SIZE, TierEvent, is_internal,
 };
-use crate::log::state_machine::{EventContext, StateMachine};
 use crate::partition::{Problem, ProblemKind, VerifiedPartition};
 use crate::record::batches::Batches;
 use crate::record::header::{BatchHeader, HEADER_BYTES, verify_checksum};
 use crate::segment::{FileScan, IndexSource, ReadBounds, Region, SegmentFileName};
+use crate::state_machine::{EventContext, StateMachine};
 use crate::storage::Storage;
 use crate::storage::checkpoint::framed::{read_correcting, read_framed};
 use crate::storage::directory::if_exists;

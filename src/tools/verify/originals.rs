@@ -7,8 +7,8 @@
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 
+use crate::directory::log_dir::REPAIR_MARKER_FILE;
 use crate::error::{Error, Result};
-use crate::log::manager::log_dir::REPAIR_MARKER_FILE;
 use crate::storage::Storage;
 use crate::storage::checkpoint::{read_framed, write_framed};
 use crate::storage::directory::{LOCK_FILE_NAME, list, list_or_create, restrict_access, sync_directory};

@@ -12,7 +12,7 @@ use super::report::VerifyReport;
 use super::scan::{VerifiedDirectory, decompression_limit};
 use crate::config::BucketAccess;
 use crate::error::{Error, Result, TierProblem};
-use crate::log::metadata::state_machine::MetadataImage;
+use crate::metadata::state_machine::MetadataImage;
 use crate::partition::{
     LogSource, PartitionFiles, PartitionSource, Problem, ProblemKind, TierFile, VerifiedPartition, Visibility,
     parse_producer_snapshot,

@@ -17,14 +17,14 @@ use super::report::{RepairMode, RepairReport};
 use super::scan::{Layout, Scanner, VerifiedDirectory};
 use super::uploaded::{UploadedRecords, offsets_to_discard};
 use crate::clock::{Clock, SystemClock};
-use crate::error::{CloseReason, Error, LogDirProblem, Result};
-use crate::log::manager::backup_dir;
-use crate::log::manager::journal_replay::replay_journal;
-use crate::log::manager::log_dir::{
+use crate::directory::backup_dir;
+use crate::directory::journal_replay::replay_journal;
+use crate::directory::log_dir::{
     LogDir, META_PROPERTIES_FILE, METADATA_DIR, NODE_STATE_FILE, REPAIR_MARKER_FILE, VOTER_FILE,
 };
-use crate::log::metadata::feed::Snapshot;
-use crate::log::metadata::quorum::RaftLog;
+use crate::error::{CloseReason, Error, LogDirProblem, Result};
+use crate::metadata::feed::Snapshot;
+use crate::metadata::quorum::RaftLog;
 use crate::partition::{
     LogContext, OffsetCheckpoints, PartitionKind, PartitionVerifier, Problem, ProblemKind, StoredCheckpoints,
     VerifiedPartition, check_foreign_segments, is_affected_by_repair, repair_partition, schedule_replica_repair,

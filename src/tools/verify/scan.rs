@@ -12,15 +12,15 @@ use super::metadata::RecoveredMetadata;
 use super::originals::Originals;
 use super::report::VerifyReport;
 use crate::config::UNKNOWN_TOPIC_DECOMPRESSED_BYTES;
-use crate::error::{Error, LogDirProblem, Result};
-use crate::log::manager::backup_dir;
-use crate::log::manager::log_dir::{
+use crate::directory::backup_dir;
+use crate::directory::log_dir::{
     IMPORT_MARKER_FILE, META_PROPERTIES_FILE, METADATA_DIR, NODE_STATE_FILE, REPAIR_MARKER_FILE, RESTORE_MARKER_FILE,
     is_partition_listing, parse_partition_dir,
 };
-use crate::log::metadata::format_check::check_formats;
-use crate::log::metadata::metadata_log::METADATA_TOPIC_ID;
-use crate::log::metadata::state_machine::MetadataImage;
+use crate::error::{Error, LogDirProblem, Result};
+use crate::metadata::format_check::check_formats;
+use crate::metadata::metadata_log::METADATA_TOPIC_ID;
+use crate::metadata::state_machine::MetadataImage;
 use crate::partition::{
     PartitionVerifier, PendingReplays, Problem, ProblemKind, StoredCheckpoints, VerifiedPartition, enclosing_log,
 };

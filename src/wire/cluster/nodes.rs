@@ -4,7 +4,7 @@ use super::latest_image;
 use crate::cluster::admin::operations::ClusterOperations;
 use crate::cluster::membership::ClusterMember;
 use crate::error::{Error, Result};
-use crate::log::metadata::state_machine::Command;
+use crate::metadata::state_machine::Command;
 use crate::protocol::{
     AddRaftVoterRequest, AddRaftVoterResponse, DescribeQuorumPartition, DescribeQuorumRequest, DescribeQuorumResponse,
     DescribedQuorum, DescribedQuorumReplica, DescribedQuorumTopic, QuorumReplica, QuorumState, RemoveRaftVoterRequest,

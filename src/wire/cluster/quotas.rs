@@ -4,7 +4,7 @@ use std::num::NonZeroU64;
 
 use super::latest_image;
 use crate::error::{Error, Result};
-use crate::log::metadata::state_machine::SettingChange;
+use crate::metadata::state_machine::SettingChange;
 use crate::protocol::{
     AlterClientQuotasRequest, AlterClientQuotasResponse, DescribeClientQuotasRequest, DescribeClientQuotasResponse,
     DescribedQuotas, QuotaAlteration, QuotaAlterationResult, QuotaEntityComponent, QuotaFilterComponent,

@@ -2,7 +2,7 @@
 
 use super::{PartitionFilter, latest_image};
 use crate::error::Result;
-use crate::log::metadata::state_machine::{Command, MetadataImage};
+use crate::metadata::state_machine::{Command, MetadataImage};
 use crate::protocol::{
     AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, ListPartitionReassignmentsRequest,
     ListPartitionReassignmentsResponse, OngoingPartitionReassignment, OngoingTopicReassignment, ReassignablePartition,

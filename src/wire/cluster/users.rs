@@ -1,7 +1,7 @@
 //! Describes and changes the SCRAM credentials that the cluster's metadata stores (KIP-554).
 
 use crate::error::{Error, Result};
-use crate::log::metadata::state_machine::SettingChange;
+use crate::metadata::state_machine::SettingChange;
 use crate::protocol::{
     AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse, AlterUserScramCredentialsResult,
     CredentialInfo, DescribeUserScramCredentialsRequest, DescribeUserScramCredentialsResponse,

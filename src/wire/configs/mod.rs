@@ -12,7 +12,7 @@ use super::security::{Operation, Resource};
 use super::{admin, codes};
 use crate::config::TopicConfig;
 use crate::error::{Error, Result};
-use crate::log::metadata::state_machine::{Command, Reply, is_internal};
+use crate::metadata::state_machine::{Command, Reply, is_internal};
 use crate::protocol::{
     AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse, AlterableConfig, ConfigSynonym,
     DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResponse, DescribeConfigsResult,

@@ -5,10 +5,10 @@ use super::topic::{STATIC_BROKER_CONFIG, describe_setting};
 use crate::config::default_min_isr;
 use crate::config::settings::table::SETTINGS;
 use crate::error::{Error, Result};
-use crate::log::metadata::internal_topics::STANDALONE_PARTITIONS;
-use crate::log::metadata::state_machine::{default_replication_factor, internal_replication_factor};
-use crate::log::transaction::state_machine::{ID_EXPIRATION, MAX_TRANSACTION_TIMEOUT};
+use crate::metadata::internal_topics::STANDALONE_PARTITIONS;
+use crate::metadata::state_machine::{default_replication_factor, internal_replication_factor};
 use crate::protocol::DescribedConfig;
+use crate::transaction::state_machine::{ID_EXPIRATION, MAX_TRANSACTION_TIMEOUT};
 use crate::wire::context::RequestContext;
 use crate::wire::security::{Operation, Resource};
 

@@ -3,7 +3,7 @@
 use super::{DELETE, OtherSettings, SET};
 use crate::cluster::replica_manager::throttle::{DEFAULT_NODE, FOLLOWER_RATE, LEADER_RATE};
 use crate::error::{Error, Result};
-use crate::log::metadata::state_machine::{SettingChange, SettingName};
+use crate::metadata::state_machine::{SettingChange, SettingName};
 use crate::protocol::{AlterableConfig, DescribedConfig, IncrementalAlterConfigsResource};
 use crate::wire::context::RequestContext;
 use crate::wire::{admin, codes};

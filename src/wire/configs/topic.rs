@@ -5,7 +5,7 @@ use crate::config::settings::setting::{Setting, Support};
 use crate::config::settings::table::{self, INTERNAL_SEGMENT_BYTES, MIN_INSYNC_REPLICAS, SETTINGS};
 use crate::config::{SettingValues, TopicConfig, default_min_isr, invalid_setting};
 use crate::error::Result;
-use crate::log::metadata::internal_topics::internal_topic_config;
+use crate::metadata::internal_topics::internal_topic_config;
 use crate::protocol::DescribedConfig;
 use crate::util::collections::SortedSet;
 use crate::wire::codes;

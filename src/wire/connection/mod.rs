@@ -37,10 +37,10 @@ use super::pool::{FREE_BYTES, Pool, Reservation};
 use super::sasl::SaslState;
 use super::sasl::accounts::Login;
 use crate::clock::MonotonicTime;
-use crate::log::runtime::executor::BoxFuture;
 use crate::protocol::{
     ApiVersionsRequest, OffsetCommitRequest, ProduceRequest, Request, SaslAuthenticateRequest, SaslHandshakeRequest,
 };
+use crate::runtime::executor::BoxFuture;
 use crate::util::sync::{NotifyGuard, ProcessLocal};
 
 /// The number of pipelined requests that may wait for their acknowledgement on one connection.

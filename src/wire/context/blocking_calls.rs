@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use crate::error::Result;
-use crate::log::node::Node;
-use crate::log::runtime::request_pool::RequestPool;
+use crate::node::Node;
+use crate::runtime::request_pool::RequestPool;
 use crate::wire::pool::{Pool, Reservation};
 
 /// The number of calls that can run at once. This also bounds the batches that they decompress.

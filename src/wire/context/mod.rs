@@ -33,12 +33,12 @@ use crate::clock::MonotonicTime;
 use crate::cluster::membership::ClusterMember;
 use crate::cluster::rpc::consumer_sessions::SessionCache;
 use crate::config::TopicConfig;
+use crate::coordinator::client_timeout::{CLIENT_TIMEOUT, with_client_timeout};
+use crate::directory::local_topics::Topic;
 use crate::error::{Error, Result};
-use crate::log::coordinator::client_timeout::{CLIENT_TIMEOUT, with_client_timeout};
-use crate::log::manager::local_topics::Topic;
-use crate::log::node::Node;
-use crate::log::runtime::executor::Executor;
-use crate::log::transaction::state_machine::ConnectionId;
+use crate::node::Node;
+use crate::runtime::executor::Executor;
+use crate::transaction::state_machine::ConnectionId;
 use crate::types::TopicId;
 use crate::util::sync::{Mutex, RwLock};
 

@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use crate::clock::MonotonicTime;
-use crate::log::state_machine::ProducerIdentity;
-use crate::log::transaction::state_machine::ConnectionId;
+use crate::state_machine::ProducerIdentity;
+use crate::transaction::state_machine::ConnectionId;
 use crate::types::ProducerId;
 use crate::util::collections::SortedMap;
 

@@ -4,7 +4,7 @@
 use regex_lite::Regex;
 
 use crate::error::Result;
-use crate::log::group::state_machine::compile_pattern_within;
+use crate::group::state_machine::compile_pattern_within;
 
 /// The largest compiled size of a pattern, which is about 4,000 states.
 const MAX_COMPILED_BYTES: usize = 128 << 10;

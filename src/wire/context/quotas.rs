@@ -8,8 +8,8 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 use crate::clock::{Clock, MonotonicTime};
-use crate::log::metadata::state_machine::{SettingName, Settings};
-use crate::log::runtime::throttle::Throttle;
+use crate::metadata::state_machine::{SettingName, Settings};
+use crate::runtime::throttle::Throttle;
 use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 

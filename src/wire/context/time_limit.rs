@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
-use crate::log::runtime::executor::{Executor, yield_now};
+use crate::runtime::executor::{Executor, yield_now};
 
 /// The timeout of a request that has none of its own. It is below the 30 s after which clients give up by default.
 pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(25);

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::{check_group, distinct, execute, execute_classic, to_code};
 use crate::cluster::rpc::group_messages::{encode_description, encode_summary};
 use crate::error::{Error, Result};
-use crate::log::group::state_machine::{
+use crate::group::state_machine::{
     ClassicMemberRecord, ClassicReply, ClassicRequest, Command, Epoch, GroupProtocol, GroupState,
 };
 use crate::protocol::{

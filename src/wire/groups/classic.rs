@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{check_group, client_host, execute, execute_classic, new_member_id, to_code};
 use crate::error::{Error, Result};
-use crate::log::group::state_machine::{
+use crate::group::state_machine::{
     self, ClassicReply, ClassicRequest, Command, Epoch, GroupProtocol, HeartbeatIntent, JoinRequest, MemberIdentity,
     MemberName, MemberReport, NameProblem, Protocol, SyncRequest,
 };

@@ -5,7 +5,7 @@
 use super::{client_host, execute, new_member_id, reserve_growth, to_code};
 use crate::cluster::rpc::group_messages::decode_intent;
 use crate::error::{Error, Result};
-use crate::log::group::state_machine::{
+use crate::group::state_machine::{
     ClientHeartbeat, Command, HeartbeatIntent, PatternScope, Reply, decode_partitions, encode_partitions,
 };
 use crate::protocol::{Assignment, ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse};

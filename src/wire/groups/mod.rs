@@ -17,7 +17,7 @@ use super::context::RequestContext;
 use super::context::user_state::Item;
 use super::security::{Operation, Resource};
 use crate::error::{Error, Result};
-use crate::log::group::state_machine::{
+use crate::group::state_machine::{
     ClassicReply, ClassicRequest, Command, GroupCoordinatorShard, Reply, check_group_id,
 };
 use crate::util::collections::SortedSet;

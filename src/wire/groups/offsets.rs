@@ -6,19 +6,19 @@
 use std::sync::Arc;
 
 use super::{MAX_ENTRIES, check_group, execute, reserve_growth, to_code};
+use crate::directory::local_topics::Topic;
 use crate::error::{Error, Result};
-use crate::log::group::state_machine::{
+use crate::group::state_machine::{
     Command, Epoch, MAX_OFFSET_METADATA_BYTES, MemberIdentity, OffsetAndMetadata, Reply, check_offsets,
 };
-use crate::log::manager::local_topics::Topic;
-use crate::log::state_machine::ProducerIdentity;
-use crate::log::transaction::request::TxnRequest;
 use crate::protocol::{
     OffsetCommitRequest, OffsetCommitRequestTopic, OffsetCommitResponse, OffsetDeleteRequest, OffsetDeleteResponse,
     OffsetFetchRequest, OffsetFetchRequestGroup, OffsetFetchResponse, OffsetFetchResponseGroup,
     OffsetFetchResponsePartition, OffsetFetchResponseTopic, PartitionError, RequestedPartitions, TopicErrors,
     TxnOffsetCommitRequest, TxnOffsetCommitResponse, non_negative,
 };
+use crate::state_machine::ProducerIdentity;
+use crate::transaction::request::TxnRequest;
 use crate::types::{TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::wire::codes;

@@ -9,6 +9,7 @@ use bytes::Bytes;
 
 use super::messages::{self, Failure, OperatorRequest, Plan, ResetTarget, Response};
 use super::status::{PartitionInfo, ReplicaStatus, ServerStatus, TopicInfo};
+use crate::admin::groups::{GroupDescription, GroupListing, OffsetResetTarget, group_description};
 use crate::clock::{Clock as _, ClockReading, SystemClock};
 use crate::cluster::admin::description::DataLoss;
 #[cfg(doc)]
@@ -16,12 +17,11 @@ use crate::cluster::admin::handle::Cluster;
 use crate::cluster::admin::reassignment::{ReassignmentPlan, ReassignmentProgress};
 use crate::cluster::rpc::group_messages::decode_description;
 use crate::consumer::{PartitionSelector, Position};
+use crate::directory::local_topics::TopicNames;
 use crate::error::Error;
 use crate::lag::GroupLag;
 use crate::lag::compute::{LagInputs, RetentionLimits, aggregate_group_lag, sample_partition_lag};
 use crate::lag::sampler::{QUERY_RATE_WINDOW, RateSampler};
-use crate::log::admin::groups::{GroupDescription, GroupListing, OffsetResetTarget, group_description};
-use crate::log::manager::local_topics::TopicNames;
 use crate::partition::{FetchData, RawFetch, ReadOptions, SegmentSummary};
 use crate::protocol::{
     AlterableConfig, ApiVersionsRequest, ConfigEntry, CreatableTopic, CreateTopicsRequest, DeleteTopicState,

@@ -17,7 +17,7 @@ use crate::cluster::admin::reassignment::{self, ReassignmentPlan, ReassignmentPr
 use crate::cluster::membership::ClusterMember;
 use crate::error::Result;
 use crate::ids::PartitionId;
-use crate::log::metadata::state_machine::Command;
+use crate::metadata::state_machine::Command;
 use crate::partition::Partition;
 use crate::types::{NodeId, Offset, TopicPartition};
 use crate::wire::context::RequestContext;
@@ -221,7 +221,7 @@ impl Handle for AttachStore {
 
         check_node(context, self.node)?;
         let mode = if self.is_dry_run { AttachMode::DryRun } else { AttachMode::Write };
-        let report = crate::log::tier::api::require_store(context.node(), "attach the store")?.attach(mode).await?;
+        let report = crate::log::tiering::require_store(context.node(), "attach the store")?.attach(mode).await?;
         Ok(report.lost_offsets.into_iter().map(|(partition, offsets)| LostOffsets { partition, offsets }).collect())
     }
 

@@ -10,14 +10,14 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::status::{PartitionInfo, ReplicaStatus, TopicInfo};
+use crate::admin::groups::{GroupOffset, OffsetResetTarget};
 use crate::cluster::admin::description::{ClusterDescription, DataLoss, NodeDescription};
 use crate::cluster::admin::quorum::{QuorumDescription, QuorumMember};
 use crate::cluster::admin::reassignment::{ReassignmentPlan, ReassignmentProgress};
 use crate::config::TopicConfig;
 use crate::consumer::CommittedOffset;
 use crate::error::{Error, OtherError};
-use crate::log::admin::groups::{GroupOffset, OffsetResetTarget};
-use crate::log::fetch::position::Position;
+use crate::node::fetch::position::Position;
 use crate::partition::SegmentSummary;
 #[cfg(feature = "internals")]
 use crate::protocol::MessageType;

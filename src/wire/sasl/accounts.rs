@@ -3,7 +3,7 @@
 use super::credential::Credential;
 use super::mechanism::{SaslMechanism, ScramHash};
 use super::users::Users;
-use crate::log::metadata::state_machine::{MetadataImage, SettingName};
+use crate::metadata::state_machine::{MetadataImage, SettingName};
 use crate::util::collections::SortedSet;
 use crate::util::sync::Arc;
 use crate::wire::security::Authenticator;

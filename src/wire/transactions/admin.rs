@@ -1,9 +1,7 @@
 //! Handles `DescribeProducers`, `DescribeTransactions`, `ListTransactions` and `WriteTxnMarkers` (KIP-664).
 
+use crate::directory::local_topics::Topic;
 use crate::error::{Error, Result};
-use crate::log::manager::local_topics::Topic;
-use crate::log::state_machine::ProducerIdentity;
-use crate::log::transaction::state_machine::TransactionState;
 use crate::partition::Partition;
 use crate::protocol::{
     ActiveProducer, DescribeProducersPartition, DescribeProducersRequest, DescribeProducersResponse,
@@ -12,6 +10,8 @@ use crate::protocol::{
     TopicErrors, WritableTxnMarkerResult, WriteTxnMarkersRequest, WriteTxnMarkersResponse,
 };
 use crate::record::control::TransactionResult;
+use crate::state_machine::ProducerIdentity;
+use crate::transaction::state_machine::TransactionState;
 use crate::util::collections::SortedSet;
 use crate::wire::admin::distinct_partitions;
 use crate::wire::codes;

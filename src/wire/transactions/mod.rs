@@ -11,16 +11,16 @@ use super::context::RequestContext;
 use super::context::user_state::Item;
 use super::security::{Operation, Resource};
 use crate::error::{Error, Result};
-use crate::log::metadata::state_machine::is_internal;
-use crate::log::state_machine::ProducerIdentity;
-use crate::log::transaction::request::TxnRequest;
-use crate::log::transaction::state_machine::{ConnectionId, Reply, validate_id, validate_timeout};
+use crate::metadata::state_machine::is_internal;
 use crate::protocol::{
     AddOffsetsToTxnRequest, AddOffsetsToTxnResponse, AddPartitionsToTxnRequest, AddPartitionsToTxnResponse,
     AddPartitionsToTxnResult, AddPartitionsToTxnTopicResult, AddPartitionsToTxnTransaction, EndTxnRequest,
     EndTxnResponse, InitProducerIdRequest, InitProducerIdResponse, PartitionError,
 };
 use crate::record::control::TransactionResult;
+use crate::state_machine::ProducerIdentity;
+use crate::transaction::request::TxnRequest;
+use crate::transaction::state_machine::{ConnectionId, Reply, validate_id, validate_timeout};
 use crate::types::{ProducerEpoch, TopicPartition};
 use crate::util::collections::SortedSet;
 

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use super::SendContext;
 use crate::clock::MonotonicTime;
+use crate::directory::leader::{is_leader_starting, is_routing_error};
 use crate::error::{Error, ErrorKind, OtherError};
-use crate::log::leader::{is_leader_starting, is_routing_error};
-use crate::log::runtime::environment::Environment;
+use crate::runtime::environment::Environment;
 use crate::types::{TopicId, TopicPartition};
 use crate::util::backoff::Backoff;
 use crate::util::trace::{self, Subject as _};

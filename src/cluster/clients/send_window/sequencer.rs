@@ -7,8 +7,8 @@ use std::task::{Context, Poll, ready};
 use super::SendContext;
 use crate::clock::MonotonicTime;
 use crate::error::Result;
-use crate::log::runtime::executor::Task;
-use crate::log::state_machine::ProducerIdentity;
+use crate::runtime::executor::Task;
+use crate::state_machine::ProducerIdentity;
 use crate::types::{ProducerEpoch, ProducerId, Sequence};
 
 pub(super) enum Sequencer {

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use super::QuorumHost;
 use crate::cluster::membership::publisher::MetadataPublisher;
+use crate::directory::log_dir::META_PROPERTIES_FILE;
 use crate::error::{Error, Result};
-use crate::log::manager::log_dir::META_PROPERTIES_FILE;
 use crate::protocol::{FetchMetadataRequest, QuorumState};
 use crate::types::Offset;
 use crate::util::trace;

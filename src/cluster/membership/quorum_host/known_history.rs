@@ -11,8 +11,8 @@
 use std::sync::Arc;
 
 use crate::ids::IncarnationId;
-use crate::log::metadata::feed::MetadataFeed;
-use crate::log::metadata::state_machine::MetadataPosition;
+use crate::metadata::feed::MetadataFeed;
+use crate::metadata::state_machine::MetadataPosition;
 
 /// The committed metadata that this node has seen, in this run or an earlier one.
 #[derive(Clone)]
@@ -67,9 +67,9 @@ impl KnownHistory {
 mod tests {
     use super::*;
     use crate::ids::NodeEpoch;
-    use crate::log::metadata::feed::encode_entry;
-    use crate::log::metadata::quorum::Entry;
-    use crate::log::metadata::state_machine::{Event, Registration};
+    use crate::metadata::feed::encode_entry;
+    use crate::metadata::quorum::Entry;
+    use crate::metadata::state_machine::{Event, Registration};
     use crate::protocol::Initial;
     use crate::types::{LeaderEpoch, NodeId, Offset};
 

@@ -30,20 +30,20 @@ use crate::clock::{ClockReading, MonotonicTime};
 use crate::cluster::disk_monitor::DiskMonitor;
 #[cfg(feature = "raft")]
 use crate::cluster::quorum::is_state_request;
+use crate::directory::log_dir::LogDir;
+use crate::directory::log_manager::LogManager;
 use crate::error::{Error, LogDirProblem, OtherError, Result};
 use crate::ids::DirectoryId;
-use crate::log::manager::log_dir::LogDir;
-use crate::log::manager::log_manager::LogManager;
-use crate::log::metadata::quorum::{QuorumStatus, ReplicaStatus, Role, VoterChange};
-use crate::log::metadata::quorum_controller::{Input, Outbound, QuorumController, Responder};
-use crate::log::metadata::state_machine::{Command, MetadataPosition, Reply};
-use crate::log::runtime::background_errors::report_error;
-use crate::log::runtime::completion::Completion;
-use crate::log::runtime::executor::{BoxFuture, join_all, race, yield_now};
+use crate::metadata::quorum::{QuorumStatus, ReplicaStatus, Role, VoterChange};
+use crate::metadata::quorum_controller::{Input, Outbound, QuorumController, Responder};
+use crate::metadata::state_machine::{Command, MetadataPosition, Reply};
 use crate::protocol::{
     FindControllerRequest, FindControllerResponse, QuorumMessageRequest, QuorumMessageResponse, QuorumPosition,
     QuorumReplica, QuorumState,
 };
+use crate::runtime::background_errors::report_error;
+use crate::runtime::completion::Completion;
+use crate::runtime::executor::{BoxFuture, join_all, race, yield_now};
 use crate::types::{LeaderEpoch, NodeId, Offset};
 use crate::util::collections::SortedMap;
 use crate::util::sync::{Mutex, Notify};

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use crate::clock::{Clock, SystemClock};
 use crate::ids::PartitionId;
-use crate::log::runtime::job_queue::{Job, JobQueue};
-use crate::log::runtime::scheduler::Scheduler;
-use crate::log::runtime::worker_pool::Speed;
+use crate::runtime::job_queue::{Job, JobQueue};
+use crate::runtime::scheduler::Scheduler;
+use crate::runtime::worker_pool::Speed;
 use crate::types::TopicPartition;
 use crate::util::collections::{SortedMap, SortedSet};
 

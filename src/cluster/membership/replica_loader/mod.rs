@@ -35,18 +35,18 @@ use super::node_state::NodeState;
 use crate::clock::MonotonicTime;
 use crate::cluster::replica::WorkQueue;
 use crate::cluster::replica_manager::ReplicaManager;
+use crate::directory::local_topics::{Route, Topic, Topics};
+use crate::directory::log_manager::{LogManager, PartitionToOpen};
+use crate::directory::replica::Replica;
 use crate::error::{CloseReason, Corruption, Error, Result};
 use crate::ids::{NodeEpoch, PartitionId};
-use crate::log::manager::local_topics::{Route, Topic, Topics};
-use crate::log::manager::log_manager::{LogManager, PartitionToOpen};
-use crate::log::metadata::cache::MetadataCache;
-use crate::log::metadata::state_machine::{
+use crate::metadata::cache::MetadataCache;
+use crate::metadata::state_machine::{
     MetadataImage, PartitionImage, PartitionOrigin, ReplicaCondition, ReplicaReport, TopicImage,
 };
-use crate::log::replica::Replica;
-use crate::log::runtime::background_errors::report_error;
-use crate::log::runtime::scheduler::Scheduler;
 use crate::partition::Partition;
+use crate::runtime::background_errors::report_error;
+use crate::runtime::scheduler::Scheduler;
 use crate::types::{NodeId, Offset, TopicId, TopicPartition};
 use crate::util::backoff::Backoff;
 use crate::util::collections::{SortedMap, SortedSet};

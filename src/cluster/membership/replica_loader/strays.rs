@@ -1,7 +1,7 @@
 //! Tracks where the directories of deleted topics and removed replicas may be.
 
+use crate::directory::log_dir::LogDir;
 use crate::error::Result;
-use crate::log::manager::log_dir::LogDir;
 use crate::storage::DirEntry;
 use crate::util::collections::SortedSet;
 

@@ -13,11 +13,11 @@
 use crate::cluster::membership::connection::ControllerConnection;
 use crate::cluster::rpc::router::{Membership, Roster, Router};
 use crate::config::invalid_setting;
-use crate::log::metadata::feed::MetadataFeed;
-use crate::log::metadata::state_machine::MetadataImage;
-use crate::log::runtime::background_errors::report_error;
-use crate::log::runtime::executor::{BoxFuture, join_all};
+use crate::metadata::feed::MetadataFeed;
+use crate::metadata::state_machine::MetadataImage;
 use crate::protocol::FindControllerRequest;
+use crate::runtime::background_errors::report_error;
+use crate::runtime::executor::{BoxFuture, join_all};
 use crate::types::NodeId;
 use crate::util::collections::SortedSet;
 use crate::util::trace;

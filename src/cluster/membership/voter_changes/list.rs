@@ -11,11 +11,11 @@ use crate::cluster::membership::connection::{ControllerConnection, is_unavailabl
 use crate::cluster::membership::quorum_host::QuorumHost;
 use crate::config::invalid_setting;
 use crate::error::Result;
-use crate::log::metadata::feed::MetadataFeed;
-use crate::log::metadata::quorum::VoterChange;
-use crate::log::metadata::state_machine::MetadataImage;
-use crate::log::runtime::background_errors::report_error;
+use crate::metadata::feed::MetadataFeed;
+use crate::metadata::quorum::VoterChange;
+use crate::metadata::state_machine::MetadataImage;
 use crate::protocol::QuorumState;
+use crate::runtime::background_errors::report_error;
 use crate::types::NodeId;
 use crate::util::trace;
 

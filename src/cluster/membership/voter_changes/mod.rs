@@ -16,11 +16,11 @@ use super::quorum_host::QuorumHost;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::ids::DirectoryId;
-use crate::log::metadata::quorum::{ReplicaKey, VoterChange};
-use crate::log::metadata::state_machine::MetadataImage;
-use crate::log::runtime::environment::Environment;
-use crate::log::runtime::executor::{BoxFuture, join_all};
+use crate::metadata::quorum::{ReplicaKey, VoterChange};
+use crate::metadata::state_machine::MetadataImage;
 use crate::protocol::{ChangeVotersRequest, ChangeVotersResponse, JoinQuorumRequest, QuorumReplica, QuorumState};
+use crate::runtime::environment::Environment;
+use crate::runtime::executor::{BoxFuture, join_all};
 use crate::types::NodeId;
 use crate::util::trace;
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use super::message::{DiscoveryRequest, require};
 use crate::clock::MonotonicTime;
-use crate::log::metadata::quorum::{QuorumContext, ReplicaKey, VoterSet};
+use crate::metadata::quorum::{QuorumContext, ReplicaKey, VoterSet};
 use crate::types::NodeId;
 use crate::util::collections::SortedMap;
 

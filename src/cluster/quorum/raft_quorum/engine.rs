@@ -21,8 +21,8 @@ use super::storage::{
 };
 use super::vote_guard::LogEnd;
 use crate::ids::QuorumId;
-use crate::log::metadata::quorum::record::RaftRecord;
-use crate::log::metadata::quorum::{EntryId, HardState, QuorumContext, RaftLog, ReplicaKey, Role, VoterSet};
+use crate::metadata::quorum::record::RaftRecord;
+use crate::metadata::quorum::{EntryId, HardState, QuorumContext, RaftLog, ReplicaKey, Role, VoterSet};
 use crate::types::Offset;
 use crate::util::collections::SortedSet;
 use crate::util::mutants;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::engine::Engine;
 use crate::clock::MonotonicTime;
-use crate::log::metadata::quorum::{ReplicaKey, VoterChange, VoterChangeError, VoterSet};
+use crate::metadata::quorum::{ReplicaKey, VoterChange, VoterChangeError, VoterSet};
 use crate::types::{NodeId, Offset};
 use crate::util::collections::SortedMap;
 

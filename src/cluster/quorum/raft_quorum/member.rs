@@ -31,7 +31,7 @@ use super::transfers::{IncomingTransfer, OutgoingTransfers, Receipt};
 use super::vote_guard::{LogEnd, VoteGuard};
 use crate::clock::MonotonicTime;
 use crate::ids::{DirectoryId, QuorumId};
-use crate::log::metadata::quorum::{
+use crate::metadata::quorum::{
     EntryId, NotLeader, QuorumContext, QuorumStatus, ReplicaKey, ReplicaStatus, Role, VoterChange, VoterChangeError,
 };
 use crate::types::{LeaderEpoch, NodeId, Offset};

@@ -10,7 +10,7 @@ use raft::eraftpb::{Entry, Message, MessageType};
 
 use super::storage::{ENTRY_OVERHEAD_BYTES, decode_voter_set};
 use crate::ids::QuorumId;
-use crate::log::metadata::quorum::{MAX_VOTERS, ReplicaKey};
+use crate::metadata::quorum::{MAX_VOTERS, ReplicaKey};
 use crate::protocol::{stored, stored_enum, stored_struct};
 
 const VERSION: u8 = 1;

@@ -32,7 +32,7 @@ use self::member::Member;
 use self::message::{Body, Header};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, LogDirProblem, OtherError};
-use crate::log::metadata::quorum::{
+use crate::metadata::quorum::{
     EntryId, InvalidMessage, MetadataQuorum, NotLeader, Output, PersistSeq, QuorumContext, QuorumStatus, Role,
     VoterChange, VoterChangeError,
 };

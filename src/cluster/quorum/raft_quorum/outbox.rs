@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use crate::log::metadata::quorum::{Entry, EntryId, HardState, Output, Persist, PersistSeq, RaftLog, VoterSet};
+use crate::metadata::quorum::{Entry, EntryId, HardState, Output, Persist, PersistSeq, RaftLog, VoterSet};
 use crate::types::{LeaderEpoch, NodeId, Offset};
 
 /// New messages are dropped while this many outputs are waiting for a sync. Raft retransmits them.

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use raft::{GetEntriesContext, RaftState, StorageError, eraftpb};
 
-use crate::log::metadata::quorum::{Entry, EntryId, RaftLog, ReplicaKey, VoterSet};
+use crate::metadata::quorum::{Entry, EntryId, RaftLog, ReplicaKey, VoterSet};
 use crate::protocol::stored;
 use crate::types::{LeaderEpoch, NodeId, Offset};
 use crate::util::mutants;

@@ -7,8 +7,8 @@ use raft::eraftpb::{self, Message, MessageType};
 use super::message::{Body, Chunk, Header};
 use super::*;
 use crate::ids::{DirectoryId, QuorumId};
-use crate::log::metadata::quorum::record::RaftRecord;
-use crate::log::metadata::quorum::{Entry, HardState, RaftLog, ReplicaKey, SingleNodeQuorum};
+use crate::metadata::quorum::record::RaftRecord;
+use crate::metadata::quorum::{Entry, HardState, RaftLog, ReplicaKey, SingleNodeQuorum};
 use crate::util::collections::{SortedMap, SortedSet};
 
 /// One simulated node.

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 
 use super::message::{Chunk, require};
-use crate::log::metadata::quorum::ReplicaKey;
+use crate::metadata::quorum::ReplicaKey;
 use crate::util::collections::SortedMap;
 
 /// Enough for the largest snapshot that a node stores (256 MiB), and its voter set.

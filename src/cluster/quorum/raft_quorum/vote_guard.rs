@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use super::message::VoterState;
 use crate::clock::MonotonicTime;
-use crate::log::metadata::quorum::ReplicaKey;
+use crate::metadata::quorum::ReplicaKey;
 use crate::types::NodeId;
 
 /// The number of election timeouts after which the guard ends in any case. The voter with the best log may be unable to

@@ -13,10 +13,10 @@ use std::time::Duration;
 
 use super::session::FetchSession;
 use crate::clock::MonotonicTime;
-use crate::log::manager::local_topics::LocalTopics;
-use crate::log::runtime::environment::{Environment, mix_seed};
-use crate::log::runtime::executor::Executor;
+use crate::directory::local_topics::LocalTopics;
 use crate::protocol::FetchRequest;
+use crate::runtime::environment::{Environment, mix_seed};
+use crate::runtime::executor::Executor;
 use crate::util::collections::SortedMap;
 use crate::util::random::Random;
 use crate::util::sync::Mutex;

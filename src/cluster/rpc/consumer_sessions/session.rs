@@ -15,10 +15,10 @@ use std::time::Duration;
 
 use crate::clock::MonotonicTime;
 use crate::cluster::rpc::session_reads::KeptReads;
-use crate::log::fetch::read_service::{FetchSpec, PartitionQuery};
-use crate::log::manager::local_topics::LocalTopics;
-use crate::log::runtime::executor::Executor;
+use crate::directory::local_topics::LocalTopics;
+use crate::node::fetch::read_service::{FetchSpec, PartitionQuery};
 use crate::protocol::{FetchPartition, FetchPartitionData, FetchRequest, FetchableTopicResponse};
+use crate::runtime::executor::Executor;
 use crate::types::{IsolationLevel, TopicId};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::{Mutex, Notify, NotifyGuard};

@@ -6,7 +6,7 @@ use super::cache::{MAX_IDLE_TIME, MAX_PARTITIONS, MAX_SESSIONS, MAX_UNCONFIRMED_
 use super::{FINAL_EPOCH, INITIAL_EPOCH, NO_SESSION, SessionCache, next_epoch};
 use crate::clock::ManualClock;
 use crate::config::TopicConfig;
-use crate::log::log::Log;
+use crate::log::Log;
 use crate::protocol::{FetchPartition, FetchRequest, FetchTopic, ForgottenTopic};
 use crate::storage::MemoryStorage;
 

@@ -10,7 +10,7 @@ use crate::cluster::rpc::admin_messages::{AdminRequest, AdminResponse};
 use crate::cluster::rpc::router::{RequestContext, Router};
 use crate::error::{Error, OtherError, Result};
 use crate::ids::PartitionId;
-use crate::log::metadata::state_machine::{
+use crate::metadata::state_machine::{
     Command, DiskSpeed, Heartbeat, IsrChange, LogComparison, PRODUCER_ID_BLOCK_SIZE, PreviousRun, Registration,
     ReplicaCondition, ReplicaLog, ReplicaReport, Reply, is_internal,
 };
@@ -328,8 +328,8 @@ mod tests {
     use crate::cluster::transport::InProcessNetwork;
     use crate::config::{CleanerConfig, ClusterConfig, GroupConfig};
     use crate::ids::NodeEpoch;
-    use crate::log::node::Node;
-    use crate::log::startup::NodeOptions;
+    use crate::node::Node;
+    use crate::node::startup::NodeOptions;
     use crate::storage::MemoryStorage;
     use crate::types::Offset;
 
@@ -338,7 +338,7 @@ mod tests {
         let node_id = NodeId(0);
         let config = ClusterConfig::new("test", [NodeId(0)]);
         let options = NodeOptions {
-            scrub: crate::log::manager::scrubber::ScrubOptions::DEFAULT,
+            scrub: crate::directory::scrubber::ScrubOptions::DEFAULT,
             disk_quota: None,
             disk_reserve_bytes: 0,
             journal: crate::config::JournalConfig::new(),
@@ -352,7 +352,7 @@ mod tests {
             cleaner: CleanerConfig::new(),
             groups: GroupConfig::new(),
             seed: 7,
-            tier: crate::log::tier::remote::TierOptions::default(),
+            tier: crate::directory::tier::remote::TierOptions::default(),
         };
         let member = MemberOptions {
             node_id,

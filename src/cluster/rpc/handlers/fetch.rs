@@ -5,14 +5,14 @@ use std::sync::Arc;
 use crate::cluster::rpc::fetch_service::{FetchService, MAX_PARTITIONS_PER_REQUEST};
 use crate::cluster::rpc::router::Router;
 use crate::error::{Error, Result};
-use crate::log::fetch::read_service::{LocateSpec, OffsetSpec, PartitionQuery, ReadService};
-use crate::log::runtime::environment::Environment;
+use crate::node::fetch::read_service::{LocateSpec, OffsetSpec, PartitionQuery, ReadService};
 use crate::protocol::{
     EARLIEST_TIMESTAMP, FetchRequest, FetchResponse, LATEST_TIMESTAMP, ListOffsetsPartition,
     ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopicResponse,
     PENDING_UPLOAD_TIMESTAMP, PartitionStatsData, PartitionStatsRequest, PartitionStatsResponse,
     START_UPLOAD_TIMESTAMP,
 };
+use crate::runtime::environment::Environment;
 use crate::types::{NodeId, Timestamp};
 
 pub(crate) fn register(router: &Router, env: &Environment, reads: &Arc<ReadService>) {
@@ -117,8 +117,8 @@ mod tests {
     use crate::cluster::transport::InProcessNetwork;
     use crate::config::{ClusterConfig, TopicConfig};
     use crate::error::OtherError;
-    use crate::log::log::Log;
-    use crate::log::node::Node;
+    use crate::log::Log;
+    use crate::node::Node;
     use crate::protocol::{FetchPartition, FetchTopic, ListOffsetsTopic, ReplicaState, Request};
     use crate::storage::MemoryStorage;
     use crate::types::{LeaderEpoch, TopicId};

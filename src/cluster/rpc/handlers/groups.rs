@@ -5,9 +5,8 @@ use std::sync::Arc;
 use crate::cluster::rpc::group_messages::{self as messages, only_group};
 use crate::cluster::rpc::router::Router;
 use crate::error::Result;
-use crate::log::group::coordinator::{GroupCoordinator, GroupRequest};
-use crate::log::group::state_machine::{Command, Epoch, MemberIdentity, Restart};
-use crate::log::state_machine::ProducerIdentity;
+use crate::group::coordinator::{GroupCoordinator, GroupRequest};
+use crate::group::state_machine::{Command, Epoch, MemberIdentity, Restart};
 use crate::protocol::{
     ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, ConsumerGroupHeartbeatRequest,
     ConsumerGroupHeartbeatResponse, DeleteGroupsRequest, DeleteGroupsResponse, ListGroupsRequest, ListGroupsResponse,
@@ -15,6 +14,7 @@ use crate::protocol::{
     OffsetFetchResponse, OffsetFetchResponseGroup, ReleaseMembersRequest, ReleaseMembersResponse, Request,
     TxnOffsetCommitRequest, TxnOffsetCommitResponse,
 };
+use crate::state_machine::ProducerIdentity;
 use crate::types::{TopicPartition, check_topic_name};
 use crate::util::collections::SortedSet;
 
@@ -157,8 +157,8 @@ mod tests {
     use crate::cluster::peers::testing::new_router;
     use crate::config::TopicConfig;
     use crate::error::{Error, OtherError};
-    use crate::log::metadata::state_machine::{Command as AdminCommand, OFFSETS_TOPIC};
-    use crate::log::node::Node;
+    use crate::metadata::state_machine::{Command as AdminCommand, OFFSETS_TOPIC};
+    use crate::node::Node;
     use crate::protocol::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
     use crate::types::{LeaderEpoch, NodeId, TopicId};
 

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use crate::admin::records::check_records_deletable;
 use crate::cluster::rpc::router::Router;
 use crate::error::Result;
-use crate::log::admin::records::check_records_deletable;
-use crate::log::fetch::read_service::{PartitionQuery, ReadService};
+use crate::node::fetch::read_service::{PartitionQuery, ReadService};
 use crate::protocol::{AdvanceLogStartRequest, AdvanceLogStartResponse};
 
 pub(crate) fn register(router: &Router, reads: &Arc<ReadService>) {

@@ -18,15 +18,15 @@ use crate::cluster::rpc::appender::{AppendOptions, Attempt, BatchSource, LeaderA
 use crate::cluster::rpc::conditions::decode_condition;
 use crate::cluster::rpc::router::{MAX_CALLS_PER_API, RequestContext, Router};
 use crate::error::{Error, OtherError, Result};
-use crate::log::metadata::state_machine::is_internal;
-use crate::log::produce::Acknowledgement;
-use crate::log::runtime::executor::{Executor, Task};
-use crate::log::runtime::job_queue::MAX_STRAGGLER_WAIT;
+use crate::metadata::state_machine::is_internal;
+use crate::node::produce::Acknowledgement;
 use crate::protocol::{
     ConditionalProduceRequest, ConditionalProduceResponse, PartitionProduceData, PartitionProduceResponse,
     ProduceRequest, ProduceResponse, ProduceResultsRequest, ProduceResultsResponse, TopicProduceData,
     TopicProduceResponse, decode_acks,
 };
+use crate::runtime::executor::{Executor, Task};
+use crate::runtime::job_queue::MAX_STRAGGLER_WAIT;
 use crate::types::{NodeId, TopicId};
 use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
@@ -280,7 +280,7 @@ mod tests {
     use crate::cluster::peers::testing::router_of;
     use crate::cluster::transport::InProcessNetwork;
     use crate::config::{ClusterConfig, TopicConfig};
-    use crate::log::log::Log;
+    use crate::log::Log;
     use crate::protocol::ProduceCondition;
     use crate::record::builder::{BatchBuilder, Record};
     use crate::storage::MemoryStorage;

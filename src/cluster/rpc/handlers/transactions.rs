@@ -8,13 +8,9 @@ use std::sync::Arc;
 
 use crate::cluster::rpc::router::{RequestContext, Router};
 use crate::cluster::transaction::marker_channel::MarkerChannel;
+use crate::coordinator::txn_marker::TxnMarkerEntry;
 use crate::error::{Error, Result};
-use crate::log::coordinator::txn_marker::TxnMarkerEntry;
-use crate::log::metadata::state_machine::STATE_TOPIC;
-use crate::log::state_machine::ProducerIdentity;
-use crate::log::transaction::client::expect_identity;
-use crate::log::transaction::coordinator::{Resolution, TransactionCoordinator};
-use crate::log::transaction::request::TxnRequest;
+use crate::metadata::state_machine::STATE_TOPIC;
 use crate::protocol::{
     AddPartitionsToTxnRequest, AddPartitionsToTxnResponse, EndTxnRequest, EndTxnResponse, InitProducerIdRequest,
     InitProducerIdResponse, PartitionError, RenewLeaseRequest, RenewLeaseResponse, ResolveTransactionRequest,
@@ -22,6 +18,10 @@ use crate::protocol::{
     WritableTxnMarkerResult, WriteTxnMarkersRequest, WriteTxnMarkersResponse,
 };
 use crate::record::control::{TransactionResult, TransactionVersion};
+use crate::state_machine::ProducerIdentity;
+use crate::transaction::client::expect_identity;
+use crate::transaction::coordinator::{Resolution, TransactionCoordinator};
+use crate::transaction::request::TxnRequest;
 use crate::types::{TopicId, TopicPartition, check_topic_name};
 
 /// The maximum number of partitions in one request.

@@ -9,8 +9,8 @@ use std::task::{Context, Poll, ready};
 
 use super::Router;
 use crate::error::Result;
-use crate::log::runtime::executor::BoxFuture;
 use crate::protocol::{Encoded, Field, Format, Message};
+use crate::runtime::executor::BoxFuture;
 use crate::types::NodeId;
 
 /// A call whose response is not decoded.

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::request::find_topic;
+use crate::admin;
 use crate::error::Result;
-use crate::log::admin;
-use crate::log::fetch::position::Position;
+use crate::node::fetch::position::Position;
 use crate::partition::ReadOptions;
 use crate::protocol::Message as _;
 use crate::types::TopicPartition;

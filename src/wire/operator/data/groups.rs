@@ -2,16 +2,16 @@
 
 use super::request::{Handle, authorize, may_describe};
 use super::topics::leader_stats;
+use crate::admin::groups;
 use crate::cluster::rpc::group_messages::encode_description;
 use crate::consumer::{CommittedOffset, PartitionSelector, fetch_with_topic_ids};
 use crate::error::Result;
+use crate::group::client::RunningMembers;
+use crate::group::state_machine::{GroupCoordinatorShard, OffsetAndMetadata, check_group_id};
 use crate::lag::compute::LagInputs;
 use crate::lag::lag_inputs;
-use crate::log::admin::groups;
-use crate::log::fetch::partition_client::RetryPolicy;
-use crate::log::fetch::read_service::PartitionQuery;
-use crate::log::group::client::RunningMembers;
-use crate::log::group::state_machine::{GroupCoordinatorShard, OffsetAndMetadata, check_group_id};
+use crate::node::fetch::partition_client::RetryPolicy;
+use crate::node::fetch::read_service::PartitionQuery;
 use crate::types::{Offset, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::wire::context::RequestContext;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use crate::directory::local_topics::Topic;
 use crate::error::Result;
-use crate::log::manager::local_topics::Topic;
 use crate::wire::codes;
 use crate::wire::context::RequestContext;
 use crate::wire::operator::messages::{OperatorRequest, Response};

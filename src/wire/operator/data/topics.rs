@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use super::request::{Handle, authorize, find_topic, may_describe};
+use crate::admin::records;
 use crate::error::{Error, Result};
-use crate::log::admin::records;
-use crate::log::fetch::partition_client::RetryPolicy;
-use crate::log::fetch::read_service::{LeaderStats, LocateSpec, OffsetSpec, PartitionQuery};
-use crate::log::metadata::state_machine::is_internal;
+use crate::metadata::state_machine::is_internal;
+use crate::node::fetch::partition_client::RetryPolicy;
+use crate::node::fetch::read_service::{LeaderStats, LocateSpec, OffsetSpec, PartitionQuery};
 use crate::partition::SegmentSummary;
 use crate::types::{IsolationLevel, Offset, Timestamp};
 use crate::wire::context::RequestContext;

@@ -2,9 +2,9 @@
 
 use super::*;
 use crate::config::TopicConfig;
+use crate::directory::local_topics::{Route, Topic, Topics};
 use crate::error::{OtherError, TimeoutReason};
-use crate::log::manager::local_topics::{Route, Topic, Topics};
-use crate::log::runtime::scheduler::Scheduler;
+use crate::runtime::scheduler::Scheduler;
 use crate::types::{LeaderEpoch, PartitionState};
 
 const TOPIC: TopicId = TopicId([1; 16]);

@@ -13,8 +13,8 @@ use super::*;
 use crate::clock::{Clock, ManualClock};
 use crate::cluster::transport::Frame;
 use crate::config::ClusterConfig;
-use crate::log::runtime::executor::Task;
 use crate::protocol::{request, structs};
+use crate::runtime::executor::Task;
 use crate::storage::MemoryStorage;
 
 structs! {

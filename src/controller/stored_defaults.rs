@@ -1,0 +1,152 @@
+//! Makes the topics of earlier releases store their defaults, so that those releases apply them too.
+//!
+//! A log does that as soon as it opens, because a release that crashes early is the one that gets rolled back.
+//!
+//! An earlier release did not store a named value that equalled its default, such as an age of seven days. The log
+//! therefore remembers each topic's former configuration while it runs, and `Log::ensure_topic` can name such a value
+//! again.
+
+use super::client::ControllerClient;
+use crate::clock::MonotonicTime;
+use crate::config::{BucketAccess, TopicConfig};
+use crate::error::Result;
+use crate::metadata::internal_topics::internal_topic_config;
+use crate::metadata::state_machine::{Command, MetadataImage, TopicImage, is_internal};
+use crate::types::TopicId;
+use crate::util::collections::SortedMap;
+use crate::util::sync::Mutex;
+use crate::util::trace;
+
+/// Returns the topics that do not store their defaults yet.
+pub(crate) fn outdated_topics(image: &MetadataImage) -> impl Iterator<Item = &TopicImage> {
+    // A read replica takes its settings from the bucket. An imported topic already stores that it has no limits.
+    let is_read_replica = image.bucket().is_some_and(|identity| identity.access == BucketAccess::ReadReplica);
+    image.topics().filter(move |topic| topic.config.has_unstored_defaults() && !topic.imported && !is_read_replica)
+}
+
+/// Stores the defaults of all outdated topics. After a failure it tries the other topics, and returns the first error.
+pub(crate) async fn store_all(
+    controller: &ControllerClient,
+    image: &MetadataImage,
+    deadline: MonotonicTime,
+) -> Result<()> {
+    let mut result = Ok(());
+    for topic in outdated_topics(image) {
+        result = result.and(store(controller, topic, deadline).await);
+    }
+    result
+}
+
+async fn store(controller: &ControllerClient, topic: &TopicImage, deadline: MonotonicTime) -> Result<()> {
+    let requested = if is_internal(&topic.name) {
+        internal_topic_config(&topic.name, controller.env().cluster())
+    } else {
+        TopicConfig::new()
+    };
+    let config = topic.config.with_stored_defaults(&requested)?;
+    controller.execute_for_topic(&topic.name, update_command(topic, config), deadline).await?;
+    let had_age_limit = topic.config.former_defaults().any(|(key, _)| key == "retention.ms");
+    if had_age_limit && topic.config.get_cleanup_policy().deletes() {
+        trace::warn!(
+            controller.env(),
+            topic = &topic.name,
+            "the topic no longer has a default age limit of seven days; to limit its records' age, name a retention"
+        );
+    }
+    Ok(())
+}
+
+/// Returns the command that gives `topic` the `config`, unless its configuration has changed meanwhile.
+fn update_command(topic: &TopicImage, config: TopicConfig) -> Command {
+    Command::UpdateTopicConfig { name: topic.name.clone(), fingerprint: topic.config.fingerprint(), config }
+}
+
+/// The configurations that topics had before they stored their defaults.
+#[derive(Debug)]
+pub(crate) struct FormerConfigs(Mutex<SortedMap<TopicId, TopicConfig>>);
+
+impl FormerConfigs {
+    pub(crate) fn new() -> Self {
+        Self(Mutex::new(SortedMap::new()))
+    }
+
+    pub(crate) fn remember(&self, image: &MetadataImage) {
+        let mut configs = self.0.lock();
+        for topic in outdated_topics(image) {
+            configs.insert(topic.id, topic.config.clone());
+        }
+    }
+
+    /// Returns the command that gives the topic `name` back the former defaults which `requested` names. Once there is
+    /// nothing to give back, or the application has changed the topic, this forgets the topic and returns `None`.
+    pub(crate) fn next_update(
+        &self,
+        image: &MetadataImage,
+        name: &str,
+        requested: &TopicConfig,
+    ) -> Result<Option<Command>> {
+        self.remember(image);
+        let Some(topic) = image.topic(name) else { return Ok(None) };
+        let mut configs = self.0.lock();
+        let Some(former) = configs.get(&topic.id) else { return Ok(None) };
+        let config = former.with_stored_defaults(requested)?;
+        if former.in_effect() == topic.config.in_effect() && config != topic.config.to_description() {
+            return Ok(Some(update_command(topic, config)));
+        }
+        configs.remove(&topic.id);
+        Ok(None)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use crate::Log;
+    use crate::clock::ManualClock;
+    use crate::config::{Durability, Retention, StoredTopicConfig, TopicConfig};
+    use crate::storage::MemoryStorage;
+
+    const WEEK: Duration = Duration::from_hours(7 * 24);
+
+    fn open(storage: &MemoryStorage) -> Log {
+        let builder = Log::builder("data").storage(storage.shared()).clock(Arc::new(ManualClock::default()));
+        builder.background_threads(false).open().unwrap()
+    }
+
+    fn stored_config(log: &Log) -> StoredTopicConfig {
+        log.node().metadata().image().topic("t").unwrap().config.to_stored()
+    }
+
+    /// Returns a disk whose topic `t` is stored as an earlier release would have stored it.
+    fn disk_with_outdated_topic() -> MemoryStorage {
+        let storage = MemoryStorage::new(1);
+        let log = open(&storage);
+        let stored = StoredTopicConfig { partitions: 1, ..StoredTopicConfig::default() };
+        log.create_topic("t", TopicConfig::from_stored(stored.clone()).unwrap()).unwrap();
+        assert_eq!(stored_config(&log), stored);
+        storage.crash(1)
+    }
+
+    #[test]
+    fn outdated_topic_stores_the_new_defaults_when_the_log_opens() {
+        let log = open(&disk_with_outdated_topic());
+        let config = log.describe_topic("t").unwrap().config;
+        assert_eq!((config.get_retention().get_age(), config.get_durability()), (None, Durability::Sync));
+        assert_eq!(stored_config(&log).defaults.len(), 3);
+    }
+
+    #[test]
+    fn first_ensure_topic_restores_a_named_value_that_was_the_default() {
+        let log = open(&disk_with_outdated_topic());
+        let named = TopicConfig::new().retention(Retention::forever().age(WEEK)).durability(Durability::Auto);
+        assert_eq!(log.ensure_topic("t", named.clone()).unwrap().differences, []);
+        assert_eq!(log.describe_topic("t").unwrap().config, named.to_description());
+
+        let defaults = TopicConfig::new().retention(Retention::forever()).durability(Durability::Sync);
+        log.set_topic_config("t", defaults).unwrap();
+        log.ensure_topic("t", named).unwrap();
+        assert_eq!(log.describe_topic("t").unwrap().config.get_retention().get_age(), None);
+    }
+}

@@ -1,0 +1,121 @@
+//! Remembers the objects that contradict this log, because its directories are old or second copies.
+//!
+//! The metadata stores them as settings. They therefore reach the controller, and outlast restarts, elections and the
+//! deletion of the records or topics that showed the contradiction. A takeover starts an owner epoch without conflicts.
+
+use std::sync::Arc;
+
+use crate::metadata::cache::MetadataCache;
+use crate::metadata::state_machine::{SettingChange, SettingName};
+use crate::util::collections::SortedMap;
+use crate::util::sync::{Mutex, Notify};
+
+/// Its entity is `<owner_epoch>/<key of the object>`, and its value is the scope.
+const SETTING: SettingName = SettingName("tier.conflict");
+
+/// The part of the log that may be an old copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// This log wrote the manifest, but the partition has lost records since.
+    Files,
+    /// The disk of a single replica may be old. The log must not change the objects of that partition.
+    Partition,
+    /// The log must change nothing in the bucket.
+    Log,
+}
+
+impl Scope {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Files => "files",
+            Self::Partition => "partition",
+            Self::Log => "log",
+        }
+    }
+}
+
+/// Turns the conflicts of single partitions among `changes` into conflicts of the log.
+pub(crate) fn widen(changes: &mut [SettingChange]) {
+    for change in changes {
+        if change.key.starts_with(SETTING.0) && change.value.as_deref() == Some(Scope::Partition.name()) {
+            change.value = Some(Scope::Log.name().to_owned());
+        }
+    }
+}
+
+/// The conflicts by the key of the catalog or a manifest. A change applies on this node at once.
+pub(crate) struct Conflicts {
+    metadata: Arc<MetadataCache>,
+    /// The changes that the metadata does not have yet. `None` removes a conflict.
+    unsaved: Mutex<SortedMap<String, Option<Scope>>>,
+}
+
+impl Conflicts {
+    pub(crate) fn new(metadata: Arc<MetadataCache>) -> Self {
+        Self { metadata, unsaved: Mutex::default() }
+    }
+
+    pub(crate) fn all(&self) -> SortedMap<String, Scope> {
+        let unsaved = self.unsaved.lock();
+        let prefix = self.entity("");
+        let mut conflicts = SortedMap::new();
+        for (entity, value) in self.metadata.image().settings().entities(SETTING) {
+            let Some(key) = entity.strip_prefix(&prefix) else { continue };
+            let scope = [Scope::Files, Scope::Partition].into_iter().find(|scope| scope.name() == value);
+            conflicts.insert(key.to_owned(), scope.unwrap_or(Scope::Log));
+        }
+        for (key, change) in &*unsaved {
+            match change {
+                Some(scope) => conflicts.insert(key.clone(), *scope),
+                None => conflicts.remove(key),
+            };
+        }
+        conflicts
+    }
+
+    /// Returns the key of an object that keeps the whole log from changing the bucket.
+    pub(crate) fn blocking_key(&self) -> Option<String> {
+        let (key, _) = self.all().into_iter().find(|(_, scope)| *scope == Scope::Log)?;
+        Some(key)
+    }
+
+    /// Returns the keys of the objects that another copy of the log may have written.
+    pub(crate) fn foreign_keys(&self) -> Vec<String> {
+        self.all().into_iter().filter(|(_, scope)| *scope != Scope::Files).map(|(key, _)| key).collect()
+    }
+
+    pub(crate) fn add(&self, key: &str, scope: Scope) {
+        if !self.all().contains_key(key) {
+            self.unsaved.lock().insert(key.to_owned(), Some(scope));
+            self.changed().notify();
+        }
+    }
+
+    pub(crate) fn remove(&self, key: &str) {
+        if self.all().contains_key(key) {
+            self.unsaved.lock().insert(key.to_owned(), None);
+            self.changed().notify();
+        }
+    }
+
+    pub(crate) fn changed(&self) -> &Notify {
+        self.metadata.changed()
+    }
+
+    /// Returns the changes to send to the controller.
+    pub(crate) fn unsaved_changes(&self) -> Vec<SettingChange> {
+        self.unsaved.lock().iter().map(|(key, scope)| self.setting_change(key, *scope)).collect()
+    }
+
+    pub(crate) fn mark_saved(&self, saved: &[SettingChange]) {
+        self.unsaved.lock().retain(|key, scope| !saved.contains(&self.setting_change(key, *scope)));
+    }
+
+    fn setting_change(&self, key: &str, scope: Option<Scope>) -> SettingChange {
+        SettingChange::new(SETTING, &self.entity(key), scope.map(|scope| scope.name().to_owned()))
+    }
+
+    fn entity(&self, key: &str) -> String {
+        format!("{}/{key}", self.metadata.image().owner_epoch())
+    }
+}

@@ -1,0 +1,216 @@
+//! A group's committed offsets and pending transactional offsets.
+//!
+//! A transactional offset takes effect when its transaction commits, unless the partition already has a committed
+//! offset whose record comes later in the log. If the transaction aborts, its offsets are discarded.
+
+use std::time::Duration;
+
+use crate::record::control::TransactionResult;
+use crate::state_machine::EventContext;
+use crate::types::{LeaderEpoch, Offset, ProducerId, Timestamp, TopicId, TopicPartition};
+use crate::util::collections::{SortedMap, SortedSet};
+
+/// An offset to commit for one partition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct OffsetAndMetadata {
+    /// The offset of the next record to read.
+    pub(crate) offset: Offset,
+    /// The leader epoch of the last consumed record.
+    pub(crate) leader_epoch: Option<LeaderEpoch>,
+    /// Application metadata, at most [`MAX_OFFSET_METADATA_BYTES`](super::MAX_OFFSET_METADATA_BYTES) bytes.
+    pub(crate) metadata: String,
+    /// Set if a Kafka client committed a negative offset. `offset` is then zero. Kafka clients read the commit back as
+    /// it was, and for all other readers the partition has no committed offset.
+    pub(crate) negative_offset: Option<i64>,
+}
+
+impl OffsetAndMetadata {
+    /// Converts from Kafka's representation, in which `offset` can be negative.
+    pub(crate) fn from_kafka(offset: i64, leader_epoch: Option<LeaderEpoch>, metadata: String) -> Self {
+        match Offset::from_i64(offset) {
+            Some(offset) => Self { offset, leader_epoch, metadata, negative_offset: None },
+            None => Self { offset: Offset::ZERO, leader_epoch, metadata, negative_offset: Some(offset) },
+        }
+    }
+
+    /// Returns the offset in Kafka's representation.
+    pub(crate) const fn kafka_offset(&self) -> i64 {
+        match self.negative_offset {
+            Some(offset) => offset,
+            None => self.offset.to_i64(),
+        }
+    }
+}
+
+/// A committed offset as stored in the offsets topic.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct OffsetCommit {
+    pub(crate) value: OffsetAndMetadata,
+    pub(crate) commit_timestamp: Timestamp,
+    /// An explicit expiry time set by an old Kafka client. An offset with this field has no leader epoch, because no
+    /// record version stores both.
+    pub(crate) expire_timestamp: Option<Timestamp>,
+    /// The id of the topic at the time of the commit. Only clusters and tiered logs use this field, to recognize
+    /// offsets of a topic that was deleted and recreated.
+    pub(crate) topic_id: Option<TopicId>,
+    pub(crate) usage: OffsetUsage,
+}
+
+impl OffsetCommit {
+    pub(crate) fn new(value: OffsetAndMetadata, commit_timestamp: Timestamp, topic_id: Option<TopicId>) -> Self {
+        Self { value, commit_timestamp, expire_timestamp: None, topic_id, usage: OffsetUsage::default() }
+    }
+
+    /// Returns the time of the commit, or of the latest renewal.
+    pub(super) fn last_use(&self) -> Timestamp {
+        self.usage.renewed_at.unwrap_or(self.commit_timestamp)
+    }
+
+    /// Returns `false` if the offset was committed for another topic with the same name.
+    pub(crate) fn applies_to(&self, topic: TopicId) -> bool {
+        self.topic_id.is_none_or(|id| id == topic)
+    }
+}
+
+/// What expiry has stored about an offset since its commit. See [`expire`](super::expire).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct OffsetUsage {
+    /// `None` if the offset's uses have not been tracked.
+    pub(super) renewed_at: Option<Timestamp>,
+    pub(super) grace: Option<Grace>,
+}
+
+impl OffsetUsage {
+    pub(super) const fn renewed_at(time: Timestamp) -> Self {
+        Self { renewed_at: Some(time), grace: None }
+    }
+}
+
+/// The part of its grace period that an overdue offset has had.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Grace {
+    pub(super) as_of: Timestamp,
+    pub(super) elapsed: Duration,
+}
+
+pub(crate) type CommittedOffsets = Vec<(TopicPartition, OffsetCommit)>;
+
+/// An offset commit and the location of its record in the offsets topic.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct OffsetEntry {
+    record_offset: Offset,
+    committed: OffsetCommit,
+}
+
+/// The committed and pending offsets of one group.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct OffsetStore {
+    committed: SortedMap<TopicPartition, OffsetEntry>,
+    pending: SortedMap<ProducerId, SortedMap<TopicPartition, OffsetEntry>>,
+}
+
+impl OffsetStore {
+    pub(super) fn is_empty(&self) -> bool {
+        self.committed.is_empty() && self.pending.is_empty()
+    }
+
+    pub(super) fn get(&self, partition: &TopicPartition) -> Option<&OffsetCommit> {
+        self.committed.get(partition).map(|entry| &entry.committed)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&TopicPartition, &OffsetCommit)> {
+        self.committed.iter().map(|(partition, entry)| (partition, &entry.committed))
+    }
+
+    /// Returns the partitions that have a committed or pending offset.
+    pub(super) fn partitions(&self) -> impl Iterator<Item = &TopicPartition> {
+        let mut partitions: SortedSet<&TopicPartition> = self.committed.keys().collect();
+        for pending in self.pending.values() {
+            partitions.extend(pending.keys());
+        }
+        partitions.into_iter()
+    }
+
+    /// Returns the partitions that have a pending offset.
+    pub(super) fn pending_partitions(&self) -> Vec<TopicPartition> {
+        let partitions: SortedSet<_> = self.pending.values().flat_map(SortedMap::keys).collect();
+        partitions.into_iter().cloned().collect()
+    }
+
+    /// Returns all committed and pending offsets.
+    pub(super) fn all(&self) -> impl Iterator<Item = (&TopicPartition, &OffsetCommit)> {
+        let maps = self.pending.values().chain([&self.committed]);
+        maps.flatten().map(|(partition, entry)| (partition, &entry.committed))
+    }
+
+    /// Returns the committed and pending offsets for `partition`.
+    pub(super) fn all_for(&self, partition: &TopicPartition) -> impl Iterator<Item = &OffsetCommit> {
+        let maps = self.pending.values().chain([&self.committed]);
+        maps.filter_map(move |offsets| Some(&offsets.get(partition)?.committed))
+    }
+
+    /// Returns whether any open transaction has pending offsets.
+    pub(super) fn has_pending(&self) -> bool {
+        !self.pending.is_empty()
+    }
+
+    pub(super) fn has_pending_from(&self, producer: ProducerId) -> bool {
+        self.pending.contains_key(&producer)
+    }
+
+    /// Returns whether an open transaction has a pending offset for `partition`.
+    pub(super) fn is_pending(&self, partition: &TopicPartition) -> bool {
+        self.pending.values().any(|offsets| offsets.contains_key(partition))
+    }
+
+    pub(super) fn apply(
+        &mut self,
+        context: EventContext,
+        partition: &TopicPartition,
+        committed: Option<&OffsetCommit>,
+    ) {
+        let Some(committed) = committed else {
+            self.committed.remove(partition);
+            self.drop_pending(partition);
+            return;
+        };
+        let entry = OffsetEntry { record_offset: context.offset, committed: committed.clone() };
+        let offsets = match context.producer {
+            Some(producer) => self.pending.entry(producer.id).or_default(),
+            None => &mut self.committed,
+        };
+        offsets.insert(partition.clone(), entry);
+    }
+
+    /// Commits or discards the producer's pending offsets that were written before `marker_offset`.
+    pub(super) fn end_transaction(&mut self, producer: ProducerId, marker_offset: Offset, result: TransactionResult) {
+        let Some(offsets) = self.pending.get_mut(&producer) else { return };
+        let (completed, still_pending): (SortedMap<_, _>, SortedMap<_, _>) =
+            std::mem::take(offsets).into_iter().partition(|(_, entry)| entry.record_offset < marker_offset);
+        *offsets = still_pending;
+        if offsets.is_empty() {
+            self.pending.remove(&producer);
+        }
+        if result == TransactionResult::Committed {
+            for (partition, entry) in completed {
+                self.commit_if_newer(partition, entry);
+            }
+        }
+    }
+
+    fn commit_if_newer(&mut self, partition: TopicPartition, entry: OffsetEntry) {
+        let is_newer = self.committed.get(&partition).is_none_or(|current| current.record_offset < entry.record_offset);
+        if is_newer {
+            self.committed.insert(partition, entry);
+        }
+    }
+
+    /// Discards the pending offsets for `partition`, so that an earlier transactional commit cannot restore a deleted
+    /// offset.
+    fn drop_pending(&mut self, partition: &TopicPartition) {
+        self.pending.retain(|_, offsets| {
+            offsets.remove(partition);
+            !offsets.is_empty()
+        });
+    }
+}

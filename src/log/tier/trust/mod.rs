@@ -1,7 +1,0 @@
-//! Records the reasons to distrust the bucket, or this log's own directories.
-
-pub(crate) mod conflicts;
-pub(super) mod fault_router;
-pub(super) mod sequence_files;
-pub(super) mod startup_barrier;
-pub(super) mod write_marks;

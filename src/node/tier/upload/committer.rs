@@ -1,0 +1,241 @@
+//! Commits uploaded objects and the log start offset to the manifest.
+
+use std::mem;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::claim::fenced;
+use super::draft::Draft;
+use super::led_partition::{Activity, LedPartition};
+use super::objects::ClaimObjects;
+use super::output_barrier::{OutputBarrier, OutputWait};
+use crate::clock::MonotonicTime;
+use crate::directory::tier::catalog_gate::{self, CatalogGate};
+use crate::error::{Error, Result, TierProblem};
+use crate::partition::Destruction;
+use crate::runtime::executor::race;
+use crate::tiering::ObjectVersion;
+use crate::tiering::bucket::{Replacement, Stored, is_fault};
+use crate::tiering::format::{Encoded, Manifest};
+use crate::tiering::manifest_reader::{manifest_gone, manifest_replaced};
+use crate::tiering::retries::StoreBackoff;
+use crate::types::Offset;
+use crate::util::invariant::debug_invariant;
+use crate::util::mutants;
+use crate::util::sync::Mutex;
+
+/// Google Cloud Storage allows one write per second to the same object.
+const MIN_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Writes the manifest of one partition under one claim. Its methods fail only if the claim is lost.
+pub(crate) struct Committer {
+    led: Arc<LedPartition>,
+    gate: Arc<CatalogGate>,
+    objects: Arc<Mutex<ClaimObjects>>,
+    output: OutputWait,
+    draft: Draft,
+    version: ObjectVersion,
+    next_commit: MonotonicTime,
+}
+
+impl Committer {
+    pub(crate) fn new(
+        led: Arc<LedPartition>,
+        gate: Arc<CatalogGate>,
+        objects: Arc<Mutex<ClaimObjects>>,
+        barrier: &Arc<OutputBarrier>,
+        claimed: Stored<Manifest>,
+    ) -> Self {
+        let output = OutputWait::new(barrier, &claimed.value);
+        let draft = Draft::new(led.prefix, claimed.value);
+        let next_commit = led.remote.executor().now().after(MIN_COMMIT_INTERVAL);
+        Self { led, gate, objects, output, draft, version: claimed.version, next_commit }
+    }
+
+    /// Replaces all objects in one commit, once the copier has uploaded the offsets from `start` to `end` again.
+    pub(crate) async fn replace_objects(&mut self, start: Offset, end: Offset) -> Result<()> {
+        self.draft.clear(start);
+        while self.draft.manifest.end < end {
+            self.led.changed.until_true(|| self.has_changes()).await;
+            self.update_draft().await;
+        }
+        if !self.led.partition().tier().permits(Destruction::Replace) {
+            return Err(Error::LogChanged { offset: start });
+        }
+        self.commit().await
+    }
+
+    /// Keeps the manifest up to date. Returns `Ok` once it is [worth replacing](is_worth_replacing).
+    pub(crate) async fn run(&mut self) -> Result<()> {
+        let mut backoff = StoreBackoff::default();
+        loop {
+            self.publish();
+            let prepared = self.prepare_retention().await;
+            if let Err(error) = &prepared {
+                self.led.back_off(Activity::Expire, error, &mut backoff).await;
+            } else {
+                self.led.clear_failure(Activity::Expire);
+                backoff = StoreBackoff::default();
+                self.wait_for_work().await;
+            }
+            if self.has_changes() {
+                let is_urgent = self.led.changed.until_true(|| self.led.is_upload_requested());
+                self.led.remote.executor().timeout_at(self.next_commit, is_urgent).await;
+                self.update_draft().await;
+                self.commit().await?;
+            }
+            if is_worth_replacing(&self.led, &self.draft.manifest) {
+                self.publish();
+                return Ok(());
+            }
+        }
+    }
+
+    async fn wait_for_work(&self) {
+        let poll_count = self.led.poll_count();
+        let has_work = || self.has_changes() || (self.led.poll_count() != poll_count && self.has_periodic_work());
+        let work = self.led.changed.until_true(has_work);
+        if self.output.has_caught_up() { work.await } else { race(work, self.output.caught_up()).await }
+    }
+
+    /// Checked only once per poll, because the work may leave these conditions unchanged.
+    fn has_periodic_work(&self) -> bool {
+        let partition = self.led.partition();
+        let manifest = &self.draft.manifest;
+        // A partition forgets the manifest when it is reopened, and its high watermark limits its log start offset.
+        let is_partition_behind =
+            partition.tier().manifest().is_none() || partition.log_start_offset() < manifest.log_start;
+        is_partition_behind || is_worth_replacing(&self.led, manifest)
+    }
+
+    fn has_changes(&self) -> bool {
+        let has_expired_records = self.expired_end() > self.draft.manifest.log_start;
+        let has_uploads = self.objects.lock().is_oldest_upload_finished();
+        // Committed offsets were uploaded before the records that their groups produced, which have now followed.
+        let has_obsolete_flag = self.draft.manifest.may_be_ahead_of_output && self.output.has_caught_up();
+        (has_expired_records || has_uploads || has_obsolete_flag) && self.led.is_leading()
+    }
+
+    /// Returns the offset below which objects may leave the manifest.
+    fn expired_end(&self) -> Offset {
+        let partition = self.led.partition();
+        partition.log_start_offset().min(partition.tier().permitted_end(Destruction::Expire))
+    }
+
+    /// Tells the partition about the committed manifest.
+    fn publish(&self) {
+        if !self.led.is_leading() {
+            return;
+        }
+        let manifest = Arc::new(self.draft.manifest.clone());
+        let offsets = manifest.log_start..manifest.end;
+        self.led.partition().tiered_log().set_manifest(self.led.prefix.tier, manifest, self.draft.first_page.clone());
+        self.led.set_committed(if self.draft.manifest.may_be_ahead_of_output { None } else { Some(offsets) });
+        self.output.notify_commit();
+    }
+
+    /// Gives the partition an earlier leader's log start offset, and the oldest entries.
+    async fn prepare_retention(&mut self) -> Result<()> {
+        let prefix = self.led.prefix;
+        let log_start = self.draft.manifest.log_start;
+        if self.led.partition().log_start_offset() < log_start {
+            self.led.with_partition(move |local| local.retention().adopt_log_start(prefix.tier, log_start)).await?;
+        }
+        if let Some(entry) = self.draft.unread_first_page() {
+            let page = self.led.remote.call(move |bucket| bucket.page(prefix, &entry)).await?;
+            self.draft.set_first_page(Arc::new(page));
+            self.publish();
+        }
+        Ok(())
+    }
+
+    async fn update_draft(&mut self) {
+        let uploaded = self.objects.lock().take_finished_uploads();
+        self.led.changed.notify();
+        for object in uploaded {
+            self.draft.add_object(object);
+        }
+        let log_start = self.expired_end();
+        if self.led.is_leading() {
+            self.draft.advance_log_start(log_start);
+        }
+        while let Some(page) = self.draft.full_page(self.led.remote.config.page_entries()) {
+            let id = self.objects.lock().new_id(page.objects[0].id.start);
+            let key = self.led.prefix.page_key(id);
+            let bytes = page.encode(&key);
+            self.led.retry_request(Activity::Commit, move |bucket| bucket.create(&key, &[bytes])).await;
+            self.draft.add_page(id, page);
+        }
+    }
+
+    /// Writes the draft. Nothing else happens to it until the outcome of that write is known.
+    async fn commit(&mut self) -> Result<()> {
+        if self.led.stores_group_offsets() && !self.draft.added.is_empty() {
+            self.output.wait(&self.led).await;
+        }
+        self.draft.manifest.may_be_ahead_of_output = !self.output.has_caught_up();
+        self.check_catalog().await?;
+        mutants::inject!(
+            TIER_DELETES_BEFORE_COMMIT,
+            self.objects.lock().add_garbage(mem::take(&mut self.draft.garbage))
+        );
+        self.draft.manifest.sequence += 1;
+        let manifest = Arc::new(self.draft.manifest.clone());
+        debug_invariant!(manifest.covers_its_offsets(), "a manifest lists all of its offsets once: {manifest:?}");
+        let led = &self.led;
+        mutants::inject!(CLUSTER_TIER_UNCONDITIONAL_COMMIT, {
+            let key = led.prefix.manifest_key();
+            let bytes = manifest.encode(&key);
+            led.retry_request(Activity::Commit, move |bucket| bucket.create(&key, &[bytes])).await;
+        });
+        let remote = &led.remote;
+        let write = || {
+            remote.replace_manifest(&remote.bucket, led.prefix, self.draft.manifest.clone(), Some(self.version.clone()))
+        };
+        match led.retry(Activity::Commit, write).await {
+            Replacement::Written(version) => self.version = version,
+            Replacement::Conflict(current) => return Err(self.explain_conflict(current)),
+        }
+        self.next_commit = self.led.remote.executor().now().after(MIN_COMMIT_INTERVAL);
+        let added = mem::take(&mut self.draft.added);
+        let garbage = mem::take(&mut self.draft.garbage);
+        self.objects.lock().record_commit(manifest, &added, garbage);
+        Ok(())
+    }
+
+    /// Fails if a restore could no longer find the manifest. Waits while the store does not answer.
+    async fn check_catalog(&self) -> Result<()> {
+        let mut backoff = StoreBackoff::default();
+        loop {
+            match self.gate.check_listed(self.led.prefix, catalog_gate::MAX_AGE).await {
+                Err(error) if !is_fault(&error) => self.led.back_off(Activity::Commit, &error, &mut backoff).await,
+                // A takeover includes these records if it has not claimed the manifest yet.
+                Err(Error::Tier { problem: TierProblem::Fenced, .. }) if self.only_adds_records() => return Ok(()),
+                result => return result,
+            }
+        }
+    }
+
+    fn only_adds_records(&self) -> bool {
+        let committed = self.objects.lock().in_use().manifest;
+        self.draft.manifest.log_start == committed.log_start && !self.draft.garbage.needs_sweep
+    }
+
+    fn explain_conflict(&self, current: Option<Stored<Manifest>>) -> Error {
+        let bucket = &self.led.remote.bucket;
+        let prefix = self.led.prefix;
+        let Some(current) = current else { return manifest_gone(bucket, prefix) };
+        if current.value.claim > self.draft.manifest.claim {
+            return fenced(bucket, prefix, self.draft.manifest.writer, current.value.writer);
+        }
+        manifest_replaced(bucket, prefix)
+    }
+}
+
+/// Returns whether compaction has shrunk the partition to less than half of its copy in the store.
+pub(crate) fn is_worth_replacing(led: &LedPartition, manifest: &Manifest) -> bool {
+    let partition = led.partition();
+    // The next claim compares the two.
+    let may_replace = partition.tier().permits(Destruction::Replace) || partition.downloader().is_comparison_due();
+    led.is_compacted && may_replace && manifest.bytes() / 2 > partition.stats().bytes
+}

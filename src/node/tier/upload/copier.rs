@@ -1,0 +1,220 @@
+//! Decides when to cut a data object, and uploads it.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::led_partition::{Activity, Backlog, LedPartition};
+use super::objects::{ClaimObjects, NewObject, UploadState};
+use super::resources::CopyResources;
+use crate::error::Result;
+use crate::partition::{Upload, UploadReader};
+use crate::runtime::executor::race;
+use crate::tiering::retries::StoreBackoff;
+use crate::types::Offset;
+use crate::util::sync::Mutex;
+use crate::util::sync::slots::Slot;
+
+/// The factor by which the first object after a failed upload is smaller than a full one.
+const SMALL_OBJECT_DIVISOR: u64 = 256;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ObjectSize {
+    Regular,
+    /// The object follows a failure. No other one starts until its upload has succeeded.
+    Small,
+}
+
+enum Event {
+    UploadFailed,
+    RecordsWaiting(Range<Offset>),
+}
+
+/// Uploads the records of one partition under one claim.
+pub(crate) struct Copier {
+    led: Arc<LedPartition>,
+    resources: Arc<CopyResources>,
+    objects: Arc<Mutex<ClaimObjects>>,
+    reader: Arc<Mutex<UploadReader>>,
+    /// The end of the latest object.
+    next: Offset,
+    /// The records below this offset do not wait for their object to fill.
+    due_end: Offset,
+    /// The offsets that were last found to be too few for an object.
+    too_few: Range<Offset>,
+    backlog: Backlog,
+    next_size: ObjectSize,
+}
+
+impl Copier {
+    /// Creates a copier that starts by uploading the offsets in `due`.
+    pub(crate) fn new(
+        led: Arc<LedPartition>,
+        resources: Arc<CopyResources>,
+        objects: Arc<Mutex<ClaimObjects>>,
+        due: Range<Offset>,
+    ) -> Self {
+        Self {
+            led,
+            resources,
+            objects,
+            reader: Arc::default(),
+            next: due.start,
+            due_end: due.end,
+            too_few: Range::default(),
+            backlog: Backlog::default(),
+            next_size: ObjectSize::Regular,
+        }
+    }
+
+    pub(crate) async fn run(mut self) {
+        let changed = self.led.changed.clone();
+        let mut backoff = StoreBackoff::default();
+        let objects = Arc::clone(&self.objects);
+        loop {
+            let failure = async {
+                changed.until_true(|| objects.lock().count_uploads(UploadState::Failed) > 0).await;
+                Event::UploadFailed
+            };
+            let work = async { Event::RecordsWaiting(changed.until(|| self.find_work()).await) };
+            let Event::RecordsWaiting(waiting) = race(failure, work).await else {
+                self.rewind().await;
+                continue;
+            };
+            match self.upload_if_ready(waiting).await {
+                Ok(()) => {
+                    self.led.clear_failure(Activity::ReadLog);
+                    backoff = StoreBackoff::default();
+                }
+                Err(error) => self.led.back_off(Activity::ReadLog, &error, &mut backoff).await,
+            }
+        }
+    }
+
+    /// Goes back to the start of the first failed upload.
+    async fn rewind(&mut self) {
+        // A running request could create its object after the sweeper has deleted it.
+        self.wait_for_uploads().await;
+        let Some(start) = self.objects.lock().abandon_failed_uploads(self.led.prefix) else { return };
+        self.due_end = self.due_end.max(self.next);
+        self.next = start;
+        self.next_size = ObjectSize::Small;
+        let wanted = self.led.wanted_offsets();
+        if start.max(wanted.start) >= wanted.end {
+            self.led.clear_failure(Activity::Upload);
+        }
+    }
+
+    async fn wait_for_uploads(&self) {
+        self.led.changed.until_true(|| self.running_uploads() == 0).await;
+    }
+
+    fn running_uploads(&self) -> usize {
+        self.objects.lock().count_uploads(UploadState::Running)
+    }
+
+    /// Returns the offsets that wait for their upload, if they are due or may fill an object.
+    fn find_work(&mut self) -> Option<Range<Offset>> {
+        let settings = self.led.copy_settings()?;
+        let wanted = self.led.wanted_offsets();
+        let waiting = self.next.max(wanted.start)..wanted.end;
+        let now = self.led.remote.executor().now();
+        let Some(since) = self.backlog.update(waiting.clone(), now) else {
+            // Records that could not be read may have expired since.
+            self.led.clear_failure(Activity::ReadLog);
+            return None;
+        };
+        if !self.may_start_upload() {
+            return None;
+        }
+        // If earlier objects are still on their way, they may be all that the partition waits for.
+        let is_awaited =
+            self.led.partition().tiered_log().is_waiting_for_upload() && !self.objects.lock().has_uncommitted();
+        if is_awaited || now.since(since) >= settings.upload_interval {
+            self.due_end = self.due_end.max(waiting.end);
+        }
+        self.due_end = self.due_end.max(self.led.requested().end);
+        self.due_end = self.due_end.max(self.led.partition().tier().due_offset().min(waiting.end));
+        let is_due = waiting.start < self.due_end;
+        let may_fill_object = waiting != self.too_few;
+        if is_due || may_fill_object { Some(waiting) } else { None }
+    }
+
+    fn may_start_upload(&self) -> bool {
+        self.running_uploads() < self.led.remote.config.copier_threads
+            && self.led.is_leading()
+            && self.objects.lock().has_room_for_upload()
+            && self.led.remote.conflicts.blocking_key().is_none()
+    }
+
+    async fn upload_if_ready(&mut self, waiting: Range<Offset>) -> Result<()> {
+        let start = waiting.start;
+        let mut config = self.led.remote.config;
+        if start >= self.due_end {
+            let bytes =
+                self.led.with_partition(move |partition| partition.upload_source().stable_bytes_from(start)).await?;
+            if bytes < config.object_bytes {
+                self.too_few = waiting;
+                self.pause().await;
+                return Ok(());
+            }
+        }
+        if self.next_size == ObjectSize::Small {
+            config.object_bytes = config.object_bytes.div_ceil(SMALL_OBJECT_DIVISOR);
+        }
+        let slot = self.resources.slots.acquire().await;
+        let reader = Arc::clone(&self.reader);
+        let partition = self.led.partition().clone();
+        let upload = self.resources.pool.call(move || reader.lock().read(&partition, start, &config)).await?;
+        // A replica that has resigned may have received the records of another leader.
+        let Some(upload) = upload.filter(|_| self.led.is_leading()) else {
+            drop(slot);
+            self.pause().await;
+            return Ok(());
+        };
+        let has_caught_up = upload.object.offsets.end >= waiting.end;
+        self.start_upload(upload, slot);
+        if self.next_size == ObjectSize::Small {
+            self.wait_for_uploads().await;
+            self.next_size = ObjectSize::Regular;
+        }
+        if has_caught_up {
+            self.pause().await;
+        }
+        Ok(())
+    }
+
+    /// Waits for the next poll or request, so that continuous appends do not keep the copier busy.
+    async fn pause(&self) {
+        let count = self.led.poll_count();
+        let has_new_request = || self.led.requested().end > self.due_end;
+        self.led.changed.until_true(|| self.led.poll_count() != count || has_new_request()).await;
+    }
+
+    fn start_upload(&mut self, upload: Upload, slot: Slot) {
+        let Upload { object, epochs, last_batch_checksum } = upload;
+        let mut objects = self.objects.lock();
+        let id = objects.new_id(object.offsets.start);
+        let (entry, parts) = object.encode(self.led.prefix, id, self.led.remote.env().now().wall);
+        self.next = entry.end;
+
+        let led = Arc::clone(&self.led);
+        let resources = Arc::clone(&self.resources);
+        let owner = Arc::downgrade(&self.objects);
+        let size = self.next_size;
+        let task = self.led.remote.executor().spawn(async move {
+            let state = match size {
+                ObjectSize::Regular => resources.put(&led, entry, parts.into(), slot).await,
+                ObjectSize::Small => {
+                    drop(slot);
+                    resources.put_small(&led, entry, parts.into()).await;
+                    UploadState::Finished
+                }
+            };
+            if let Some(objects) = owner.upgrade() {
+                objects.lock().end_upload(id, state);
+            }
+            led.changed.notify();
+        });
+        objects.start_upload(NewObject { entry, epochs, last_batch_checksum }, task);
+    }
+}
