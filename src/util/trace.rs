@@ -9,31 +9,62 @@
 //! The first argument is the event's [`Subject`], which supplies the fields that it knows. Each `name = value` after it
 //! calls a setter of [`Fields`]. The rest is the message, which is formatted only if a subscriber is interested in it.
 //! The subject and the fields are always evaluated, so keep events off the path of a healthy request. The event's
-//! target is the caller's module.
+//! [`target`] follows from the caller's module.
 
 use std::fmt::Display;
 use std::path::Path;
 
 use crate::types::{NodeId, TopicPartition};
 
+/// Returns the target of the events that `module` emits.
+///
+/// Applications filter events by the public names that the guide lists. The private layers that make up a `Log`
+/// therefore appear below `taffrail::log`. Every other module is its own target.
+#[cfg(feature = "tracing")]
+pub(crate) const fn target(module: &'static str) -> &'static str {
+    match layer_of(module) {
+        b"admin" => "taffrail::log::admin",
+        b"controller" => "taffrail::log::controller",
+        b"coordinator" => "taffrail::log::coordinator",
+        b"directory" => "taffrail::log::directory",
+        b"group" => "taffrail::log::group",
+        b"metadata" => "taffrail::log::metadata",
+        b"node" => "taffrail::log::node",
+        b"runtime" => "taffrail::log::runtime",
+        b"transaction" => "taffrail::log::transaction",
+        _ => module,
+    }
+}
+
+/// Returns the name that follows the crate's in the path of a module.
+#[cfg(feature = "tracing")]
+const fn layer_of(module: &str) -> &[u8] {
+    let (_, path) = module.as_bytes().split_at(concat!(env!("CARGO_CRATE_NAME"), "::").len());
+    let mut length = 0;
+    while length < path.len() && path[length] != b':' {
+        length += 1;
+    }
+    path.split_at(length).0
+}
+
 /// Logs that records are lost or unavailable, or that the node or its disk has failed.
 macro_rules! error_event {
-    ($($event:tt)+) => { $crate::util::trace::event!(ERROR, module_path!(), $($event)+) };
+    ($($event:tt)+) => { $crate::util::trace::event!(ERROR, $crate::util::trace::target(module_path!()), $($event)+) };
 }
 
 /// Logs corruption or a failed operation.
 macro_rules! warn_event {
-    ($($event:tt)+) => { $crate::util::trace::event!(WARN, module_path!(), $($event)+) };
+    ($($event:tt)+) => { $crate::util::trace::event!(WARN, $crate::util::trace::target(module_path!()), $($event)+) };
 }
 
 /// Logs a notable event, such as a recovery or a truncation.
 macro_rules! info_event {
-    ($($event:tt)+) => { $crate::util::trace::event!(INFO, module_path!(), $($event)+) };
+    ($($event:tt)+) => { $crate::util::trace::event!(INFO, $crate::util::trace::target(module_path!()), $($event)+) };
 }
 
 /// Logs routine work, or the reason for a wait.
 macro_rules! debug_event {
-    ($($event:tt)+) => { $crate::util::trace::event!(DEBUG, module_path!(), $($event)+) };
+    ($($event:tt)+) => { $crate::util::trace::event!(DEBUG, $crate::util::trace::target(module_path!()), $($event)+) };
 }
 
 macro_rules! event {

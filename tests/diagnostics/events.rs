@@ -66,6 +66,24 @@ fn filter_in_the_guide_selects_warnings_and_the_cluster_layer() {
 }
 
 #[test]
+fn every_target_is_in_the_guide() {
+    let events = capture("taffrail=debug", |cluster| {
+        let log = cluster.log(NodeId(0));
+        let mut consumer = log.consumer("billing").subscribe(["orders"]).open().unwrap();
+        assert!(!consumer.poll(Duration::from_secs(30)).unwrap().is_empty());
+        consumer.commit().unwrap();
+        log.delete_topic("orders").unwrap();
+        cluster.run_for(Duration::from_secs(1));
+    });
+    assert_event(&events, &[" taffrail::log::group: "]);
+    for event in events.lines() {
+        let (_, target) = event.split_once(" taffrail::").unwrap();
+        let (part, _) = target.split_once(':').unwrap();
+        assert!(GUIDE.contains(&format!("| `taffrail::{part}` |")), "{event}");
+    }
+}
+
+#[test]
 fn events_of_a_partition_name_its_node() {
     let events = capture("taffrail::partition=debug", |_| {});
     assert_event(&events, &["opened partition", r#"node=1 topic="orders" partition=0 path="#]);
