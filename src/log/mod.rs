@@ -1,6 +1,6 @@
 //! [`Log`], the main entry point: administration, and builders for producers, consumers and readers.
 
-#[cfg(test)]
+#[cfg(all(test, not(loom)))]
 mod tests;
 #[cfg(feature = "tiering")]
 pub(crate) mod tiering;

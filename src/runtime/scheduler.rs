@@ -586,7 +586,7 @@ impl Scheduler {
         self.node_tasks.get()?.network.as_ref()?.upgrade()
     }
 
-    fn next_timer_deadline(&self) -> Option<MonotonicTime> {
+    pub(crate) fn next_timer_deadline(&self) -> Option<MonotonicTime> {
         let mut next = None;
         for task in &self.client_tasks.active() {
             next = earlier(next, task.deadline());
@@ -598,7 +598,7 @@ impl Scheduler {
     }
 
     /// Runs the tasks and coordinators whose deadline has passed. Returns `true` if any ran. Also runs the executor.
-    fn run_expired_timers(&self, now: ClockReading) -> bool {
+    pub(crate) fn run_expired_timers(&self, now: ClockReading) -> bool {
         let is_expired =
             |task: &Arc<dyn ScheduledTask>| task.deadline().is_some_and(|deadline| deadline <= now.monotonic);
         let mut expired = self.client_tasks.active();
@@ -903,14 +903,5 @@ mod tests {
             let is_queued = Arc::strong_count(&flusher) > 1;
             assert_eq!(is_queued, background_threads);
         }
-    }
-
-    #[test]
-    fn timer_thread_of_a_failed_node_is_idle() {
-        let node = crate::node::Node::new(Arc::new(SystemClock));
-        node.groups().members().notify_response();
-        node.env().fail(Error::Internal { reason: PANICKED });
-        assert!(!node.scheduler().run_expired_timers(node.env().now()));
-        assert_eq!(node.scheduler().next_timer_deadline(), None);
     }
 }

@@ -1,4 +1,6 @@
-//! Unit tests that need a whole node and its clients.
+//! Unit tests of the lower layers that need a whole node or its clients.
 
-#[cfg(not(loom))]
 mod group_coordinator;
+mod producer_ids;
+mod scheduler;
+mod stored_defaults;

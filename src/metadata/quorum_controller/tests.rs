@@ -5,13 +5,13 @@ use std::path::Path;
 use super::*;
 use crate::clock::{Clock, ManualClock};
 use crate::config::TopicConfig;
-use crate::directory::log_dir::LogDir;
 use crate::error::OtherError;
 use crate::metadata::feed::Snapshot;
 use crate::metadata::quorum::{HardState, InvalidMessage, NotLeader};
 use crate::metadata::state_machine::{Event, SettingChange};
 use crate::partition::OffsetCheckpoints;
 use crate::storage::MemoryStorage;
+use crate::storage::directory::list_or_create;
 use crate::types::TopicId;
 use crate::util::sync::Mutex;
 
@@ -87,10 +87,10 @@ impl Fixture {
 
     fn open(storage: MemoryStorage) -> Self {
         let (path, clock): (_, Arc<dyn Clock>) = (Path::new("/log"), Arc::new(ManualClock::default()));
-        let log_dir = LogDir::open(storage.shared(), path, None).unwrap();
+        list_or_create(&storage, path).unwrap();
         let checkpoints =
             Arc::new(OffsetCheckpoints::open(storage.shared(), path, /* clean shutdown */ false).unwrap());
-        let log = log_dir.open_metadata_log(&checkpoints, &clock).unwrap();
+        let log = MetadataLog::open(&storage.shared(), path, &checkpoints, &clock).unwrap();
         let script = Arc::default();
         let shared = Arc::clone(&script);
         let factory: QuorumFactory = Box::new(move |_, _| Ok(Box::new(ScriptedQuorum(Arc::clone(&shared)))));

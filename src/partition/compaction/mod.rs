@@ -803,8 +803,8 @@ fn disk_full_path(error: &Error) -> Option<PathBuf> {
 mod tests {
     use std::thread;
 
-    use crate::Partition;
     use crate::error::Error;
+    use crate::partition::Partition;
     use crate::storage::MemoryStorage;
 
     #[test]

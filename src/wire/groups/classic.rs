@@ -203,8 +203,8 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::Log;
     use crate::config::GroupConfig;
+    use crate::log::Log;
     use crate::protocol::{JoinGroupRequestProtocol, SyncGroupRequestAssignment};
     use crate::storage::MemoryStorage;
     use crate::wire::Server;
