@@ -8,36 +8,21 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-/// The layers, lowest first. A module belongs to the longest entry that is a prefix of its path. It may import only from
-/// that entry and from lower layers.
-const LAYERS: &[&[&str]] = &[
-    &["types"],
-    &["error", "ids"],
-    &["util"],
-    &["config", "clock"],
-    &["record", "storage"],
-    &["panic_guard"],
-    &["cluster::transport", "protocol", "segment", "partition::metadata::leader_epochs", "log::state_machine"],
-    &["partition::journal", "tiering"],
-    &[
-        "partition",
-        "log::group::state_machine",
-        "log::transaction::state_machine",
-        "log::metadata::state_machine",
-        "log::metadata::quorum",
-        "cluster::replication",
-    ],
-    &["cluster::quorum"],
-    &["log"],
-    &["producer", "lag"],
-    &["consumer"],
-    &["log::admin::groups", "log::admin::stats"],
-    &["log::log"],
-    &["cluster", "tools", "log::tier::api"],
-    &["cluster::admin"],
-    &["cluster::builder"],
-    &["wire"],
-    &["admin", "testkit", "guide"],
+/// The page whose diagram defines the layers.
+const ARCHITECTURE: &str = include_str!("../src/guide/architecture.md");
+
+/// Modules that may import less than their layer may, each with the highest layer that it uses. Most of them do no I/O,
+/// so that a test can run them without a node.
+const SELF_CONTAINED: &[(&str, &str)] = &[
+    ("cluster::quorum", "metadata"),
+    ("cluster::replication", "partition"),
+    ("cluster::transport", "panic_guard"),
+    ("group::state_machine", "metadata"),
+    ("metadata::quorum", "protocol"),
+    ("metadata::state_machine", "tiering"),
+    ("partition::journal", "segment"),
+    ("partition::metadata::leader_epochs", "panic_guard"),
+    ("transaction::state_machine", "protocol"),
 ];
 
 /// Restricted names, each with the files and directories that may use it.
@@ -57,11 +42,8 @@ const RESTRICTED: &[(&str, &[&str])] = &[
     // On macOS, only the standard library's syncs use `F_FULLFSYNC`.
     ("::fsync", &[]),
     ("::fdatasync", &[]),
-    ("thread::spawn", &["log/runtime/", "log/group/coordinator/tests.rs"]),
-    (
-        "thread::Builder",
-        &["log/runtime/", "cluster/transport/tcp/", "tiering/store/cloud/", "wire/listener/threads.rs"],
-    ),
+    ("thread::spawn", &["runtime/", "log/tests/"]),
+    ("thread::Builder", &["runtime/", "cluster/transport/tcp/", "tiering/store/cloud/", "wire/listener/threads.rs"]),
     ("std::net", &["cluster/transport/tcp/", "wire/listener/"]),
     ("mio", &["wire/listener/"]),
     (
@@ -81,7 +63,7 @@ const RESTRICTED: &[(&str, &[&str])] = &[
     ("HashMap", &["storage/file/mod.rs"]),
     ("HashSet", &[]),
     // The in-memory file system has an unrelated `Node` type.
-    ("impl Node", &["log/node.rs", "storage/memory/"]),
+    ("impl Node", &["node/mod.rs", "storage/memory/"]),
 ];
 
 /// The command-line tool. It is a separate crate, so the layers do not apply to it.
@@ -107,6 +89,8 @@ struct Source {
     has_module_docs: bool,
     /// The text without comments and `#[cfg(test)]` items.
     code: String,
+    /// The text without comments.
+    code_with_tests: String,
     test_names: Vec<String>,
 }
 
@@ -117,6 +101,7 @@ impl Source {
             path: path.to_owned(),
             has_module_docs: text.starts_with("//!"),
             code: strip_comments_and_tests(text),
+            code_with_tests: lines_without_comments(text).collect::<Vec<_>>().join("\n"),
             test_names: text.split("#[test]").skip(1).filter_map(test_name).collect(),
         }
     }
@@ -183,19 +168,21 @@ fn library_and_cli() -> (Vec<Source>, Vec<Source>) {
     (library, cli)
 }
 
-fn strip_comments_and_tests(text: &str) -> String {
-    let indent = |line: &str| line.len() - line.trim_start().len();
-    let mut lines = text.lines().map(|line| match line.split_once("//") {
+fn lines_without_comments(text: &str) -> impl Iterator<Item = &str> {
+    text.lines().map(|line| match line.split_once("//").or_else(|| line.split_once("doc = \"")) {
         Some((code, _)) if !code.ends_with(':') => code.trim_end(),
         _ => line,
-    });
+    })
+}
+
+fn strip_comments_and_tests(text: &str) -> String {
+    let indent = |line: &str| line.len() - line.trim_start().len();
+    let mut lines = lines_without_comments(text);
     let mut kept = Vec::new();
     while let Some(line) = lines.next() {
         if ["#[cfg(test)]", "#[cfg(all(test"].iter().any(|attribute| line.trim_start().starts_with(attribute)) {
             // Skip to the item's last line, which is indented like the attribute.
             lines.find(|last| indent(last) == indent(line) && last.ends_with([';', '}', ',']));
-        } else if let Some((code, _documentation)) = line.split_once("doc = \"") {
-            kept.push(code);
         } else {
             kept.push(line);
         }
@@ -294,15 +281,18 @@ fn cyclic_imports(sources: &[Source]) -> Vec<String> {
     cyclic.map(|((from, to), names)| format!("{from} imports {names:?} from {to}")).collect()
 }
 
-/// Returns the index of the layer that contains `path`, and the matching entry of that layer.
-fn layer(path: &[&str]) -> Option<(usize, String)> {
-    for length in (1..=path.len()).rev() {
-        let prefix = path[..length].join("::");
-        if let Some(index) = LAYERS.iter().position(|layer| layer.contains(&prefix.as_str())) {
-            return Some((index, prefix));
-        }
-    }
-    None
+/// Returns the entries of `src` in each row of the architecture's diagram, lowest row first.
+fn layers() -> Vec<Vec<&'static str>> {
+    let (_, section) = ARCHITECTURE.split_once("## Layers").unwrap();
+    let diagram = section.split("```").nth(1).unwrap();
+    let rows = diagram.lines().rev().filter_map(|line| line.split('│').nth(1));
+    rows.map(|names| names.trim().split(", ").collect()).collect()
+}
+
+/// Returns the row of the diagram that names the top-level module `name`, counted from the bottom.
+fn layer(name: &str) -> Option<usize> {
+    static LAYERS: OnceLock<Vec<Vec<&str>>> = OnceLock::new();
+    LAYERS.get_or_init(layers).iter().position(|row| row.contains(&name))
 }
 
 fn contains_word(code: &str, word: &str) -> bool {
@@ -319,35 +309,54 @@ fn assert_no_violations(mut violations: Vec<String>) {
 }
 
 #[test]
+fn diagram_names_every_entry_of_src() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let paths = checked_entries(&root);
+    let mut entries: Vec<_> = paths.iter().map(|path| path.file_stem().unwrap().to_str().unwrap()).collect();
+    entries.retain(|name| *name != "lib" && !name.starts_with('.'));
+    entries.sort_unstable();
+    let mut in_diagram = layers().concat();
+    in_diagram.sort_unstable();
+    assert_eq!(entries, in_diagram);
+}
+
+/// The rule also applies to unit tests.
+#[test]
 fn modules_import_only_from_lower_layers() {
     let mut violations = Vec::new();
     for source in library_and_cli().0 {
-        let module = source.module();
-        if module.is_empty() {
-            continue;
-        }
         let path = &source.path;
-        let (own_layer, own_entry) = layer(&module).unwrap_or_else(|| panic!("add the module of {path} to LAYERS"));
+        let Some(&own) = source.module().first() else { continue };
         let mut imports = source.imports();
-        if source.module().contains(&"tests") {
-            // Unit tests of the group coordinator and of lag need a real group member.
-            imports.retain(|import| import != &["consumer", "MembershipManager"]);
-        }
-        for import in imports {
+        imports.extend(
+            paths(&source.code_with_tests).iter().filter_map(|path| Some(path.strip_prefix(&["crate"])?.to_vec())),
+        );
+        for import in imports.iter().filter(|import| import[0] != own) {
             let imported = import.join("::");
-            if matches!(import[..], ["cluster", name, ..] if name.starts_with(char::is_uppercase))
-                && module != ["guide"]
-            {
-                violations.push(format!("{path} imports crate::{imported}; import it from its module"));
-            }
-            // Some modules of `cluster` are in low layers only to limit what they import.
-            if import[0] == "cluster" && !matches!(module[0], "cluster" | "wire" | "testkit" | "guide") {
-                violations.push(format!("{path} imports {imported}; define an interface that `cluster` implements"));
-            }
-            match layer(&import) {
-                Some((index, entry)) if index < own_layer || entry == own_entry => {}
-                Some(_) => violations.push(format!("{path} imports {imported}, which is not in a lower layer")),
+            match layer(import[0]) {
                 None => violations.push(format!("{path} imports crate::{imported}; import it from its module")),
+                imported_layer if imported_layer < layer(own) => {}
+                Some(_) => violations.push(format!("{path} imports {imported}, which is not in a lower layer")),
+            }
+        }
+    }
+    assert_no_violations(violations);
+}
+
+#[test]
+fn self_contained_modules_import_little() {
+    let (library, _) = library_and_cli();
+    let mut violations = Vec::new();
+    for (name, highest) in SELF_CONTAINED {
+        let module: Vec<_> = name.split("::").collect();
+        let sources: Vec<_> = library.iter().filter(|source| source.module().starts_with(&module)).collect();
+        assert!(!sources.is_empty(), "{name} does not exist");
+        for source in sources {
+            for import in source.imports() {
+                let is_self_contained = SELF_CONTAINED.iter().any(|(other, _)| import.join("::").starts_with(other));
+                if !is_self_contained && layer(import[0]) > layer(highest) {
+                    violations.push(format!("{} imports {}, which is above {highest}", source.path, import.join("::")));
+                }
             }
         }
     }
@@ -437,8 +446,8 @@ fn folders_have_few_entries() {
     for source in sources() {
         let folder = Path::new(&source.path).parent().unwrap();
         let count = checked_entries(&root.join(folder)).len();
-        // The index of the guide groups its pages.
-        if count > MAX_FOLDER_ENTRIES && folder != Path::new("guide") {
+        // The architecture's diagram orders the entries of `src`, and the index of the guide groups its pages.
+        if count > MAX_FOLDER_ENTRIES && folder != Path::new("") && folder != Path::new("guide") {
             violations.push(format!("src/{} has {count} entries; group them by subject", folder.display()));
         }
     }
@@ -695,7 +704,7 @@ fn imports_are_expanded_and_resolved() {
     let source = Source::new("m/a.rs", "use crate::{types::{A, B}, error::E};\npub(super) fn f() { super::b::g() }");
     let imports: Vec<_> = source.imports().iter().map(|path| path.join("::")).collect();
     assert_eq!(imports, ["types::A", "types::B", "error::E", "m::b::g"]);
-    assert!(layer(&["segment"]) < layer(&["partition"]));
+    assert!(layer("segment") < layer("partition"));
 }
 
 #[test]
