@@ -54,6 +54,9 @@ pub mod monitoring {}
 pub mod scaling {}
 
 #[cfg(any(not(doctest), feature = "tools"))]
+#[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("backups.md"))]
+pub mod backups {}
+
 #[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("runbook.md"))]
 pub mod runbook {}
 
