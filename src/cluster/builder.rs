@@ -163,7 +163,7 @@ impl LogBuilder {
     /// The log keeps its topics, configurations, committed offsets, transactions and producer ids, and takes the id of
     /// `cluster`. Its topics have one replica until they are reassigned. Internal topics gain replicas as nodes join.
     ///
-    /// If the log was [restored from a cluster](crate::guide::runbook#restoring-a-cluster), pass that cluster's
+    /// If the log was [restored from a cluster](crate::guide::backups#restoring-a-cluster), pass that cluster's
     /// configuration. Each topic then gets its original replication factor and `min_insync_replicas` back, as soon as
     /// enough nodes have joined.
     ///

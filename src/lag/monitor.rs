@@ -161,7 +161,7 @@ impl LagMonitorBuilder {
 ///
 /// A group that has no members and commits nothing adds almost no work to a check. Its alerts are still raised on time,
 /// although it can take a few checks to raise them if they concern many such groups at once. Its gauges are updated
-/// [less often][crate::guide::operations#metrics].
+/// [less often][crate::guide::monitoring#metrics].
 ///
 /// ```
 /// use taffrail::lag::LagAlert;
@@ -174,7 +174,7 @@ impl LagMonitorBuilder {
 /// # log.close()?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[cfg_attr(not(feature = "cluster"), doc = "", doc = "[crate::guide::operations#metrics]: crate#cargo-features")]
+#[cfg_attr(not(feature = "cluster"), doc = "", doc = "[crate::guide::monitoring#metrics]: crate#cargo-features")]
 #[derive(Debug)]
 #[must_use = "the monitor stops when it is dropped"]
 pub struct LagMonitor {

@@ -294,7 +294,7 @@ impl LogBuilder {
     /// - [`Error::InvalidLogDir`] if the path is a partition directory, or has unrelated subdirectories but no log.
     /// - [`Error::InvalidLogDir`] if it is a backup, which must be restored first.
     /// - [`Error::InvalidLogDir`] if the directory belongs to a Kafka broker or has an unfinished import. See
-    ///   [Import][crate::guide::runbook#import].
+    ///   [Moving from Kafka][crate::guide::moving_to_kafka#moving-from-kafka].
     /// - [`Error::InvalidLogDir`] if this node is the only voter and is not formatted, or if the directory belongs to
     ///   another node id. Also if a standalone log is opened as a node of a cluster, or the reverse.
     /// - [`Error::InvalidName`] or [`Error::InvalidConfig`] if the cluster id or a setting is invalid.
@@ -303,7 +303,11 @@ impl LogBuilder {
     /// - [`Error::CorruptMetadataLog`], [`Error::Corrupt`] or [`Error::CorruptFile`] if the cluster metadata is
     ///   corrupt.
     /// - [`Error::Io`] if a file operation fails.
-    #[cfg_attr(not(feature = "cluster"), doc = "", doc = "[crate::guide::runbook#import]: crate#cargo-features")]
+    #[cfg_attr(
+        not(feature = "cluster"),
+        doc = "",
+        doc = "[crate::guide::moving_to_kafka#moving-from-kafka]: crate#cargo-features"
+    )]
     pub fn open(self) -> Result<Log> {
         self.open_after(&mut |_| Ok(()))
     }

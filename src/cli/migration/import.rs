@@ -49,7 +49,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     print_problem("skipped directories", &report.skipped_directories, out)?;
     print_problem("corrupt partitions", &corrupt, out)?;
     if !report.has_all_records() {
-        out.text("keep the broker's directory, and see \"Import\" in the runbook")?;
+        out.text("keep the broker's directory, and see \"Moving from Kafka\" in the guide")?;
     }
     out.json(&json!({
         "topics": report.topics.iter().map(topic_to_json).collect::<Value>(),

@@ -25,7 +25,7 @@ pub struct ClusterDescription {
     ///
     /// A node is not listed if it is client-only or cordoned, or if the other nodes have no replica to spare.
     pub awaiting_rebalance: Vec<NodeId>,
-    /// The topics of a [restored cluster](crate::guide::runbook#restoring-a-cluster) that have fewer replicas than they
+    /// The topics of a [restored cluster](crate::guide::backups#restoring-a-cluster) that have fewer replicas than they
     /// had in the original. They gain those replicas by themselves, once enough nodes have joined.
     pub awaiting_replicas: Vec<String>,
     /// The nodes that this node's configuration lists as voters, but that are not voters yet, as in a restored cluster.

@@ -139,7 +139,7 @@ impl Cluster {
     /// Makes a running node a voter (KIP-853). Does nothing if it already is one.
     ///
     /// The node first copies the metadata log as a learner, and the call returns once it has been promoted. The node
-    /// and the existing voters need the `raft` feature. See [Voters](crate::guide::clusters#voters).
+    /// and the existing voters need the `raft` feature. See [the guide](crate::guide::scaling#changing-the-voters).
     ///
     /// # Errors
     ///

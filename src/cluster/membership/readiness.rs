@@ -30,7 +30,7 @@ pub enum Readiness {
         /// The partition of one of them.
         example: TopicPartition,
     },
-    /// The cluster was [restored](crate::guide::runbook#restoring-a-cluster), and some of its topics have fewer
+    /// The cluster was [restored](crate::guide::backups#restoring-a-cluster), and some of its topics have fewer
     /// replicas than they had in the original.
     AwaitingReplicas,
 }

@@ -108,7 +108,7 @@ impl Log {
     /// In a cluster, the call copies this node's replicas. It fails unless the node is in contact with the controller
     /// and has an in-sync replica of every partition, so the same guarantees hold. A replica that is catching up, as
     /// after a start, gets [`ClusterConfig::api_timeout`](crate::ClusterConfig::api_timeout) to do so. See the
-    /// [runbook](crate::guide::runbook#backups-in-a-cluster).
+    /// [guide](crate::guide::backups#backups-in-a-cluster).
     ///
     /// # Errors
     ///

@@ -43,7 +43,8 @@ const COPY_CHUNK_BYTES: u64 = 1 << 20;
 /// The log gets the broker's records, topic ids, partition counts, topic settings, committed offsets and transactions,
 /// and never reuses its producer ids. The broker's directory is only read, and the new log is left closed.
 ///
-/// Check the report before you delete the source. The [runbook](crate::guide::runbook#import) explains it.
+/// Check the report before you delete the source. The
+/// [guide](crate::guide::moving_to_kafka#moving-from-kafka) explains it.
 ///
 /// # Examples
 ///

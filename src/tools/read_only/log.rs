@@ -280,7 +280,7 @@ impl ReadOnlyLog {
     /// If the backup is [partial](BackupOptions::allow_partial), the report says what the new log lacks.
     ///
     /// The new log is left closed. No records are deleted, but the topics keep their retention. See the
-    /// [runbook](crate::guide::runbook#restoring).
+    /// [guide](crate::guide::backups#restoring).
     ///
     /// # Examples
     ///
