@@ -287,7 +287,7 @@ mod tests {
     /// The table in the guide must match the definitions exactly: name, kind, labels and description.
     #[test]
     fn guide_lists_all_metrics() {
-        let guide = include_str!("../guide/operations.md");
+        let guide = include_str!("../guide/monitoring.md");
         let line = |metric: &Metric| {
             let labels: Vec<_> = metric.labels.iter().map(|label| format!("`{label}`")).collect();
             let kind = format!("{:?}", metric.kind).to_lowercase();

@@ -31,7 +31,9 @@ impl Values {
 
     #[track_caller]
     pub(crate) fn assert_all_emitted(&self, prefix: &str) {
-        for name in include_str!("../../src/guide/operations.md").split('`').filter(|name| name.starts_with(prefix)) {
+        let lines = include_str!("../../src/guide/monitoring.md").lines();
+        let first_cells = lines.filter_map(|line| line.strip_prefix("| `")?.split('`').next());
+        for name in first_cells.filter(|name| name.starts_with(prefix)) {
             let is_number = self.numbers.borrow().keys().any(|key| key.starts_with(name));
             let is_histogram = self.histograms.borrow().keys().any(|key| key.starts_with(name));
             assert!(is_number || is_histogram, "{name} was never emitted");

@@ -75,11 +75,12 @@ fn send_invalid_request(address: &str) {
     assert_eq!(socket.read(&mut [0]).unwrap(), 0);
 }
 
-/// Returns the name of each metric in the guide, with the label that it selects, if any. Leaves out those of pending
-/// records, which only an application has.
+/// Returns the name of each metric in the guide's alerts, with the label that it selects, if any. Leaves out those of
+/// pending records, which only an application has.
 fn selectors_in_guide() -> Vec<(&'static str, &'static str)> {
     let guide = include_str!("../../../guide/monitoring.md");
-    let words = guide.split([' ', '`', '(', ')', '[', '}']);
+    let alerts = guide.split("\n## ").find(|section| section.starts_with("Alerts")).unwrap();
+    let words = alerts.split([' ', '`', '(', ')', '[', '}']);
     let selectors = words.filter(|word| word.starts_with("taffrail_") && !word.starts_with("taffrail_pending_"));
     selectors.map(|word| word.split_once('{').unwrap_or((word, ""))).collect()
 }

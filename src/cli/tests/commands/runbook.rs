@@ -1,4 +1,4 @@
-//! Follows the procedures in `src/guide/runbook.md`.
+//! Follows the procedures in `src/guide/runbook.md` and `src/guide/backups.md`.
 
 use std::fs;
 
@@ -59,14 +59,20 @@ impl Workspace {
 
 #[test]
 fn commands_in_the_guide_have_valid_arguments() {
-    let pages = [include_str!("../../../guide/runbook.md"), include_str!("../../../guide/cli.md")];
+    let pages = [
+        include_str!("../../../guide/backups.md"),
+        include_str!("../../../guide/cli.md"),
+        include_str!("../../../guide/moving_to_kafka.md"),
+        include_str!("../../../guide/runbook.md"),
+        include_str!("../../../guide/scaling.md"),
+    ];
     let commands = pages.iter().flat_map(|page| page.lines()).flat_map(|line| line.split(" | "));
     let lines: Vec<_> = commands.filter_map(|command| command.trim().strip_prefix("taffrail ")).collect();
     assert!(lines.len() > 20, "{lines:?}");
     for line in lines {
-        // The runbook keeps addresses in shell variables. This one is remote, so `serve` refuses to start on it.
+        // The guide keeps addresses in shell variables. This one is remote, so `serve` refuses to start on it.
         let mut line = line.to_owned();
-        for variable in ["$CLIENTS_1", "$CLIENTS_2", "$PEER_1", "$PEER_2"] {
+        for variable in ["$CLIENTS_1", "$CLIENTS_2", "$CLIENTS_4", "$PEER_1", "$PEER_2", "$PEER_3", "$PEER_4"] {
             line = line.replace(variable, "192.0.2.1:9092");
         }
         // Nothing can listen on port 0.

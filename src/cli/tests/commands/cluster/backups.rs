@@ -1,4 +1,4 @@
-//! Follows "Backups in a cluster" and "Restoring a cluster" in the runbook.
+//! Follows "Backups in a cluster" and "Restoring a cluster" in `src/guide/backups.md`.
 
 use serde_json::json;
 

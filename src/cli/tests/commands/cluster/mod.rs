@@ -27,7 +27,7 @@ impl Workspace {
     }
 }
 
-/// Follows "Operating a cluster" and "Losing the majority" in the runbook.
+/// Follows the guide's "Growing and shrinking", and then "Corruption in a cluster" and "Losing the majority".
 #[test]
 fn runbook_loses_nothing_under_load() {
     let mut nodes = Nodes::convert(&[&TOPICS[..], &["single"]].concat());
