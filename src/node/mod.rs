@@ -51,9 +51,9 @@
 //!    `startup_check.rs`) is locked before a transaction context.
 //! 6. One group context (a shard of the group coordinator). Both kinds of context are in
 //!    `CoordinatorRuntime::contexts`.
-//! 7. In a cluster, one replica's `ClusterReplica::write_gate`, which is held during a follower's writes and during
+//! 7. In a cluster, one replica's `ReplicaCore::write_gate`, which is held during a follower's writes and during
 //!    role changes.
-//! 8. That replica's role (`ClusterReplica::state`).
+//! 8. That replica's role (`ReplicaCore::state`).
 //! 9. A decompression slot of the `LeaderAppender`, `SpaceReclaimer::pass_lock` or `SourceScrubber::running` in
 //!    `cluster/replica_manager/repairer.rs`, and then a partition's locks. No thread waits for `running`.
 //!    `RetentionManager::quota_lock` comes before `pass_lock`.

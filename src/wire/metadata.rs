@@ -7,7 +7,6 @@ use super::context::RequestContext;
 use super::security::{Operation, Resource};
 use super::{codes, topics};
 use crate::cluster::membership::ClusterMember;
-use crate::cluster::replica::ClusterReplica;
 use crate::directory::local_topics::{Route, Topic};
 use crate::directory::replica::Replica;
 use crate::error::{Error, Result};
@@ -181,7 +180,7 @@ fn to_metadata_broker(broker: DescribeClusterBroker) -> MetadataResponseBroker {
 /// another connection keeps asking this node. If the guess is wrong, the client has a second node to ask.
 fn leader_for_clients(context: &RequestContext, route: &Route) -> Option<NodeId> {
     let replica = route.replica.as_deref().and_then(Replica::cluster);
-    let successors = replica.map_or_default(ClusterReplica::successors);
+    let successors = replica.map_or_default(|replica| replica.as_leader().successors());
     let guess = successors.into_iter().max_by_key(|_| context.node().env().next_seed());
     guess.or(route.state.leader)
 }

@@ -359,7 +359,7 @@ async fn until_deletable(topic: &Result<Arc<Topic>>, index: u32, offset: i64) ->
 /// Waits for the in-sync followers, so that the records below `start` do not reappear under the next leader.
 async fn until_deleted(topic: &Topic, index: u32, start: Offset) -> Result<()> {
     match topic.replica(index)?.cluster() {
-        Some(replica) => replica.until_deleted(start).await,
+        Some(replica) => replica.as_leader().until_deleted(start).await,
         None => Ok(()),
     }
 }

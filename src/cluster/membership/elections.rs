@@ -251,7 +251,7 @@ impl Elections {
         let state = &topic.route(offline.partition).ok()?.state;
         let partition = topic.partition(offline.partition).ok()?;
         // The log can change until the replica has given up its previous role.
-        topic.replica(offline.partition).ok()?.cluster()?.until_role_is_current().await;
+        topic.replica(offline.partition).ok()?.cluster()?.roles().until_role_is_current().await;
         if state.leader.is_some() || !partition.health().is_writable() {
             return None;
         }
@@ -279,7 +279,7 @@ impl Elections {
         };
         let first_offset;
         let end_offset;
-        if let Some(removed) = replica.cluster()?.offsets_lost_to(epoch) {
+        if let Some(removed) = replica.cluster()?.as_follower().offsets_lost_to(epoch) {
             first_offset = removed.start;
             end_offset = Some(removed.end);
         } else {

@@ -59,7 +59,7 @@ impl LeaderBalancer {
                 }
                 if let Ok(replica) = local_topic.replica(index)
                     && let Some(replica) = replica.cluster()
-                    && replica.is_fit_to_lead()
+                    && replica.as_follower().is_fit_to_lead()
                 {
                     selected.entry(topic.name.clone()).or_default().insert(index);
                     count += 1;

@@ -548,7 +548,7 @@ impl LeaderReplica {
         }
     }
 
-    /// Implements [`ClusterReplica::respond`](super::ClusterReplica::respond).
+    /// Implements `LeaderSide::respond`.
     pub(super) fn respond(
         &mut self,
         log: &ReplicatedLog,

@@ -2,6 +2,7 @@
 
 mod assignment;
 mod cluster_replica;
+mod controller_queues;
 mod follower;
 mod follower_writer;
 mod leader;
@@ -19,7 +20,8 @@ mod work_queue;
 mod write_health;
 
 pub(crate) use assignment::{Assignment, RoleChange};
-pub(crate) use cluster_replica::{ClusterReplica, ControllerQueues, FetchStep, RoleChangeOutcome};
+pub(crate) use cluster_replica::{ClusterReplica, FetchStep, RoleChangeOutcome};
+pub(crate) use controller_queues::ControllerQueues;
 pub(crate) use leader::{ReadPriority, Response, ResponseLimits, SessionLink};
 pub(crate) use replicated_log::{Divergence, PartitionFetch, PartitionResponse};
 pub(crate) use tail_cache::MAX_CACHED_BYTES;

@@ -215,13 +215,13 @@ impl FetchSessions {
             for id in topic.partitions.iter().map(|index| PartitionId::new(topic.topic_id, *index)) {
                 cancel_read(id);
                 if let Some(replica) = self.registry.get(id) {
-                    replica.forget(link.follower);
+                    replica.as_leader().forget(link.follower);
                 }
             }
         }
         for (id, fetch) in fetches {
             cancel_read(id);
-            let result = self.replica(id).and_then(|replica| replica.on_fetch(link, fetch));
+            let result = self.replica(id).and_then(|replica| replica.as_leader().on_fetch(link, fetch));
             if let Err(error) = result {
                 responses.push((id, Err(error)));
             }
@@ -277,7 +277,7 @@ impl FetchSessions {
                     FetchDecision::OutOfRange => response.producer_snapshot = Some(fetched.records),
                     _ => response.records = fetched.records,
                 }
-                self.replica(id)?.complete_response(session.link.follower, &fetch, response)
+                self.replica(id)?.as_leader().complete_response(session.link.follower, &fetch, response)
             });
             responses.push((id, completed));
         }
@@ -305,7 +305,7 @@ impl FetchSessions {
                 }
             };
             let limits = ResponseLimits { max_cached_bytes: reads.room_for_cached(), default_throttle };
-            match replica.respond(follower, limits) {
+            match replica.as_leader().respond(follower, limits) {
                 Ok(None) => {}
                 Ok(Some(Response::Complete(response))) => {
                     reads.record_cached(response.records.len());
@@ -351,7 +351,7 @@ impl FetchSessions {
         }
         let read = move |max_bytes| match limit {
             Some(limit) => limit.read(&replica, &fetch, max_bytes),
-            None => Some(replica.read_for(&fetch, max_bytes)),
+            None => Some(replica.as_leader().read_for(&fetch, max_bytes)),
         };
         if !priority.is_catching_up {
             reads.start(id, draft, &queue, move |max_bytes| read(max_bytes.min(MAX_IN_SYNC_BYTES)));
@@ -409,7 +409,7 @@ impl RateLimit {
         if allowance == 0 {
             return None;
         }
-        let result = replica.read_for(fetch, max_bytes.min(allowance));
+        let result = replica.as_leader().read_for(fetch, max_bytes.min(allowance));
         if let Ok(fetched) = &result {
             self.throttle.lock().record(fetched.records.len() as u64, self.rate, self.executor.now());
         }

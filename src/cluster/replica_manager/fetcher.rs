@@ -85,7 +85,7 @@ impl ReplicaFetcher {
                         && let Some(fetch) = session.partitions.get(id)
                     {
                         let bytes = data.records.len();
-                        if let Some(job) = replica.on_fetch_response(fetch, decode_response(data), now) {
+                        if let Some(job) = replica.as_follower().on_fetch_response(fetch, decode_response(data), now) {
                             syncs.push(replica, fetch, job.size_class(), bytes);
                             self.writes.push(id, job, bytes, now);
                         }
@@ -104,7 +104,7 @@ impl ReplicaFetcher {
         let now = self.router.executor().running_time();
         for id in changed {
             let step = match self.registry.get(id) {
-                Some(replica) => replica.next_fetch(&self.changed, now),
+                Some(replica) => replica.as_follower().next_fetch(&self.changed, now),
                 None => FetchStep::Forget,
             };
             match step {

@@ -226,7 +226,7 @@ impl ReplicaManager {
     pub(crate) fn remove_replica(&self, replica: &Replica) {
         if let Some(replica) = replica.cluster() {
             self.registry.remove(replica.id());
-            replica.stop();
+            replica.roles().stop();
         }
     }
 
@@ -262,25 +262,25 @@ impl ReplicaManager {
         let mut changing = Vec::new();
         for replica in self.registry.replicas() {
             if node_epoch.is_none() {
-                replica.resign();
+                replica.roles().resign();
                 continue;
             }
             let disk = disk.of(replica.partition().name());
             let Some(assignment) = self.assignment(image, replica.id(), &active_nodes, &reachable_nodes, disk) else {
-                replica.resign();
+                replica.roles().resign();
                 continue;
             };
             if assignment.state.leader == Some(self.scheduler.env().node_id()) {
                 followers.extend(&assignment.state.replicas);
             }
-            if replica.has_assignment(&assignment) {
+            if replica.roles().has_assignment(&assignment) {
                 continue;
             }
             let fetcher = match assignment.state.leader {
                 Some(leader) if leader != self.scheduler.env().node_id() => Some(self.fetcher(leader)),
                 _ => None,
             };
-            let outcome = replica.start_role_change(RoleChange { assignment, fetcher });
+            let outcome = replica.roles().start_role_change(RoleChange { assignment, fetcher });
             if outcome == RoleChangeOutcome::NeedsFinish {
                 changing.push(replica);
             }
@@ -290,10 +290,10 @@ impl ReplicaManager {
         self.finish_role_changes(changing);
     }
 
-    /// Calls [`ClusterReplica::update_stranded`] on all replicas.
+    /// Calls `LeaderSide::update_stranded` on all replicas.
     pub(crate) fn update_stranded_leaders(&self, no_controller_since: Option<MonotonicTime>) {
         for replica in self.registry.replicas() {
-            replica.update_stranded(no_controller_since);
+            replica.as_leader().update_stranded(no_controller_since);
         }
     }
 
@@ -305,13 +305,13 @@ impl ReplicaManager {
         for replica in replicas {
             // Without threads, change the role here, unless queued writes simulate a stalled disk.
             if !has_threads && !replica.io().writes.is_busy() {
-                replica.finish_role_change();
+                replica.roles().finish_role_change();
                 continue;
             }
             let sender = sender.clone();
             let queue = Arc::clone(&replica.io().role_changes);
             jobs.push(queue.submit(move || {
-                replica.finish_role_change();
+                replica.roles().finish_role_change();
                 // This fails if the wait has ended.
                 let _ = sender.send(());
             }));

@@ -146,7 +146,7 @@ impl Repairer {
             }
             if partition.corruption().needs_repair() {
                 let replica = Arc::clone(replica);
-                self.executor.run_blocking(move || replica.replay_after_repair()).await;
+                self.executor.run_blocking(move || replica.health().replay_after_repair()).await;
             }
         }
         // Wake the fetches that wait for the repair.
@@ -156,7 +156,7 @@ impl Repairer {
 
     /// Learns the producers' deleted batches from each running replica that has all committed records.
     async fn fetch_producers(&mut self, replica: &ClusterReplica) -> Result<()> {
-        let Some(Assignment { state, active_nodes, .. }) = replica.assignment() else { return Ok(()) };
+        let Some(Assignment { state, active_nodes, .. }) = replica.roles().assignment() else { return Ok(()) };
         let PartitionId { topic_id, index } = replica.id();
         let log_start_offset = replica.partition().log_state().local_log_start;
         if log_start_offset == Offset::ZERO {
@@ -292,11 +292,11 @@ impl Repairer {
             let is_active = assignment.active_nodes.contains(node);
             let answer = if is_active { self.ask(node, &request, wanted).await } else { Answer::Unavailable };
             // The metadata may have changed during the request.
-            let state = replica.assignment().map_or_default(|latest| latest.state);
+            let state = replica.roles().assignment().map_or_default(|latest| latest.state);
             match answer {
                 Answer::Has { patch, .. } if !is_compacted => return Search::Found(patch),
                 Answer::Has { is_intact: true, .. } if state.is_trusted(node) => {
-                    replica.copy_log_again();
+                    replica.health().copy_log_again();
                     return Search::NotFound;
                 }
                 // Wait for a leader election, which may show that this source has all committed records.
@@ -374,7 +374,7 @@ impl Repairer {
             }
             if partition.corruption().version() != version {
                 let replayed = Arc::clone(&replica);
-                remote.executor().run_blocking(move || replayed.replay_after_repair()).await;
+                remote.executor().run_blocking(move || replayed.health().replay_after_repair()).await;
             }
             replica.changed().notify();
         };
@@ -393,7 +393,7 @@ impl Repairer {
 
 /// Returns `None` if the replica has failed or does not know the other replicas yet, so that its repair has to wait.
 fn working_assignment(replica: &ClusterReplica) -> Option<Assignment> {
-    if replica.has_failed() { None } else { replica.assignment() }
+    if replica.health().has_failed() { None } else { replica.roles().assignment() }
 }
 
 /// Marks the segment at `base` as unrepairable, because no replica has the `lost` offsets. The repair can skip them

@@ -71,7 +71,9 @@ impl Reporter {
         loop {
             self.queues.divergences.ready().await;
             for id in self.queues.divergences.drain() {
-                let Some(divergence) = self.registry.get(id).and_then(|replica| replica.take_divergence()) else {
+                let Some(divergence) =
+                    self.registry.get(id).and_then(|replica| replica.as_follower().take_divergence())
+                else {
                     continue;
                 };
                 while self.controller.report_divergence(id, divergence.clone()).await.is_err() {
@@ -87,7 +89,7 @@ impl Reporter {
             let mut reports = Vec::new();
             for id in self.queues.confirmations.drain() {
                 let Some(replica) = self.registry.get(id) else { continue };
-                let Some(partition_epoch) = replica.confirmed_epoch() else { continue };
+                let Some(partition_epoch) = replica.as_leader().confirmed_epoch() else { continue };
                 let condition = ReplicaCondition::ConfirmsRemoval { partition_epoch };
                 reports.push(ReplicaReport { topic_id: id.topic_id, partition: id.index, condition });
             }
@@ -118,7 +120,7 @@ impl Reporter {
             self.queues.write_probes.ready().await;
             for id in self.queues.write_probes.drain() {
                 let Some(replica) = self.registry.get(id) else { continue };
-                self.executor.run_scan(move || replica.probe_writes()).await;
+                self.executor.run_scan(move || replica.health().probe_writes()).await;
             }
         }
     }
@@ -144,7 +146,7 @@ impl Reporter {
                         Some(result) => to_outcome(result),
                         None => IsrOutcome::Unknown,
                     };
-                    replica.on_isr_outcome(change, outcome);
+                    replica.as_leader().on_isr_outcome(change, outcome);
                 }
             }
             if !results.iter().any(Result::is_ok) {
@@ -158,7 +160,7 @@ impl Reporter {
         let mut changes = Vec::new();
         for id in self.queues.isr_changes.drain().take(MAX_CHANGES_PER_REQUEST) {
             let Some(replica) = self.registry.get(id) else { continue };
-            if let Some(change) = replica.take_isr_change() {
+            if let Some(change) = replica.as_leader().take_isr_change() {
                 changes.push((id, change));
             }
         }
@@ -176,7 +178,7 @@ impl Reporter {
             let mut failed = Vec::new();
             for id in self.queues.failures.drain() {
                 // A replica may have been removed or have recovered since it was queued.
-                if self.registry.get(id).is_some_and(|replica| replica.is_offline()) {
+                if self.registry.get(id).is_some_and(|replica| replica.health().is_offline()) {
                     failed.push(id);
                 }
             }
@@ -186,7 +188,7 @@ impl Reporter {
             for id in std::mem::take(&mut offline) {
                 let Some(replica) = self.registry.get(id) else { continue };
                 let partition = replica.partition().clone();
-                match self.executor.run_blocking(move || replica.recover()).await {
+                match self.executor.run_blocking(move || replica.health().recover()).await {
                     Ok(condition) => {
                         recovered.push(ReplicaReport { topic_id: id.topic_id, partition: id.index, condition });
                     }

@@ -36,8 +36,8 @@ const BYSTANDER: NodeId = NodeId(3);
 const SECOND: Duration = Duration::from_secs(1);
 
 fn assign(replica: &ClusterReplica, assignment: Assignment, fetcher: Option<Arc<WorkQueue>>) {
-    replica.start_role_change(RoleChange { assignment, fetcher });
-    replica.finish_role_change();
+    replica.roles().start_role_change(RoleChange { assignment, fetcher });
+    replica.roles().finish_role_change();
 }
 
 /// A node that leads three partitions.
@@ -203,7 +203,7 @@ fn append_as_client(node: &Fixture) -> AppendTicket {
     let replica = node.replicas[0].cluster().unwrap();
     let validator = replica.partition().validator().unwrap();
     let batch = validator.validate(batch.encode().unwrap(), None, &DecompressionSlots::default()).unwrap();
-    replica.append(batch, AppendPreconditions::default()).unwrap().ticket()
+    replica.as_leader().append(batch, AppendPreconditions::default()).unwrap().ticket()
 }
 
 #[test]
@@ -215,7 +215,7 @@ fn append_is_committed_without_the_task_of_the_replica() {
     for end in 2..5 {
         let ticket = append_as_client(&node);
         let fetch = decode_fetch(&request(0, &[(0, end)]).topics[0].partitions[0]).unwrap();
-        node.replicas[0].cluster().unwrap().on_fetch(&session, fetch).unwrap();
+        node.replicas[0].cluster().unwrap().as_leader().on_fetch(&session, fetch).unwrap();
         node.replicas[0].poll_committed(ticket).unwrap().unwrap();
     }
     assert!(node.executor.deadline() > Some(node.executor.now()), "a task was woken");
@@ -229,7 +229,7 @@ fn append_to_an_idle_replica_starts_the_timer_for_lagging_followers() {
     append_as_client(&node);
     node.advance(Duration::ZERO);
     node.advance(30 * SECOND);
-    let change = node.replicas[0].cluster().unwrap().take_isr_change().unwrap();
+    let change = node.replicas[0].cluster().unwrap().as_leader().take_isr_change().unwrap();
     assert_eq!(change.isr, [(LEADER, NODE_EPOCH)]);
 }
 
@@ -363,11 +363,11 @@ fn former_leader_rejects_clients_while_its_role_change_waits_for_the_disk() {
     let node = Fixture::new();
     for (replica, leader) in node.replicas.iter().zip([Some(FOLLOWER), Some(LEADER), None]) {
         let assignment = assignment(|state| (state.leader, state.leader_epoch) = (leader, LeaderEpoch(7)));
-        replica.cluster().unwrap().start_role_change(RoleChange { assignment, fetcher: None });
+        replica.cluster().unwrap().roles().start_role_change(RoleChange { assignment, fetcher: None });
         for epoch in [None, Some(EPOCH)] {
             assert!(matches!(replica.check_leader(epoch), Err(Error::NotLeader { .. })));
         }
-        replica.cluster().unwrap().finish_role_change();
+        replica.cluster().unwrap().roles().finish_role_change();
         assert_eq!(replica.check_leader(None).is_ok(), leader == Some(LEADER));
     }
 }
@@ -383,7 +383,7 @@ fn waiting_appends_fail_when_the_isr_is_too_small_or_the_leader_resigns() {
     node.advance(SECOND);
     let alone = assignment(|state| (state.isr, state.partition_epoch) = (vec![LEADER], 1));
     assign(node.replicas[0].cluster().unwrap(), alone, None);
-    node.replicas[1].cluster().unwrap().resign();
+    node.replicas[1].cluster().unwrap().roles().resign();
     node.advance(SECOND);
     assert!(matches!(shrunk.try_take(), Some(Err(Error::NotEnoughReplicasAfterAppend { .. }))));
     assert!(matches!(node.replicas[0].check_min_isr(), Err(Error::NotEnoughReplicas { in_sync: 1, required: 2, .. })));
@@ -403,14 +403,17 @@ fn response_from_before_a_role_change_is_ignored() {
     let follow = |epoch| {
         let assignment = assignment(|state| (state.leader, state.leader_epoch) = (Some(FOLLOWER), LeaderEpoch(epoch)));
         assign(&replica, assignment, Some(Arc::clone(&fetcher)));
-        let FetchStep::Fetch(fetch) = replica.next_fetch(&fetcher, now) else { panic!("the follower should fetch") };
+        let FetchStep::Fetch(fetch) = replica.as_follower().next_fetch(&fetcher, now) else {
+            panic!("the follower should fetch")
+        };
         fetch
     };
     let stale = follow(6);
-    let _queued_before_change = replica.on_fetch_response(&stale, decode_response(data.clone()), now).unwrap();
+    let _queued_before_change =
+        replica.as_follower().on_fetch_response(&stale, decode_response(data.clone()), now).unwrap();
     let current = follow(7);
     for (fetch, log_end) in [(stale, 0), (current, 1), (current, 1)] {
-        let _job = replica.on_fetch_response(&fetch, decode_response(data.clone()), now);
+        let _job = replica.as_follower().on_fetch_response(&fetch, decode_response(data.clone()), now);
         node.advance(Duration::ZERO);
         assert_eq!(replica.partition().log_end_offset(), Offset(log_end));
     }

@@ -40,8 +40,8 @@ impl TierClaims {
     }
 
     async fn serve(self: Arc<Self>, replica: Arc<ClusterReplica>) {
-        let Some(claim) = replica.tier_claim() else { return };
-        race(replica.until_claim_ends(claim), self.claim_and_lead(&replica, claim)).await;
+        let Some(claim) = replica.roles().tier_claim() else { return };
+        race(replica.roles().until_claim_ends(claim), self.claim_and_lead(&replica, claim)).await;
         // The tasks that work for leaders saw the partition's route before the replica had that role.
         self.topics.notify_change();
     }
@@ -69,7 +69,7 @@ impl TierClaims {
             executor.sleep(backoff.next_delay(env.next_seed())).await;
         }
         let replica = Arc::clone(replica);
-        executor.run_blocking(move || replica.lead_after_claim(claim)).await;
+        executor.run_blocking(move || replica.roles().lead_after_claim(claim)).await;
     }
 
     /// Returns the first offset that the election may have lost, or `None` if the replica no longer needs `claim`.
@@ -94,6 +94,6 @@ impl TierClaims {
             }
         }
         let replica = Arc::clone(replica);
-        self.scheduler.executor().run_blocking(move || replica.adopt_uploads(claim, &point)).await
+        self.scheduler.executor().run_blocking(move || replica.roles().adopt_uploads(claim, &point)).await
     }
 }

@@ -20,7 +20,7 @@ pub(super) async fn verify_replicas(executor: Arc<Executor>, registry: Arc<Regis
         for id in queues.verifications.drain() {
             let Some(replica) = registry.get(id) else { continue };
             let partition = replica.partition().clone();
-            match executor.run_scan(move || replica.continue_verification()).await {
+            match executor.run_scan(move || replica.health().continue_verification()).await {
                 Ok(()) => has_progressed = true,
                 Err(error) => failures.push((partition, error)),
             }

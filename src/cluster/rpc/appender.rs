@@ -240,7 +240,7 @@ pub(super) fn append_validated(
 ) -> Result<Attempt> {
     let expected = options.preconditions();
     let appended = match replica.cluster() {
-        Some(leader) => leader.append(batch, expected)?,
+        Some(cluster) => cluster.as_leader().append(batch, expected)?,
         None => replica.partition().append_validated(batch, AppendOrigin::VerifiedClient, expected)?.0,
     };
     Ok(acknowledge(replica, &appended, options.acks))

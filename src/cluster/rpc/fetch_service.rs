@@ -121,8 +121,9 @@ impl Fetch<'_> {
             let room = self.reads.room_for_cached();
             if self.request.session_epoch > 0
                 && room > 0
-                && let Some(leader) = replica.cluster()
-                && let Some(cached) = leader.read_cached(offset, last_epoch, options.max_bytes(max_bytes.min(room)))
+                && let Some(cluster) = replica.cluster()
+                && let Some(cached) =
+                    cluster.as_leader().read_cached(offset, last_epoch, options.max_bytes(max_bytes.min(room)))
             {
                 self.reads.record_cached(cached.records.len());
                 return Ok(Some(cached));

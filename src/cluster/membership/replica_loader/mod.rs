@@ -364,7 +364,7 @@ impl ReplicaLoader {
         let name = partition.name().clone();
         self.closing.start(id, &name, move || {
             if let Some(replica) = replica.as_deref().and_then(Replica::cluster) {
-                replica.resign();
+                replica.roles().resign();
             }
             // Errors do not matter, because the files are about to be deleted or recovered.
             let _ = partition.close_with_reason(reason);
@@ -444,7 +444,8 @@ impl ReplicaLoader {
 
     /// Closes the replicas whose files were removed. They are then opened as they would be after a restart.
     fn close_replicas_without_files(&mut self) {
-        let has_lost_files = |replica: &Replica| matches!(replica.cluster(), Some(replica) if replica.has_lost_files());
+        let has_lost_files =
+            |replica: &Replica| matches!(replica.cluster(), Some(replica) if replica.health().has_lost_files());
         for (id, path) in self.close_replicas(&|_, replica| has_lost_files(replica)) {
             trace::warn!(
                 self.scheduler.env(),

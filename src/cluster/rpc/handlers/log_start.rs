@@ -26,7 +26,7 @@ async fn advance(reads: Arc<ReadService>, request: AdvanceLogStartRequest) -> Re
     let leader = replica.partition().clone();
     let log_start_offset = reads.submit(query, move |_| leader.delete_records_if_policy_allows(offset)).await?;
     if let Some(replica) = replica.cluster() {
-        replica.until_deleted(offset).await?;
+        replica.as_leader().until_deleted(offset).await?;
     }
     Ok(AdvanceLogStartResponse { log_start_offset })
 }

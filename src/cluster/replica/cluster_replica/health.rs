@@ -1,0 +1,168 @@
+//! [`ReplicaHealth`], the steps that end a replica's problems.
+//!
+//! A replica can have three kinds of problem:
+//!
+//! - It has *failed* if it may have lost records, for example after a failed fsync. It then has no role until the
+//!   controller knows this and [`ReplicaHealth::recover`] has reopened it.
+//! - It is *unwritable* if a write has failed, for example on a full disk. If the ISR has `min.insync.replicas` other
+//!   members, the replica then leaves it until a *probe* (a test write) succeeds.
+//! - It is *corrupt* if stored batches are unreadable. It keeps replicating while a *repair* copies those batches from
+//!   other replicas.
+//!
+//! Each poll of the replica looks for these problems, and queues the work. The replica manager then calls the steps in
+//! this file.
+
+use super::replica_core::ReplicaCore;
+use super::role_changer::RoleChanger;
+use super::state::Role;
+use crate::cluster::replica::verification::Verification;
+use crate::error::{Error, Result};
+use crate::metadata::state_machine::ReplicaCondition;
+use crate::partition::RecoveryReport;
+use crate::types::Offset;
+
+/// Recovers, probes, verifies and repairs a replica.
+#[derive(Clone, Copy)]
+pub(crate) struct ReplicaHealth<'a> {
+    pub(super) core: &'a ReplicaCore,
+}
+
+impl ReplicaHealth<'_> {
+    pub(crate) fn has_failed(self) -> bool {
+        matches!(self.core.state.lock().role, Role::Failed)
+    }
+
+    /// Returns `true` if the replica has failed, or if the controller lists it as offline.
+    pub(crate) fn is_offline(self) -> bool {
+        let state = self.core.state.lock();
+        matches!(state.role, Role::Failed) || state.assignment.as_ref().is_some_and(|assignment| assignment.is_offline)
+    }
+
+    /// Returns `true` if the replica's files were removed while in use. It cannot recover, so the node must replace it.
+    pub(crate) fn has_lost_files(self) -> bool {
+        self.core.state.lock().log.writes.lost_files().is_some()
+    }
+
+    /// Reopens a failed replica, which takes a role again with the next metadata. This node must already have applied
+    /// metadata that reflects the failure. Returns the condition to report.
+    pub(crate) fn recover(self) -> Result<ReplicaCondition> {
+        RoleChanger { core: self.core }.finish_role_change();
+        let state = self.core.state.lock();
+        if !matches!(state.role, Role::Failed) {
+            return Ok(ReplicaCondition::Incomplete);
+        }
+        if let Some(cause) = state.log.writes.lost_files() {
+            return Err(cause.clone());
+        }
+        let has_leader = state.assignment.as_ref().is_some_and(|assignment| assignment.state.leader.is_some());
+        let should_discard = state.should_discard;
+        drop(state);
+        // Wait for the jobs that began before the failure.
+        drop(self.core.write_gate.write());
+        if self.core.partition.poison_cause().is_some_and(|cause| !cause.is_shortage()) {
+            self.core.state.lock().interrupted_at = None;
+        }
+        if let Err(error) = self.core.partition.recover() {
+            if error.is_not_found() {
+                self.core.record_failed_write(&error);
+                // Another report causes new metadata, with which the node replaces this replica.
+                self.core.controller.failures.push(self.core.id);
+            }
+            return Err(error);
+        }
+        let report = self.core.partition.recovery();
+        let interrupted_at = self.core.state.lock().interrupted_at.take();
+        // A compacted log that lost its end cannot just fetch that part again, because the other replicas may have
+        // removed tombstones from it.
+        let should_discard = should_discard || self.core.partition.repair().has_lost_compacted_tail();
+        let is_discarding = self.core.partition.corruption().is_discarding_log();
+        let kept_end = if should_discard || is_discarding { None } else { Some(self.core.partition.log_end_offset()) };
+        let corrupt_offset = report.first_corrupt_offset();
+        // Start a discard or truncation only if there is a leader to fetch from. Without one, this replica may have the
+        // only copy of the records after the corrupt batch.
+        if (should_discard && has_leader) || is_discarding {
+            self.core.partition.discard_log()?;
+        } else if has_leader && let Some(corrupt_offset) = corrupt_offset {
+            self.core.partition.truncate_at_corruption(corrupt_offset)?;
+        }
+        self.core.partition.corruption().repair_remaining_ranges();
+        let mut state = self.core.state.lock();
+        state.role = Role::Inactive;
+        state.assignment = None;
+        state.should_discard = false;
+        self.core.wake();
+        Ok(condition_after_recovery(&report, interrupted_at, kept_end))
+    }
+
+    /// Tests whether the write that failed would succeed now. Blocks on the disk.
+    pub(crate) fn probe_writes(self) {
+        let Some(bytes) = self.core.state.lock().log.writes.probe_bytes() else { return };
+        let result = self.core.partition.replication().probe_write(bytes);
+        self.core.state.lock().log.writes.finish_probe(
+            &self.core.partition,
+            &result,
+            self.core.executor.running_time(),
+        );
+        self.core.wake();
+    }
+
+    /// Runs one step of the replica's [`Verification`], and queues the next. Corruption starts a repair, and a step
+    /// that fails is repeated. Blocks on the disk.
+    pub(crate) fn continue_verification(self) -> Result<()> {
+        let Some(progress) = self.core.state.lock().log.verification.begin_step() else { return Ok(()) };
+        let (next, result) = match progress.step(&self.core.partition, self.core.executor.now()) {
+            Ok(next) => (next, Ok(())),
+            Err(error) => (Verification::Due(progress), Err(error)),
+        };
+        let mut state = self.core.state.lock();
+        state.log.verification.end_step(next);
+        // A failed replica starts again once it has recovered.
+        if state.log.verification.is_unfinished() && !matches!(state.role, Role::Failed) {
+            self.core.controller.verifications.push(self.core.id);
+        }
+        self.core.wake();
+        result
+    }
+
+    /// Marks the replica as failed, so that it leaves the ISR. [`Self::recover`] then discards the log, which is
+    /// fetched from the leader again.
+    pub(crate) fn copy_log_again(self) {
+        let mut state = self.core.state.lock();
+        state.should_discard = true;
+        self.core.fail(&mut state, &Error::ReplicaUnderRepair { partition: self.core.partition.name().clone() });
+    }
+
+    /// After a repair, rebuilds the partition state that was derived from the corrupt data. Blocks while it reads the
+    /// log.
+    pub(crate) fn replay_after_repair(self) {
+        let gate = self.core.write_gate.write();
+        self.core.state.lock().is_replaying = true;
+        drop(gate);
+        // A failure poisons the partition, which the next poll handles.
+        let _ = self.core.partition.repair().replay_after_repair();
+        let mut state = self.core.state.lock();
+        state.is_replaying = false;
+        // During the replay, a leader's high watermark updates and a follower's fetch responses were ignored. Repeat
+        // the update or the fetch.
+        match &mut state.role {
+            Role::Leader(leader) => self.core.partition.replication().update_high_watermark(leader.high_watermark()),
+            Role::Follower(follower) => follower.retry_after_pause(self.core.id, self.core.executor.running_time()),
+            Role::Inactive | Role::Failed => {}
+        }
+        self.core.wake();
+    }
+}
+
+/// A reopened replica is intact if only a shortage interrupted it, and it still has every record that it had then.
+/// `kept_end` is its log end offset now, or `None` if the log has to be discarded.
+fn condition_after_recovery(
+    report: &RecoveryReport,
+    interrupted_at: Option<Offset>,
+    kept_end: Option<Offset>,
+) -> ReplicaCondition {
+    let shows_loss = !report.is_intact() || report.may_lack_synced_tail();
+    match (interrupted_at, kept_end) {
+        (Some(before), Some(after)) if before <= after && !shows_loss => ReplicaCondition::Intact,
+        _ => ReplicaCondition::Incomplete,
+    }
+}
