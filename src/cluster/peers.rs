@@ -162,11 +162,11 @@ impl Peers for ClusterPeers {
     }
 
     fn malformed_frames(&self) -> u64 {
-        self.router.malformed_frames()
+        self.router.endpoint().malformed_frames()
     }
 
     fn rejected_frames(&self) -> u64 {
-        self.router.rejected_frames()
+        self.router.endpoint().rejected_frames()
     }
 
     fn shut_down(&self) {

@@ -49,7 +49,7 @@ impl ControllerConnection {
     /// Tells the router which metadata log this node follows, if that is known. Call this whenever the feed has grown.
     pub(super) fn update_identity(&self) {
         if let Some(log_id) = self.locator.log_id() {
-            self.router.join_cluster(log_id);
+            self.router.endpoint().join_cluster(log_id);
         }
     }
 

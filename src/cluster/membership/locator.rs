@@ -201,7 +201,7 @@ impl ControllerLocator {
 
     /// Returns a node that has sent this node a frame, and had joined the cluster by then.
     pub(super) fn joined_peer(&self) -> Option<NodeId> {
-        self.router.joined_peer()
+        self.router.endpoint().joined_peer()
     }
 
     /// Returns what the cluster lacks to form, as the text that follows "timed out waiting for". Returns `None` if a

@@ -168,7 +168,7 @@ impl ClusterMember {
         let feed = Arc::clone(&voter_storage.feed);
         let locator = ControllerLocator::new(context, config.clone(), Arc::clone(&feed), &state);
         match locator.log_id() {
-            Some(log_id) => router.join_cluster(log_id),
+            Some(log_id) => router.endpoint().join_cluster(log_id),
             None => router.transport().learn_cluster(&config.id, None),
         }
         let connection = Arc::new(ControllerConnection::new(context, config, locator));
@@ -184,7 +184,7 @@ impl ClusterMember {
         let service = Arc::new(ControllerService::new(id, Arc::clone(&connection), host, Arc::clone(&feed)));
         let fetcher = MetadataFetcher { connection: Arc::clone(&connection), feed: Arc::clone(&feed), history };
         if let Some(recovery) = &state.recovery {
-            router.set_former_log_ids(recovery.superseded_log_ids());
+            router.other_clusters().set_former_log_ids(recovery.superseded_log_ids());
         }
         let retirement = Retirement::new(context, Arc::clone(&connection));
         let replica_loader = ReplicaLoader::new(context, state);

@@ -26,7 +26,7 @@ pub(super) const SUPERSEDED_FILE: &str = "superseded.taffrail";
 pub(super) async fn notify_lost_nodes(connection: &ControllerConnection, router: &Router, feed: &MetadataFeed) {
     loop {
         for &node in feed.image().unregistered_nodes().keys() {
-            router.announce_superseded(node);
+            router.other_clusters().announce_superseded(node);
         }
         connection.executor().sleep(connection.config().heartbeat_interval).await;
     }
@@ -46,12 +46,12 @@ impl Retirement {
 
     /// Returns `true` if this node has learned that its cluster was superseded.
     pub(super) fn is_required(&self) -> bool {
-        self.connection.locator().log_id().is_some_and(|log_id| self.router.is_superseded(log_id))
+        self.connection.locator().log_id().is_some_and(|log_id| self.router.other_clusters().is_superseded(log_id))
     }
 
     /// Waits until it has, and returns the error with which the node stops.
     pub(super) async fn until_required(&self) -> Error {
-        self.router.superseded_logs_changed().until_true(|| self.is_required()).await;
+        self.router.other_clusters().superseded_logs_changed().until_true(|| self.is_required()).await;
         self.log_manager.log_dir().error(LogDirProblem::Superseded)
     }
 
@@ -69,10 +69,10 @@ impl Retirement {
     async fn notify_own_cluster(self) {
         let locator = self.connection.locator();
         let Some(log_id) = locator.log_id() else { return };
-        self.router.set_former_log_ids(vec![log_id]);
+        self.router.other_clusters().set_former_log_ids(vec![log_id]);
         loop {
             for &node in &locator.known_nodes() {
-                self.router.announce_superseded(node);
+                self.router.other_clusters().announce_superseded(node);
             }
             self.connection.executor().sleep(self.connection.config().heartbeat_interval).await;
         }

@@ -34,8 +34,8 @@ impl Rivalry<'_> {
     pub(in crate::cluster::membership) async fn run(&self) {
         loop {
             let own = self.call_nodes().await;
-            self.router.rivals().own_membership.clone_from(&own);
-            let answers = self.router.rivals().take_answers();
+            self.router.other_clusters().rivals().own_membership.clone_from(&own);
+            let answers = self.router.other_clusters().rivals().take_answers();
             let Some(own) = own else { continue };
             for (&rival, other) in &answers {
                 if must_yield(&own, other) {
@@ -43,7 +43,7 @@ impl Rivalry<'_> {
                         self.connection.env(),
                         "node {rival} belongs to another cluster with the same id, which takes precedence over this one"
                     );
-                    self.router.set_superseded(vec![own.roster.log_id]);
+                    self.router.other_clusters().set_superseded(vec![own.roster.log_id]);
                     return;
                 }
                 if !must_yield(other, &own) {
@@ -65,7 +65,7 @@ impl Rivalry<'_> {
     async fn call_nodes(&self) -> Option<Membership> {
         let executor = self.connection.executor();
         let round_end = executor.now().after(self.connection.config().election_timeout);
-        let rivals = self.router.rivals().recent(executor.now());
+        let rivals = self.router.other_clusters().rivals().recent(executor.now());
         let mut nodes = self.missing_nodes();
         if !rivals.is_empty() {
             nodes.extend(&rivals);

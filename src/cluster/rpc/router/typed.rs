@@ -61,7 +61,7 @@ fn poll_response(
 ) -> Poll<Result<()>> {
     let ReceivedResponse { from, payload } = ready!(call.as_mut().poll(context))?;
     let result = format.decode(response, version, from, &payload.body, &payload.error_details);
-    Poll::Ready(result.map_err(|error| router.malformed(error.into())))
+    Poll::Ready(result.map_err(|error| router.endpoint.malformed(error.into())))
 }
 
 /// Encodes the response of a handler.

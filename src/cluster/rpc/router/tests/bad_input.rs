@@ -22,7 +22,7 @@ fn another_cluster_id_is_rejected() {
     assert!(call.try_take().is_none());
     let error = pair.routers[&CALLER].check_same_cluster(CALLEE).unwrap_err();
     assert_eq!(error.to_string(), "/log belongs to cluster test, not to cluster other (from node 1)");
-    assert_eq!(pair.routers[&CALLEE].rejected_frames(), 1);
+    assert_eq!(pair.routers[&CALLEE].endpoint().rejected_frames(), 1);
     assert!(pair.started.lock().is_empty() && pair.take_frames().is_empty());
 }
 
@@ -53,10 +53,10 @@ fn node_from_before_the_first_release_is_rejected() {
 #[test]
 fn call_continues_with_the_version_in_a_rejection() {
     let pair = Pair::connected();
-    pair.routers[&CALLER].with_peer(CALLEE, |peer| peer.set_version(99));
+    pair.routers[&CALLER].caller.with_peer(CALLEE, |peer| peer.set_version(99));
     pair.finish(&pair.call(CALLEE, echo(1, 0))).unwrap();
     assert_eq!(*pair.started.lock(), [1]);
-    assert_eq!(pair.routers[&CALLEE].rejected_frames(), 1);
+    assert_eq!(pair.routers[&CALLEE].endpoint().rejected_frames(), 1);
 }
 
 #[test]
@@ -64,7 +64,7 @@ fn unknown_api_key_is_rejected() {
     let pair = Pair::new();
     let result = pair.finish(&pair.call(CALLEE, OtherRequest::default()));
     assert!(matches!(result, Err(Error::UnsupportedProtocol { node: CALLEE, .. })));
-    assert_eq!(pair.routers[&CALLEE].rejected_frames(), 1);
+    assert_eq!(pair.routers[&CALLEE].endpoint().rejected_frames(), 1);
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn oversized_request_is_neither_sent_nor_accepted() {
     let result = pair.call(CALLEE, EchoRequest { data: data.clone(), ..echo(1, 0) }).try_take();
     assert!(matches!(result, Some(Err(Error::Other(OtherError::RequestTooLarge { .. })))));
     pair.deliver([(CALLEE, Frame::new(data))]);
-    assert_eq!(pair.routers[&CALLEE].malformed_frames(), 1);
+    assert_eq!(pair.routers[&CALLEE].endpoint().malformed_frames(), 1);
     assert!(pair.take_frames().is_empty());
 }
 
@@ -88,7 +88,7 @@ fn corrupt_and_truncated_frames_are_counted_and_dropped() {
         corrupt[position] ^= 1;
         pair.deliver([(CALLEE, corrupt.into()), (CALLEE, bytes.slice(..position).into())]);
     }
-    assert_eq!(pair.routers[&CALLEE].malformed_frames(), 2 * bytes.len() as u64);
+    assert_eq!(pair.routers[&CALLEE].endpoint().malformed_frames(), 2 * bytes.len() as u64);
     assert!(pair.started.lock().is_empty() && pair.take_frames().is_empty());
     pair.finish(&call).unwrap();
 }
@@ -99,7 +99,7 @@ fn malformed_message_in_a_valid_envelope_is_an_error() {
     let call = pair.call(CALLEE, echo(1, 20));
     pair.deliver([(CALLEE, edit(&pair.take_frames()[0].1, |bytes| bytes.truncate(bytes.len() - 5)))]);
     assert!(matches!(pair.finish(&call), Err(Error::Other(OtherError::InvalidRequest { .. }))));
-    assert_eq!(pair.routers[&CALLEE].malformed_frames(), 1);
+    assert_eq!(pair.routers[&CALLEE].endpoint().malformed_frames(), 1);
     assert!(pair.started.lock().is_empty());
 }
 
@@ -110,7 +110,7 @@ fn mutated_frames_with_valid_checksums_do_not_panic() {
     pair.restart(CALLEE, "");
     // `fuzz_frames` starts from `Inbound::new(0)`. Do the same here, so that it accepts the session id in the frames
     // that are recorded below.
-    *pair.routers[&CALLEE].inbound.lock() = Inbound::new(0);
+    pair.routers[&CALLEE].callee.forget_sessions();
     let call = pair.call(CALLEE, echo(1, 0));
     let mut input = Vec::new();
     while call.try_take().is_none() {

@@ -109,7 +109,7 @@ fn run_with_faults(seed: u64, with_restarts: bool) {
         for (index, client) in clients.iter_mut().enumerate() {
             let (tag, call) = client.get_or_insert_with(|| {
                 let tag = senders.len() as u64;
-                senders.insert(tag, (pair.routers[&CALLER].incarnation, index));
+                senders.insert(tag, (pair.routers[&CALLER].endpoint.incarnation, index));
                 let request = echo(tag, if random.one_in(3) { SMALL_RESPONSE_BYTES } else { 0 });
                 (tag, pair.call(CALLEE, EchoRequest { delay: Duration::from_millis(random.below(30)), ..request }))
             });

@@ -29,6 +29,6 @@ fn messages_of_any_size_pass_a_queue_that_holds_one_large_frame() {
         };
         assert!(response.data.iter().eq(&data), "seed {seed}");
         assert_eq!(pair.started.lock().len(), 2);
-        assert_eq!(pair.routers[&CALLEE].malformed_frames(), 0);
+        assert_eq!(pair.routers[&CALLEE].endpoint().malformed_frames(), 0);
     }
 }

@@ -25,8 +25,8 @@ fn elect(topics: &LocalTopics, leader: Option<NodeId>) {
 fn start(pair: &Pair, leader: Option<NodeId>) -> (Arc<LocalTopics>, Task<Result<()>>) {
     let router = Arc::clone(&pair.routers[&CALLER]);
     let attempts = Arc::clone(&pair.started);
-    let scheduler = Arc::new(Scheduler::new(Arc::clone(&router.env), /* background threads */ false));
-    let topics = Arc::new(LocalTopics::new(Arc::clone(&router.env), scheduler));
+    let scheduler = Arc::new(Scheduler::new(Arc::clone(&router.endpoint.env), /* background threads */ false));
+    let topics = Arc::new(LocalTopics::new(Arc::clone(&router.endpoint.env), scheduler));
     elect(&topics, leader);
     let attempt = move |leader: Leader| {
         attempts.lock().push(leader.node.0.into());
@@ -41,7 +41,7 @@ fn start(pair: &Pair, leader: Option<NodeId>) -> (Arc<LocalTopics>, Task<Result<
     let shared = Arc::clone(&topics);
     let deadline = pair.clock.monotonic().after(Duration::from_secs(1));
     let call = async move { router.call_leader(&shared, TOPIC, 0, deadline, attempt).await };
-    let task = pair.routers[&CALLER].executor.spawn(call);
+    let task = pair.routers[&CALLER].endpoint.executor.spawn(call);
     pair.advance(Duration::ZERO);
     (topics, task)
 }

@@ -3,9 +3,9 @@
 //! `Bytes::is_unique` on a request's data shows that neither router still holds the request or its echoed response.
 
 use super::*;
-use crate::cluster::rpc::router::envelope::{NO_SESSION, Window};
+use crate::cluster::rpc::router::envelope::{CallId, NO_SESSION, Reply, Window};
 use crate::cluster::rpc::router::inbound::{
-    MAX_HANDLERS_PER_API, MAX_SESSIONS, RESPONSE_RETENTION, UNREGISTERED_SESSION_RETENTION,
+    Action, Inbound, MAX_HANDLERS_PER_API, MAX_SESSIONS, Permit, RESPONSE_RETENTION, UNREGISTERED_SESSION_RETENTION,
 };
 use crate::cluster::rpc::router::outbound::MAX_CALLS_PER_API;
 
@@ -43,7 +43,7 @@ fn caller_forgets_an_unregistered_peer_and_can_call_it_again() {
     let pair = Pair::connected();
     pair.routers[&CALLER].set_registered_nodes(SortedSet::new());
     pair.advance(EXPIRY_INTERVAL);
-    assert!(pair.routers[&CALLER].outbound.lock().is_empty());
+    assert!(!pair.routers[&CALLER].caller.has_peers());
     let slow = EchoRequest { delay: 3 * EXPIRY_INTERVAL, ..echo(1, 0) };
     pair.finish(&pair.call(CALLEE, slow)).unwrap();
 }

@@ -13,9 +13,11 @@ use super::*;
 use crate::clock::{Clock, ManualClock};
 use crate::cluster::transport::Frame;
 use crate::config::ClusterConfig;
+use crate::error::Error;
 use crate::protocol::{request, structs};
 use crate::runtime::executor::Task;
 use crate::storage::MemoryStorage;
+use crate::util::collections::SortedMap;
 
 structs! {
     /// Requests `data` back after `delay`.
@@ -114,13 +116,13 @@ impl Pair {
             }
         });
         if let Some(previous) = self.routers.insert(node, router) {
-            previous.executor.shut_down();
+            previous.endpoint.executor.shut_down();
         }
     }
 
     fn call<R: Request>(&self, to: NodeId, request: R) -> Task<Result<R::Response>> {
         let router = Arc::clone(&self.routers[&CALLER]);
-        let executor = Arc::clone(&router.executor);
+        let executor = Arc::clone(&router.endpoint.executor);
         let deadline = self.clock.monotonic().after(TIMEOUT);
         executor.call_then_poll_tasks(|| executor.spawn(async move { router.call(to, &request, deadline).await }))
     }
@@ -133,13 +135,13 @@ impl Pair {
         for (to, frame) in frames {
             let router = &self.routers[&to];
             let from = if to == CALLER { CALLEE } else { CALLER };
-            router.executor.call_then_poll_tasks(|| router.on_frame(from, frame));
+            router.endpoint.executor.call_then_poll_tasks(|| router.on_frame(from, frame));
         }
     }
 
     fn advance(&self, duration: Duration) {
         self.clock.advance(duration);
-        self.routers.values().for_each(|router| router.executor.run(self.clock.monotonic()));
+        self.routers.values().for_each(|router| router.endpoint.executor.run(self.clock.monotonic()));
     }
 
     /// Delivers all frames until `task` finishes.
@@ -156,7 +158,7 @@ impl Pair {
 
 impl Drop for Pair {
     fn drop(&mut self) {
-        self.routers.values().for_each(|router| router.executor.shut_down());
+        self.routers.values().for_each(|router| router.endpoint.executor.shut_down());
     }
 }
 

@@ -81,10 +81,10 @@ fn lost_responses_do_not_count_as_slowness() {
 fn bundle_starts_no_request() {
     let pair = Pair::connected();
     let _call = pair.call(CALLEE, echo(1, 0));
-    let cluster = pair.routers[&CALLER].cluster();
+    let cluster = pair.routers[&CALLER].endpoint.cluster();
     let (_, frame) = pair.take_frames().remove(0);
     let Some(Decoded::Envelope(request, _)) = envelope::decode(frame, cluster) else { panic!("expected a request") };
     pair.deliver(envelope::encode_bundles(vec![request], cluster).into_iter().map(|bundle| (CALLEE, bundle)));
-    assert_eq!(pair.routers[&CALLEE].malformed_frames(), 1);
+    assert_eq!(pair.routers[&CALLEE].endpoint().malformed_frames(), 1);
     assert!(pair.started.lock().is_empty());
 }
