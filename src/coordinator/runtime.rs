@@ -6,10 +6,9 @@
 //! - A [`ShardDriver`] passes commands to a shard, and appends the resulting records to the partition.
 //! - A *context* holds one driver behind a mutex. Each group id or transactional id hashes to one context.
 //!
-//! In a standalone log, a caller that needs a reply syncs the shard's pending writes itself. This is called *driving*
-//! the shard. The first caller that arrives during a sync runs the next one. Later callers sleep until they have their
-//! replies, so that each of them is woken only once. The flush threads sync the writes that no caller waits for, and
-//! the timer thread checks whether those writes have completed.
+//! In a standalone log, a caller that needs a reply syncs the shard's pending writes itself, with a
+//! [`StandaloneSyncer`]. The flush threads sync the writes that no caller waits for, and the timer thread checks
+//! whether those writes have completed.
 //!
 //! In a cluster, each context has a [`ShardTask`]. It keeps the shard loaded while this node leads the partition with
 //! enough in-sync replicas, and completes the writes as the high watermark advances.
@@ -18,14 +17,16 @@
 //! reports its deadline with [`CoordinatorRuntime::schedule_context`]. At the earliest deadline, the timer thread
 //! services all contexts of that kind and schedules them again.
 
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use super::shard_driver::{Input, PendingWrite, Responder, ShardDriver, SyncRole, check_can_commit};
+use super::context::{CoordinatorContext, CoordinatorKind, RELOAD_BACKOFF};
+use super::shard_driver::{ShardDriver, check_can_commit};
 use super::shard_loader::load_shard;
+use super::shard_source::ShardSource;
+use super::standalone_syncer::StandaloneSyncer;
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::config::{ClusterConfig, CorruptionPolicy};
+use crate::config::CorruptionPolicy;
 use crate::controller::client::ControllerClient;
 use crate::directory::base_components::BaseComponents;
 use crate::directory::leader::{Leader, LeaderCall};
@@ -39,15 +40,11 @@ use crate::runtime::completion::Completion;
 use crate::runtime::environment::Environment;
 use crate::runtime::executor::race;
 use crate::runtime::next_deadline::NextDeadline;
-use crate::runtime::scheduler::{COMPLETION_POLL_INTERVAL, Scheduler};
-use crate::state_machine::CoordinatorShard;
+use crate::runtime::scheduler::Scheduler;
 use crate::state_machine::partition_for::partition_for;
 use crate::types::LeaderEpoch;
-use crate::util::sync::{Mutex, MutexGuard, Notify};
+use crate::util::sync::{Mutex, Notify};
 use crate::util::trace::Subject as _;
-
-/// The delay before a failed load is retried.
-const RELOAD_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Creates, finds, drives and schedules the contexts of one kind of coordinator.
 pub(crate) struct CoordinatorRuntime<K> {
@@ -226,7 +223,7 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
     /// Waits for the reply to a request that was submitted to `context`. A standalone log syncs on the calling thread.
     pub(crate) async fn complete<T>(&self, context: &Mutex<K>, completion: &Completion<T>) -> T {
         if self.env.cluster().is_none() {
-            self.drive_until_complete(context, completion);
+            self.syncer(context).drive_until_complete(completion);
         }
         self.schedule_context(context);
         completion.wait_async().await
@@ -274,9 +271,9 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         route.state.leader == Some(self.env.node_id())
     }
 
-    /// Calls [`Self::drive_until_complete`] and then schedules the context's remaining work.
+    /// Calls [`StandaloneSyncer::drive_until_complete`] and then schedules the context's remaining work.
     pub(crate) fn drive_and_schedule<T>(&self, context: &Mutex<K>, completion: &Completion<T>) {
-        self.drive_until_complete(context, completion);
+        self.syncer(context).drive_until_complete(completion);
         self.schedule_context(context);
     }
 
@@ -305,62 +302,13 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         self.next_deadline.clear_if_expired(now)
     }
 
-    /// Syncs the shard's pending writes until `completion`, which belongs to one of its requests, has a value. Does not
-    /// take the value. Only for a standalone log.
-    fn drive_until_complete<T>(&self, context: &Mutex<K>, completion: &Completion<T>) {
-        while !completion.is_complete() {
-            let mut guard = context.lock();
-            // Another thread's sync may have covered the request already.
-            guard.inner_mut().poll_writes(self.env.now());
-            if completion.is_complete() {
-                return;
-            }
-            let Some(role) = guard.inner_mut().driver.assign_sync_role() else { return };
-            match role {
-                SyncRole::Sync(write) => self.unlock_and_sync(context, guard, write),
-                SyncRole::SyncNext(running) => self.run_next_sync(context, guard, running),
-                SyncRole::Wait => {
-                    drop(guard);
-                    completion.wait_until_complete();
-                }
-            }
-        }
-    }
-
-    /// Waits for the sync of `running`, and then syncs the requests that have arrived in the meantime.
-    fn run_next_sync(&self, context: &Mutex<K>, guard: MutexGuard<'_, K>, running: PendingWrite) {
-        let sync = || {
-            self.unlock_and_sync(context, guard, running);
-            let mut guard = context.lock();
-            if let Some(write) = guard.inner_mut().driver.begin_next_sync(self.env.now()) {
-                self.unlock_and_sync(context, guard, write);
-            }
-        };
-        if let Err(panic) = catch_unwind(AssertUnwindSafe(sync)) {
-            // The callers of those requests would otherwise sleep forever.
-            context.lock().inner_mut().driver.fail(&Error::Internal { reason: "a thread panicked while syncing" });
-            resume_unwind(panic);
-        }
-    }
-
-    /// Waits outside the lock until the writes that are pending now are durable, and then replies to their requests.
-    /// Returns `false` if there were none. Only for a standalone log.
+    /// Runs [`StandaloneSyncer::sync_pending_writes`]. Only for a standalone log.
     pub(crate) fn sync_pending_writes(&self, context: &Mutex<K>) -> bool {
-        let mut guard = context.lock();
-        let Some(write) = guard.inner_mut().driver.begin_sync() else { return false };
-        self.unlock_and_sync(context, guard, write);
-        true
+        self.syncer(context).sync_pending_writes()
     }
 
-    /// Releases `guard`, waits until `write` is durable, and replies to the requests that the sync has covered.
-    fn unlock_and_sync(&self, context: &Mutex<K>, mut guard: MutexGuard<'_, K>, write: PendingWrite) {
-        let Some(partition) = guard.inner_mut().driver.partition().cloned() else { return };
-        drop(guard);
-        let input = match partition.flusher().wait_durable(write.ticket) {
-            Ok(()) => Input::Poll,
-            Err(error) => Input::SyncFailed(write, error),
-        };
-        context.lock().inner_mut().step(self.env.now(), input);
+    fn syncer<'a>(&'a self, context: &'a Mutex<K>) -> StandaloneSyncer<'a, K> {
+        StandaloneSyncer { env: &self.env, context }
     }
 
     /// Unloads all shards and fails their pending requests.
@@ -373,13 +321,13 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
     /// Returns the contexts. The first call creates one for each partition of the state topic, with no shard loaded.
     fn get_or_init(&self, topic: &Topic) -> &[Mutex<K>] {
         let new_context = |index| {
-            let standalone = match topic.replica(index) {
-                Ok(replica) if replica.is_standalone() => Some(Arc::clone(replica)),
-                _ => None,
+            let source = match topic.replica(index) {
+                Ok(replica) if replica.is_standalone() => ShardSource::Standalone(Arc::clone(replica)),
+                _ => ShardSource::cluster((K::TOPIC, index).into()),
             };
             let env = Arc::clone(&self.env);
             let cleaner = Arc::clone(&self.cleaner);
-            let driver = ShardDriver::new((K::TOPIC, index).into(), standalone, env, cleaner, self.corruption_policy);
+            let driver = ShardDriver::new(source, env, cleaner, self.corruption_policy);
             Mutex::new(K::new(CoordinatorContext { driver }))
         };
         self.contexts.get_or_init(|| (0..topic.partition_count()).map(new_context).collect())
@@ -501,74 +449,6 @@ impl<K: CoordinatorKind> ShardTask<K> {
         (self.on_change)(context);
         self.runtime.schedule_context(context);
         output
-    }
-}
-
-/// A [`CoordinatorContext`] extended with the state specific to the group or transaction coordinator.
-pub(crate) trait CoordinatorKind: Sized + Send + 'static {
-    type Shard: CoordinatorShard<Reply = Result<Self::Reply>> + Default + Send;
-    type Reply;
-
-    /// The name of the state topic.
-    const TOPIC: &'static str;
-
-    /// Returns the partition count that the state topic is created with.
-    fn partition_count(cluster: Option<&ClusterConfig>) -> u32;
-
-    fn new(inner: CoordinatorContext<Self::Shard, Self::Reply>) -> Self;
-
-    /// Returns the next time at which this context must be serviced.
-    fn deadline(&self, now: ClockReading) -> Option<MonotonicTime>;
-
-    fn inner_mut(&mut self) -> &mut CoordinatorContext<Self::Shard, Self::Reply>;
-}
-
-/// One coordinator shard, with the operations that both kinds of coordinator need.
-#[derive(Debug)]
-pub(crate) struct CoordinatorContext<M: CoordinatorShard<Reply = Result<R>>, R> {
-    pub(crate) driver: ShardDriver<M, R>,
-}
-
-impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> CoordinatorContext<M, R> {
-    /// Processes one input, without waiting for a commit.
-    pub(crate) fn step(&mut self, now: ClockReading, input: Input<M::Command, R>) {
-        self.driver.step(now, input);
-    }
-
-    /// Submits a command without waiting for its reply.
-    pub(crate) fn submit_detached(&mut self, now: ClockReading, command: M::Command) -> Responder<R> {
-        let responder = Responder::new(Completion::new());
-        self.step(now, Input::Command(command, Responder::clone(&responder)));
-        responder
-    }
-
-    /// In a standalone log, loads the shard if it has records but is not loaded, for example after a write failure. A
-    /// request would load it too, but the shard's actions and timeouts must proceed even if no request arrives.
-    pub(crate) fn reload(&mut self, now: ClockReading) {
-        if self.driver.needs_load() {
-            self.step(now, Input::Load);
-        }
-    }
-
-    /// Completes the pending writes whose result is known, without blocking.
-    pub(crate) fn poll_writes(&mut self, now: ClockReading) {
-        self.step(now, Input::Poll);
-    }
-
-    /// Returns the earliest time at which a write must be polled, a load must be retried, or a shard timer expires.
-    pub(crate) fn deadline(&self, now: ClockReading) -> Option<MonotonicTime> {
-        let needs_poll = self.driver.is_standalone() && self.driver.has_pending_writes();
-        let next_poll = needs_poll.then(|| now.monotonic.after(COMPLETION_POLL_INTERVAL));
-        let next_reload = self.driver.needs_load().then(|| now.monotonic.after(RELOAD_BACKOFF));
-        let mut next_timer = self.driver.deadline();
-        if let Some(time) = &mut next_timer
-            && self.driver.has_waiting_marker()
-        {
-            // No timer can run before the marker is written, so an expired one would make the scheduler spin.
-            *time = now.monotonic.after(COMPLETION_POLL_INTERVAL).max(*time);
-        }
-        let deadlines = [next_poll, next_reload, next_timer];
-        deadlines.into_iter().flatten().min()
     }
 }
 

@@ -41,6 +41,14 @@ pub(super) enum BatchContent {
     Marker { producer: ProducerIdentity, result: TransactionResult },
 }
 
+/// A batch that is appended, but not known to be committed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct PendingWrite {
+    pub(super) end_offset: Offset,
+    /// Identifies the append to `Flusher::wait_durable` and `Replica::poll_committed`.
+    pub(super) ticket: AppendTicket,
+}
+
 impl ShardAppend {
     /// Appends as the leader of `epoch`. Blocks on the disk, but waits for no commit.
     pub(super) fn run(mut self, replica: &Replica, epoch: LeaderEpoch) -> AppendOutcome {

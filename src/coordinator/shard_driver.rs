@@ -14,11 +14,13 @@
 //! could not exceed 250 transactions per second, however many members it had.
 //!
 //! In a standalone log (one without a cluster), a command loads the shard if necessary. If a disk failure has poisoned
-//! the partition, the partition is reopened first. Appends run within [`ShardDriver::step`]. The commands that arrive
-//! during a caller's sync need the next sync anyway, so they share one append before it, or with a marker.
+//! the partition, the partition is reopened first. In a cluster, the `CoordinatorRuntime` loads the shard for one
+//! leader epoch, and appends fail in any other epoch. The [`ShardSource`] says which of the two applies.
 //!
-//! In a cluster, the `CoordinatorRuntime` loads the shard for one leader epoch, and appends fail in any other epoch. A
-//! partition worker runs one append at a time, which writes all batches and markers that were ready when it began.
+//! Each load chooses a [`ShardWriter`]. In a standalone log, appends run within [`ShardDriver::step`]. The commands
+//! that arrive during a caller's sync need the next sync anyway, so they share one append before it, or with a marker.
+//! In a cluster, a partition worker runs one append at a time, which writes all batches and markers that were ready
+//! when it began.
 //!
 //! # Invariants
 //!
@@ -49,23 +51,25 @@ use std::fmt;
 use std::sync::Arc;
 
 use super::backlog::BacklogWatch;
-use super::shard_append::{AppendOutcome, BatchContent, ShardAppend, WrittenBatch};
+use super::shard_append::{AppendOutcome, BatchContent, PendingWrite, ShardAppend, WrittenBatch};
 use super::shard_loader::{LoadedShard, load_shard};
+use super::shard_source::ShardSource;
+use super::shard_writer::{ShardWriter, writer_for};
 use super::state_machine_runner::StateMachineRunner;
+use super::sync_turns::{SyncTurns, WriteProgress};
 use super::txn_marker::{MarkerResponder, TxnMarkerEntry};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::CorruptionPolicy;
 use crate::directory::log_cleaner::LogCleaner;
 use crate::directory::replica::Replica;
-use crate::error::{Error, OtherError, Result};
-use crate::partition::{AppendTicket, BatchLimits, Partition};
+use crate::error::{Error, Result};
+use crate::partition::{BatchLimits, Partition};
 use crate::record::builder::BatchBuilder;
 use crate::runtime::background_errors::report_error;
 use crate::runtime::completion::Completion;
 use crate::runtime::environment::Environment;
-use crate::runtime::job_queue::Job;
 use crate::state_machine::{CoordinatorShard, ProducerIdentity};
-use crate::types::{LeaderEpoch, Offset, TopicPartition};
+use crate::types::{LeaderEpoch, Offset};
 use crate::util::collections::SortedSet;
 use crate::util::sync::Notify;
 use crate::util::{mutants, trace};
@@ -86,26 +90,6 @@ pub(crate) enum Input<C, R> {
     Marker(TxnMarkerEntry, MarkerResponder),
 }
 
-/// A batch that is appended, but not known to be committed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct PendingWrite {
-    end_offset: Offset,
-    /// Identifies the append to `Flusher::wait_durable` and `Replica::poll_committed`.
-    pub(crate) ticket: AppendTicket,
-}
-
-/// What a caller in a standalone log must do for its request to be synced.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum SyncRole {
-    /// No sync is running. Sync this write, which is the newest.
-    Sync(PendingWrite),
-    /// Wait for the running sync of this write. Then call [`ShardDriver::begin_next_sync`], even if the request has its
-    /// reply, because other callers depend on that.
-    SyncNext(PendingWrite),
-    /// Only wait for the reply. Another caller runs the next sync.
-    Wait,
-}
-
 /// Loads a coordinator shard from its partition, and appends the shard's events to it. `M` is the state machine, and
 /// `R` is its reply to a successful command.
 #[derive(Debug)]
@@ -120,19 +104,6 @@ pub(crate) struct ShardDriver<M: CoordinatorShard<Reply = Result<R>>, R> {
     unloaded: Notify,
 }
 
-/// Determines how a shard is loaded.
-#[derive(Debug)]
-enum ShardSource {
-    /// The driver loads it on demand.
-    Standalone(Arc<Replica>),
-    /// The `CoordinatorRuntime` loads it and passes it to [`ShardDriver::activate`].
-    Cluster {
-        name: TopicPartition,
-        /// The error for requests while the shard is not loaded.
-        unavailable: Error,
-    },
-}
-
 /// A shard that is loaded.
 struct ActiveShard<M: CoordinatorShard<Reply = Result<R>>, R> {
     replica: Arc<Replica>,
@@ -143,24 +114,14 @@ struct ActiveShard<M: CoordinatorShard<Reply = Result<R>>, R> {
     marker_responders: Vec<MarkerResponder>,
     /// Oldest first.
     pending_writes: VecDeque<PendingWrite>,
-    /// The newest write that a caller has begun to sync.
-    syncing_write: Option<PendingWrite>,
-    /// Whether a caller has the role [`SyncRole::SyncNext`].
-    is_next_sync_assigned: bool,
     /// Kept between appends to reuse its buffer.
     builder: Option<Box<BatchBuilder>>,
-    running_append: Option<RunningAppend>,
+    writer: Box<dyn ShardWriter>,
     epoch: LeaderEpoch,
     /// The corruption that was skipped while loading.
     load_errors: Vec<Error>,
     repair_version: u64,
     backlog: BacklogWatch,
-}
-
-/// An append on a partition worker. `Replica::changed` fires once it has an outcome.
-struct RunningAppend {
-    _job: Job<()>,
-    outcome: Arc<Completion<AppendOutcome>>,
 }
 
 enum QueuedRequest<C, R> {
@@ -178,21 +139,12 @@ impl<M: CoordinatorShard<Reply = Result<R>>, R> fmt::Debug for ActiveShard<M, R>
 }
 
 impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
-    /// Creates the driver of partition `name`. `standalone` is its replica, or `None` in a cluster.
-    pub(crate) fn new(
-        name: TopicPartition,
-        standalone: Option<Arc<Replica>>,
+    pub(super) fn new(
+        source: ShardSource,
         env: Arc<Environment>,
         cleaner: Arc<LogCleaner>,
         corruption_policy: CorruptionPolicy,
     ) -> Self {
-        let source = match standalone {
-            Some(replica) => ShardSource::Standalone(replica),
-            None => ShardSource::Cluster {
-                unavailable: Error::Other(OtherError::NotCoordinator { partition: name.clone() }),
-                name,
-            },
-        };
         Self { source, env, cleaner, corruption_policy, active: None, load_count: 0, unloaded: Notify::default() }
     }
 
@@ -225,13 +177,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
 
     /// Returns the error for a request that the shard cannot handle now.
     pub(crate) fn unavailable_error(&self) -> Error {
-        match &self.source {
-            ShardSource::Standalone(replica) => Error::LogChanged { offset: replica.partition().log_end_offset() },
-            ShardSource::Cluster { name, .. } if self.active.is_some() => {
-                Error::Other(OtherError::NotCoordinator { partition: name.clone() })
-            }
-            ShardSource::Cluster { unavailable, .. } => unavailable.clone(),
-        }
+        self.source.unavailable_error(self.is_loaded())
     }
 
     /// Returns the shard if it is loaded and has no uncommitted changes.
@@ -277,38 +223,13 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         self.active.as_ref().is_some_and(|active| !active.pending_writes.is_empty())
     }
 
-    /// Returns the newest pending write, which the caller must sync before it calls [`Self::step`] again.
-    pub(crate) fn begin_sync(&mut self) -> Option<PendingWrite> {
-        let active = self.active.as_mut()?;
-        let write = *active.pending_writes.back()?;
-        active.syncing_write = Some(write);
-        Some(write)
+    /// Returns the turns in which callers sync the writes. Returns `None` in a cluster, or if the shard is not loaded.
+    pub(crate) fn sync_turns(&mut self) -> Option<SyncTurns<'_>> {
+        self.active.as_mut()?.sync_turns()
     }
 
-    /// Assigns a role to a caller that has submitted a request. Returns `None` if every request has its reply.
-    pub(crate) fn assign_sync_role(&mut self) -> Option<SyncRole> {
-        let active = self.active.as_mut()?;
-        if active.is_next_sync_assigned {
-            return Some(SyncRole::Wait);
-        }
-        if let Some(write) = active.running_sync() {
-            active.is_next_sync_assigned = true;
-            return Some(SyncRole::SyncNext(write));
-        }
-        self.begin_sync().map(SyncRole::Sync)
-    }
-
-    /// Like [`Self::begin_sync`], but first appends all commands. Ends the role [`SyncRole::SyncNext`].
-    pub(crate) fn begin_next_sync(&mut self, now: ClockReading) -> Option<PendingWrite> {
-        let active = self.active.as_mut()?;
-        active.is_next_sync_assigned = false;
-        active.syncing_write = None;
-        self.append_and_reply(now);
-        self.begin_sync()
-    }
-
-    fn is_syncing(&self) -> bool {
-        self.active.as_ref().is_some_and(|active| active.running_sync().is_some())
+    fn is_syncing(&mut self) -> bool {
+        self.sync_turns().is_some_and(|turns| turns.running_sync().is_some())
     }
 
     /// Returns the number of requests that wait for an append or a commit.
@@ -381,12 +302,14 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         }
         let was_syncing = self.is_syncing();
         self.append_and_reply(now);
+        // If that sync has just ended, append the commands that it has held back.
         if was_syncing && !self.is_syncing() {
             self.append_and_reply(now);
         }
     }
 
-    fn append_and_reply(&mut self, now: ClockReading) {
+    /// Appends what is ready, and sends the replies that are committed.
+    pub(super) fn append_and_reply(&mut self, now: ClockReading) {
         while let Some(active) = &mut self.active {
             let Some(outcome) = active.next_outcome(now) else { break };
             self.finish_append(outcome);
@@ -438,16 +361,15 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
             trace::warn!(replica.partition(), error = error, "skipped corrupt coordinator state");
         }
         let ticket = replica.partition().log_end_ticket();
+        let writer = writer_for(&replica);
         let mut active = ActiveShard {
             replica,
             runner: StateMachineRunner::for_partition(shard, end_offset, now),
             queue: VecDeque::new(),
             marker_responders: Vec::new(),
             pending_writes: VecDeque::new(),
-            syncing_write: None,
-            is_next_sync_assigned: false,
             builder: None,
-            running_append: None,
+            writer,
             epoch,
             load_errors,
             repair_version,
@@ -487,11 +409,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
 
     /// Unloads the shard and fails all pending requests.
     pub(crate) fn fail(&mut self, error: &Error) {
-        let mut error = error.clone();
-        if let ShardSource::Cluster { name, unavailable } = &mut self.source {
-            error = to_client_error(name, error);
-            *unavailable = error.clone();
-        }
+        let mut error = self.source.record_failure(error.clone());
         let Some(mut active) = self.active.take() else { return };
         self.unloaded.notify();
         // The records of the pending requests may already be in the log, so the error must not claim that nothing was
@@ -550,41 +468,23 @@ impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
         !self.queue.is_empty() || !self.marker_responders.is_empty()
     }
 
-    /// Returns the write that a caller is syncing.
-    fn running_sync(&self) -> Option<PendingWrite> {
-        self.syncing_write.filter(|write| write.end_offset > self.runner.committed_end())
+    fn sync_turns(&mut self) -> Option<SyncTurns<'_>> {
+        let newest_pending = self.pending_writes.back().copied();
+        self.writer.sync_turns(WriteProgress { newest_pending, committed_end: self.runner.committed_end() })
     }
 
     /// Starts the next append unless one is running. Returns the outcome of an append that has finished.
     fn next_outcome(&mut self, now: ClockReading) -> Option<AppendOutcome> {
-        if self.running_append.is_some() {
-            return self.take_worker_outcome();
+        if self.writer.is_appending() {
+            return self.writer.take_outcome();
         }
         let append = self.next_append(now)?;
-        let epoch = self.epoch;
-        // Without a partition worker, the append runs on this thread.
-        let Some(queue) = self.replica.write_queue() else { return Some(append.run(&self.replica, epoch)) };
-        let outcome = Arc::new(Completion::new());
-        let sender = Arc::clone(&outcome);
-        let replica = Arc::clone(&self.replica);
-        let job = queue.submit_or_run(move || {
-            sender.complete(append.run(&replica, epoch));
-            replica.changed().notify();
-        });
-        self.running_append = Some(RunningAppend { _job: job, outcome });
-        self.take_worker_outcome()
-    }
-
-    /// Returns the outcome of the running append once it has finished.
-    fn take_worker_outcome(&mut self) -> Option<AppendOutcome> {
-        let outcome = self.running_append.as_ref()?.outcome.try_take()?;
-        self.running_append = None;
-        Some(outcome)
+        self.writer.start_append(append, &self.replica, self.epoch)
     }
 
     /// Takes the batches and markers that are ready. Returns `None` if there are none.
     fn next_append(&mut self, now: ClockReading) -> Option<ShardAppend> {
-        let awaits_sync = self.running_sync().is_some() || self.is_next_sync_assigned;
+        let awaits_sync = self.sync_turns().is_some_and(|turns| turns.holds_back_commands());
         if awaits_sync && self.queue.is_empty() {
             return None;
         }
@@ -646,11 +546,7 @@ impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
 
     fn track_write(&mut self, write: PendingWrite) {
         self.pending_writes.push_back(write);
-        // A standalone log needs no background flush, because the thread that waits for the reply syncs the partition
-        // itself.
-        if !self.replica.is_standalone() {
-            self.replica.partition().flusher().request_flush();
-        }
+        self.writer.request_sync(&self.replica);
     }
 
     /// Tells the runner which writes are committed. Fails if the oldest of the others has failed.
@@ -692,18 +588,4 @@ impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
 pub(crate) fn check_can_commit(replica: &Replica, epoch: LeaderEpoch) -> Result<()> {
     replica.check_leader(Some(epoch))?;
     replica.check_min_isr()
-}
-
-/// Converts the errors that an election or a reload can resolve to [`OtherError::NotCoordinator`], so that clients
-/// retry.
-fn to_client_error(name: &TopicPartition, error: Error) -> Error {
-    match error {
-        Error::RecordTooLarge { .. }
-        | Error::Corrupt { .. }
-        | Error::PartitionOffline { .. }
-        | Error::NotEnoughReplicas { .. }
-        | Error::NotEnoughReplicasAfterAppend { .. }
-        | Error::CorruptCoordinatorState { .. } => error,
-        _ => Error::Other(OtherError::NotCoordinator { partition: name.clone() }),
-    }
 }

@@ -9,7 +9,7 @@ use super::marker_write::MarkerWrite;
 use super::state_machine::{Action, Command, Reply, TransactionCoordinatorShard};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::ClusterConfig;
-use crate::coordinator::runtime::{CoordinatorContext, CoordinatorKind};
+use crate::coordinator::context::{CoordinatorContext, CoordinatorKind};
 use crate::coordinator::shard_driver::Responder;
 use crate::coordinator::txn_marker::TxnMarkerEntry;
 use crate::metadata::internal_topics::STANDALONE_PARTITIONS;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::events::GroupEvents;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::{ClusterConfig, GroupConfig};
-use crate::coordinator::runtime::{CoordinatorContext, CoordinatorKind};
+use crate::coordinator::context::{CoordinatorContext, CoordinatorKind};
 use crate::coordinator::shard_driver::{Input, Responder};
 use crate::group::state_machine::{
     Action, AssignableTopic, Command, GroupCoordinatorShard, HeartbeatIntent, HeartbeatRequest, MemberDetails,

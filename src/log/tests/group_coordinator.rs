@@ -7,7 +7,8 @@ use std::time::Duration;
 use crate::clock::{Clock, ClockReading, ManualClock, MonotonicTime};
 use crate::config::{CorruptionPolicy, Durability, TopicConfig};
 use crate::consumer::MembershipManager;
-use crate::coordinator::shard_driver::{Responder, SyncRole};
+use crate::coordinator::shard_driver::Responder;
+use crate::coordinator::sync_turns::SyncRole;
 use crate::coordinator::txn_marker::{MarkerResponder, TxnMarkerEntry};
 use crate::error::{Error, Result};
 use crate::group::state_machine::{
@@ -729,7 +730,7 @@ fn commits_that_arrive_during_a_sync_are_appended_after_it() {
     let partition = fixture.offsets_partition("g");
     let first = submit_commit(&fixture, 0, 2, None);
     let context = fixture.node.groups().local_coordinator().runtime().context_for("g").unwrap();
-    context.lock().inner.driver.begin_sync().unwrap();
+    context.lock().inner.driver.sync_turns().unwrap().begin_sync().unwrap();
     let end = partition.log_end_offset();
     let [second, third] = [3, 4].map(|offset| submit_commit(&fixture, 0, offset, None));
     assert_eq!(partition.log_end_offset(), end);
@@ -746,7 +747,7 @@ fn only_one_caller_waits_for_a_running_sync() {
     let fixture = with_committed_offset(1);
     submit_commit(&fixture, 0, 2, None);
     let context = fixture.node.groups().local_coordinator().runtime().context_for("g").unwrap();
-    let assign_role = || context.lock().inner.driver.assign_sync_role().unwrap();
+    let assign_role = || context.lock().inner.driver.sync_turns().unwrap().assign_role().unwrap();
     let SyncRole::Sync(write) = assign_role() else { panic!("no sync is running") };
     assert_eq!(assign_role(), SyncRole::SyncNext(write));
     assert_eq!(assign_role(), SyncRole::Wait);
