@@ -32,7 +32,7 @@ pub(super) struct ClusterArguments {
     #[arg(long, value_name = "ID", requires = "peers")]
     node_id: Option<u32>,
     /// The address at which each node, including this one, listens for the others; to join a cluster, list this node
-    /// and a running one
+    /// and the voters
     #[arg(long, value_name = "ID=[HOST:]PORT,...", value_delimiter = ',', value_parser = parse_peer)]
     #[arg(requires = "node_id")]
     peers: Vec<(NodeId, String)>,
