@@ -50,6 +50,9 @@ pub mod operations {}
 #[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("monitoring.md"))]
 pub mod monitoring {}
 
+#[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("tuning.md"))]
+pub mod tuning {}
+
 #[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("scaling.md"))]
 pub mod scaling {}
 
