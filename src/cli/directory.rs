@@ -29,6 +29,12 @@ const SESSION_TIMEOUT: Duration = Duration::from_millis(100);
 const PAUSED_UPLOAD_TIMEOUT: Duration = Duration::from_millis(600);
 /// The number of steps in which the clock advances to that timeout.
 const PAUSED_UPLOAD_STEPS: u32 = 600;
+/// The library's default for [`LogBuilder::retention_check_interval`].
+const RETENTION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const _: () = assert!(
+    2 * SESSION_TIMEOUT.as_millis() + PAUSED_UPLOAD_TIMEOUT.as_millis() < RETENTION_CHECK_INTERVAL.as_millis(),
+    "a paused log would delete records"
+);
 
 /// Warns that a command has left out `offsets`, because they are above the high watermarks of a cluster's node.
 pub(crate) fn warn_of_unconfirmed(offsets: &BTreeMap<TopicPartition, Range<Offset>>) {

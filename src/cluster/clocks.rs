@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use crate::clock::{ClockReading, MonotonicTime, WallBounds};
-use crate::config::invalid_setting;
+use crate::config::{ClusterConfig, invalid_setting};
 use crate::metadata::state_machine::MetadataImage;
 use crate::runtime::background_errors::report_error;
 use crate::runtime::environment::Environment;
@@ -16,6 +16,10 @@ use crate::util::sync::Mutex;
 
 /// A reading counts for this long, so that a stopped node has no say.
 const READING_LIFETIME: Duration = Duration::from_secs(60);
+const _: () = assert!(
+    READING_LIFETIME.as_millis() > ClusterConfig::DEFAULT_HEARTBEAT_INTERVAL.as_millis(),
+    "a running node's reading would expire before its next heartbeat"
+);
 /// An answer that took longer says too little about the present.
 const MAX_ROUND_TRIP: Duration = Duration::from_secs(5);
 /// A clock that differs from the cluster's by more than this is reported.

@@ -45,6 +45,13 @@ impl ClusterConfig {
 
     /// The default `metadata_snapshot_interval`, in entries of the metadata log.
     pub(crate) const DEFAULT_SNAPSHOT_INTERVAL: u64 = 1000;
+    pub(crate) const DEFAULT_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+    pub(crate) const DEFAULT_SESSION_TIMEOUT: Duration = Duration::from_secs(3);
+    pub(crate) const DEFAULT_MAX_FETCH_WAIT: Duration = Duration::from_millis(500);
+    pub(crate) const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+    pub(crate) const DEFAULT_API_TIMEOUT: Duration = Duration::from_secs(60);
+    /// The lower limit of [`Self::member_session_timeout`].
+    pub(crate) const MIN_MEMBER_SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 
     /// Creates a configuration with the default timeouts.
     ///
@@ -63,12 +70,12 @@ impl ClusterConfig {
             voters: voters.into_iter().collect(),
             election_timeout: Duration::from_secs(1),
             metadata_snapshot_interval: Self::DEFAULT_SNAPSHOT_INTERVAL,
-            heartbeat_interval: Duration::from_millis(500),
-            session_timeout: Duration::from_secs(3),
+            heartbeat_interval: Self::DEFAULT_HEARTBEAT_INTERVAL,
+            session_timeout: Self::DEFAULT_SESSION_TIMEOUT,
             max_replica_lag: Duration::from_secs(30),
-            max_fetch_wait: Duration::from_millis(500),
-            request_timeout: Duration::from_secs(30),
-            api_timeout: Duration::from_secs(60),
+            max_fetch_wait: Self::DEFAULT_MAX_FETCH_WAIT,
+            request_timeout: Self::DEFAULT_REQUEST_TIMEOUT,
+            api_timeout: Self::DEFAULT_API_TIMEOUT,
             retry_backoff: Duration::from_millis(100),
             shutdown_timeout: Duration::from_secs(5),
             offsets_topic_partitions: 50,
@@ -286,8 +293,7 @@ impl ClusterConfig {
     /// Returns the default session timeout of a consumer. It leaves time to replace a failed coordinator, so that the
     /// other members continue to read.
     pub(crate) fn member_session_timeout(&self) -> Duration {
-        const MIN: Duration = Duration::from_secs(10);
-        self.session_timeout.saturating_mul(3).max(MIN)
+        self.session_timeout.saturating_mul(3).max(Self::MIN_MEMBER_SESSION_TIMEOUT)
     }
 
     /// Returns the interval at which a node checks that it is running. A pause counts as at most two intervals, which

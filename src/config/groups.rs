@@ -149,6 +149,7 @@ impl GroupConfig {
 }
 
 const MAX_SESSION_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+const _: () = assert!(MAX_SESSION_TIMEOUT.as_secs() == 24 * 3600, "the errors of `validate` name this limit");
 
 #[cfg(test)]
 mod tests {

@@ -226,6 +226,8 @@ impl Default for PartitionConfig {
 }
 
 impl PartitionConfig {
+    pub(crate) const DEFAULT_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
+
     /// Creates the default configuration.
     pub const fn new() -> Self {
         Self {
@@ -244,7 +246,7 @@ impl PartitionConfig {
             max_timestamp_before: None,
             max_timestamp_after: None,
             flush_interval: Duration::from_millis(5),
-            checkpoint_interval: Duration::from_secs(5),
+            checkpoint_interval: Self::DEFAULT_CHECKPOINT_INTERVAL,
             index_idle_timeout: Duration::from_secs(10),
             producer_id_expiration: Duration::from_secs(24 * 60 * 60),
             min_cleanable_dirty_ratio: Ratio::new(0.5),

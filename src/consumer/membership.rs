@@ -13,6 +13,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::clock::MonotonicTime;
+use crate::config::ClusterConfig;
 use crate::error::{CloseReason, Error, MembershipProblem, Result};
 use crate::group::client::PendingReply;
 use crate::group::coordinator::{LocalMember, LocalMemberId};
@@ -22,16 +23,18 @@ use crate::group::state_machine::{
 };
 use crate::node::Node;
 use crate::node::close_timer::CloseTimer;
+use crate::runtime::background_errors::ERROR_LIFETIME;
 use crate::runtime::scheduler::COMPLETION_POLL_INTERVAL;
 use crate::util::random::Random;
 use crate::util::sync::{self, Mutex, Signal};
 use crate::util::trace;
 
 /// How long a consumer waits for the coordinator of a standalone log to load, for example from an object store.
-const STANDALONE_COORDINATOR_TIMEOUT: Duration = Duration::from_secs(60);
+const STANDALONE_COORDINATOR_TIMEOUT: Duration = ClusterConfig::DEFAULT_API_TIMEOUT;
 
-/// How often a consumer in a cluster reports that its heartbeats fail. A background error expires after 15 s.
+/// How often a consumer in a cluster reports that its heartbeats fail.
 const FAILURE_REPORT_INTERVAL: Duration = Duration::from_secs(10);
+const _: () = assert!(FAILURE_REPORT_INTERVAL.as_millis() < ERROR_LIFETIME.as_millis(), "a lasting error would expire");
 
 /// Manages one consumer's group membership.
 #[derive(Debug)]

@@ -7,12 +7,17 @@
 use std::time::Duration;
 
 use crate::clock::{Clock, MonotonicTime};
+use crate::config::ClusterConfig;
 use crate::types::Offset;
 
 /// A smaller backlog may wait for any time.
 const MAX_WAITING_REQUESTS: usize = 10_000;
 /// The time for which a larger backlog may wait without a commit. It outlasts a failover of a follower.
 const MAX_STALL: Duration = Duration::from_secs(30);
+const _: () = assert!(
+    MAX_STALL.as_millis() > 2 * ClusterConfig::DEFAULT_SESSION_TIMEOUT.as_millis(),
+    "the removal of a silent follower can take longer than a session"
+);
 
 #[derive(Debug, Default)]
 pub(super) struct BacklogWatch {

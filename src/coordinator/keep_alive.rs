@@ -6,7 +6,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::clock::MonotonicTime;
+use crate::clock::{JUMP_CONFIRMATION, MonotonicTime};
 use crate::runtime::next_deadline::NextDeadline;
 use crate::runtime::scheduler::Scheduler;
 use crate::util::collections::SortedSet;
@@ -14,6 +14,10 @@ use crate::util::sync::Mutex;
 
 /// The usual time between keep-alives. It is well below the hour after which a jump of the wall clock expires state.
 pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(600);
+const _: () = assert!(
+    KEEP_ALIVE_INTERVAL.as_millis() < JUMP_CONFIRMATION.as_millis(),
+    "a jump of the clock would expire state that is in use"
+);
 
 /// Keeps a transactional id or a group from expiring until it is dropped.
 #[derive(Debug)]

@@ -34,7 +34,7 @@ use crate::directory::log_cleaner::LogCleaner;
 use crate::directory::replica::Replica;
 use crate::error::{Error, OtherError, Result};
 use crate::metadata::internal_topics::internal_topic_config;
-use crate::runtime::background_errors::report_error;
+use crate::runtime::background_errors::{ERROR_LIFETIME, report_error};
 use crate::runtime::completion::Completion;
 use crate::runtime::environment::Environment;
 use crate::runtime::executor::race;
@@ -48,6 +48,7 @@ use crate::util::trace::Subject as _;
 
 /// The delay before a failed load is retried.
 const RELOAD_BACKOFF: Duration = Duration::from_millis(100);
+const _: () = assert!(RELOAD_BACKOFF.as_millis() < ERROR_LIFETIME.as_millis(), "a lasting error would expire");
 
 /// Creates, finds, drives and schedules the contexts of one kind of coordinator.
 pub(crate) struct CoordinatorRuntime<K> {

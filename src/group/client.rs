@@ -26,7 +26,7 @@ use crate::directory::local_topics::{LocalTopics, Topic};
 use crate::error::{Error, Result};
 use crate::group::state_machine::{
     Command, CommittedOffsets, Contact, GroupList, GroupSnapshot, GroupSummary, HeartbeatIntent, HeartbeatRequest,
-    HeartbeatResponse, MAX_GRACE_PERIOD, MemberIdentity, MemberReport, OffsetAndMetadata, Reply,
+    HeartbeatResponse, MAX_GRACE_PERIOD, MAX_KEEP_ALIVE_AGE, MemberIdentity, MemberReport, OffsetAndMetadata, Reply,
 };
 use crate::runtime::environment::Environment;
 use crate::runtime::executor::{BoxFuture, Task, join_all, race};
@@ -39,6 +39,11 @@ use crate::util::collections::SortedMap;
 use crate::util::sync::{self, Signal};
 
 const MIN_KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(100);
+const KEEP_ALIVES_PER_GRACE_PERIOD: u32 = 5;
+const _: () = assert!(
+    MAX_KEEP_ALIVE_AGE.as_secs() + MAX_GRACE_PERIOD.as_secs() / KEEP_ALIVES_PER_GRACE_PERIOD as u64 <= 10 * 60,
+    "`offsets_retention` promises that an open consumer's offsets are renewed every ten minutes"
+);
 
 /// Offsets to commit, and the expected topic id of each.
 type NewOffsets<'a> = (Vec<(TopicPartition, OffsetAndMetadata)>, &'a [TopicId]);
@@ -72,7 +77,7 @@ impl GroupClient {
         // Several keep-alives fit in a grace period. They are sent even without a retention period, because the
         // coordinator may be on a node with another configuration.
         let grace_period = coordinator.offsets_retention().unwrap_or(Duration::MAX).min(MAX_GRACE_PERIOD);
-        let interval = (grace_period / 5).max(MIN_KEEP_ALIVE_INTERVAL);
+        let interval = (grace_period / KEEP_ALIVES_PER_GRACE_PERIOD).max(MIN_KEEP_ALIVE_INTERVAL);
         Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             env: Arc::clone(&base.env),

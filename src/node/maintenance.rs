@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::retention::RetentionManager;
+use super::retention::{MAX_INITIAL_DELAY, RetentionManager};
 use super::retention_holds::HeldGroupOffsets;
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::controller::client::ControllerClient;
@@ -22,23 +22,29 @@ use crate::error::{Error, Result};
 use crate::metadata::cache::MetadataCache;
 use crate::metadata::internal_topics;
 use crate::metadata::state_machine::{check_default_factor, is_internal};
+use crate::partition::MIN_CHECKPOINT_INTERVAL;
 use crate::partition::journal::ERASURE_INTERVAL;
-use crate::runtime::background_errors::report_error;
+use crate::runtime::background_errors::{ERROR_LIFETIME, report_error};
 use crate::runtime::environment::Environment;
 use crate::runtime::scheduler::{Scheduler, Worker};
 use crate::runtime::thread_group::{DiskJob, ThreadGroup};
 use crate::util::sync::Mutex;
 use crate::util::{metrics, trace};
 
-const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
-const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
+const _: () = assert!(MAINTENANCE_INTERVAL.as_millis() < ERROR_LIFETIME.as_millis(), "a lasting error would expire");
+pub(crate) const CHECKPOINT_INTERVAL: Duration = MIN_CHECKPOINT_INTERVAL;
+const _: () = assert!(CHECKPOINT_INTERVAL.as_millis() < ERROR_LIFETIME.as_millis(), "a lasting error would expire");
 const METRICS_INTERVAL: Duration = Duration::from_secs(10);
 /// The time after opening at which retention catches up, if the log was not closed.
 const CATCH_UP_DELAY: Duration = Duration::from_millis(250);
 /// A longer run has had time to join its cluster and to apply retention, whatever the check interval is.
 const SHORT_RUN: Duration = Duration::from_secs(60);
+const _: () =
+    assert!(SHORT_RUN.as_millis() > MAX_INITIAL_DELAY.as_millis(), "a run could end without applying retention");
 /// The time between attempts to store defaults. During a deploy, a node of an earlier release can still create topics.
 const DEFAULTS_INTERVAL: Duration = Duration::from_secs(5);
+const _: () = assert!(DEFAULTS_INTERVAL.as_millis() < ERROR_LIFETIME.as_millis(), "a lasting error would expire");
 
 /// Runs each periodic job at its own interval.
 pub(crate) struct Maintenance {

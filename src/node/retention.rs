@@ -21,6 +21,9 @@ use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::Mutex;
 use crate::util::trace;
 
+/// Kafka's `log.initial.task.delay.ms`. It ensures that a node that restarts often still deletes records.
+pub(super) const MAX_INITIAL_DELAY: Duration = Duration::from_secs(30);
+
 /// Runs retention, and notifies subscribers when it deletes records despite a hold.
 pub(crate) struct RetentionManager {
     env: Arc<Environment>,
@@ -51,8 +54,6 @@ impl RetentionManager {
 
     /// Implements [`LogBuilder::retention_check_interval`](crate::LogBuilder::retention_check_interval).
     pub(crate) fn set_check_interval(&self, interval: Duration) {
-        /// Kafka's `log.initial.task.delay.ms`. It ensures that a node that restarts often still deletes records.
-        const MAX_INITIAL_DELAY: Duration = Duration::from_secs(30);
         let next = self.env.clock().monotonic().after(interval.min(MAX_INITIAL_DELAY));
         *self.age_checks.lock() = AgeChecks { interval, next };
     }

@@ -144,6 +144,7 @@ pub(crate) use self::{
     write::batch_limits::BatchLimits,
     write::flush_scheduler::FlushListener,
     write::flusher::AppendTicket,
+    write::index_checkpointer::MIN_CHECKPOINT_INTERVAL,
     write::quota::{QuotaShare, QuotaUsage},
 };
 

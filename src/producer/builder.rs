@@ -12,6 +12,8 @@ use crate::error::{Error, Result};
 use crate::node::Node;
 use crate::types::{Acks, Compression};
 
+const DEFAULT_DELIVERY_TIMEOUT: Duration = Duration::from_secs(120);
+
 /// The behaviour of `send` when the producer's buffer memory is exhausted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
@@ -27,7 +29,7 @@ pub enum BufferFullPolicy {
 
 impl Default for BufferFullPolicy {
     fn default() -> Self {
-        Self::Block(Duration::from_mins(2))
+        Self::Block(DEFAULT_DELIVERY_TIMEOUT)
     }
 }
 
@@ -79,7 +81,7 @@ impl ProducerBuilder {
             acks: Acks::All,
             idempotent: true,
             linger: Duration::ZERO,
-            delivery_timeout: Duration::from_secs(120),
+            delivery_timeout: DEFAULT_DELIVERY_TIMEOUT,
             batch_size: 16 << 10,
             is_batch_size_fixed: false,
             buffer_memory: 32 << 20,

@@ -838,3 +838,5 @@ const fn rejects_offsets(error: &Error) -> bool {
 
 /// The linger time of a transactional producer. It is longer than any transaction timeout, so it never expires.
 const UNLIMITED_LINGER: Duration = Duration::from_secs(366 * 24 * 3600);
+const _: () =
+    assert!(UNLIMITED_LINGER.as_millis() > MAX_LEASED_TIMEOUT.as_millis(), "the linger could end within a transaction");

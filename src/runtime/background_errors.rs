@@ -12,7 +12,7 @@ use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 
 /// The time for which an error stays listed after it was last reported. This must exceed the interval between retries.
-const LIFETIME: Duration = Duration::from_secs(15);
+pub(crate) const ERROR_LIFETIME: Duration = Duration::from_secs(15);
 
 /// Adds an error to the background errors of an `Environment`, and logs a warning unless it was listed already.
 ///
@@ -50,7 +50,7 @@ impl BackgroundErrors {
 
     /// Lists `error`, and returns whether it is new. [`report_error`] also logs it.
     pub(crate) fn insert(&self, error: &Error) -> bool {
-        let entry = Entry { error: error.clone(), expires_at: self.clock.monotonic().after(LIFETIME) };
+        let entry = Entry { error: error.clone(), expires_at: self.clock.monotonic().after(ERROR_LIFETIME) };
         let previous = self.by_message.lock().insert(error.to_string(), entry);
         previous.is_none()
     }

@@ -11,6 +11,7 @@ use crate::clock::{Clock, ManualClock, MonotonicTime};
 const TAKEOVER_DELAY: Duration = Duration::from_secs(1);
 /// How long a call with a timeout sleeps before it skips ahead.
 const MAX_SLEEP: Duration = Duration::from_secs(2);
+const _: () = assert!(MAX_SLEEP.as_millis() >= TAKEOVER_DELAY.as_millis(), "a call would never take over the clock");
 /// The longest step in a cluster, and thus the time that a frame takes.
 const CLUSTER_STEP: Duration = Duration::from_millis(5);
 

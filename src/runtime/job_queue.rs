@@ -19,6 +19,10 @@ use crate::util::sync::{Mutex, disk_waits};
 pub(crate) const MAX_STRAGGLER_WAIT: Duration = Duration::from_millis(5);
 /// The same for bulk jobs, which are worth a message of their own. Small work may be waiting for this one.
 const MAX_BULK_STRAGGLER_WAIT: Duration = Duration::from_millis(1);
+const _: () = assert!(
+    MAX_BULK_STRAGGLER_WAIT.as_millis() <= MAX_STRAGGLER_WAIT.as_millis(),
+    "bulk jobs would prolong the whole wait"
+);
 /// The duration from which a job counts as slow.
 pub(crate) const SLOW_JOB: Duration = Duration::from_millis(3);
 

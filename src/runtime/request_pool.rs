@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::background_errors::report_error;
+use super::background_errors::{ERROR_LIFETIME, report_error};
 use super::completion::Completion;
 use super::executor::BlockingJob;
 use super::scheduled_task::ScheduledTask;
@@ -19,6 +19,7 @@ use crate::util::sync::{Condvar, Mutex, wait_for};
 
 const MAX_IDLE_TIME: Duration = Duration::from_secs(30);
 const SPAWN_RETRY_DELAY: Duration = Duration::from_secs(1);
+const _: () = assert!(SPAWN_RETRY_DELAY.as_millis() < ERROR_LIFETIME.as_millis(), "a lasting error would expire");
 /// The time without a free thread after which a pool starts a spare one.
 const SPARE_THREAD_DELAY: Duration = Duration::from_millis(250);
 

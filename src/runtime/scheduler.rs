@@ -61,7 +61,7 @@ const PANICKED: &str = "the node stopped because a background task panicked; clo
 /// The longest that the network thread waits for a frame before it checks for shutdown.
 const NETWORK_THREAD_WAIT: Duration = Duration::from_millis(100);
 /// The interval at which the standby thread runs. A stalled task delays control tasks by up to two intervals.
-const STANDBY_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const STANDBY_INTERVAL: Duration = Duration::from_millis(100);
 /// The longest that the standby thread waits for a frame while it replaces the network thread.
 const STANDBY_NETWORK_WAIT: Duration = Duration::from_millis(2);
 /// The longest that a blocking call waits for a frame if there is no network thread. The limit is short because raising

@@ -20,6 +20,8 @@ pub(crate) const RETRY_TIME: Duration = Duration::from_secs(30);
 const MIN_ATTEMPTS: u32 = 10;
 /// Limits the attempts at a store that has begun to hang.
 const MAX_RETRY_TIME: Duration = Duration::from_secs(120);
+/// The limit of a [`StoreBackoff`].
+pub(crate) const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
 /// How a bucket repeats a request that the store has failed to answer.
 #[derive(Clone, Debug, Default)]
@@ -123,7 +125,7 @@ pub(crate) struct StoreBackoff(Backoff);
 
 impl Default for StoreBackoff {
     fn default() -> Self {
-        Self(Backoff::between(Duration::from_millis(100), Duration::from_secs(5)))
+        Self(Backoff::between(Duration::from_millis(100), MAX_BACKOFF))
     }
 }
 

@@ -8,7 +8,7 @@
 //! | Find and repair corruption | [`verify::Verifier`] |
 //! | Move from or to a Kafka broker | [`KafkaImport`], [`KafkaExport`] |
 
-mod backup;
+pub(crate) mod backup;
 mod kafka_export;
 mod kafka_import;
 mod kafka_metadata;

@@ -31,11 +31,23 @@ use crate::runtime::next_deadline::earlier;
 use crate::runtime::scheduled_task::ScheduledTask;
 use crate::runtime::scheduler::Scheduler;
 use crate::state_machine::ProducerIdentity;
-use crate::transaction::state_machine::{ConnectionId, Reply, validate_id, validate_timeout};
+use crate::transaction::state_machine::{
+    ConnectionId, EXPIRY_GRACE_PERIOD, ID_EXPIRATION, REFRESH_AGE, Reply, validate_id, validate_timeout,
+};
 use crate::types::{TopicId, TopicPartition};
 
 /// The period of a lease in a standalone log. It passes only for a transaction that its producer has failed to end.
 const STANDALONE_LEASE: Duration = Duration::from_secs(10);
+
+// The state machine cannot import the interval between keep-alives, so its limits are checked here.
+const _: () = assert!(
+    KEEP_ALIVE_INTERVAL.as_millis() < EXPIRY_GRACE_PERIOD.as_millis(),
+    "an id in use could expire after a load"
+);
+const _: () = assert!(
+    REFRESH_AGE.as_millis() + KEEP_ALIVE_INTERVAL.as_millis() < ID_EXPIRATION.as_millis(),
+    "an id in use could expire before its refresh"
+);
 
 /// The entry point for transaction requests, and the owner of this node's coordinator.
 ///

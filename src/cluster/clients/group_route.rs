@@ -18,7 +18,9 @@ use crate::directory::local_topics::Topic;
 use crate::error::{Error, Result};
 use crate::group::client::{CoordinatorRoute, GroupClient, OnReply, StartedRequest};
 use crate::group::coordinator::{GroupCoordinator, GroupRequest};
-use crate::group::state_machine::{Command, Contact, GroupList, HeartbeatIntent, HeartbeatRequest, Reply};
+use crate::group::state_machine::{
+    Command, Contact, GroupList, HeartbeatIntent, HeartbeatRequest, INITIAL_HEARTBEAT_INTERVAL, Reply, SILENCE_INTERVAL,
+};
 use crate::runtime::completion::Completion;
 use crate::runtime::environment::mix_seed;
 use crate::runtime::executor::BoxFuture;
@@ -29,10 +31,17 @@ use crate::util::sync::{Mutex, Notify};
 /// A member learns that partitions have become free only from the response to a heartbeat, so it sends them at least
 /// this often.
 const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+const _: () = assert!(
+    2 * MAX_HEARTBEAT_INTERVAL.as_millis() <= SILENCE_INTERVAL.as_millis(),
+    "a running member would count as silent"
+);
 
-/// How long one attempt to join waits for the leaders of the subscribed partitions. The member repeats its request
-/// after five seconds.
+/// How long one attempt to join waits for the leaders of the subscribed partitions.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+const _: () = assert!(
+    LEADER_TIMEOUT.as_millis() < INITIAL_HEARTBEAT_INTERVAL.as_millis(),
+    "the member would repeat its request before the attempt ends"
+);
 
 /// The route to the group coordinators of a cluster.
 pub(crate) struct ClusterRoute {

@@ -14,6 +14,7 @@ use crate::error::Result;
 use crate::group::client::GroupClient;
 use crate::group::state_machine::CommittedOffsets;
 use crate::ids::PartitionId;
+use crate::node::maintenance::MAINTENANCE_INTERVAL;
 use crate::node::retention_holds::{HeldGroupOffsets, HoldingGroups};
 use crate::runtime::executor::{Executor, Task};
 use crate::types::{TopicId, TopicPartition};
@@ -23,6 +24,10 @@ use crate::util::sync::Mutex;
 /// The time for which a group's offsets remain usable after they were requested. Older offsets count as unknown,
 /// because the group's offsets may have been reset to an earlier position in the meantime.
 const MAX_OFFSET_AGE: Duration = Duration::from_secs(5);
+const _: () = assert!(
+    MAX_OFFSET_AGE.as_millis() > MAINTENANCE_INTERVAL.as_millis(),
+    "the offsets would expire before the next pass"
+);
 
 /// A request for a group's offsets.
 struct OffsetFetch {

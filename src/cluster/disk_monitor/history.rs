@@ -12,12 +12,15 @@ const WINDOW: usize = 12;
 const MIN_STALL_SAMPLES: usize = 2;
 /// The number of blocked samples in the window that make a disk stalling. Operations of up to 1 s cannot reach it.
 const MIN_BLOCKED_IF_STALLING: usize = 8;
+const _: () = assert!(MIN_BLOCKED_IF_STALLING <= WINDOW, "no disk would count as stalling");
 const MAX_BLOCKED_IF_RESPONSIVE: usize = 3;
 /// The number of quick test writes that make a disk responsive. They take longer than another node needs to notice the
 /// end of its stall, so disks that recover together never look different.
 const REQUIRED_TESTS: usize = 4;
 /// The number of samples that must contain those tests. The slack covers a change of the controller.
 const TEST_WINDOW: usize = 6;
+const _: () =
+    assert!(REQUIRED_TESTS <= TEST_WINDOW && TEST_WINDOW <= WINDOW, "the samples must have room for the tests");
 /// The number of samples without a stall after which a slow disk is used again: 30 s.
 pub(super) const RECOVERY_SAMPLES: u32 = 60;
 

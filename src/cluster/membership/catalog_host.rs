@@ -10,13 +10,14 @@ use crate::error::Result;
 use crate::metadata::feed::MetadataFeed;
 use crate::metadata::state_machine::{Command, MetadataImage, Reply};
 use crate::node::tier::catalog::{self, CatalogController};
-use crate::runtime::background_errors::report_error;
+use crate::runtime::background_errors::{ERROR_LIFETIME, report_error};
 use crate::runtime::executor::{BoxFuture, race};
 use crate::runtime::scheduler::Scheduler;
 use crate::util::sync::{self, Notify};
 
 /// Keeps the error of a controller without a store among the background errors.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+const _: () = assert!(REPORT_INTERVAL.as_millis() < ERROR_LIFETIME.as_millis(), "a lasting error would expire");
 
 pub(super) struct CatalogHost {
     scheduler: Arc<Scheduler>,

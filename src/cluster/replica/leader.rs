@@ -36,6 +36,7 @@ use super::tier_announcements::receive_fault;
 use super::work_queue::WorkQueue;
 use crate::clock::MonotonicTime;
 use crate::cluster::replication::{Fetch, FetchDecision, FetchResponse, IsrChange, IsrOutcome, LeaderOutput};
+use crate::config::ClusterConfig;
 use crate::error::{Error, OtherError, Result};
 use crate::ids::{NodeEpoch, PartitionId};
 use crate::metadata::state_machine::{PendingRemoval, is_internal};
@@ -55,6 +56,10 @@ const CATCH_UP_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const SLOW_COMMIT: Duration = Duration::from_secs(1);
 /// The time without a fetch after which a follower that cannot be elected is absent.
 const ABSENCE: Duration = Duration::from_secs(5);
+const _: () = assert!(
+    ABSENCE.as_millis() > ClusterConfig::DEFAULT_MAX_FETCH_WAIT.as_millis(),
+    "a follower would be absent during its long poll"
+);
 
 /// The leader's state within one leader epoch.
 #[derive(Debug, Default)]

@@ -34,7 +34,7 @@ use crate::partition::{Partition, Patch, RepairStep, ScrubCursor, ScrubStep, Seg
 use crate::protocol::{
     DeletedBatchesRequest, DeletedBatchesResponse, RepairFetchRequest, RepairFetchResponse, Request,
 };
-use crate::runtime::background_errors::report_error;
+use crate::runtime::background_errors::{ERROR_LIFETIME, report_error};
 use crate::runtime::executor::{Executor, Task};
 use crate::types::{NodeId, Offset};
 use crate::util::collections::{SortedMap, SortedSet};
@@ -43,6 +43,7 @@ use crate::util::{metrics, trace};
 
 /// The pause between rounds, which limits the cost of a repair that cannot succeed yet.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const _: () = assert!(RETRY_INTERVAL.as_millis() < ERROR_LIFETIME.as_millis(), "a lasting error would expire");
 
 /// Repairs one segment at a time.
 pub(super) struct Repairer {
@@ -493,6 +494,7 @@ impl SourceScrubber {
     fn is_intact(&self, replica: &Arc<ClusterReplica>) -> Result<bool> {
         /// Scrubbing can outlast the request, so its result also applies to the retries within this time.
         const VALID_FOR: Duration = Duration::from_secs(60);
+        const _: () = assert!(VALID_FOR.as_millis() > RETRY_INTERVAL.as_millis(), "every retry would scrub again");
         const STEP_BYTES: u64 = 16 << 20;
 
         let partition = replica.partition();

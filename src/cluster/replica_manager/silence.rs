@@ -20,6 +20,7 @@ const SAMPLES_PER_SESSION: u32 = 6;
 const SAMPLES_UNTIL_SILENT: u32 = SAMPLES_PER_SESSION + 1;
 /// An idle follower's fetches are about one sample apart, so it needs no pings.
 const SAMPLES_UNTIL_PING: u32 = 2;
+const _: () = assert!(SAMPLES_UNTIL_PING < SAMPLES_UNTIL_SILENT, "a follower would count as silent without a ping");
 
 /// Counts samples rather than time, so that a pause of this node does not look like the silence of others.
 #[derive(Default)]

@@ -15,7 +15,7 @@ use crate::config::invalid_setting;
 use crate::panic_guard::PanicGuard;
 use crate::runtime::background_errors::report_error;
 use crate::runtime::environment::Environment;
-use crate::runtime::scheduler::Watchdog;
+use crate::runtime::scheduler::{STANDBY_INTERVAL, Watchdog};
 use crate::types::NodeId;
 use crate::util::sync::Mutex;
 
@@ -23,6 +23,9 @@ const ALLOWANCE_PER_CALL: Duration = Duration::from_millis(10);
 const MAX_BLOCKED_TIME: Duration = Duration::from_millis(750);
 /// A pause counts as twice this interval.
 const STEP_INTERVAL: Duration = Duration::from_millis(125);
+const _: () = assert!(2 * STEP_INTERVAL.as_millis() < MAX_BLOCKED_TIME.as_millis(), "one pause would be reported");
+const _: () =
+    assert!(2 * STEP_INTERVAL.as_millis() > STANDBY_INTERVAL.as_millis(), "the watchdog's steps would count as pauses");
 
 /// The application's transport, and the name of its type. Errors do not use its `Debug` output, which could contain
 /// secrets, or need a lock that a blocked call holds.

@@ -15,7 +15,7 @@ use super::subscription_state::TopicPartitionState;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::group::state_machine::{PartitionSet, PendingRevocation};
-use crate::runtime::background_errors::report_error;
+use crate::runtime::background_errors::{ERROR_LIFETIME, report_error};
 use crate::runtime::next_deadline::earlier;
 use crate::types::TopicPartition;
 use crate::util::sync::listener_waker;
@@ -23,6 +23,7 @@ use crate::util::sync::listener_waker;
 /// The longest time between two searches for records that stay unfinished. A background error expires unless it is
 /// reported again.
 const MAX_REPORT_INTERVAL: Duration = Duration::from_secs(5);
+const _: () = assert!(MAX_REPORT_INTERVAL.as_millis() < ERROR_LIFETIME.as_millis(), "a lasting error would expire");
 
 /// A record is reported once it has failed this many times.
 const FAILURES_TO_REPORT: u32 = 10;

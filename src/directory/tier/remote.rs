@@ -14,19 +14,21 @@ use crate::config::TieringConfig;
 use crate::error::{Error, Result, TierProblem};
 use crate::metadata::cache::MetadataCache;
 use crate::partition::{CopySource, LastWrite, Partition};
-use crate::runtime::background_errors::report_error;
+use crate::runtime::background_errors::{ERROR_LIFETIME, report_error};
 use crate::runtime::environment::Environment;
 use crate::runtime::executor::Executor;
 use crate::runtime::request_pool::RequestPool;
 use crate::runtime::scheduler::Scheduler;
 use crate::tiering::bucket::{Bucket, Replacement};
 use crate::tiering::format::{Manifest, PartitionPrefix};
-use crate::tiering::retries::{Pause, RetryMode, StoreBackoff};
+use crate::tiering::retries::{MAX_BACKOFF, Pause, RetryMode, StoreBackoff};
 use crate::tiering::store::{ObjectStore, ObjectVersion};
 use crate::types::{Offset, TopicPartition};
 
 /// A request is reported once its pauses have grown to this length.
 const REPORTED_PAUSE: Duration = Duration::from_secs(1);
+const _: () = assert!(REPORTED_PAUSE.as_millis() <= MAX_BACKOFF.as_millis() / 2, "jitter would hide a lasting error");
+const _: () = assert!(MAX_BACKOFF.as_millis() < ERROR_LIFETIME.as_millis(), "a lasting error would expire");
 
 /// The options of a node that concern tiered storage.
 #[derive(Clone, Debug, Default)]

@@ -48,9 +48,11 @@ const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A smaller part of the grace period is not worth a write.
 const MIN_STORED_GRACE: Duration = Duration::from_secs(15);
+const _: () =
+    assert!(MIN_STORED_GRACE.as_millis() <= MIN_CHECK_INTERVAL.as_millis(), "the second check would store nothing");
 
 /// A keep-alive renews the offsets whose last use is this old, or an eighth of the retention period if that is less.
-const MAX_KEEP_ALIVE_AGE: Duration = Duration::from_secs(480);
+pub(crate) const MAX_KEEP_ALIVE_AGE: Duration = Duration::from_secs(480);
 
 /// What a check does with an offset.
 enum Verdict {

@@ -46,7 +46,7 @@ use crate::util::random::Random;
 pub(crate) const DEFAULT_MAX_POLL_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Heartbeat interval used until the coordinator's first response.
-const INITIAL_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const INITIAL_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Delay before the next heartbeat after a retriable error.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);

@@ -124,13 +124,15 @@ use crate::state_machine::{
 use crate::types::{Offset, ProducerId, TopicPartition};
 
 pub(crate) use self::{commits::check_offsets, protocol::Incarnation};
+#[cfg(feature = "cluster")]
+pub(crate) use self::{member::INITIAL_HEARTBEAT_INTERVAL, sweep::SILENCE_INTERVAL};
 pub(crate) use self::{protocol::PatternScope, topics::compile_pattern_within};
 pub(crate) use classic::{
     ClassicGroupRecord, ClassicMemberRecord, ClassicReply, ClassicRequest, JoinRequest, MemberName, NameProblem,
     Protocol, SyncRequest,
 };
 pub(crate) use codec::{decode_partitions, encode_partitions};
-pub(crate) use expire::MAX_GRACE_PERIOD;
+pub(crate) use expire::{MAX_GRACE_PERIOD, MAX_KEEP_ALIVE_AGE};
 pub(crate) use member::{
     AssignmentChanges, Contact, DEFAULT_MAX_POLL_INTERVAL, MemberConfig, MemberStateMachine, PendingRevocation,
 };

@@ -34,7 +34,7 @@ const TOMBSTONES_PER_MEMBER: usize = 3;
 
 /// How often the rest of a silent member's session is stored. A running member of a cluster sends two heartbeats in
 /// that time.
-const SILENCE_INTERVAL: Duration = Duration::from_secs(2);
+pub(crate) const SILENCE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Once a tick has this many bytes of silent members' records, the other members wait for the next tick.
 const MAX_SILENCE_BYTES: usize = 256 << 10;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use crate::directory::tier::catalog_gate::CatalogGate;
 use crate::error::Error;
 use crate::partition::{Destruction, Partition};
-use crate::runtime::background_errors::report_error;
+use crate::runtime::background_errors::{ERROR_LIFETIME, report_error};
 use crate::tiering::bucket::{Bucket, is_fault};
 use crate::tiering::format::PartitionPrefix;
 use crate::tiering::manifest_reader::{ManifestReader, manifest_gone, manifest_outdated};
@@ -21,6 +21,7 @@ use crate::util::sync::Mutex;
 
 /// The time between attempts to evict while the store is unavailable.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+const _: () = assert!(RETRY_DELAY.as_millis() < ERROR_LIFETIME.as_millis(), "a lasting error would expire");
 
 /// The work on one replica, which lasts while it has faults or an eviction is due.
 pub(super) struct Inspection {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::catalog::{self, ControllerLink};
 use super::inspection::Inspection;
 use super::upload::led_partition::LedPartition;
-use super::upload::output_barrier::RoundRunner;
+use super::upload::output_barrier::{MIN_UPLOAD_INTERVAL, RoundRunner};
 use super::upload::resources::CopyResources;
 use super::upload::uploader::Uploader;
 use super::{attach, startup};
@@ -21,7 +21,7 @@ use crate::directory::tier::catalog_gate::CatalogGate;
 use crate::error::{Error, ErrorKind, Result, TierProblem};
 use crate::node::fetch::partition_client::PartitionClient;
 use crate::partition::Partition;
-use crate::runtime::background_errors::report_error;
+use crate::runtime::background_errors::{ERROR_LIFETIME, report_error};
 use crate::runtime::executor::{Task, race};
 use crate::tiering::format::{CATALOG_KEY, PartitionPrefix, tier_prefix};
 use crate::tiering::retries::StoreBackoff;
@@ -31,7 +31,8 @@ use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 
 /// The interval at which the uploaders look for new records. Appends do not wake them, and so cost nothing extra.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = MIN_UPLOAD_INTERVAL;
+const _: () = assert!(POLL_INTERVAL.as_millis() < ERROR_LIFETIME.as_millis(), "a lasting error would expire");
 
 /// Starts and stops the uploaders as topics and leaders change. Kafka: the leader tasks of `RemoteLogManager`.
 pub(crate) struct UploadManager {

@@ -12,6 +12,7 @@ use crate::clock::{Clock, ClockReading, MonotonicTime};
 const NEW_WORK_TIME: Duration = Duration::from_secs(1);
 /// After this time, the round is abandoned. The segments that it has already replaced stay compacted.
 const TOTAL_TIME: Duration = Duration::from_secs(5);
+const _: () = assert!(NEW_WORK_TIME.as_millis() < TOTAL_TIME.as_millis(), "the last work would have no time to finish");
 
 /// The time that all partitions of one close share.
 pub(crate) struct CloseBudget<'a> {

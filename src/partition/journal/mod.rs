@@ -90,6 +90,7 @@ const MAX_CHECKPOINT_WAIT: Duration = Duration::from_millis(20);
 
 /// The interval between erasures. A deleted record must leave the journal within an hour, even if one of them fails.
 pub(crate) const ERASURE_INTERVAL: Duration = Duration::from_secs(20 * 60);
+const _: () = assert!(2 * ERASURE_INTERVAL.as_secs() < 3600, "a deleted record could stay for over an hour");
 
 /// Calls an operation with each index below a count, possibly on several threads, and waits for all calls.
 pub(crate) type Overlap = Box<dyn Fn(usize, &(dyn Fn(usize) + Sync)) + Send + Sync>;

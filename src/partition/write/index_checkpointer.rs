@@ -28,7 +28,7 @@ use crate::util::random::Random;
 use crate::util::trace;
 
 /// A log saves its recovery points this often, even if a partition's checkpoint interval is shorter.
-const MIN_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const MIN_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of checkpoint intervals from one turn of a partition to the next.
 const INTERVALS_PER_TURN: u32 = 2;
 /// One in this many turns accepts [`Growth::Small`].

@@ -13,15 +13,20 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::call_order::{Call, Subject};
+use crate::config::ClusterConfig;
 use crate::error::{Error, Result};
 use crate::runtime::executor::race;
 use crate::runtime::scheduler::Scheduler;
 
 /// Long enough for the response to a request that is in flight, and shorter than the timeout of one that is lost.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
+const _: () = assert!(
+    GRACE_PERIOD.as_millis() < ClusterConfig::DEFAULT_REQUEST_TIMEOUT.as_millis(),
+    "a lost request would delay the next call until it times out"
+);
 
 /// Replaces `api_timeout` in a standalone log. An earlier call can run the application's code, which may hang.
-const STANDALONE_TIMEOUT: Duration = Duration::from_secs(60);
+const STANDALONE_TIMEOUT: Duration = ClusterConfig::DEFAULT_API_TIMEOUT;
 
 /// A call's place among those on its subject. The call has finished when this is dropped.
 pub(crate) struct Turn {

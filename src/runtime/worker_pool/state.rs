@@ -23,6 +23,7 @@ pub(super) const RAMP_UP_DELAY: Duration = Duration::from_micros(500);
 pub(super) const WATCH_INTERVAL: Duration = Duration::from_millis(1);
 /// The time after which a job no longer counts towards the size of its pool.
 pub(super) const STALLED_AFTER: Duration = Duration::from_millis(100);
+const _: () = assert!(STALLED_AFTER.as_millis() >= WATCH_INTERVAL.as_millis(), "a job would stall while it is active");
 pub(super) const SPAWN_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The threads of a pool, and the jobs `J` that wait for them.

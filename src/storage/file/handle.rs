@@ -65,6 +65,7 @@ const MIN_MAPPED_BYTES: u64 = 64 << 10;
 /// The longest time for which unsynced writes continue without a check that the file is still at its path. The public
 /// documentation promises one second. This value is lower because `coarse_monotonic` lags behind the real time.
 const PATH_CHECK_INTERVAL: Duration = Duration::from_millis(950);
+const _: () = assert!(PATH_CHECK_INTERVAL.as_millis() < 1000, "the documentation promises one second");
 
 /// Zeros are written in blocks of this size.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];

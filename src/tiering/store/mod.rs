@@ -8,6 +8,7 @@ pub(crate) mod guarded;
 pub(super) mod memory;
 
 use std::ops::Range;
+use std::time::Duration;
 use std::{fmt, io};
 
 use bytes::Bytes;
@@ -15,6 +16,8 @@ use bytes::Bytes;
 /// Larger objects are not read into memory. The log writes none, and S3 would not accept one in a single request.
 const MAX_OBJECT_BYTES: u64 = 5 << 30;
 const OBJECT_TOO_LARGE: &str = "the object is larger than any that a log writes";
+/// Google Cloud Storage allows one write to an object in this time, and rejects others with the status 429.
+pub(crate) const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A bucket, or a prefix in one, that holds the tiered data of one log.
 ///

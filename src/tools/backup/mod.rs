@@ -42,7 +42,7 @@ mod partition_copy;
 #[cfg(feature = "tiering")]
 mod remote_copy;
 mod segment_copy;
-mod source_node;
+pub(crate) mod source_node;
 mod staging;
 
 use std::mem;

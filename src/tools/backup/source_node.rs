@@ -18,15 +18,17 @@ use crate::node::Node;
 use crate::partition::Partition;
 use crate::storage::checkpoint::properties;
 use crate::storage::directory::lock_if_log;
+use crate::tools::read_only::freshness::CHECKPOINT_DELAY;
 use crate::tools::read_only::stored_log::StoredLog;
 use crate::types::{NodeId, Offset, TopicId, TopicPartition};
 use crate::util::collections::SortedSet;
 use crate::util::sync::Signal;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The longest wait for a node in another process. By default, it stores its high watermarks within 10 s, and confirms
-/// its metadata log twice within 4 s.
-const OTHER_PROCESS_TIMEOUT: Duration = Duration::from_secs(30);
+/// The longest wait for a node in another process to store its high watermarks, or to confirm its metadata log twice.
+pub(crate) const OTHER_PROCESS_TIMEOUT: Duration = Duration::from_secs(30);
+const _: () =
+    assert!(OTHER_PROCESS_TIMEOUT.as_millis() > CHECKPOINT_DELAY.as_millis(), "a healthy node would look stalled");
 /// Ends that wait even if the clock stands still.
 const MAX_POLLS: u128 = OTHER_PROCESS_TIMEOUT.as_millis() / POLL_INTERVAL.as_millis();
 

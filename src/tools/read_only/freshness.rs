@@ -2,16 +2,20 @@
 
 use std::time::Duration;
 
+use crate::config::PartitionConfig;
 use crate::directory::backup_dir::backup_info;
 use crate::directory::log_dir::META_PROPERTIES_FILE;
 use crate::error::{Error, Result};
+use crate::node::maintenance::CHECKPOINT_INTERVAL;
 use crate::storage::checkpoint::{clean_shutdown_file, properties};
 use crate::storage::directory::{LOCK_FILE_NAME, if_exists, is_seen_locked, list, list_if_exists};
 use crate::tools::read_only::stored_log::StoredLog;
 use crate::types::Timestamp;
 
-/// A running node stores the high watermark of each replica within this time.
-const CHECKPOINT_DELAY: Duration = Duration::from_secs(10);
+/// By default, a running node stores the high watermark of each replica within this time. The replica first passes it
+/// to the log, which then saves its checkpoints.
+pub(crate) const CHECKPOINT_DELAY: Duration =
+    PartitionConfig::DEFAULT_CHECKPOINT_INTERVAL.saturating_add(CHECKPOINT_INTERVAL);
 
 /// How current the answers of a [`ReadOnlyLog`](crate::tools::ReadOnlyLog) are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

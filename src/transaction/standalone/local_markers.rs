@@ -18,7 +18,7 @@ use crate::directory::replica::Replica;
 use crate::error::Error;
 use crate::group::coordinator::GroupCoordinator;
 use crate::record::control::TransactionVersion;
-use crate::runtime::background_errors::report_error;
+use crate::runtime::background_errors::{ERROR_LIFETIME, report_error};
 use crate::runtime::environment::Environment;
 use crate::runtime::scheduler::COMPLETION_POLL_INTERVAL;
 use crate::transaction::context::PendingMarkers;
@@ -27,6 +27,7 @@ use crate::types::TopicPartition;
 
 /// The delay before a failed marker write is retried.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+const _: () = assert!(RETRY_BACKOFF.as_millis() < ERROR_LIFETIME.as_millis(), "a lasting error would expire");
 
 /// The components that markers are written to.
 pub(super) struct MarkerTargets {

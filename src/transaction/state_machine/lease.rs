@@ -11,6 +11,7 @@
 use std::time::Duration;
 
 use crate::clock::MonotonicTime;
+use crate::config::ClusterConfig;
 
 /// The interval at which a producer renews the lease of its transaction.
 pub(crate) const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
@@ -18,9 +19,15 @@ pub(crate) const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 /// The time within which a live producer renews its lease. A shorter silence is not stored, and a new coordinator waits
 /// for at least this long.
 const GRACE_PERIOD: Duration = Duration::from_secs(3);
+const _: () = assert!(GRACE_PERIOD.as_millis() > RENEWAL_INTERVAL.as_millis(), "a live producer would count as silent");
+const _: () = assert!(
+    GRACE_PERIOD.as_millis() < ClusterConfig::MIN_MEMBER_SESSION_TIMEOUT.as_millis(),
+    "the shortest lease in a cluster could store no silence"
+);
 
 /// The stored silence is a multiple of this.
 const SILENCE_STEP: Duration = Duration::from_secs(1);
+const _: () = assert!(SILENCE_STEP.as_millis() == 1000, "`lease_to_store` rounds down to whole seconds");
 
 /// The stored part of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -67,6 +67,10 @@ pub(crate) const MAX_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(15 * 60
 /// The longest timeout that a record can store. A transaction with a lease may last this long, because the death of its
 /// producer ends it earlier.
 pub(crate) const MAX_LEASED_TIMEOUT: Duration = Duration::from_millis(i32::MAX as u64);
+const _: () = assert!(
+    MAX_TRANSACTION_TIMEOUT.as_millis() <= MAX_LEASED_TIMEOUT.as_millis(),
+    "a record could not store the timeout"
+);
 
 /// The time after which an unused id is removed (Kafka: `transactional.id.expiration.ms`).
 pub(crate) const ID_EXPIRATION: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -76,10 +80,10 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The time from a load until the first scan for expired ids. It exceeds the interval between keep-alives, so that
 /// every open producer shows first that it is alive, even after a long outage or with a wrong wall clock.
-const EXPIRY_GRACE_PERIOD: Duration = Duration::from_secs(15 * 60);
+pub(crate) const EXPIRY_GRACE_PERIOD: Duration = Duration::from_secs(15 * 60);
 
 /// The age at which a keep-alive rewrites the record of an unused id.
-const REFRESH_AGE: Duration = Duration::from_secs(24 * 3600);
+pub(crate) const REFRESH_AGE: Duration = Duration::from_secs(24 * 3600);
 
 /// A request to the transaction coordinator. The `id` and `ids` fields are transactional ids.
 #[derive(Clone, Debug, PartialEq, Eq)]

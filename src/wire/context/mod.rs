@@ -5,7 +5,7 @@ pub(super) mod blocking_calls;
 pub(super) mod offset_connections;
 mod patterns;
 pub(super) mod quotas;
-mod time_limit;
+pub(super) mod time_limit;
 pub(super) mod topic_producer;
 pub(super) mod user_state;
 

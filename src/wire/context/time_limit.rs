@@ -8,7 +8,8 @@ use crate::error::{Error, Result};
 use crate::runtime::executor::{Executor, yield_now};
 
 /// The timeout of a request that has none of its own. It is below the 30 s after which clients give up by default.
-pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(25);
+pub(in crate::wire) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(25);
+const _: () = assert!(DEFAULT_TIMEOUT.as_secs() < 30, "clients would give up before the response");
 /// The longest timeout that a client can choose.
 pub(super) const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time after which a request lets others use its thread.

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::time_limit::MAX_TIMEOUT;
 use crate::clock::MonotonicTime;
 use crate::config::TopicConfig;
 use crate::error::{Error, Result};
@@ -33,6 +34,7 @@ const MIN_MEASURED_BYTES: usize = 1 << 20;
 const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
 /// The time for which an item counts although it does not exist, because its request may yet create it.
 const CREATION_TIME: Duration = Duration::from_secs(120);
+const _: () = assert!(CREATION_TIME.as_millis() > MAX_TIMEOUT.as_millis(), "a slow request could evade the limits");
 /// The time for which offsets count that this node cannot measure.
 const REMOTE_OFFSETS_TIME: Duration = Duration::from_hours(24);
 

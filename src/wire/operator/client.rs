@@ -32,6 +32,7 @@ use crate::record::builder::{BatchBuilder, Record};
 #[cfg(feature = "tiering")]
 use crate::tiering::{AttachMode, AttachReport};
 use crate::types::{NodeId, Offset, Timestamp, TopicId, TopicPartition};
+use crate::wire::context::time_limit::DEFAULT_TIMEOUT;
 use crate::wire::sasl::mechanism::SaslMechanism;
 use crate::wire::sasl::scram::ScramClient;
 use crate::wire::security::Operation;
@@ -41,7 +42,7 @@ use crate::wire::{codes, configs};
 const MAX_RESPONSE_BYTES: u32 = 256 << 20;
 
 /// The timeout in Kafka's requests. It equals that of the server for taffrail's own requests.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
+const REQUEST_TIMEOUT: Duration = DEFAULT_TIMEOUT;
 
 type Result<T> = std::result::Result<T, AdminError>;
 

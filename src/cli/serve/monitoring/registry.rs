@@ -13,8 +13,14 @@ use metrics::atomics::AtomicU64;
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Label, Metadata, Recorder, SharedString, Unit};
 use parking_lot::Mutex;
 
+use super::LAG_INTERVAL;
+
 /// The series of a partition are updated every 10 seconds, until its replica moves away.
 const PARTITION_SERIES_LIFETIME: Duration = Duration::from_secs(60);
+const _: () = assert!(
+    PARTITION_SERIES_LIFETIME.as_millis() > LAG_INTERVAL.as_millis(),
+    "a series would expire between its updates"
+);
 /// The series of an idle group are updated as rarely as once an hour, until the group is deleted.
 const GROUP_SERIES_LIFETIME: Duration = Duration::from_secs(7200);
 

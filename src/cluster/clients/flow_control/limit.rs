@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::clock::MonotonicTime;
+use crate::config::ClusterConfig;
 
 const INITIAL_BYTES: usize = 64 << 10;
 /// The lowest limit. Fewer bytes than this are never the reason why a batch is late.
@@ -12,8 +13,8 @@ pub(super) const MIN_BYTES: usize = 8 << 10;
 const MAX_GROWTH: usize = 8;
 /// The time that a batch may take, in addition to three round trips of the empty path.
 const QUEUE_TIME: Duration = Duration::from_millis(400);
-/// Half of the default session timeout.
-const MAX_TARGET: Duration = Duration::from_millis(1500);
+/// The limit on the time that a batch may take.
+const MAX_TARGET: Duration = ClusterConfig::DEFAULT_SESSION_TIMEOUT.checked_div(2).expect("the divisor is not zero");
 /// A measurement counts for the period in which it was made, and for the next one.
 const PERIOD: Duration = Duration::from_secs(10);
 /// The backlog that producers may have on a path that has carried nothing yet.

@@ -16,10 +16,14 @@ use crate::cluster::membership::publisher::MetadataPublisher;
 use crate::directory::log_dir::META_PROPERTIES_FILE;
 use crate::error::{Error, Result};
 use crate::protocol::{FetchMetadataRequest, QuorumState};
+#[cfg(feature = "tools")]
+use crate::tools::backup::source_node::OTHER_PROCESS_TIMEOUT;
 use crate::types::Offset;
 use crate::util::trace;
 
 const INTERVAL: Duration = Duration::from_secs(2);
+#[cfg(feature = "tools")]
+const _: () = assert!(2 * INTERVAL.as_millis() < OTHER_PROCESS_TIMEOUT.as_millis(), "a backup would give up too soon");
 
 /// Never returns.
 pub(in crate::cluster::membership) async fn run(host: Arc<QuorumHost>, publisher: Arc<MetadataPublisher>) {

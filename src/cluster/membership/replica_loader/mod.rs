@@ -45,7 +45,7 @@ use crate::metadata::state_machine::{
     MetadataImage, PartitionImage, PartitionOrigin, ReplicaCondition, ReplicaReport, TopicImage,
 };
 use crate::partition::Partition;
-use crate::runtime::background_errors::report_error;
+use crate::runtime::background_errors::{ERROR_LIFETIME, report_error};
 use crate::runtime::scheduler::Scheduler;
 use crate::types::{NodeId, Offset, TopicId, TopicPartition};
 use crate::util::backoff::Backoff;
@@ -56,6 +56,7 @@ use crate::util::{sync, trace};
 const MAX_NEW_REPLICAS_PER_ROUND: usize = 256;
 /// The pause before a failed disk operation is repeated.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const _: () = assert!(RETRY_INTERVAL.as_millis() < ERROR_LIFETIME.as_millis(), "a lasting error would expire");
 /// The pauses between the rounds that look for the result of a job or a removal.
 const POLL_BACKOFF: Backoff = Backoff::starting_at(Duration::from_millis(1));
 

@@ -29,9 +29,14 @@ use crate::util::mutants;
 
 /// The number of ticks between a leader's heartbeats.
 pub(super) const HEARTBEAT_TICKS: u16 = 10;
+const _: () = assert!(HEARTBEAT_TICKS < ELECTION_TICKS, "the voters would replace a healthy leader");
 /// The most ticks by which the timers advance at once. A longer gap is time in which this node could not listen to the
 /// others, for example because it was writing its vote.
 const MAX_TICKS_PER_STEP: usize = 2 * HEARTBEAT_TICKS as usize;
+const _: () = assert!(
+    MAX_TICKS_PER_STEP + (HEARTBEAT_TICKS as usize) < ELECTION_TICKS as usize,
+    "a single gap could start an election"
+);
 const MAX_APPENDS_IN_FLIGHT: usize = 16;
 /// The largest term increase that one message may cause. It exceeds the number of elections that a member can plausibly
 /// miss. Without a limit, one bad message could use up all the epochs.

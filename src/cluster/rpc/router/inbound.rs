@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use super::envelope::{CallId, NO_SESSION, Query, RawRequest, RawResponse, Reply, Window, payload_len, response_len};
+use super::status_schedule::{MAX_DELAY, MAX_EXPECTED_DURATION};
 use crate::clock::MonotonicTime;
 use crate::cluster::transport::MAX_FRAME_BYTES;
 use crate::types::NodeId;
@@ -24,6 +25,11 @@ const MAX_REQUEST_BYTES_PER_API: usize = 2 * MAX_FRAME_BYTES;
 /// The time that a response stays cached if the caller never acknowledges it. Responses must expire, because they can
 /// keep deleted segments memory-mapped.
 pub(super) const RESPONSE_RETENTION: Duration = Duration::from_secs(5);
+const _: () = assert!(
+    RESPONSE_RETENTION.as_millis() > MAX_DELAY.as_millis()
+        && RESPONSE_RETENTION.as_millis() > MAX_EXPECTED_DURATION.as_millis(),
+    "a lost response would expire before the first status query"
+);
 /// The limit on the total size of a session's large responses.
 const MAX_CACHED_BYTES: usize = MAX_FRAME_BYTES;
 /// A response up to this size is always cached, and is repeated for every status query.

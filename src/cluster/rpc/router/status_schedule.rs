@@ -17,8 +17,9 @@ pub(super) const QUERY_INTERVAL: Duration = Duration::from_millis(100);
 /// The time for which a lost frame makes further losses likely.
 const LOSS_MEMORY: Duration = Duration::from_secs(5);
 /// The longest delay, except for that of a long poll on a slow link. It limits the wait for a lost frame.
-const MAX_DELAY: Duration = Duration::from_millis(300);
-const MAX_EXPECTED_DURATION: Duration = Duration::from_secs(1);
+pub(super) const MAX_DELAY: Duration = Duration::from_millis(300);
+const _: () = assert!(MIN_DELAY.as_millis() <= MAX_DELAY.as_millis(), "`clamp` would panic");
+pub(super) const MAX_EXPECTED_DURATION: Duration = Duration::from_secs(1);
 /// An expected duration is halved at most once in this time.
 const HALF_LIFE: Duration = Duration::from_secs(1);
 

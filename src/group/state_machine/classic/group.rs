@@ -26,6 +26,10 @@ use crate::util::collections::{SortedMap, SortedSet};
 /// Kafka's defaults for `group.min.session.timeout.ms` and `group.max.session.timeout.ms`.
 const MIN_SESSION_TIMEOUT: Duration = Duration::from_secs(6);
 const MAX_SESSION_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+const _: () = assert!(
+    MIN_SESSION_TIMEOUT.as_secs() == 6 && MAX_SESSION_TIMEOUT.as_secs() == 30 * 60,
+    "the message of `InvalidSessionTimeout` names these limits"
+);
 
 /// The maximum number of protocols of a member. Selecting one takes quadratic time.
 const MAX_PROTOCOLS: usize = 32;

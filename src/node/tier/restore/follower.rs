@@ -19,7 +19,7 @@ use crate::group::coordinator::GroupCoordinator;
 use crate::metadata::cache::MetadataCache;
 use crate::metadata::state_machine::{BucketIdentity, Command};
 use crate::partition::Partition;
-use crate::runtime::background_errors::report_error;
+use crate::runtime::background_errors::{ERROR_LIFETIME, report_error};
 use crate::runtime::executor::{BoxFuture, join_all};
 use crate::tiering::bucket::Bucket;
 use crate::tiering::format::{CATALOG_KEY, Catalog, Manifest, PartitionPrefix};
@@ -28,8 +28,10 @@ use crate::util::collections::SortedMap;
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(30);
+const _: () = assert!(MIN_POLL_INTERVAL.as_millis() <= MAX_POLL_INTERVAL.as_millis(), "`clamp` would panic");
 /// The longest interval after a failure. It keeps the error among the background errors while its cause lasts.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const _: () = assert!(RETRY_INTERVAL.as_millis() < ERROR_LIFETIME.as_millis(), "a lasting error would expire");
 
 /// The time at which the manifests of each tier are read next.
 type Schedule = SortedMap<TierId, MonotonicTime>;

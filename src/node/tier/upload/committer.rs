@@ -19,13 +19,14 @@ use crate::tiering::bucket::{Replacement, Stored, is_fault};
 use crate::tiering::format::{Encoded, Manifest};
 use crate::tiering::manifest_reader::{manifest_gone, manifest_replaced};
 use crate::tiering::retries::StoreBackoff;
+use crate::tiering::store::WRITE_INTERVAL;
 use crate::types::Offset;
 use crate::util::invariant::debug_invariant;
 use crate::util::mutants;
 use crate::util::sync::Mutex;
 
-/// Google Cloud Storage allows one write per second to the same object.
-const MIN_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
+/// Every commit writes the same object.
+const MIN_COMMIT_INTERVAL: Duration = WRITE_INTERVAL;
 
 /// Writes the manifest of one partition under one claim. Its methods fail only if the claim is lost.
 pub(crate) struct Committer {

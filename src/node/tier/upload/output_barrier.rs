@@ -27,8 +27,8 @@ use crate::util::sync::{Mutex, Notify};
 /// The interval at which a round asks the leaders that are behind.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const METADATA_TIMEOUT: Duration = Duration::from_secs(10);
-/// Uploaders look for work once a second, so a shorter upload interval has the same effect as this one.
-const MIN_UPLOAD_INTERVAL: Duration = Duration::from_secs(1);
+/// Uploaders look for work this often, so a shorter upload interval has the same effect as this one.
+pub(crate) const MIN_UPLOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of upload intervals after which the offsets stop waiting. They cannot be compacted before their upload,
 /// so a stuck partition would otherwise fill the disk.
 const MAX_INTERVALS: u32 = 3;

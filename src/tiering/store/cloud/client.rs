@@ -16,7 +16,9 @@ use tokio::time::{sleep, timeout};
 
 use super::failure::Failure;
 use super::response::Response;
-use crate::tiering::store::{MAX_OBJECT_BYTES, OBJECT_TOO_LARGE, Object, ObjectVersion, PutCondition, PutOutcome};
+use crate::tiering::store::{
+    MAX_OBJECT_BYTES, OBJECT_TOO_LARGE, Object, ObjectVersion, PutCondition, PutOutcome, WRITE_INTERVAL,
+};
 
 /// The number of keys that S3 and GCS return for one request.
 const KEYS_PER_LIST: usize = 1000;
@@ -26,8 +28,6 @@ const MAX_TIMEOUTS_WITHOUT_KEY: u32 = 100;
 const UPLOAD_BYTES_PER_TIMEOUT: usize = 4 << 20;
 /// The most memory that a response gets before its bytes have arrived.
 const MAX_RESERVED_BYTES: usize = 8 << 20;
-/// GCS allows one write to an object in this time, and rejects others with the status 429.
-const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 /// Lets the nodes of a cluster take turns when they all probe the store.
 const MAX_THROTTLED_RETRIES: u32 = 10;
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::request::{Handle, find_topic};
 use super::topics::leader_stats;
 use crate::clock::MonotonicTime;
+use crate::config::ClusterConfig;
 use crate::directory::local_topics::Topic;
 use crate::error::{Error, Result};
 use crate::node::Node;
@@ -17,6 +18,7 @@ use crate::record::builder::Record;
 use crate::wire::codes;
 use crate::wire::context::RequestContext;
 use crate::wire::context::quotas::QuotaType;
+use crate::wire::context::time_limit::DEFAULT_TIMEOUT;
 use crate::wire::context::topic_producer::TopicProducer;
 use crate::wire::context::user_state::{Item, MAX_SMALL_SEGMENT_BYTES};
 use crate::wire::operator::messages::{Failure, ProduceRecords, Produced};
@@ -26,6 +28,11 @@ use crate::wire::security::Operation;
 
 /// Outlasts an election, and ends before a client gives up on the response.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);
+const _: () = assert!(
+    DELIVERY_TIMEOUT.as_millis() > ClusterConfig::DEFAULT_SESSION_TIMEOUT.as_millis(),
+    "a write would fail before a dead leader is replaced"
+);
+const _: () = assert!(DELIVERY_TIMEOUT.as_millis() < DEFAULT_TIMEOUT.as_millis(), "the client could give up first");
 const BATCH_BYTES: usize = 16 << 10;
 const BUFFER_MEMORY: usize = 32 << 20;
 
