@@ -277,14 +277,15 @@ impl LogManager {
         for partition in self.all_partitions(&topics) {
             partition.maintenance().stage_checkpoints()?;
         }
-        if !self.all_partitions(&topics).into_iter().any(|partition| partition.dir().has_unmanaged_files()) {
+        if !self.all_partitions(&topics).into_iter().any(|partition| partition.dir().checkpoints.has_unmanaged_files())
+        {
             // Maintenance saves the checkpoints once there is space.
             skip_if_disk_full(self.checkpoints.save())?;
             return Ok(());
         }
         self.checkpoints.save()?;
         for partition in self.all_partitions(&topics) {
-            partition.dir().remove_unmanaged_files()?;
+            partition.dir().checkpoints.remove_unmanaged_files()?;
         }
         Ok(())
     }

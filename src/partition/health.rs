@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use super::metadata::partition_dir::PartitionDir;
+use super::metadata::sync_failed_marker;
 use super::published::PublishedState;
 use super::write::flush_state::FlushState;
 use crate::error::{CloseReason, Error, Result};
@@ -118,7 +119,7 @@ impl Health {
     pub(super) fn poison(&self, cause: Error) -> Error {
         let error = self.reject_writes(cause);
         if !error.is_shortage() {
-            self.dir.mark_failed_sync();
+            sync_failed_marker::create(&self.dir);
         }
         self.published.notify();
         error

@@ -432,7 +432,7 @@ impl PartitionMaintenance<'_> {
         let _removal = inner.lock_removals()?;
         let recovery_point = inner.lock_writer()?.recovery_point();
         let high_watermark = inner.published.high_watermark();
-        if let Err(error) = inner.dir.stage_progress(recovery_point, high_watermark) {
+        if let Err(error) = inner.dir.checkpoints.stage_progress(recovery_point, high_watermark) {
             inner.dir.sync_inventory();
             return Err(error);
         }
@@ -486,13 +486,13 @@ impl PartitionMaintenance<'_> {
     /// Sets the partition's current offsets in the log's in-memory checkpoints. The log writes them to disk later.
     pub(crate) fn stage_checkpoints(&self) -> Result<()> {
         let dir = &self.inner.dir;
-        dir.stage_checkpoint(CheckpointKind::RecoveryPoint, self.inner.writer.lock().recovery_point())?;
-        dir.stage_checkpoint(CheckpointKind::LogStart, self.inner.published.view().local_log_start)?;
+        dir.checkpoints.stage(CheckpointKind::RecoveryPoint, self.inner.writer.lock().recovery_point())?;
+        dir.checkpoints.stage(CheckpointKind::LogStart, self.inner.published.view().local_log_start)?;
         let cleaned = self.inner.writer.lock().metadata().cleaned_offset;
         if let Some(cleaned) = cleaned {
-            dir.stage_checkpoint(CheckpointKind::Cleaner, cleaned)?;
+            dir.checkpoints.stage(CheckpointKind::Cleaner, cleaned)?;
         }
-        dir.stage_checkpoint(CheckpointKind::HighWatermark, self.inner.published.high_watermark())
+        dir.checkpoints.stage(CheckpointKind::HighWatermark, self.inner.published.high_watermark())
     }
 
     /// Lets the log free space when an append does not fit.

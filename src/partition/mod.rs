@@ -63,6 +63,7 @@ use handles::Handles;
 use health::{Health, Status};
 use maintenance::PartitionMaintenance;
 use metadata::partition_dir::PartitionDir;
+use metadata::sync_failed_marker;
 use metadata::timestamp_cache;
 use metadata::user_metadata::UserMetadata;
 use published::PublishedState;
@@ -133,8 +134,8 @@ pub(crate) use self::{
     corruption::findings::FINDINGS_FILE,
     corruption::scrub::{ScrubCursor, ScrubStep},
     internal_api::{ListenerGuard, WeakPartition},
+    metadata::file_names::{FLAGS_FILE, SYNC_FAILED_FILE, is_own_file, is_tier_file},
     metadata::offset_checkpoints::{CheckpointKind, OffsetCheckpoints},
-    metadata::partition_dir::{FLAGS_FILE, SYNC_FAILED_FILE, is_own_file, is_tier_file},
     open::LogContext,
     producers::state::{AppendOrigin, OpenTransaction},
     read::fetch::FetchSplitter,
@@ -149,9 +150,9 @@ pub(crate) use self::{
 
 #[cfg(feature = "tools")]
 pub(crate) use self::{
+    metadata::file_names::enclosing_log,
     metadata::inventory::inventory_for_copy,
     metadata::legacy_check::check_foreign_segments,
-    metadata::partition_dir::enclosing_log,
     read_only::{BatchLocation, LogSource, PartitionFiles, PartitionSource, RemoteRecords, Tail, Visibility},
     verify::offline_repair::{is_affected_by_repair, repair_partition, schedule_replica_repair},
     verify::problem::{PartitionSummary, Problem, ProblemKind},
@@ -694,7 +695,7 @@ impl Components {
         }
         if let Err(error) = &result {
             self.health.record_close_error(error);
-            self.dir.mark_failed_sync();
+            sync_failed_marker::create(&self.dir);
         }
         self.dir.unlock();
         if let Err(error) = &result {

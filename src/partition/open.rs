@@ -7,6 +7,7 @@ use super::handles::Handles;
 use super::kind::PartitionKind;
 use super::metadata::offset_checkpoints::OffsetCheckpoints;
 use super::metadata::partition_dir::PartitionDir;
+use super::metadata::topic_id;
 use super::published::PublishedState;
 use super::reconfigure::check_unmanaged_retention;
 use super::recovery::loader::LogLoader;
@@ -191,15 +192,15 @@ impl PartitionBuilder {
                     self.corruption_policy,
                     log.node_id,
                 )?;
-                dir.ensure_topic_id(log.topic_id)?;
+                topic_id::ensure(&dir, log.kind, log.topic_id)?;
                 (dir, log.flush_listener)
             }
         };
         super::tier::recovery::load_tier(&dir, self.config.tier.take())?;
-        let clean_shutdown = dir.take_clean_shutdown_file()?;
+        let clean_shutdown = dir.checkpoints.take_clean_shutdown_file()?;
         if replicated {
             // The log's clean shutdown covers only this first open. A later open of the replica must run recovery.
-            dir.forget_clean_shutdown();
+            dir.checkpoints.forget_clean_shutdown();
         }
         let segment_config = SegmentConfig::from(&self.config);
         let loaded = LogLoader {

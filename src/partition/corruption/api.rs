@@ -64,7 +64,7 @@ impl PartitionHandle {
             self.inner.dir.corruption.add(range);
         }
         self.inner.published.notify();
-        self.inner.dir.save_findings()?;
+        self.inner.dir.findings_store().save()?;
         Ok(found.ranges)
     }
 
@@ -266,7 +266,7 @@ impl Repair<'_> {
             findings.lost_offsets = None;
             findings.restarted_at = None;
         });
-        inner.dir.save_findings()?;
+        inner.dir.findings_store().save()?;
         let mut recovery = inner.recovery.lock();
         let report = Arc::make_mut(&mut recovery);
         report.truncated_tail = None;
@@ -307,7 +307,7 @@ impl Repair<'_> {
     fn save_discarding_flag(&self, is_discarding: bool) -> Result<()> {
         let _writer = self.partition.inner.lock_writer()?;
         self.partition.corruption().with_state(|state| state.findings.is_discarding = is_discarding);
-        self.partition.dir().save_findings()
+        self.partition.dir().findings_store().save()
     }
 
     /// Returns whether this is a compacted log that has lost synced records from its end. The other replicas may

@@ -2,6 +2,7 @@
 
 pub(super) mod api;
 pub(super) mod findings;
+pub(super) mod findings_store;
 mod lost_markers;
 #[cfg(feature = "log")]
 pub(super) mod scrub;

@@ -95,7 +95,7 @@ fn handle_problem(partition: &Partition, writer: &mut Writer, segment: &SegmentR
         Problem::Corrupt(range) if partition.is_replicated() => {
             inner.dir.corruption.add(&range);
             inner.published.notify();
-            inner.dir.save_findings()
+            inner.dir.findings_store().save()
         }
         Problem::Corrupt(range) => {
             inner.dir.suspect_cause_of(&range.to_error());

@@ -249,7 +249,7 @@ impl SegmentRepair {
         if self.needs_replay {
             inner.dir.corruption.with_state(|state| state.findings.require_replay(base));
         }
-        inner.dir.save_findings()?;
+        inner.dir.findings_store().save()?;
         if self.is_patched {
             // The copied batches may contain records that compaction had already removed here. Compact this range
             // again. Otherwise, those records would outlive the tombstones that deleted them.
@@ -360,5 +360,5 @@ fn forget_segment(partition: &PartitionHandle, base: Offset) -> Result<()> {
     inner.dir.corruption.with_state(|state| state.findings.ranges.retain(|range| range.segment() != Some(base)));
     inner.cleaner.clear_failure();
     inner.published.notify();
-    inner.dir.save_findings()
+    inner.dir.findings_store().save()
 }

@@ -12,8 +12,9 @@
 
 use std::sync::Arc;
 
+use super::flags::PartitionFlags;
 use super::offset_checkpoints::CheckpointKind;
-use super::partition_dir::{PartitionDir, PartitionFlags};
+use super::partition_dir::PartitionDir;
 use crate::error::{Corruption, Error, Result};
 use crate::partition::handles::Handles;
 use crate::partition::health::Health;
@@ -84,7 +85,7 @@ impl MetadataStore {
         if flags == self.current.flags {
             return Ok(());
         }
-        self.dir.write_flags(flags)?;
+        self.dir.flags().write(flags)?;
         self.current.flags = flags;
         self.publish_flags();
         if flags.has_gaps && self.published.view().contiguous {
@@ -118,7 +119,7 @@ impl MetadataStore {
     /// Persists the deferred `has_producers` flag. Must run before any batch with a producer id counts as synced.
     pub(crate) fn flush_flags(&self) -> Result<()> {
         if self.flush.has_dirty_flags() {
-            self.dir.write_flags(self.current.flags)?;
+            self.dir.flags().write(self.current.flags)?;
             self.flush.set_dirty_flags(false);
         }
         Ok(())
@@ -249,12 +250,12 @@ impl MetadataStore {
     /// Checkpoints `epochs` durably, then applies and publishes them.
     fn replace_epochs(&mut self, epochs: LeaderEpochCache) -> Result<()> {
         self.persist_highest_epoch(&epochs)?;
-        if let Err(error) = self.dir.write_epochs(epochs.entries()) {
+        if let Err(error) = self.dir.epoch_checkpoint.write(epochs.entries()) {
             if left_unchanged(&error) {
                 return Err(error);
             }
             // The failed write may still have reached the disk, so restore the old checkpoint.
-            return Err(match self.dir.write_epochs(self.current.epochs.entries()) {
+            return Err(match self.dir.epoch_checkpoint.write(self.current.epochs.entries()) {
                 Ok(()) => error,
                 Err(_) => self.health.poison(error),
             });
@@ -270,7 +271,7 @@ impl MetadataStore {
     fn replace_empty_epochs(&mut self, epochs: LeaderEpochCache) -> Result<()> {
         match self.replace_epochs(epochs.clone()) {
             Err(error) if self.dir.kind == PartitionKind::Replica && left_unchanged(&error) => {
-                self.dir.defer_epochs();
+                self.dir.epoch_checkpoint.defer_write();
                 self.apply_epochs(epochs);
                 Ok(())
             }
@@ -334,7 +335,7 @@ impl MetadataStore {
     /// Persists and applies the epochs for a log that was truncated, or emptied to restart at another offset. The
     /// caller publishes the epochs to readers.
     pub(crate) fn set_truncated_epochs(&mut self, epochs: LeaderEpochCache) -> Result<()> {
-        self.dir.write_epochs(epochs.entries())?;
+        self.dir.epoch_checkpoint.write(epochs.entries())?;
         self.current.epoch = self.current.epoch.max(epochs.latest().unwrap_or_default());
         self.current.epochs = epochs;
         Ok(())
@@ -358,13 +359,13 @@ impl MetadataStore {
             return Ok(());
         }
         let cleaned = self.current.cleaned_offset.unwrap_or(self.published.view().local_log_start);
-        skip_if_disk_full(self.dir.write_checkpoint(CheckpointKind::Cleaner, cleaned))?;
+        skip_if_disk_full(self.dir.checkpoints.write(CheckpointKind::Cleaner, cleaned))?;
         self.current.cleaned_offset = Some(cleaned);
         Ok(())
     }
 
     pub(crate) fn set_cleaned_offset(&mut self, cleaned: Offset) -> Result<()> {
-        self.dir.stage_checkpoint(CheckpointKind::Cleaner, cleaned)?;
+        self.dir.checkpoints.stage(CheckpointKind::Cleaner, cleaned)?;
         self.current.cleaned_offset = Some(cleaned);
         Ok(())
     }
@@ -378,7 +379,7 @@ impl MetadataStore {
                 Some(segment) => segment.base_offset(),
                 None => new_end,
             };
-            self.dir.write_checkpoint(CheckpointKind::Cleaner, lowered)?;
+            self.dir.checkpoints.write(CheckpointKind::Cleaner, lowered)?;
             self.current.cleaned_offset = Some(lowered);
         }
         Ok(())

@@ -8,7 +8,9 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use super::partition_dir::{PartitionDir, PartitionFlags, USER_METADATA_FILE};
+use super::file_names::USER_METADATA_FILE;
+use super::flags::PartitionFlags;
+use super::partition_dir::PartitionDir;
 use crate::error::{Error, Result};
 use crate::partition::Partition;
 use crate::storage::Storage;

@@ -24,7 +24,8 @@ use std::sync::Arc;
 use bytes::Buf as _;
 
 use crate::error::{Error, Result};
-use crate::partition::metadata::partition_dir::{PartitionDir, TXN_CHECKSUMS_FILE};
+use crate::partition::metadata::file_names::TXN_CHECKSUMS_FILE;
+use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::partition::segment_list::SegmentList;
 use crate::segment::{AbortedTransaction, SegmentReader};
 use crate::storage::checkpoint::framed;

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use super::Visitor;
 use crate::error::Result;
-use crate::partition::metadata::partition_dir::check_not_tiered;
+use crate::partition::metadata::file_names::check_not_tiered;
 use crate::storage::{DirEntry, Storage};
 use crate::types::{Offset, TopicPartition};
 

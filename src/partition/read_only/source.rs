@@ -15,12 +15,13 @@ use super::files::{Extent, PartitionFiles, SegmentFile};
 use super::remote::{RemoteRecords, RemoteSource};
 use crate::error::{Error, Result};
 use crate::partition::corruption::findings::Findings;
+use crate::partition::corruption::findings_store::read_findings;
 use crate::partition::journal::{self, JournalStamp};
+use crate::partition::metadata::file_names::{EPOCH_CHECKPOINT_FILE, FLAGS_FILE, SYNC_FAILED_FILE};
+use crate::partition::metadata::flags::PartitionFlags;
 use crate::partition::metadata::inventory::Inventory;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
-use crate::partition::metadata::partition_dir::{
-    CheckpointedOffsets, EPOCH_CHECKPOINT_FILE, FLAGS_FILE, PartitionFlags, SYNC_FAILED_FILE, read_findings,
-};
+use crate::partition::metadata::partition_checkpoints::CheckpointedOffsets;
 use crate::partition::metadata::synced_marker;
 use crate::partition::recovery::expected_log::{Evidence, ExpectedLog, UnsyncedWrites};
 use crate::partition::recovery::journal_replay::PendingReplays;

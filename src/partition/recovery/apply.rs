@@ -9,12 +9,15 @@ use super::plan::action::{EndAction, FileAction, TailAction};
 use super::report::{CorruptRange, RecoveryReport};
 use super::scan::RecoveringLog;
 use super::segment_opener::SegmentOpener;
+use super::segment_removal::{quarantine, remove_segment_files};
 use crate::error::{Corruption, Error, Result};
 use crate::partition::journal::JournalStamp;
 use crate::partition::kind::PartitionKind;
+use crate::partition::metadata::flags::PartitionFlags;
 use crate::partition::metadata::inventory::{Inventory, UpdateMethod};
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
-use crate::partition::metadata::partition_dir::{PartitionDir, PartitionFlags};
+use crate::partition::metadata::partition_dir::PartitionDir;
+use crate::partition::metadata::sync_failed_marker;
 use crate::partition::producers::snapshot_files;
 use crate::partition::producers::state::ProducerState;
 use crate::partition::tier::recovery::fit_tier_to_log;
@@ -49,21 +52,21 @@ impl<'a> Applier<'a> {
     pub(super) fn apply_file_action(&mut self, action: FileAction) -> Result<()> {
         let dir = self.dir;
         match action {
-            FileAction::ResetFlags => dir.write_flags(PartitionFlags::UNKNOWN)?,
+            FileAction::ResetFlags => dir.flags().write(PartitionFlags::UNKNOWN)?,
             FileAction::SaveLogStart => {
-                skip_if_disk_full(dir.save_staged_checkpoint(CheckpointKind::LogStart))?;
+                skip_if_disk_full(dir.checkpoints.save_staged(CheckpointKind::LogStart))?;
             }
             FileAction::CreatePlaceholder(base) => self.create_placeholder(base)?,
             FileAction::ResetCheckpoint(kind) => {
-                skip_if_disk_full(dir.write_checkpoint(kind, self.log.log_start))?;
+                skip_if_disk_full(dir.checkpoints.write(kind, self.log.log_start))?;
             }
             FileAction::RecordLossOfAllSegments(offsets) => {
                 dir.corruption.with_state(|state| {
                     state.findings.lost_offsets.get_or_insert(offsets);
                 });
-                skip_if_disk_full(dir.save_findings())?;
+                skip_if_disk_full(dir.findings_store().save())?;
             }
-            FileAction::CreateFlags(flags) => dir.write_flags(flags)?,
+            FileAction::CreateFlags(flags) => dir.flags().write(flags)?,
             FileAction::CreateFirstSegment(base) => self.create_first_segment(base)?,
             FileAction::StoreEpochs(epochs) => store_completed_epochs(dir, &epochs)?,
             FileAction::CutSegmentsAfter(torn) => self.cut_segments_after(torn)?,
@@ -109,7 +112,7 @@ impl<'a> Applier<'a> {
             }
             EndAction::DeleteObsolete(bases) => {
                 for base in bases {
-                    dir.remove_segment_files(base)?;
+                    remove_segment_files(dir, base)?;
                 }
                 dir.sync_directory()?;
             }
@@ -128,13 +131,13 @@ impl<'a> Applier<'a> {
                 }
             }
             EndAction::ClearFailedSync => {
-                dir.clear_failed_sync()?;
+                sync_failed_marker::remove(dir)?;
                 dir.sync_directory()?;
             }
             EndAction::LowerCheckpoint(kind, offset) => {
                 let name = kind.file_name();
                 trace::warn!(dir, "resetting {name} to {offset}, because it is beyond log end offset {}", log.end);
-                dir.write_checkpoint(kind, offset)?;
+                dir.checkpoints.write(kind, offset)?;
                 if kind == CheckpointKind::Cleaner {
                     log.cleaned_offset = Some(offset);
                 }
@@ -210,7 +213,7 @@ impl<'a> Applier<'a> {
         let Range { start, end } = lost.offsets;
         self.dir.corruption.with_state(|state| state.findings.ranges.retain(|range| range.offsets.start < start));
         self.dir.corruption.add(lost);
-        self.dir.save_findings()?;
+        self.dir.findings_store().save()?;
         self.log.end = end;
         self.log.segments.push(self.opener.create(end)?);
         self.dir.sync_directory()
@@ -225,14 +228,14 @@ impl<'a> Applier<'a> {
         let mut quarantined = Vec::new();
         for segment in log.segments.drain(..).rev() {
             if segment.size() > 0 {
-                dir.quarantine(segment.base_offset(), &mut quarantined)?;
+                quarantine(dir, segment.base_offset(), &mut quarantined)?;
             } else {
                 segment.reader().mark_deleted(0, Deletion::Recorded)?;
             }
             dir.sync_directory()?;
         }
         for &base in obsolete.iter().rev() {
-            dir.quarantine(base, &mut quarantined)?;
+            quarantine(dir, base, &mut quarantined)?;
             dir.sync_directory()?;
         }
         for path in &quarantined {
@@ -262,7 +265,7 @@ impl<'a> Applier<'a> {
             }
         });
         tracker.require_replay_after_repair();
-        match self.dir.save_findings() {
+        match self.dir.findings_store().save() {
             Err(error) if error.is_disk_full() && self.can_open_with_unsaved_findings() => {}
             result => result?,
         }
@@ -283,11 +286,11 @@ impl<'a> Applier<'a> {
     /// Even a partition that requires no syncs needs this. The previous process may have truncated a segment without
     /// syncing it, which leaves no trace. A power loss would then bring the removed records back.
     fn sync_log(&mut self, synced_end: Offset) -> Result<()> {
-        let had_failed_sync = self.dir.has_failed_sync()?;
+        let had_failed_sync = sync_failed_marker::exists(self.dir)?;
         self.rewrite_and_sync(synced_end)?;
         // Remove `sync-failed.taffrail` before the directory is synced, so that a power loss cannot restore it.
         if had_failed_sync {
-            self.dir.clear_failed_sync()?;
+            sync_failed_marker::remove(self.dir)?;
         }
         self.move_recovery_point_to_end()
     }
@@ -320,7 +323,7 @@ impl<'a> Applier<'a> {
             }
         }
         self.dir.sync_directory()?;
-        let result = self.dir.stage_checkpoint(CheckpointKind::RecoveryPoint, log.end);
+        let result = self.dir.checkpoints.stage(CheckpointKind::RecoveryPoint, log.end);
         // Lowering the recovery point is required. Raising it only shortens the next recovery.
         if log.end < log.recovery_point {
             result?;
@@ -343,13 +346,13 @@ impl<'a> Applier<'a> {
         // The flags remember a trimmed epoch, so that it is never reused.
         if previous.latest() > log.epochs.latest().max(log.flags.highest_epoch) {
             log.flags.highest_epoch = previous.latest();
-            dir.write_flags(log.flags)?;
+            dir.flags().write(log.flags)?;
         }
         if log.rebuilds_epochs && dir.is_offline() {
             // These epochs come from damaged batches. Without the file, the next recovery derives them again.
-            dir.defer_epochs();
+            dir.epoch_checkpoint.defer_write();
         } else if log.epochs != previous {
-            dir.write_or_defer_epochs(log.epochs.entries())?;
+            dir.epoch_checkpoint.write_or_defer(log.epochs.entries())?;
         }
         Ok(())
     }

@@ -6,8 +6,9 @@
 use std::ops::Range;
 
 use crate::partition::corruption::findings::Findings;
+use crate::partition::metadata::flags::PartitionFlags;
 use crate::partition::metadata::inventory::Inventory;
-use crate::partition::metadata::partition_dir::{CheckpointedOffsets, PartitionFlags};
+use crate::partition::metadata::partition_checkpoints::CheckpointedOffsets;
 use crate::storage::Storage;
 use crate::types::Offset;
 

@@ -11,6 +11,7 @@ use super::journal_replay::JournalContents;
 use super::leftover_files::{DirectoryContents, clean_up_directory};
 use super::merged_segments::{Merge, find_merges, replace_sources};
 use super::segment_opener::SegmentOpener;
+use super::segment_removal::quarantine;
 use super::segment_split::SegmentSplit;
 use super::stale_segments::find_stale_segments;
 use super::stale_txn_indexes::remove_stale_txn_indexes;
@@ -88,7 +89,7 @@ fn repair_foreign_files(
         return Ok(true);
     }
     if !merges.is_empty() {
-        let set_aside = |base| dir.quarantine(base, &mut Vec::new());
+        let set_aside = |base| quarantine(dir, base, &mut Vec::new());
         for merge in &merges {
             replace_sources(dir, &mut contents.snapshots, merge, opener.config, &set_aside)?;
         }
@@ -123,7 +124,7 @@ fn set_aside_stale_segments(dir: &PartitionDir, stale: &[Offset], new_paths: &mu
     for &base in stale.iter().rev() {
         trace::warn!(dir, "setting aside segment {base}, which remains of an older copy");
         dir.remove(&SegmentFileName::new(base, ".snapshot").to_string())?;
-        dir.quarantine(base, new_paths)?;
+        quarantine(dir, base, new_paths)?;
         dir.sync_directory()?;
     }
     Ok(())

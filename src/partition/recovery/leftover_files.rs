@@ -20,11 +20,11 @@ use std::ops::Range;
 
 use super::merged_segments::{is_swap_corrupt, swap_end_offset};
 use super::saved_tails::SavedTails;
+use super::segment_removal::quarantine;
 use crate::error::{Error, Result};
 use crate::partition::journal::JournalStamp;
-use crate::partition::metadata::partition_dir::{
-    FLAGS_FILE, PartitionDir, SYNC_FAILED_FILE, file_base_offset, is_leftover,
-};
+use crate::partition::metadata::file_names::{FLAGS_FILE, SYNC_FAILED_FILE, file_base_offset, is_leftover};
+use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::partition::metadata::synced_marker;
 use crate::partition::producers::snapshot_files::SnapshotFiles;
 use crate::partition::write::batch_split;
@@ -190,7 +190,8 @@ fn complete_interrupted_swap(
         && last_base < swap_base
     {
         let last_segment = open_segment(last_base, last_len)?;
-        let has_had_gaps = dir.stored_flags()?.has_gaps || dir.read_checkpoints()?.cleaned_offset.is_some();
+        let has_had_gaps =
+            dir.flags().read_or_unknown()?.has_gaps || dir.checkpoints.read_all()?.cleaned_offset.is_some();
         batch_split::remove_original(last_segment, swap_base, /* contiguous */ !has_had_gaps)?;
     }
     swaps.remove_replaced_files(dir, entries)?;
@@ -270,7 +271,7 @@ impl<'a> SwapFiles<'a> {
             for (base, _) in files_with_suffix(entries, ".log") {
                 if is_old(base) {
                     trace::warn!(dir, "setting aside segment {base}, whose replacement is corrupt");
-                    dir.quarantine(base, &mut Vec::new())?;
+                    quarantine(dir, base, &mut Vec::new())?;
                 }
             }
         }

@@ -29,6 +29,7 @@ use crate::error::{Error, Result};
 use crate::partition::metadata::legacy_check::check_no_legacy_messages;
 use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::partition::metadata::store::LogMetadata;
+use crate::partition::metadata::sync_failed_marker;
 use crate::partition::metadata::timestamp_cache;
 use crate::partition::producers::state::ProducerState;
 use crate::partition::producers::state_manager::ProducerFiles;
@@ -74,7 +75,7 @@ impl LogLoader<'_> {
         let result = self.recover();
         // The failed operation may have been an fsync, so tell the next recovery that unsynced data may be lost.
         if matches!(&result, Err(error @ (Error::Io { .. } | Error::Poisoned { .. })) if !error.is_shortage()) {
-            dir.mark_failed_sync();
+            sync_failed_marker::create(dir);
         }
         result
     }

@@ -21,8 +21,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::error::{Error, Result};
+use crate::partition::metadata::file_names::file_base_offset;
+use crate::partition::metadata::flags::PartitionFlags;
 use crate::partition::metadata::inventory::Inventory;
-use crate::partition::metadata::partition_dir::{PartitionDir, PartitionFlags, file_base_offset};
+use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::partition::producers::snapshot_files::SnapshotFiles;
 use crate::record::batches::Batches;
 use crate::record::header::BatchHeader;
@@ -195,13 +197,13 @@ pub(crate) fn replace_sources(
     set_aside: &dyn Fn(Offset) -> Result<()>,
 ) -> Result<()> {
     let base = merge.base_offset;
-    let flags = match dir.read_flags() {
+    let flags = match dir.flags().read() {
         Err(Error::CorruptFile { .. }) => Some(PartitionFlags::UNKNOWN),
         result => result?,
     };
     // If taffrail has opened the directory before, its metadata must not make the removed records look lost.
     if let Some(flags) = flags {
-        dir.write_flags(PartitionFlags { has_gaps: true, ..flags })?;
+        dir.flags().write(PartitionFlags { has_gaps: true, ..flags })?;
         if let Some(inventory) = &dir.inventory {
             inventory.expect_merge(base, merge.len, |source| merge.replaces(source))?;
         }

@@ -49,7 +49,7 @@ pub(super) fn complete_epochs(
 
 pub(super) fn store_completed_epochs(dir: &PartitionDir, epochs: &LeaderEpochCache) -> Result<()> {
     trace::warn!(dir, "taking the leader epochs that their checkpoint lacks from the log");
-    dir.write_or_defer_epochs(epochs.entries())
+    dir.epoch_checkpoint.write_or_defer(epochs.entries())
 }
 
 /// Returns the index of the last segment whose first batch is not newer than `epoch`, or 0 if there is none.

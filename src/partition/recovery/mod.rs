@@ -25,6 +25,7 @@ pub(super) mod saved_tails;
 mod scan;
 mod segment_checks;
 mod segment_opener;
+mod segment_removal;
 pub(super) mod segment_split;
 mod stale_journal_entries;
 pub(super) mod stale_segments;

@@ -135,7 +135,7 @@ impl<'a> ProducerReplay<'a> {
         if !skipped.is_empty() {
             report_corruption(self.dir, reader, &skipped, self.log_start);
             self.dir.corruption.require_replay_after_repair();
-            skip_if_disk_full(self.dir.save_findings())?;
+            skip_if_disk_full(self.dir.findings_store().save())?;
         }
         Ok(aborted)
     }

@@ -7,6 +7,7 @@
 
 use std::path::PathBuf;
 
+use super::segment_removal::remove_segment_files;
 use crate::error::{Error, Result};
 use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::segment::{Segment, SegmentFileName};
@@ -55,7 +56,7 @@ impl SavedTails {
         // Rename through a handle, because readers may have the file open.
         let file = dir.storage.open(&from, 0).map_err(|error| Error::io("open", &from, error))?;
         file.rename(&to).map_err(|error| Error::io("rename", &from, error))?;
-        dir.remove_segment_files(base)?;
+        remove_segment_files(dir, base)?;
         Ok(to)
     }
 

@@ -25,8 +25,9 @@ use super::survey::Survey;
 use crate::config::{BucketAccess, PartitionConfig};
 use crate::error::{Corruption, Error, Result};
 use crate::partition::kind::PartitionKind;
+use crate::partition::metadata::flags::PartitionFlags;
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
-use crate::partition::metadata::partition_dir::{PartitionDir, PartitionFlags};
+use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::partition::producers::snapshot_files::SnapshotFiles;
 use crate::partition::producers::state::{ProducerState, parse_control_record};
 use crate::partition::producers::txn_index_checksums::TxnIndexChecksums;
@@ -326,7 +327,7 @@ impl<'a> RecoveringLog<'a> {
     pub(super) fn store_producer_state(&mut self) -> Result<()> {
         self.forget_deleted_transactions()?;
         if self.flags != self.initial_flags {
-            self.dir.write_flags(self.flags)?;
+            self.dir.flags().write(self.flags)?;
         }
         Ok(())
     }

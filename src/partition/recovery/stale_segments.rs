@@ -9,8 +9,10 @@ use super::leftover_files::files_with_suffix;
 use super::merged_segments::has_batch_from;
 use super::report::CorruptRange;
 use crate::error::{Error, Result};
+use crate::partition::corruption::findings_store::read_findings;
+use crate::partition::metadata::file_names::file_base_offset;
+use crate::partition::metadata::flags::PartitionFlags;
 use crate::partition::metadata::inventory::Inventory;
-use crate::partition::metadata::partition_dir::{PartitionFlags, file_base_offset, read_findings};
 use crate::storage::{DirEntry, Storage};
 use crate::types::Offset;
 

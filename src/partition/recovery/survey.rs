@@ -14,10 +14,12 @@ use super::segment_opener::SegmentOpener;
 use super::unsynced_tail::find_torn_segment;
 use crate::error::{Error, Result};
 use crate::partition::kind::PartitionKind;
+use crate::partition::metadata::flags::{FlagsFile, PartitionFlags};
 use crate::partition::metadata::inventory::Inventory;
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
-use crate::partition::metadata::partition_dir::{CheckpointedOffsets, FlagsFile, PartitionDir, PartitionFlags};
+use crate::partition::metadata::partition_checkpoints::CheckpointedOffsets;
+use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::segment::{IndexedPrefix, Segment};
 use crate::types::Offset;
 use crate::util::trace;
@@ -105,12 +107,12 @@ impl Survey {
         let dir = opener.dir;
         let storage = &*dir.storage;
         let cause = RecoveryCause::of(opener, contents, was_closed);
-        let checkpoints = dir.read_checkpoints()?;
+        let checkpoints = dir.checkpoints.read_all()?;
         let (flags, requires_findings) = read_flags(dir)?;
         // On a reopen, the findings in memory are the latest. The metadata log keeps none from one recovery to the
         // next.
         if cause != RecoveryCause::Reopen || dir.kind == PartitionKind::Metadata {
-            dir.load_findings(requires_findings)?;
+            dir.findings_store().load(requires_findings)?;
         }
         let inventory = read_inventory(dir, contents, cause)?;
         let writes = match cause {
@@ -140,8 +142,12 @@ impl Survey {
             journal: JournalStatus::of(dir, contents, &inventory),
             flags,
             checkpoints,
-            corrupt_checkpoints: dir.corrupt_checkpoints(),
-            corrupt_shared_checkpoint: if is_first_open_of_existing { dir.corrupt_shared_checkpoint() } else { None },
+            corrupt_checkpoints: dir.checkpoints.corrupt_own_files(),
+            corrupt_shared_checkpoint: if is_first_open_of_existing {
+                dir.checkpoints.corrupt_shared_file()
+            } else {
+                None
+            },
             inventory,
             segments: SegmentLayout::new(&contents.segment_files, &expected),
             expected,
@@ -225,7 +231,7 @@ impl RecoveryCause {
         let is_empty = contents.segment_files.is_empty() && !contents.has_flags;
         if opener.is_reopen() {
             Self::Reopen
-        } else if was_closed || (is_empty && opener.dir.log_had_clean_shutdown()) {
+        } else if was_closed || (is_empty && opener.dir.checkpoints.log_had_clean_shutdown()) {
             Self::CleanShutdown
         } else {
             Self::Crash
@@ -320,7 +326,7 @@ fn first_unwritten_base(files: &[(Offset, u64)]) -> Offset {
 
 /// Reads the epoch checkpoint. A missing or invalid one counts as empty, and is rebuilt from the log.
 fn read_valid_epochs(dir: &PartitionDir) -> Result<LeaderEpochCache> {
-    let epochs = LeaderEpochCache::from_entries(dir.read_epochs()?.unwrap_or_default());
+    let epochs = LeaderEpochCache::from_entries(dir.epoch_checkpoint.read()?.unwrap_or_default());
     if let Err(reason) = &epochs {
         trace::warn!(dir, error = &reason, "rebuilding invalid leader epoch checkpoint from the log");
     }

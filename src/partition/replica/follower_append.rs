@@ -142,7 +142,7 @@ impl FollowerAppend<'_> {
         // be replayed into it.
         writer.leave_journal()?;
         // Checkpoint the log start offset, because the new first segment will start below it.
-        self.partition.dir.write_checkpoint(CheckpointKind::LogStart, end)?;
+        self.partition.dir.checkpoints.write(CheckpointKind::LogStart, end)?;
         if writer.metadata.flags().has_producers {
             // The state that came with the restart precedes `first`. Only a snapshot at the start of a segment is kept.
             let producers = self.partition.producers.lock().clone();

@@ -420,12 +420,12 @@ impl PartitionRetention {
         } else if deletion.snapshot.is_some() {
             self.dir.sync_directory()?;
         }
-        if let Err(error) = self.dir.write_checkpoint(CheckpointKind::LogStart, deletion.start) {
+        if let Err(error) = self.dir.checkpoints.write(CheckpointKind::LogStart, deletion.start) {
             if left_unchanged(&error) {
                 return Err(error);
             }
             // The failed write may still have reached the disk, so restore the old checkpoint.
-            return match self.dir.write_checkpoint(CheckpointKind::LogStart, previous_start) {
+            return match self.dir.checkpoints.write(CheckpointKind::LogStart, previous_start) {
                 Ok(()) => Err(error),
                 Err(_) => Err(self.health.poison(error)),
             };

@@ -5,7 +5,8 @@
 use super::state::IfFileMissing;
 use crate::config::{BucketAccess, PartitionTiering};
 use crate::error::{Error, Result};
-use crate::partition::metadata::partition_dir::{FlagsFile, PartitionDir};
+use crate::partition::metadata::flags::FlagsFile;
+use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::storage::checkpoint::skip_if_disk_full;
 use crate::types::Offset;
 
@@ -59,7 +60,7 @@ pub(crate) fn save_tier_flag(dir: &PartitionDir) -> Result<()> {
         return Ok(());
     }
     dir.tier.mark_flag_unknown();
-    let is_written = skip_if_disk_full(dir.write_flags(dir.stored_flags()?))?;
+    let is_written = skip_if_disk_full(dir.flags().write(dir.flags().read_or_unknown()?))?;
     if is_written {
         dir.tier.mark_flag_stored();
     }

@@ -12,8 +12,10 @@ use super::verifier::VerifiedPartition;
 use crate::config::{CorruptionPolicy, HighWatermarkMode, PartitionConfig};
 use crate::error::{CloseReason, Corruption, Error, Result};
 use crate::partition::corruption::findings::FINDINGS_FILE;
+use crate::partition::corruption::findings_store::read_findings;
+use crate::partition::metadata::file_names::file_base_offset;
 use crate::partition::metadata::inventory::{Inventory, InventoryWriter};
-use crate::partition::metadata::partition_dir::{PartitionDir, file_base_offset, read_findings};
+use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::partition::open::{LogContext, PartitionBuilder};
 use crate::partition::published::LogSegments;
 use crate::partition::recovery::report::CorruptRange;
@@ -82,7 +84,7 @@ pub(crate) fn repair_partition(
         segment.index_sizes()?;
     }
     // Write the rebuilt leader epochs here, because recovery writes them only if it starts or removes an epoch.
-    partition.inner.dir.write_epochs(&partition.inner.published.view().epochs)?;
+    partition.inner.dir.epoch_checkpoint.write(&partition.inner.published.view().epochs)?;
     partition.close_with_reason(CloseReason::LogClosed)?;
     if !verified.is_clean {
         // Closing has marked the shutdown as clean. Undo that, so that the next open starts a new leader epoch.

@@ -9,14 +9,16 @@ use super::problem::{Problem, ProblemKind};
 use super::stored_tier::StoredTier;
 use crate::error::{Error, Result};
 use crate::partition::corruption::findings::Findings;
+use crate::partition::corruption::findings_store::read_findings;
 use crate::partition::journal::{self, JournalStamp};
+use crate::partition::metadata::file_names::{
+    EPOCH_CHECKPOINT_FILE, FLAGS_FILE, SYNC_FAILED_FILE, check_tier_supported,
+};
+use crate::partition::metadata::flags::{FLAGS_VERSION, MAX_FLAGS_BYTES, PartitionFlags};
 use crate::partition::metadata::inventory::Inventory;
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
-use crate::partition::metadata::partition_dir::{
-    CheckpointedOffsets, EPOCH_CHECKPOINT_FILE, FLAGS_FILE, FLAGS_VERSION, MAX_FLAGS_BYTES, PartitionFlags,
-    SYNC_FAILED_FILE, check_tier_supported, local_entry, read_findings,
-};
+use crate::partition::metadata::partition_checkpoints::{CheckpointedOffsets, local_entry};
 use crate::partition::metadata::{synced_marker, user_metadata};
 use crate::partition::producers::snapshot_codec;
 use crate::partition::producers::snapshot_files::MAX_SNAPSHOT_BYTES;

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use super::writer::Writer;
 use crate::error::Result;
-use crate::partition::metadata::partition_dir::PartitionFlags;
+use crate::partition::metadata::flags::PartitionFlags;
 use crate::record::header::BatchHeader;
 use crate::storage::checkpoint::skip_if_disk_full;
 use crate::types::Offset;

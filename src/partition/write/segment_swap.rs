@@ -23,7 +23,8 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 
 use crate::error::Result;
-use crate::partition::metadata::partition_dir::{PartitionDir, file_base_offset};
+use crate::partition::metadata::file_names::file_base_offset;
+use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::segment::{Segment, SegmentConfig, SegmentFileName};
 use crate::storage::directory::restrict_access;
 use crate::types::Offset;

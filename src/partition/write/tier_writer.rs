@@ -5,9 +5,9 @@ use super::truncate::Truncation;
 use super::writer::Writer;
 use crate::error::{Error, Result};
 use crate::partition::ProducerState;
+use crate::partition::metadata::flags::PartitionFlags;
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
-use crate::partition::metadata::partition_dir::PartitionFlags;
 use crate::partition::recovery::report::RecoveryReport;
 use crate::tiering::format::Manifest;
 use crate::types::Offset;
@@ -77,7 +77,7 @@ impl TierWriter<'_> {
         self.writer.sync_for_reload()?;
         self.adopt_epochs(manifest, manifest.end)?;
         let end = manifest.end.max(self.writer.published.log_end().plus(1));
-        self.writer.dir.write_checkpoint(CheckpointKind::RecoveryPoint, end)?;
+        self.writer.dir.checkpoints.write(CheckpointKind::RecoveryPoint, end)?;
         self.writer.dir.corruption.advance_version();
         self.writer.reload()
     }

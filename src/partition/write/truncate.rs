@@ -295,7 +295,7 @@ impl<'w> Truncation<'w> {
             // offset. Move the recovery point back to the end of a batch.
             recovery_point = writer.log.truncation_point(view, recovery_point)?;
         }
-        writer.dir.write_checkpoint(CheckpointKind::RecoveryPoint, recovery_point)?;
+        writer.dir.checkpoints.write(CheckpointKind::RecoveryPoint, recovery_point)?;
         writer.metadata.truncate_cleaner_checkpoint(view, unchanged_end)?;
         writer.flush.truncate(new_end);
         writer.retract_from(new_end)?;
@@ -304,10 +304,10 @@ impl<'w> Truncation<'w> {
         writer.published.lower_all(boundary);
         if writer.high_watermark.is_manual() {
             let high_watermark = writer.published.high_watermark().min(new_end);
-            writer.dir.write_checkpoint(CheckpointKind::HighWatermark, high_watermark)?;
+            writer.dir.checkpoints.write(CheckpointKind::HighWatermark, high_watermark)?;
         }
         // The checkpoint can be ahead of the view if an earlier segment deletion failed partway.
-        writer.dir.write_checkpoint(CheckpointKind::LogStart, view.local_log_start.min(new_end))?;
+        writer.dir.checkpoints.write(CheckpointKind::LogStart, view.local_log_start.min(new_end))?;
         let mut segments = writer.log.truncate(view, new_end, boundary, &bounds)?;
         if let Some(split) = split {
             writer.published.update_view(|view| view.segments = segments);
@@ -367,9 +367,9 @@ impl<'w> Truncation<'w> {
         writer.retract_from(Offset::ZERO)?;
         writer.high_watermark.lower_requested(lowest);
         writer.published.lower_all(lowest);
-        writer.dir.write_checkpoint(CheckpointKind::LogStart, view.local_log_start)?;
-        writer.dir.write_checkpoint(CheckpointKind::RecoveryPoint, writer.flush.recovery_point())?;
-        writer.dir.write_checkpoint(CheckpointKind::HighWatermark, lowest)?;
+        writer.dir.checkpoints.write(CheckpointKind::LogStart, view.local_log_start)?;
+        writer.dir.checkpoints.write(CheckpointKind::RecoveryPoint, writer.flush.recovery_point())?;
+        writer.dir.checkpoints.write(CheckpointKind::HighWatermark, lowest)?;
         writer.metadata.truncate_cleaner_checkpoint(view, lowest)?;
         writer.log.remove_stray_segments(view)?;
         // First delete the segments that lie entirely below the log start offset. If a crash left only those, the log
@@ -386,7 +386,7 @@ impl<'w> Truncation<'w> {
     /// Completes a restart. It takes effect on disk with the checkpoint of the log start offset.
     pub(super) fn start_empty_log(&mut self, start: Offset) -> Result<()> {
         let Self { writer, view, .. } = self;
-        writer.dir.write_checkpoint(CheckpointKind::LogStart, start)?;
+        writer.dir.checkpoints.write(CheckpointKind::LogStart, start)?;
         writer.log.create_first_segment(start)?;
         let segments = vec![Arc::clone(writer.log.active())].into();
         let epochs = writer.metadata().epochs.entries().to_vec();
@@ -453,7 +453,7 @@ fn forget_corruption_from(dir: &PartitionDir, end: Offset) -> Result<()> {
             state.findings.replay_from = None;
         }
     });
-    dir.save_findings()
+    dir.findings_store().save()
 }
 
 /// Returns the number of leading segments that lie entirely below the log start offset.

@@ -21,9 +21,10 @@ use crate::partition::handles::Handles;
 use crate::partition::health::Health;
 use crate::partition::journal::UnsyncedTail;
 use crate::partition::kind::PartitionKind;
+use crate::partition::metadata::flags::PartitionFlags;
 use crate::partition::metadata::inventory::UpdateMethod;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
-use crate::partition::metadata::partition_dir::{PartitionDir, PartitionFlags};
+use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::partition::metadata::store::{LogMetadata, MetadataStore};
 use crate::partition::producers::snapshot_files::RemovedMarker;
 use crate::partition::producers::state_manager::{ProducerFiles, ProducerStateManager};
@@ -313,8 +314,8 @@ impl Writer {
     pub(crate) fn write_batches(&mut self, bytes: &[u8], headers: &[BatchHeader]) -> Result<()> {
         let Some(last) = headers.last() else { return Ok(()) };
         debug_invariant!(self.roll_state.is_idle(), "a segment accepts no batches once its roll has begun");
-        if self.dir.has_deferred_epochs() {
-            self.dir.write_epochs(self.metadata().epochs.entries())?;
+        if self.dir.epoch_checkpoint.is_outdated() {
+            self.dir.epoch_checkpoint.write(self.metadata().epochs.entries())?;
         }
         if let Some(quota) = &mut self.quota {
             // Markers may exceed the quota, so that transactions can end.
@@ -472,7 +473,7 @@ impl Writer {
         // they were deleted. After a deletion on a full disk, only the inventory shows it. A power loss could tear the
         // inventory during the update below, so save the checkpoint first.
         if self.dir.kind == PartitionKind::Replica
-            && let Err(error) = self.dir.save_staged_checkpoint(CheckpointKind::LogStart)
+            && let Err(error) = self.dir.checkpoints.save_staged(CheckpointKind::LogStart)
         {
             trace::warn!(self.dir, error = &error, "failed to record the list of segments");
             return;
@@ -627,7 +628,7 @@ impl Writer {
         drop(view); // unlinks the files
         self.producers.prune_snapshots();
         // The deletion is already durable, so the checkpoint is optional.
-        let _ = self.dir.stage_checkpoint(CheckpointKind::LogStart, start);
+        let _ = self.dir.checkpoints.stage(CheckpointKind::LogStart, start);
         self.record_segments();
         Ok(true)
     }
@@ -699,7 +700,7 @@ impl Writer {
         if self.high_watermark.is_manual() {
             // After a crash, the records that supersede the removed ones must still count as committed.
             let high_watermark = self.published.high_watermark();
-            skip_if_disk_full(self.dir.write_checkpoint(CheckpointKind::HighWatermark, high_watermark))?;
+            skip_if_disk_full(self.dir.checkpoints.write(CheckpointKind::HighWatermark, high_watermark))?;
         }
         self.replace_segments(old, new, /* has_gaps */ true)
     }
@@ -743,7 +744,7 @@ impl Writer {
         }
         // The name of the first segment will no longer keep the deleted records hidden.
         let log_start = self.published.view().local_log_start;
-        self.dir.write_checkpoint(CheckpointKind::LogStart, log_start)?;
+        self.dir.checkpoints.write(CheckpointKind::LogStart, log_start)?;
         // A snapshot above the log start offset would already include some of the restored batches.
         self.producers.copy_first_snapshot(old_base.min(log_start), new_base)
     }
@@ -814,7 +815,7 @@ impl Writer {
     }
 
     fn write_checkpoints(&mut self, now: MonotonicTime) -> Result<()> {
-        self.dir.stage_progress(self.recovery_point(), self.published.high_watermark())?;
+        self.dir.checkpoints.stage_progress(self.recovery_point(), self.published.high_watermark())?;
         self.record_checkpoint(now);
         Ok(())
     }
@@ -853,7 +854,7 @@ impl Writer {
             && !self.has_journal_only_records()
             && self.log.unsynced_sealed().is_empty()
             && is_directory_synced;
-        let has_outdated_epochs = self.dir.has_deferred_epochs() || self.metadata.has_forgotten_epochs();
+        let has_outdated_epochs = self.dir.epoch_checkpoint.is_outdated() || self.metadata.has_forgotten_epochs();
         // A log can have thousands of idle partitions, so skip the fsyncs if nothing changed.
         let has_changed = was_trimmed || !is_synced || has_outdated_epochs;
         if has_changed || self.dir.kind == PartitionKind::Unmanaged {
@@ -861,9 +862,9 @@ impl Writer {
             // The journal's entries are still needed if a concurrent sync has failed.
             self.health.check_open()?;
             self.journal.mark_synced(end);
-            let are_epochs_provisional = self.dir.has_deferred_epochs() && self.dir.is_offline();
+            let are_epochs_provisional = self.dir.epoch_checkpoint.is_outdated() && self.dir.is_offline();
             if !are_epochs_provisional {
-                skip_if_disk_full(self.dir.write_final_epochs(self.metadata().epochs.entries()))?;
+                skip_if_disk_full(self.dir.epoch_checkpoint.write_final(self.metadata().epochs.entries()))?;
             }
         }
         let has_new_snapshots = !self.producers.unsynced_snapshots().is_empty();
@@ -889,21 +890,26 @@ impl Writer {
 
     /// Replaces [`Self::shut_down`] if the files are about to be deleted.
     pub(crate) fn discard(&mut self) -> Result<()> {
-        self.dir.record_unclean_close();
+        self.dir.checkpoints.record_unclean_close();
         // The journal must not wait for this partition, nor be replayed into what is left of it.
         self.journal.remove_stamp(&self.dir)
     }
 
     fn record_clean_shutdown(&mut self) -> Result<()> {
         // Recovery may have been unable to save its list of corrupt and lost data, because the disk was full.
-        self.dir.save_findings()?;
+        self.dir.findings_store().save()?;
         self.fit_tier_to_log()?;
-        self.dir.stage_checkpoints(&[
+        self.dir.checkpoints.stage_all(&[
             (CheckpointKind::RecoveryPoint, self.recovery_point()),
             (CheckpointKind::HighWatermark, self.published.high_watermark()),
             (CheckpointKind::LogStart, self.published.view().local_log_start),
         ])?;
-        self.dir.write_clean_shutdown_file()
+        if self.dir.epoch_checkpoint.is_outdated() {
+            // The next open must recover the partition, and so determine the leader epochs again.
+            self.dir.checkpoints.record_unclean_close();
+            return Ok(());
+        }
+        self.dir.checkpoints.record_clean_close()
     }
 
     /// Makes the next recovery expect every record in the segments.

@@ -22,9 +22,9 @@
 use std::ops::Range;
 
 use crate::error::Corruption;
+use crate::partition::metadata::flags::PartitionFlags;
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
-use crate::partition::metadata::partition_dir::PartitionFlags;
 use crate::types::{LeaderEpoch, Offset};
 
 /// An action of the first round, which establishes the list of segments. Offsets are base offsets unless stated.

@@ -171,8 +171,8 @@ use super::survey::{JournalStatus, RecoveryCause, StoredFlags, Survey};
 use crate::config::{BucketAccess, Durability, HighWatermarkMode};
 use crate::error::{Corruption, Error, Result};
 use crate::partition::kind::PartitionKind;
+use crate::partition::metadata::flags::PartitionFlags;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
-use crate::partition::metadata::partition_dir::PartitionFlags;
 use crate::segment::{InvalidTail, SegmentFileName, TailCause};
 use crate::types::{LeaderEpoch, Offset};
 

@@ -121,7 +121,7 @@ impl CopyDownloader<'_> {
         self.partition.corruption().mark_incomplete();
         self.partition.inner.published.notify();
         let _writer = self.partition.inner.lock_writer()?;
-        self.partition.dir().save_findings()
+        self.partition.dir().findings_store().save()
     }
 
     /// Downloads the producers whose last batch is below the local log start offset, if the disk may have lost them.

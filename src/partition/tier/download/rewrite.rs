@@ -200,10 +200,10 @@ impl<'a> Rewrite<'a> {
             state.findings.require_replay(start);
             add_ranges(&mut state.findings, &lost_ranges);
         });
-        inner.dir.save_findings()?;
+        inner.dir.findings_store().save()?;
         if self.local_start < self.local.view.local_log_start {
             let local_start = self.local_start.max(view.log_start());
-            inner.dir.write_checkpoint(CheckpointKind::LogStart, local_start)?;
+            inner.dir.checkpoints.write(CheckpointKind::LogStart, local_start)?;
             inner.published.update_view(|view| view.local_log_start = local_start);
         }
         writer.tier().adopt_epochs(&copy.manifest(), copy.offsets.end)?;
@@ -225,7 +225,7 @@ impl<'a> Rewrite<'a> {
         trace::info!(inner.dir, "rewrote the offsets {start}..{end} from the object store");
         metrics::REPAIRED_SEGMENTS.increment(&[&inner.dir.name.topic], self.originals.len() as u64);
         metrics::REPAIRED_BYTES.increment(&[&inner.dir.name.topic], segments.iter().map(Segment::size).sum());
-        inner.dir.save_findings()
+        inner.dir.findings_store().save()
     }
 
     /// Keeps the files that may hold the only bytes of lost records, because nobody has accepted that loss yet.
