@@ -1,11 +1,23 @@
-//! Syncs the log without blocking appends.
+//! Decides how records become durable, and publishes the result. No sync blocks appends.
 //!
-//! A sync extends the zero-filled preallocation under the writer lock, then releases the lock and syncs the segments
-//! and, if needed, the directory. The high watermark advances afterwards. The recovery point never passes the synced
-//! offset.
+//! There are four kinds of sync:
 //!
-//! If the partition belongs to a `Log` and has only a little unsynced data, that data is first offered to the log's
-//! journal. The synced offset then covers the data, although the segment itself is synced only later.
+//! | Kind | Started by | What is synced |
+//! |---|---|---|
+//! | Journal commit | [`Flusher::sync_to`], or the journal itself | a copy of the unsynced records |
+//! | Group commit | [`Flusher::sync_to`] | the whole log |
+//! | Direct sync | [`Flusher::sync_own_files`] | the whole log |
+//! | Sync of sealed segments | [`Flusher::sync_sealed`] | everything except the active segment |
+//!
+//! A caller that waits for records uses the first two. If the partition belongs to a `Log` and has only a little
+//! unsynced data, that data is first offered to the log's journal. The synced offset then covers the data, although the
+//! segment itself is synced only later. Otherwise, one waiting thread syncs the whole log on behalf of all of them.
+//!
+//! A direct sync is for a caller that needs the segment itself to be durable, such as a roll. A sync of the sealed
+//! segments advances the recovery point after a roll.
+//!
+//! The last three kinds call fsync through the [`FileSyncer`]. The high watermark advances afterwards. The recovery
+//! point never passes the synced offset.
 //!
 //! Each truncation or reopen advances the reset count of the group commit. Offsets can be reused afterwards, so a
 //! request to sync names both an offset and the reset count at which that offset was observed.
@@ -14,9 +26,9 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
+use super::file_syncer::{CompletedSync, FileSyncer};
 use super::flush_scheduler::JournalHandle;
 use super::flush_state::FlushState;
-use super::pending_sync::PendingSync;
 use super::writer::Writer;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
@@ -25,7 +37,6 @@ use crate::partition::health::Health;
 use crate::partition::journal::{Journal, JournalClient, UnsyncedTail};
 use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::partition::metadata::synced_marker;
-use crate::partition::producers::snapshot_files;
 use crate::partition::published::PublishedState;
 use crate::partition::replica::high_watermark::HighWatermark;
 use crate::partition::replica::role::LeadershipId;
@@ -39,7 +50,8 @@ use crate::util::sync::{Mutex, MutexGuard};
 /// Runs syncs on the calling thread, which must not hold the writer lock.
 pub(crate) struct Flusher {
     state: Arc<FlushState>,
-    sync_count: AtomicU64,
+    files: FileSyncer,
+    journal_commits: AtomicU64,
     writer: Arc<Mutex<Writer>>,
     dir: Arc<PartitionDir>,
     settings: Arc<AtomicSettings>,
@@ -84,7 +96,8 @@ impl Flusher {
     pub(in crate::partition) fn new(handles: &Handles, writer: &Arc<Mutex<Writer>>) -> Self {
         Self {
             state: Arc::clone(&handles.flush),
-            sync_count: AtomicU64::new(0),
+            files: FileSyncer::new(handles, writer),
+            journal_commits: AtomicU64::new(0),
             writer: Arc::clone(writer),
             dir: Arc::clone(&handles.dir),
             settings: Arc::clone(&handles.settings),
@@ -106,7 +119,7 @@ impl Flusher {
 
     /// Returns the number of syncs since the partition was opened.
     pub(crate) fn sync_count(&self) -> u64 {
-        self.sync_count.load(Ordering::Relaxed)
+        self.files.whole_log_syncs() + self.journal_commits.load(Ordering::Relaxed)
     }
 
     /// Returns whether some records are not durable until the next sync.
@@ -176,7 +189,8 @@ impl Flusher {
         outcome
     }
 
-    /// Syncs up to `offset`, which was observed at the given reset count.
+    /// Makes the records below `offset` durable, through the journal or the group commit. `offset` was observed at the
+    /// given reset count.
     pub(crate) fn sync_to(&self, offset: Offset, reset_count: u64) -> Result<()> {
         self.flush_flags_before_sync()?;
         self.try_journal_commit(offset, reset_count);
@@ -184,7 +198,7 @@ impl Flusher {
             self.on_synced(Offset(end));
             self.published.notify();
         };
-        let sync = || self.run_sync().map(|synced| synced.end.0);
+        let sync = || self.sync_whole_log().map(|synced| synced.end().0);
         self.state.group_commit().sync_to(offset.0, reset_count, sync, publish, || self.writer.lock())
     }
 
@@ -197,7 +211,7 @@ impl Flusher {
         }
     }
 
-    /// Publishes a sync that ran outside the group commit.
+    /// Publishes a journal commit or a direct sync, both of which run outside the group commit.
     fn publish_synced(&self, end: Offset, reset_count: u64) {
         let is_published = self.state.group_commit().publish_synced(end.0, reset_count, || self.on_synced(end));
         if is_published {
@@ -283,30 +297,17 @@ impl Flusher {
         Ok(())
     }
 
-    /// Returns the writer lock at a time when no segment is pending. Fails if the partition is not writable.
-    ///
-    /// During a roll, appends go to a *pending* segment, which has a temporary file name. If there is one, this method
-    /// syncs the earlier segments outside the lock, and then gives the pending segment its final name.
+    /// Returns the writer lock once any roll in progress has finished. See [`FileSyncer::finish_roll_and_lock`].
     pub(in crate::partition) fn finish_roll_and_lock(&self) -> Result<MutexGuard<'_, Writer>> {
-        let mut writer = self.writer.lock();
-        self.health.check_writable()?;
-        while writer.has_pending_segment() {
-            let mut sealed = PendingSync::of_sealed_segments(&writer);
-            self.unlock_and_sync(writer, &mut sealed)?;
-            writer = self.writer.lock();
-            self.health.check_writable()?;
-            sealed.complete(&mut writer);
-            writer.install_pending_segment()?;
-        }
-        Ok(writer)
+        self.files.finish_roll_and_lock()
     }
 
     /// Syncs the partition's own files, bypassing the journal and the group commit, even if the synced offset is at the
     /// log end.
     pub(crate) fn sync_own_files(&self) -> Result<()> {
         self.flush_flags_before_sync()?;
-        let synced = self.run_sync()?;
-        self.publish_synced(synced.end, synced.reset_count);
+        let synced = self.sync_whole_log()?;
+        self.publish_synced(synced.end(), synced.reset_count());
         Ok(())
     }
 
@@ -332,84 +333,29 @@ impl Flusher {
         }
     }
 
-    /// Syncs everything written so far in the partition's own files, and returns what was synced.
-    fn run_sync(&self) -> Result<PendingSync> {
-        let result = self.sync_whole_log();
+    /// Syncs everything written so far in the partition's own files. After an I/O error, schedules another attempt.
+    fn sync_whole_log(&self) -> Result<CompletedSync> {
+        let result = self.files.sync_whole_log();
         if let Err(error @ Error::Io { .. }) = &result {
             self.retry_later(&self.writer.lock(), error);
         }
         result
     }
 
-    fn sync_whole_log(&self) -> Result<PendingSync> {
-        let mut writer = self.finish_roll_and_lock()?;
-        let mut pending = PendingSync::of_whole_log(&mut writer)?;
-        self.unlock_and_sync(writer, &mut pending)?;
-        self.sync_count.fetch_add(1, Ordering::Relaxed);
-        if pending.needs_completion() {
-            pending.complete(&mut self.writer.lock());
-        }
-        Ok(pending)
-    }
-
-    /// Releases the writer lock and syncs the files in `pending`, which other threads may be syncing too.
-    fn unlock_and_sync(&self, writer: MutexGuard<'_, Writer>, pending: &mut PendingSync) -> Result<()> {
-        let in_progress = self.state.running_syncs.begin();
-        drop(writer);
-
-        if let Err(error) = self.sync_pending(pending) {
-            self.state.running_syncs.record_failure();
-            return Err(error);
-        }
-        drop(in_progress);
-        self.health.check_open()
-    }
-
     /// Syncs the unsynced sealed segments outside the writer lock and advances the recovery point. Returns the number
     /// of segments synced.
     pub(crate) fn sync_sealed(&self) -> Result<usize> {
-        let writer = self.finish_roll_and_lock()?;
-        writer.metadata.flush_flags()?;
-        let mut pending = PendingSync::of_sealed_segments(&writer);
-        if pending.sealed.is_empty() && pending.directory_version.is_none() {
-            // No other sync depends on this one, so neither has to wait for the other.
-            drop(writer);
-            self.sync_pending(&mut pending)?;
-        } else {
-            self.unlock_and_sync(writer, &mut pending)?;
-        }
-        let mut writer = self.writer.lock();
-        pending.complete(&mut writer);
-        if pending.reset_count == self.state.reset_count() && !pending.sealed.is_empty() {
+        let (synced, writer) = self.files.sync_sealed_and_lock()?;
+        if synced.reset_count() == self.state.reset_count() && synced.sealed_segment_count() > 0 {
             // The partition may have switched to requiring syncs since the segments were sealed.
-            self.state.mark_synced(pending.end, || self.on_synced(self.state.recovery_point()));
-            if pending.end >= self.published.log_end() {
+            self.state.mark_synced(synced.end(), || self.on_synced(self.state.recovery_point()));
+            if synced.end() >= self.published.log_end() {
                 self.state.scheduler.cancel();
             }
             drop(writer);
             self.published.notify();
         }
-        Ok(pending.sealed.len())
-    }
-
-    fn sync_pending(&self, pending: &mut PendingSync) -> Result<()> {
-        for offset in std::mem::take(&mut pending.snapshots) {
-            match snapshot_files::sync(&self.dir, offset) {
-                Ok(_) => pending.snapshots.push(offset),
-                // The snapshot is not marked as synced, but the partition stays healthy.
-                Err(error) => snapshot_files::record_failure(&self.dir, &error),
-            }
-        }
-        for segment in &pending.sealed {
-            segment.sync().map_err(|error| self.health.fail_sync(error))?;
-        }
-        if let Some(active) = &pending.active {
-            active.sync().map_err(|error| self.health.fail_sync(error))?;
-        }
-        if pending.directory_version.is_some() {
-            self.dir.sync_directory().map_err(|error| self.health.fail_sync(error))?;
-        }
-        Ok(())
+        Ok(synced.sealed_segment_count())
     }
 
     /// Returns whether the partition was reopened after the append, and recovery has kept the append.
@@ -474,7 +420,7 @@ impl JournalClient for Flusher {
     }
 
     fn finish_commit(&self, end: Offset, reset_count: u64) {
-        self.sync_count.fetch_add(1, Ordering::Relaxed);
+        self.journal_commits.fetch_add(1, Ordering::Relaxed);
         self.publish_synced(end, reset_count);
     }
 

@@ -7,6 +7,7 @@ pub(super) mod batch_split;
 pub(super) mod condition;
 pub(super) mod decompression_slots;
 pub(super) mod durability_api;
+mod file_syncer;
 pub(super) mod flush_scheduler;
 pub(super) mod flush_state;
 pub(super) mod flusher;

@@ -10,23 +10,32 @@ use crate::partition::journal::MAX_TAIL_BYTES;
 use crate::segment::SegmentReader;
 use crate::types::Offset;
 
+/// Which segments a sync covers. Every sync also covers the producer snapshots and, if it has changed, the directory.
+pub(super) enum SyncScope {
+    SealedSegments,
+    /// The sealed segments and the active one. Appends made during this sync are left to the next one.
+    WholeLog {
+        active: Arc<SegmentReader>,
+        /// Identifies the roll that is waiting for this sync, if any.
+        roll_request: Option<SyncRequest>,
+    },
+}
+
 /// The files that one sync must cover.
 pub(super) struct PendingSync {
+    /// The offset below which these files hold all unsynced records.
     pub(super) end: Offset,
     /// The reset count. A truncation or reopen advances it, which invalidates this sync.
     pub(super) reset_count: u64,
     pub(super) sealed: Vec<Arc<SegmentReader>>,
     /// Offsets of the unsynced producer snapshots.
     pub(super) snapshots: Vec<Offset>,
-    /// The active segment. Appends made during this sync are left to the next one.
-    pub(super) active: Option<Arc<SegmentReader>>,
+    pub(super) scope: SyncScope,
     /// Set if the directory needs a sync.
     pub(super) directory_version: Option<DirectoryVersion>,
     /// Whether the partition has a stamp file, which shows that it may have entries in the journal. If so, the
     /// journal's checkpoint may sync the same segment concurrently.
     uses_journal: bool,
-    /// Identifies the roll that is waiting for this sync, if any.
-    roll_request: Option<SyncRequest>,
 }
 
 impl PendingSync {
@@ -46,8 +55,10 @@ impl PendingSync {
         writer.flush.scheduler.cancel();
         Ok(Self {
             end: writer.published.log_end(),
-            active: Some(Arc::clone(writer.log.active())),
-            roll_request: writer.roll_state.sync_request(),
+            scope: SyncScope::WholeLog {
+                active: Arc::clone(writer.log.active()),
+                roll_request: writer.roll_state.sync_request(),
+            },
             ..Self::of_sealed_segments(writer)
         })
     }
@@ -61,17 +72,28 @@ impl PendingSync {
             reset_count: writer.flush.reset_count(),
             sealed: writer.log.unsynced_sealed().to_vec(),
             snapshots: writer.producers.unsynced_snapshots(),
-            active: None,
+            scope: SyncScope::SealedSegments,
             directory_version: writer.log.unsynced_directory_version(),
             uses_journal: writer.journal.has_stamp(),
-            roll_request: None,
+        }
+    }
+
+    /// Returns whether neither a segment nor the directory needs this sync.
+    pub(super) fn covers_only_snapshots(&self) -> bool {
+        matches!(self.scope, SyncScope::SealedSegments) && self.sealed.is_empty() && self.directory_version.is_none()
+    }
+
+    fn roll_request(&self) -> Option<SyncRequest> {
+        match self.scope {
+            SyncScope::SealedSegments => None,
+            SyncScope::WholeLog { roll_request, .. } => roll_request,
         }
     }
 
     /// Returns whether [`Self::complete`] has anything to record. Most syncs can skip it, and with it the writer lock.
     pub(super) fn needs_completion(&self) -> bool {
         let has_other_files = !self.sealed.is_empty() || !self.snapshots.is_empty() || self.directory_version.is_some();
-        has_other_files || self.uses_journal || self.roll_request.is_some()
+        has_other_files || self.uses_journal || self.roll_request().is_some()
     }
 
     /// Marks the files as synced, unless a truncation or reopen has invalidated the sync.
@@ -85,7 +107,7 @@ impl PendingSync {
         }
         writer.log.mark_synced(&self.sealed, self.directory_version);
         writer.journal.mark_synced(self.end);
-        if let Some(request) = self.roll_request {
+        if let Some(request) = self.roll_request() {
             writer.roll_state.complete_sync(request);
         }
     }
