@@ -227,9 +227,23 @@ struct RecoveryScan<'a> {
     report: SegmentRecovery,
 }
 
+/// What an invalid batch implies about the data after it.
+enum InvalidBatchKind {
+    /// No batch follows. A killed writer has left the rest of the file, or it is in Kafka's v0 or v1 format.
+    EndOfBatches,
+    /// A crash may have written this batch only in part, and later ones completely. Those belong to the invalid tail
+    /// even if they are valid. See [`RecoveryOptions::holes_possible_from`].
+    PossibleHole,
+    /// The disk cannot read the batch, or it lies where no crash can have left a hole. Valid batches after it are part
+    /// of the log.
+    Damaged,
+}
+
 /// What the scan does at an invalid batch.
 enum NextStep {
+    /// Reports a corrupt range, and continues after it.
     Skip,
+    /// Leaves the rest of the file as the invalid tail.
     Stop,
 }
 
@@ -268,25 +282,37 @@ impl RecoveryScan<'_> {
             return Ok(NextStep::Skip);
         }
         let tail = self.inspect_tail(reason.clone())?;
-        let is_last = tail.cause == TailCause::InterruptedWrite || tail.legacy_magic.is_some();
+        let kind = self.classify(&tail);
         // The tail starts at the first of several consecutive invalid batches. A later valid batch clears it again.
         let tail = self.report.invalid_tail.get_or_insert(tail);
-        if is_last {
-            return Ok(NextStep::Stop);
-        }
-        let may_be_hole =
-            self.batches.next_offset() >= self.options.holes_possible_from && *reason != Corruption::Unreadable;
-        let Some(resume_position) = self.batches.find_resume_position()? else {
-            if !may_be_hole {
-                tail.apparent_end = self.batches.apparent_end_offset()?;
+        match kind {
+            InvalidBatchKind::EndOfBatches => Ok(NextStep::Stop),
+            InvalidBatchKind::PossibleHole => {
+                if let Some(resume_position) = self.batches.find_resume_position()? {
+                    self.keep_index_entries_from(resume_position)?;
+                }
+                Ok(NextStep::Stop)
             }
-            return Ok(NextStep::Stop);
-        };
-        if may_be_hole {
-            self.keep_index_entries_from(resume_position)?;
-            return Ok(NextStep::Stop);
+            InvalidBatchKind::Damaged => {
+                if self.batches.find_resume_position()?.is_some() {
+                    return Ok(NextStep::Skip);
+                }
+                tail.apparent_end = self.batches.apparent_end_offset()?;
+                Ok(NextStep::Stop)
+            }
         }
-        Ok(NextStep::Skip)
+    }
+
+    /// Classifies the next batch, which is invalid and starts `tail`.
+    fn classify(&self, tail: &InvalidTail) -> InvalidBatchKind {
+        if tail.cause == TailCause::InterruptedWrite || tail.legacy_magic.is_some() {
+            InvalidBatchKind::EndOfBatches
+        } else if tail.reason == Corruption::Unreadable || self.batches.next_offset() < self.options.holes_possible_from
+        {
+            InvalidBatchKind::Damaged
+        } else {
+            InvalidBatchKind::PossibleHole
+        }
     }
 
     /// Returns whether a sealed segment has all of its offsets, and only zeros remain. Sealing a segment truncates its
