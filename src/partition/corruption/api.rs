@@ -11,13 +11,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::findings::Findings;
+use super::reserved_tail::ReservedTail;
 use super::segment_repair::{CHUNK_BYTES, RepairStep, SegmentRepair, WantedRange};
 use super::tracker::Loss;
 use crate::error::{Corruption, Error, Result};
 use crate::partition::published::{LogOffsets, LogSegments};
 use crate::partition::recovery::report::CorruptRange;
 use crate::partition::{Partition, PartitionHandle, TruncateMode};
-use crate::segment::{Decoding, ReadBounds, SegmentBatches, SegmentReader};
+use crate::segment::{Decoding, ReadBounds, SegmentBatches};
 use crate::types::Offset;
 use crate::util::trace;
 
@@ -124,10 +125,10 @@ impl Partition {
             return result;
         }
         if let Err(error) = result {
-            let Some(unused_from) = self.repair().first_unused_offset(range, &error)? else { return Err(error) };
-            self.repair().remove_unused_offsets(range, unused_from)?;
-        } else if self.repair().segment_with_reserved_tail(range).is_some() {
-            // The read has skipped the unused offsets, as it would skip a gap that compaction has left.
+            let Some(tail) = ReservedTail::of(self, range) else { return Err(error) };
+            tail.resolve_read_error(error)?;
+        } else if ReservedTail::of(self, range).is_some() {
+            // The read has skipped the tail's unused offsets, as it would skip a gap that compaction has left.
             self.inner.lock_writer()?.record_gaps()?;
         }
         self.corruption().with_state(|state| state.findings.remove_restored(range));
@@ -196,55 +197,6 @@ impl Repair<'_> {
             offset = read.next_offset;
         }
         Ok(())
-    }
-
-    /// After a crash, recovery reserves one offset for each byte of an unreadable tail. If `range` is such a tail,
-    /// returns its segment.
-    fn segment_with_reserved_tail(&self, range: &CorruptRange) -> Option<Arc<SegmentReader>> {
-        let view = self.partition.inner.published.view();
-        let segment = view.segments.iter().find(|segment| segment.path() == range.path)?;
-        let tail_bytes = segment.size().saturating_sub(range.position);
-        let is_reserved = range.offsets.start.plus(tail_bytes) == range.offsets.end;
-        is_reserved.then(|| Arc::clone(segment))
-    }
-
-    /// Returns the first offset that no record has, if `range` is a reserved tail and `error` only reports the
-    /// preallocated zeros after its batches.
-    fn first_unused_offset(&self, range: &CorruptRange, error: &Error) -> Result<Option<Offset>> {
-        let Error::Corrupt { path, position, offsets, reason } = error else { return Ok(None) };
-        let Some(segment) = self.segment_with_reserved_tail(range) else { return Ok(None) };
-        // Without any batch, the disk may have replaced the unreadable blocks with zeros.
-        let follows_batch = *path == range.path && *position > range.position;
-        if !follows_batch || *reason == Corruption::Unreadable {
-            return Ok(None);
-        }
-        for start in (*position..segment.size()).step_by(CHUNK_BYTES) {
-            let end = segment.size().min(start + CHUNK_BYTES as u64);
-            let bytes = segment.log_file().read(start..end).map_err(|error| Error::io("read", path, error))?;
-            if bytes.iter().any(|&byte| byte != 0) {
-                return Ok(None);
-            }
-        }
-        Ok(Some(offsets.start))
-    }
-
-    /// Rewrites the segment of `range`, so that the offsets from `unused_from` on are a gap. Fails if that would also
-    /// discard a batch.
-    fn remove_unused_offsets(&self, range: &CorruptRange, unused_from: Offset) -> Result<()> {
-        let mut cleaner = self.partition.inner.cleaner.pause();
-        cleaner.reset();
-        let base = range.segment().unwrap_or_default();
-        let Some(mut repair) = SegmentRepair::start_with_cleaner_paused(self.partition, base)? else { return Ok(()) };
-        loop {
-            match repair.advance()? {
-                RepairStep::Copied => {}
-                RepairStep::Unreadable(wanted) if wanted.offsets.start >= unused_from => {
-                    repair.skip_to(wanted.offsets.end);
-                }
-                RepairStep::Unreadable(_) => return Err(range.to_error()),
-                RepairStep::Complete => return repair.install(),
-            }
-        }
     }
 
     /// Clears the losses that rewriting a segment cannot resolve, such as a lost end of the log. They are removed from
