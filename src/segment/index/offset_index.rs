@@ -77,10 +77,7 @@ pub struct OffsetIndex(pub(crate) SparseIndex<RawEntry, 1>);
 
 impl fmt::Debug for OffsetIndex {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("OffsetIndex")
-            .field("base_offset", &self.0.base_offset())
-            .field("len", &self.len())
-            .finish_non_exhaustive()
+        self.0.fmt_summary("OffsetIndex", f)
     }
 }
 

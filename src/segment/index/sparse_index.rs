@@ -4,6 +4,7 @@
 //! offsets. Entries must be strictly increasing to allow binary search, so out-of-order entries are rejected both on
 //! append and on load.
 
+use std::fmt;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -187,6 +188,11 @@ impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
 
     pub(crate) fn len(&self) -> usize {
         self.table.len()
+    }
+
+    /// Writes the `Debug` output of the public type `name`. It leaves out the entries, which may be only in the file.
+    pub(super) fn fmt_summary(&self, name: &str, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct(name).field("base_offset", &self.base_offset).field("len", &self.len()).finish_non_exhaustive()
     }
 
     pub(crate) fn has_entries_in_memory(&self) -> bool {

@@ -55,10 +55,7 @@ pub struct TimeIndex(pub(crate) SparseIndex<RawEntry, 2>);
 
 impl fmt::Debug for TimeIndex {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TimeIndex")
-            .field("base_offset", &self.0.base_offset())
-            .field("len", &self.len())
-            .finish_non_exhaustive()
+        self.0.fmt_summary("TimeIndex", f)
     }
 }
 
