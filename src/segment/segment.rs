@@ -135,8 +135,7 @@ impl Segment {
         config: &SegmentConfig,
         created: Timestamp,
     ) -> Result<Self> {
-        let files = SegmentFiles::create(storage, directory, base_offset, config, FileState::Live)?;
-        Ok(Self::from_files(files, base_offset, 0, config).init_empty(created))
+        Self::create_in_state(storage, directory, base_offset, config, FileState::Live, created)
     }
 
     /// Like [`Self::create_unsynced`], but names the file `.log.pending` until [`SegmentFiles::install_pending`].
@@ -147,7 +146,19 @@ impl Segment {
         config: &SegmentConfig,
         created: Timestamp,
     ) -> Result<Self> {
-        let files = SegmentFiles::create(storage, directory, base_offset, config, FileState::Pending)?;
+        Self::create_in_state(storage, directory, base_offset, config, FileState::Pending, created)
+    }
+
+    /// Creates an empty segment whose `.log` file has the name for `state`.
+    fn create_in_state(
+        storage: &Arc<dyn Storage>,
+        directory: &Path,
+        base_offset: Offset,
+        config: &SegmentConfig,
+        state: FileState,
+        created: Timestamp,
+    ) -> Result<Self> {
+        let files = SegmentFiles::create(storage, directory, base_offset, config, state)?;
         Ok(Self::from_files(files, base_offset, 0, config).init_empty(created))
     }
 
@@ -473,8 +484,7 @@ impl Segment {
         base_offset: Offset,
         config: &SegmentConfig,
     ) -> Result<Self> {
-        let files = SegmentFiles::create(storage, directory, base_offset, config, FileState::Cleaned)?;
-        Ok(Self::from_files(files, base_offset, 0, config).init_empty(Timestamp::default()))
+        Self::create_in_state(storage, directory, base_offset, config, FileState::Cleaned, Timestamp::default())
     }
 
     /// Creates a writer for a segment that already has readers, using the file length as its size.
