@@ -16,6 +16,7 @@ mod metadata_files;
 mod progress;
 pub(crate) mod read_only;
 mod restore;
+mod transfer;
 pub mod verify;
 
 pub use crate::directory::backup_dir::BackupInfo;

@@ -19,10 +19,26 @@ impl Progress {
     pub(super) const fn new(total: u64) -> Self {
         Self { done: 0, total, copied_bytes: 0 }
     }
+}
 
-    /// Advances a tool whose work is to copy bytes.
-    pub(super) const fn add_copied(&mut self, bytes: u64) {
-        self.done += bytes;
-        self.copied_bytes += bytes;
+/// Reports the progress of a tool whose work is to copy bytes.
+pub(super) struct CopyProgress<'a> {
+    progress: Progress,
+    on_progress: &'a mut dyn FnMut(Progress),
+}
+
+impl<'a> CopyProgress<'a> {
+    /// Reports that none of the `total_bytes` are copied yet.
+    pub(super) fn start(total_bytes: u64, on_progress: &'a mut dyn FnMut(Progress)) -> Self {
+        let progress = Progress::new(total_bytes);
+        on_progress(progress);
+        Self { progress, on_progress }
+    }
+
+    /// Reports that `bytes` more are copied.
+    pub(super) fn advance(&mut self, bytes: u64) {
+        self.progress.done += bytes;
+        self.progress.copied_bytes += bytes;
+        (self.on_progress)(self.progress);
     }
 }

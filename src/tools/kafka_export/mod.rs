@@ -31,7 +31,7 @@ use self::partition::{Maxima, ScannedPartition};
 use self::target::{Target, encode_batches};
 use super::backup::Gaps;
 use super::read_only::stored_log::StoredLog;
-use crate::clock::{Clock, ClockReading, SystemClock};
+use crate::clock::{Clock, ClockReading};
 use crate::directory::log_dir::{META_PROPERTIES_FILE, METADATA_DIR, REPAIR_MARKER_FILE};
 use crate::error::{Error, LogDirProblem, Result};
 use crate::metadata::state_machine::{MetadataImage, STATE_TOPIC, TopicImage, is_internal};
@@ -40,10 +40,11 @@ use crate::record::{EndTxnMarker, Record, TransactionResult};
 use crate::state_machine::CoordinatorRecord;
 use crate::storage::checkpoint::{OffsetCheckpoint, properties};
 use crate::storage::directory::{LOCK_FILE_NAME, acquire_lock, file_exists, restrict_access};
-use crate::storage::{FileStorage, LockMode, Storage};
+use crate::storage::{LockMode, Storage};
 #[cfg(feature = "tiering")]
 use crate::tiering::{ObjectStore, bucket::Bucket};
-use crate::tools::progress::Progress;
+use crate::tools::progress::{CopyProgress, Progress};
+use crate::tools::transfer::Transfer;
 use crate::types::{LeaderEpoch, NodeId, Offset, ProducerId, Timestamp, TopicPartition};
 use crate::util::collections::SortedMap;
 use crate::util::{sync, trace};
@@ -83,10 +84,7 @@ impl<'a> KafkaExport<'a> {
     /// Prepares an export of the log in `source` to the broker's directory `target`.
     pub fn new(source: impl AsRef<Path>, target: impl AsRef<Path>) -> Self {
         let options = ExportOptions {
-            source: source.as_ref().to_owned(),
-            target: target.as_ref().to_owned(),
-            storage: Arc::new(FileStorage::new()),
-            clock: Arc::new(SystemClock),
+            transfer: Transfer::new(source.as_ref(), target.as_ref()),
             topics: None,
             followers: Vec::new(),
             local_only: false,
@@ -131,15 +129,16 @@ impl<'a> KafkaExport<'a> {
         self
     }
 
-    /// Sets the storage backend of both directories. Defaults to [`FileStorage::new`].
+    /// Sets the storage backend of both directories. Defaults to
+    /// [`FileStorage::new`](crate::storage::FileStorage::new).
     pub fn storage(mut self, storage: Arc<dyn Storage>) -> Self {
-        self.options.storage = storage;
+        self.options.transfer.storage = storage;
         self
     }
 
-    /// Sets the time source. Defaults to [`SystemClock`].
+    /// Sets the time source. Defaults to [`SystemClock`](crate::clock::SystemClock).
     pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
-        self.options.clock = clock;
+        self.options.transfer.clock = clock;
         self
     }
 
@@ -168,31 +167,29 @@ impl<'a> KafkaExport<'a> {
     /// export again to start it over.
     pub fn run(mut self) -> Result<ExportReport> {
         let Self { options, on_progress } = &mut self;
-        let storage = &*options.storage;
-        let files = LogSource::new(Arc::clone(&options.storage), &options.source);
+        let transfer = &options.transfer;
+        let storage = &*transfer.storage;
+        let files = LogSource::new(Arc::clone(&transfer.storage), &transfer.source);
         #[cfg(feature = "tiering")]
         let files = files.with_bucket(options.bucket.clone());
         let log = StoredLog::open(files)?;
         // Check before locking too, to avoid writing a lock file in a directory that is rejected.
         read_image(&log, options)?;
-        let _lock = acquire_lock(storage, &options.source.join(LOCK_FILE_NAME), LockMode::Exclusive)?;
+        let _lock = acquire_lock(storage, &transfer.source.join(LOCK_FILE_NAME), LockMode::Exclusive)?;
         let image = read_image(&log, options)?;
         let source = Source::new(&log, &image)?;
-        let target = Target::read(storage, &options.target)?;
+        let target = Target::read(storage, &transfer.target)?;
         let replicas = options.replicas(target.node_id)?;
-        let export = Export::plan(&source, options, replicas, options.clock.now())?;
-        let report = export.write(&options.source, &target, on_progress)?;
-        trace::info!(options.source, "exported {} topics to {}", report.topics.len(), target.directory.display());
+        let export = Export::plan(&source, options, replicas, transfer.clock.now())?;
+        let report = export.write(&transfer.source, &target, on_progress)?;
+        trace::info!(transfer.source, "exported {} topics to {}", report.topics.len(), target.directory.display());
         Ok(report)
     }
 }
 
 impl fmt::Debug for KafkaExport<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("KafkaExport")
-            .field("source", &self.options.source)
-            .field("target", &self.options.target)
-            .finish_non_exhaustive()
+        self.options.transfer.fmt_summary("KafkaExport", f)
     }
 }
 
@@ -382,8 +379,7 @@ impl<'a> Export<'a> {
         restrict_access(target.storage, target.directory, &source.join(METADATA_DIR))?;
         let epoch = self.maxima.leader_epoch;
         let total_bytes = self.copies.iter().map(|(_, partition)| partition.bytes).sum();
-        let mut progress = Progress::new(total_bytes);
-        on_progress(progress);
+        let mut progress = CopyProgress::start(total_bytes, on_progress);
         let mut start_offsets = SortedMap::new();
         let mut end_offsets = SortedMap::new();
         for (topic, partition) in &self.copies {
@@ -392,10 +388,7 @@ impl<'a> Export<'a> {
             if markers.iter().any(|marker| marker.result == TransactionResult::Aborted) {
                 self.report.aborted_partitions.push(name.clone());
             }
-            partition.copy(target, topic.id, &markers, epoch, &mut |bytes| {
-                progress.add_copied(bytes);
-                on_progress(progress);
-            })?;
+            partition.copy(target, topic.id, &markers, epoch, &mut |bytes| progress.advance(bytes))?;
             start_offsets.insert(name.clone(), partition.log_start);
             end_offsets.insert(name.clone(), partition.log_end.plus(markers.len() as u64));
         }

@@ -2,23 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::path::PathBuf;
-use std::sync::Arc;
 
-use crate::clock::Clock;
 use crate::error::{Error, Result};
-use crate::storage::Storage;
 #[cfg(feature = "tiering")]
 use crate::tiering::bucket::Bucket;
 use crate::tools::kafka_import::SkippedSetting;
+use crate::tools::transfer::Transfer;
 use crate::types::{NodeId, Offset, TopicPartition};
 
 /// The settings of a [`KafkaExport`](super::KafkaExport).
 pub(super) struct ExportOptions {
-    pub(super) source: PathBuf,
-    pub(super) target: PathBuf,
-    pub(super) storage: Arc<dyn Storage>,
-    pub(super) clock: Arc<dyn Clock>,
+    pub(super) transfer: Transfer,
     /// The topics to export, or `None` for all of them.
     pub(super) topics: Option<Vec<String>>,
     pub(super) followers: Vec<NodeId>,

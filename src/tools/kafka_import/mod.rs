@@ -15,23 +15,24 @@ mod source;
 
 use std::fmt;
 use std::io::IoSlice;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 pub use self::report::{ImportReport, ImportedTopic, SkippedSetting};
 use self::source::Source;
-use crate::clock::{Clock, SystemClock};
+use crate::clock::Clock;
 use crate::directory::log_dir::{IMPORT_MARKER_FILE, KAFKA_METADATA_DIR};
 use crate::directory::new_log::NewLog;
 use crate::error::{Error, LogDirProblem, Result};
 use crate::ids::DirectoryId;
 use crate::metadata::state_machine::Command;
 use crate::partition::{OffsetCheckpoints, RecoveryReport};
+use crate::storage::Storage;
 use crate::storage::checkpoint::{partition_metadata, write_atomically};
 use crate::storage::directory::restrict_access;
 use crate::storage::directory_names::DirectoryNames;
-use crate::storage::{FileStorage, Storage};
-use crate::tools::progress::Progress;
+use crate::tools::progress::{CopyProgress, Progress};
+use crate::tools::transfer::Transfer;
 use crate::types::{TopicId, TopicPartition};
 use crate::util::random::Random;
 use crate::util::trace;
@@ -69,10 +70,7 @@ impl<'a> KafkaImport<'a> {
     /// Prepares an import of the broker's directory `source` into `target`, which must be empty or not exist.
     pub fn new(source: impl AsRef<Path>, target: impl AsRef<Path>) -> Self {
         let options = ImportOptions {
-            source: source.as_ref().to_owned(),
-            target: target.as_ref().to_owned(),
-            storage: Arc::new(FileStorage::new()),
-            clock: Arc::new(SystemClock),
+            transfer: Transfer::new(source.as_ref(), target.as_ref()),
             cluster_id: None,
             seed: Random::from_system().below(u64::MAX),
         };
@@ -91,16 +89,16 @@ impl<'a> KafkaImport<'a> {
         self
     }
 
-    /// Sets the storage backend of both directories. Defaults to a [`FileStorage`]. Do not map the files,
-    /// because a running broker may truncate them.
+    /// Sets the storage backend of both directories. Defaults to a [`FileStorage`](crate::storage::FileStorage). Do not
+    /// map the files, because a running broker may truncate them.
     pub fn storage(mut self, storage: Arc<dyn Storage>) -> Self {
-        self.options.storage = storage;
+        self.options.transfer.storage = storage;
         self
     }
 
-    /// Sets the time source. Defaults to [`SystemClock`].
+    /// Sets the time source. Defaults to [`SystemClock`](crate::clock::SystemClock).
     pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
-        self.options.clock = clock;
+        self.options.transfer.clock = clock;
         self
     }
 
@@ -124,24 +122,24 @@ impl<'a> KafkaImport<'a> {
     /// - [`Error::Io`] if a file cannot be read or written, or is a symbolic link or a special file.
     pub fn run(mut self) -> Result<ImportReport> {
         let Self { options, on_progress } = &mut self;
-        let storage = &*options.storage;
-        let (source, mut report) = Source::read(storage, &options.source)?;
-        check_outside_broker(storage, &options.target)?;
+        let transfer = &options.transfer;
+        let storage = &*transfer.storage;
+        let (source, mut report) = Source::read(storage, &transfer.source)?;
+        check_outside_broker(storage, &transfer.target)?;
         let not_empty = LogDirProblem::InvalidImportTarget;
         let mut target =
-            NewLog::begin(&options.storage, &options.clock, &options.target, IMPORT_MARKER_FILE, not_empty)?;
-        restrict_access(storage, &options.target, &source.directory.join(KAFKA_METADATA_DIR))?;
-        OffsetCheckpoints::copy(storage, source.directory, &options.target, &|name| {
+            NewLog::begin(&transfer.storage, &transfer.clock, &transfer.target, IMPORT_MARKER_FILE, not_empty)?;
+        restrict_access(storage, &transfer.target, &source.directory.join(KAFKA_METADATA_DIR))?;
+        OffsetCheckpoints::copy(storage, source.directory, &transfer.target, &|name| {
             source.partitions.contains_key(name)
         })?;
         target.load_checkpoints(source.was_clean)?;
         let total_bytes = source.partitions.keys().flat_map(|name| source.files(name)).map(|file| file.len).sum();
-        let progress = Progress::new(total_bytes);
-        on_progress(progress);
+        let progress = CopyProgress::start(total_bytes, on_progress);
 
-        let mut import = Import { options, source: &source, target, progress, on_progress };
+        let mut import = Import { options, source: &source, target, progress };
         import.write_metadata(&report.topics)?;
-        let mut names = DirectoryNames::read(storage, &options.target)?;
+        let mut names = DirectoryNames::read(storage, &transfer.target)?;
         for topic in &report.topics {
             for partition in 0..topic.config.partitions {
                 let name = TopicPartition { topic: topic.name.clone(), partition };
@@ -167,7 +165,7 @@ impl<'a> KafkaImport<'a> {
         let topics = report.topics.len();
         let absent = report.absent_partitions.len();
         trace::info!(
-            options.target,
+            transfer.target,
             "imported {topics} topics from {}, with {absent} absent partitions",
             source.directory.display()
         );
@@ -177,19 +175,13 @@ impl<'a> KafkaImport<'a> {
 
 impl fmt::Debug for KafkaImport<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("KafkaImport")
-            .field("source", &self.options.source)
-            .field("target", &self.options.target)
-            .finish_non_exhaustive()
+        self.options.transfer.fmt_summary("KafkaImport", f)
     }
 }
 
 /// The settings of a [`KafkaImport`].
 struct ImportOptions {
-    source: PathBuf,
-    target: PathBuf,
-    storage: Arc<dyn Storage>,
-    clock: Arc<dyn Clock>,
+    transfer: Transfer,
     cluster_id: Option<String>,
     seed: u64,
 }
@@ -199,8 +191,7 @@ struct Import<'a> {
     options: &'a ImportOptions,
     source: &'a Source<'a>,
     target: NewLog,
-    progress: Progress,
-    on_progress: &'a mut dyn FnMut(Progress),
+    progress: CopyProgress<'a>,
 }
 
 impl Import<'_> {
@@ -217,11 +208,11 @@ impl Import<'_> {
     }
 
     fn copy_partition(&mut self, name: &TopicPartition, id: TopicId) -> Result<()> {
-        let storage = &*self.options.storage;
+        let storage = &*self.options.transfer.storage;
         let source = self.source;
         let from = source.directory.join(name.to_string());
         let to = self.target.dir.path(&name.to_string());
-        restrict_access(storage, &self.options.target, &from)?;
+        restrict_access(storage, &self.options.transfer.target, &from)?;
         storage.create_directory(&to).map_err(|error| Error::io("create", &to, error))?;
         for file in source.files(name) {
             self.copy_file(&from.join(&file.name), &to.join(&file.name), file.len)?;
@@ -231,7 +222,7 @@ impl Import<'_> {
     }
 
     fn copy_file(&mut self, from: &Path, to: &Path, len: u64) -> Result<()> {
-        let storage = &*self.options.storage;
+        let storage = &*self.options.transfer.storage;
         let read_error = |error| Error::io("read", from, error);
         let write_error = |error| Error::io("write", to, error);
         let original = storage.open_read_only(from).map_err(read_error)?;
@@ -239,8 +230,7 @@ impl Import<'_> {
         for start in (0..len.div_ceil(COPY_CHUNK_BYTES)).map(|chunk| chunk * COPY_CHUNK_BYTES) {
             let bytes = original.read(start..len.min(start + COPY_CHUNK_BYTES)).map_err(read_error)?;
             copy.write(start, &[IoSlice::new(&bytes)]).map_err(write_error)?;
-            self.progress.add_copied(bytes.len() as u64);
-            (self.on_progress)(self.progress);
+            self.progress.advance(bytes.len() as u64);
         }
         // Preserve the modification time, because retention uses it for a segment whose records have no timestamps.
         let modified = storage.modified(from).map_err(read_error)?;
