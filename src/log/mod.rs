@@ -1278,6 +1278,9 @@ impl Log {
     /// In a cluster, it also lists each topic whose [default replication factor](TopicConfig::replication_factor()) is
     /// below three, and a transport that blocks.
     ///
+    /// The controller looks for another log's objects in its bucket only when it starts, so that error leaves the list
+    /// although the objects remain.
+    ///
     /// Three kinds of error can stay listed after their cause has ended:
     ///
     /// - An error that [scrubbing](LogBuilder::scrub_interval) finds stays until its segment is removed, rewritten or

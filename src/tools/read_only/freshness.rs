@@ -26,8 +26,9 @@ pub struct Freshness {
     /// The time up to which the directory shows the state of the log. Later records, commits and changes of a group's
     /// members can be missing.
     ///
-    /// For a node of a cluster, this allows for the delay with which a node stores its high watermarks. A voter also
-    /// shows when it was last in contact with its cluster. Any other node can be cut off without showing it.
+    /// For a node of a cluster, this allows for the delay with which a node stores its high watermarks at the
+    /// default `checkpoint_interval`. A topic with a longer interval can be older by the difference. A voter also shows
+    /// when it was last in contact with its cluster. Any other node can be cut off without showing it.
     pub as_of: Timestamp,
 }
 
