@@ -68,11 +68,11 @@ impl ConsumerCore {
     /// Returns the fetch position, initializing it from the committed offset if necessary.
     pub(super) fn position(&mut self, topic: &str, partition: u32, deadline: MonotonicTime) -> Result<Position> {
         if let Some(position) = self.fetcher.resolve_position(topic, partition, deadline)? {
-            return self.fetcher.identify(topic, partition, position);
+            return self.fetcher.partitions.identify(topic, partition, position);
         }
         self.initialize_positions(Wait::Block)?;
         if let Some(position) = self.fetcher.resolve_position(topic, partition, deadline)? {
-            return self.fetcher.identify(topic, partition, position);
+            return self.fetcher.partitions.identify(topic, partition, position);
         }
         // The position is still unknown, because an open transaction may replace the committed offset (KIP-447).
         let partition = TopicPartition { topic: topic.to_owned(), partition };
@@ -83,7 +83,7 @@ impl ConsumerCore {
     pub(super) fn seek_to_committed(&mut self, selector: PartitionSelector<'_>) -> Result<()> {
         // The lookup of committed offsets must see the commits that are still in flight.
         self.wait_for_pending_commits();
-        self.fetcher.clear_positions(selector)?;
+        self.fetcher.partitions.clear_positions(selector)?;
         self.initializer.schedule_now();
         Ok(())
     }
@@ -109,7 +109,7 @@ impl ConsumerCore {
         let limit = self.poll_size.limit(self.fetcher.now());
         // A transaction has a timeout of its own, and concurrent handlers do not wait for commits.
         let may_grow = handling == Handling::Sequential && !self.commits.is_in_transaction();
-        self.fetcher.set_default_poll_records(if may_grow { limit } else { BASE_RECORDS });
+        self.fetcher.settings.default_poll_records = if may_grow { limit } else { BASE_RECORDS };
     }
 
     /// Records that a poll is about to return `records`.
@@ -221,7 +221,7 @@ impl ConsumerCore {
 
     /// Returns a record that a graceful stop must still wait for.
     pub(super) fn awaited_record(&self) -> Option<AwaitedRecord> {
-        let handling = self.fetcher.handling();
+        let handling = self.fetcher.settings.handling;
         self.fetcher.assignment().states().iter().find_map(|state| AwaitedRecord::of(state, handling))
     }
 

@@ -224,7 +224,7 @@ impl Consumer {
     }
 
     fn take_ready_records(&self) -> Vec<PendingRecord> {
-        PendingRecord::take_from(self.core.processing.dispatcher(), self.core.fetcher.max_poll_records())
+        PendingRecord::take_from(self.core.processing.dispatcher(), self.core.fetcher.settings.max_poll_records())
     }
 
     /// Returns the next records, or `None` once each of this consumer's partitions has been read up to the end that it
@@ -272,10 +272,10 @@ impl Consumer {
     /// Brings the metadata, commits, assignment and positions up to date before a fetch.
     fn prepare_fetch(&mut self, handling: Handling) -> Result<()> {
         let core = &mut *self.core;
-        core.fetcher.set_handling(handling);
+        core.fetcher.settings.handling = handling;
         core.choose_poll_size(handling);
-        core.fetcher.clear_error_partition();
-        core.fetcher.refresh_metadata()?;
+        core.fetcher.errors.clear_partition();
+        core.fetcher.partitions.refresh_metadata()?;
         core.commits.poll_pending(&mut core.fetcher);
         self.rebalancer.rebalance(core)?;
         core.commits.maybe_auto_commit(&mut core.fetcher, &core.session)?;
@@ -294,7 +294,7 @@ impl Consumer {
         let _listener = node.scheduler().listen(self.core.fetcher.signal());
         let started_at = self.core.now();
         loop {
-            self.core.fetcher.refresh_metadata()?;
+            self.core.fetcher.partitions.refresh_metadata()?;
             self.join_if_unassigned()?;
             self.rebalancer.rebalance(&mut self.core)?;
             let ConsumerCore { fetcher, session, .. } = &*self.core;
@@ -314,7 +314,7 @@ impl Consumer {
         if !fetcher.assignment().states().is_empty() {
             return Ok(());
         }
-        fetcher.clear_error_partition();
+        fetcher.errors.clear_partition();
         fetcher.node().check_open()?;
         if let Some(membership) = session.ensure_joined(fetcher)? {
             membership.wait_for_responses();
@@ -615,7 +615,7 @@ impl Consumer {
         let TopicPartition { topic, partition } = partition.into();
         self.await_assignment()?;
         self.core.session.check_assignment_not_lost()?;
-        self.core.fetcher.seek(&topic, partition, position.into())
+        self.core.fetcher.partitions.seek(&topic, partition, position.into())
     }
 
     /// Seeks to the current log start offset of each selected partition. The next commit rewinds the group.
@@ -658,7 +658,7 @@ impl Consumer {
         let deadline = self.core.fetcher.node().env().api_deadline();
         self.await_assignment()?;
         self.core.session.check_assignment_not_lost()?;
-        self.core.fetcher.seek_to_current(partitions, spec, deadline)
+        self.core.fetcher.partitions.seek_to_current(partitions, spec, deadline)
     }
 
     /// Seeks to the group's committed offsets, or to the
@@ -689,7 +689,7 @@ impl Consumer {
     /// Returns the same errors as [`Reader::pause`](crate::Reader::pause).
     pub fn pause<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
         self.await_assignment()?;
-        self.core.fetcher.pause(partitions.into())
+        self.core.fetcher.partitions.pause(partitions.into())
     }
 
     /// Resumes fetching from the selected partitions.
@@ -698,13 +698,13 @@ impl Consumer {
     ///
     /// Returns the same errors as [`Consumer::pause`].
     pub fn resume<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
-        self.core.fetcher.resume(partitions.into())
+        self.core.fetcher.partitions.resume(partitions.into())
     }
 
     /// Returns the paused partitions, sorted by topic and partition.
     #[must_use]
     pub fn paused(&self) -> Vec<TopicPartition> {
-        self.core.fetcher.paused()
+        self.core.fetcher.partitions.paused()
     }
 }
 
@@ -721,7 +721,7 @@ impl Consumer {
     /// Returns `None` if the poll succeeded or the error was not specific to a partition.
     #[must_use]
     pub fn last_error_partition(&self) -> Option<&TopicPartition> {
-        self.core.fetcher.last_error_partition()
+        self.core.fetcher.errors.partition()
     }
 
     /// Replaces the subscription with `topics`, which triggers a rebalance.
@@ -862,7 +862,7 @@ impl Consumer {
             Some(GracefulStop { deadline, separate_at: Some(core.now().after(JOINT_STOP_TIME)), result: Ok(()) });
         core.commits.begin_stop();
         core.fetcher.assignment_mut().leave_all();
-        core.fetcher.set_handling(Handling::Concurrent);
+        core.fetcher.settings.handling = Handling::Concurrent;
     }
 
     /// Waits for the next records that a graceful stop must finish. Returns `None` once there is nothing to wait for.

@@ -95,7 +95,7 @@ fn poll_paced<C: Pollable>(
 ) -> Result<Option<C::Records>> {
     let result = poll_until(client, bound, deadline);
     match result {
-        Ok(_) => client.fetcher().clear_reported_error(),
+        Ok(_) => client.fetcher().errors.clear_reported(),
         Err(_) => delay_repeated_error(client, deadline),
     }
     result
@@ -104,18 +104,19 @@ fn poll_paced<C: Pollable>(
 /// Returns the error of a call that has no timeout, but first waits if it repeats the previous error.
 pub(super) fn pace_error(client: &mut impl Pollable, error: Error) -> Error {
     let deadline = client.fetcher().now().after(MIN_ERROR_INTERVAL);
-    client.fetcher().clear_error_partition();
+    client.fetcher().errors.clear_partition();
     delay_repeated_error(client, deadline);
     error
 }
 
 /// Records that the client is about to return an error. First waits if the previous one had the same source.
 fn delay_repeated_error(client: &mut impl Pollable, deadline: MonotonicTime) {
-    if let Some(previous) = client.fetcher().previous_report_time() {
+    if let Some(previous) = client.fetcher().errors.previous_report_time() {
         // The client's own timers do not shorten this wait, because the error may keep it from serving them.
         sleep(client.fetcher(), previous.after(MIN_ERROR_INTERVAL).min(deadline));
     }
-    client.fetcher().note_reported_error();
+    let now = client.fetcher().now();
+    client.fetcher().errors.note_reported(now);
 }
 
 /// Waits until `wake_at`, or until the waker interrupts the wait.
@@ -142,7 +143,7 @@ fn poll_until<C: Pollable>(
     let mut driver = ClockDriver::until(deadline);
     let mut listener: Option<NodeListener> = None;
     loop {
-        client.fetcher().begin_attempt(FailedPartitions::Skip { next_retry: None });
+        client.fetcher().round_robin.begin_attempt(FailedPartitions::Skip { next_retry: None });
         match client.poll_once(bound)? {
             FetchOutcome::Records(records) => return Ok(Some(records)),
             FetchOutcome::BoundReached => return Ok(None),
@@ -153,7 +154,7 @@ fn poll_until<C: Pollable>(
             }
             FetchOutcome::Idle => {
                 if client.fetcher().now() >= deadline {
-                    let has_skipped_errors = client.fetcher().next_retry().is_some();
+                    let has_skipped_errors = client.fetcher().round_robin.next_retry().is_some();
                     if has_skipped_errors {
                         return poll_without_waiting(client, bound);
                     }
@@ -179,7 +180,7 @@ fn poll_until<C: Pollable>(
 }
 
 fn poll_without_waiting<C: Pollable>(client: &mut C, bound: Option<&FetchBound>) -> Result<Option<C::Records>> {
-    client.fetcher().begin_attempt(FailedPartitions::Retry);
+    client.fetcher().round_robin.begin_attempt(FailedPartitions::Retry);
     loop {
         match client.poll_once(bound)? {
             FetchOutcome::Records(records) => return Ok(Some(records)),

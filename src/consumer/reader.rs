@@ -150,7 +150,7 @@ impl ReaderBuilder {
             let topic = self.node.find_topic(name, Some(*partition), deadline)?;
             fetcher.assignment_mut().assign_partition(&topic, *partition)?;
         }
-        fetcher.seek_with_deadline(PartitionSelector::All, self.start_offset, deadline)?;
+        fetcher.partitions.seek_with_deadline(PartitionSelector::All, self.start_offset, deadline)?;
         Ok(Reader { fetcher: ProcessLocal::new(fetcher) })
     }
 }
@@ -366,7 +366,7 @@ impl Reader {
     /// - [`Error::Closed`] if the log is closed.
     pub fn seek(&mut self, partition: impl Into<TopicPartition>, position: impl Into<Position>) -> Result<()> {
         let TopicPartition { topic, partition } = partition.into();
-        self.fetcher.seek(&topic, partition, position.into())
+        self.fetcher.partitions.seek(&topic, partition, position.into())
     }
 
     /// Seeks to the log start offset, which is evaluated lazily by the next fetch.
@@ -383,7 +383,7 @@ impl Reader {
     /// - [`Error::Closed`] if the log is closed.
     #[doc(alias = "seekToBeginning")]
     pub fn seek_to_beginning<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
-        self.fetcher.seek_to(partitions.into(), StartOffset::Earliest)
+        self.fetcher.partitions.seek_to(partitions.into(), StartOffset::Earliest)
     }
 
     /// Seeks past the last visible record of each selected partition, so that only new records are read.
@@ -394,7 +394,7 @@ impl Reader {
     /// returns [`Error::TimedOut`] after [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     #[doc(alias = "seekToEnd")]
     pub fn seek_to_end<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
-        self.fetcher.seek_to(partitions.into(), StartOffset::Latest)
+        self.fetcher.partitions.seek_to(partitions.into(), StartOffset::Latest)
     }
 
     /// Seeks to the first record whose timestamp is at or after `timestamp` (milliseconds since the Unix epoch), like
@@ -412,7 +412,7 @@ impl Reader {
         partitions: impl Into<PartitionSelector<'a>>,
         timestamp: Timestamp,
     ) -> Result<()> {
-        self.fetcher.seek_to(partitions.into(), StartOffset::Time(timestamp))
+        self.fetcher.partitions.seek_to(partitions.into(), StartOffset::Time(timestamp))
     }
 
     /// Returns the position of the next fetch from a partition. This also works after the log is closed.
@@ -426,9 +426,9 @@ impl Reader {
     /// like [`Reader::seek_to_end`].
     pub fn position(&self, partition: impl Into<TopicPartition>) -> Result<Position> {
         let TopicPartition { topic, partition } = partition.into();
-        let position = self.fetcher.position(&topic, partition, self.fetcher.node().env().api_deadline())?;
+        let position = self.fetcher.partitions.position(&topic, partition, self.fetcher.node().env().api_deadline())?;
         // A reader's positions are always initialized, because they do not depend on committed offsets.
-        self.fetcher.identify(&topic, partition, position.unwrap_or_default())
+        self.fetcher.partitions.identify(&topic, partition, position.unwrap_or_default())
     }
 
     /// Stops fetching from the selected partitions until [`Reader::resume`] is called.
@@ -440,7 +440,7 @@ impl Reader {
     /// Returns the same errors as [`Reader::seek_to_beginning`], except that assigned partitions of a deleted topic can
     /// be paused.
     pub fn pause<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
-        self.fetcher.pause(partitions.into())
+        self.fetcher.partitions.pause(partitions.into())
     }
 
     /// Resumes fetching from the selected partitions.
@@ -449,13 +449,13 @@ impl Reader {
     ///
     /// Returns the same errors as [`Reader::pause`].
     pub fn resume<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
-        self.fetcher.resume(partitions.into())
+        self.fetcher.partitions.resume(partitions.into())
     }
 
     /// Returns the paused partitions, sorted by topic and partition.
     #[must_use]
     pub fn paused(&self) -> Vec<TopicPartition> {
-        self.fetcher.paused()
+        self.fetcher.partitions.paused()
     }
 
     /// Returns the partitions assigned as of the last poll or seek, sorted by topic and partition.
@@ -485,7 +485,7 @@ impl Reader {
     /// ```
     #[must_use]
     pub fn last_error_partition(&self) -> Option<&TopicPartition> {
-        self.fetcher.last_error_partition()
+        self.fetcher.errors.partition()
     }
 }
 
@@ -498,7 +498,7 @@ impl fmt::Debug for Reader {
 #[cfg(all(test, not(loom)))]
 impl Reader {
     pub(crate) fn visit_count(&self) -> usize {
-        self.fetcher.visit_count
+        self.fetcher.round_robin.visit_count
     }
 
     pub(super) fn listener_count(&self) -> usize {

@@ -186,7 +186,7 @@ impl RebalanceContext<'_> {
         let assignment = self.core.fetcher.assignment();
         let index = assignment.index_of(&topic, partition);
         match index.and_then(|index| assignment.states()[index].processed_position()) {
-            Some(position) => self.core.fetcher.identify(&topic, partition, position),
+            Some(position) => self.core.fetcher.partitions.identify(&topic, partition, position),
             None => Ok(fetch_position),
         }
     }
@@ -198,7 +198,7 @@ impl RebalanceContext<'_> {
     /// Returns the same errors as [`Consumer::seek`](crate::Consumer::seek).
     pub fn seek(&mut self, partition: impl Into<TopicPartition>, position: impl Into<Position>) -> Result<()> {
         let TopicPartition { topic, partition } = partition.into();
-        self.core.fetcher.seek(&topic, partition, position.into())
+        self.core.fetcher.partitions.seek(&topic, partition, position.into())
     }
 
     /// Stops fetching from the selected partitions until [`Consumer::resume`](crate::Consumer::resume) is called.
@@ -207,7 +207,7 @@ impl RebalanceContext<'_> {
     ///
     /// Returns the same errors as [`Consumer::pause`](crate::Consumer::pause).
     pub fn pause<'p>(&mut self, partitions: impl Into<PartitionSelector<'p>>) -> Result<()> {
-        self.core.fetcher.pause(partitions.into())
+        self.core.fetcher.partitions.pause(partitions.into())
     }
 
     fn check_not_lost(&self) -> Result<()> {
@@ -278,7 +278,7 @@ impl Rebalancer {
         revocation: Option<&PendingRevocation>,
     ) -> Poll<(PartitionSet, Result<()>)> {
         let drained = core.poll_handover(revocation);
-        let partitions = core.fetcher.assigned_among(&drained);
+        let partitions = core.fetcher.partitions.assigned_among(&drained);
         // Finish their commits first, because a commit that is retried after the release could overwrite the next
         // owner's offsets.
         let commit_result = ready!(core.commits.commit_for_revocation(&mut core.fetcher, &core.session, &partitions));
@@ -293,7 +293,7 @@ impl Rebalancer {
         changes: &AssignmentChanges,
         revoked: &PartitionSet,
     ) -> Result<()> {
-        let lost = core.fetcher.assigned_among(&changes.lost.difference(revoked));
+        let lost = core.fetcher.partitions.assigned_among(&changes.lost.difference(revoked));
         let commit_result = core.check_no_progress_is_lost(&changes.lost);
         // The member may have rejoined, so its lease no longer tells the handlers that their records are lost.
         core.fetcher.assignment_mut().discard_unfinished_of(&|state| state.is_in(&changes.lost));

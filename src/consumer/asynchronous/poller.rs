@@ -272,9 +272,9 @@ impl<C: BlockingClient> AsyncPoller<C> {
 
     fn start_poll(&mut self, scope: PollScope) {
         self.start_poll_with(move |client| {
-            client.fetcher().set_scope(scope);
+            client.fetcher().settings.scope = scope;
             let result = client.poll_until_woken(None);
-            client.fetcher().set_scope(PollScope::ReadyPartitions);
+            client.fetcher().settings.scope = PollScope::ReadyPartitions;
             result
         });
     }
@@ -491,7 +491,7 @@ impl Unread {
     fn new(records: ConsumerRecords, client: &mut impl BlockingClient) -> Result<Self> {
         let mut sources = Vec::with_capacity(records.partitions().len());
         for partition in records.partitions() {
-            let topic_id = client.fetcher().topic_id(partition.topic(), partition.partition())?;
+            let topic_id = client.fetcher().partitions.topic_id(partition.topic(), partition.partition())?;
             let source = Source { topic_id, tracker: client.tracker(partition)? };
             source.set_first_unread(Some(partition.start()));
             sources.push(source);

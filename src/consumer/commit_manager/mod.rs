@@ -111,8 +111,8 @@ impl CommitManager {
         let deadline = fetcher.node().env().api_deadline();
         // Wait first, so that this commit includes the offsets of any earlier commits that fail.
         self.wait_for_pending(fetcher, session);
-        fetcher.refresh_metadata()?;
-        fetcher.resolve_start_positions();
+        fetcher.partitions.refresh_metadata()?;
+        fetcher.partitions.resolve_start_positions();
         let offsets = self.uncommitted_offsets(fetcher.assignment_mut());
         self.send_commit_and_wait(fetcher, session, offsets, deadline)
     }
@@ -126,7 +126,7 @@ impl CommitManager {
         let deadline = fetcher.node().env().api_deadline();
         self.wait_for_pending(fetcher, session);
         let offsets = resolve_topic_ids(fetcher, offsets, deadline)?;
-        fetcher.refresh_metadata()?;
+        fetcher.partitions.refresh_metadata()?;
         check_ownership(fetcher.assignment(), session, &offsets)?;
         let mut confirmed = Vec::new();
         for (partition, offset) in &offsets.offsets {
@@ -160,7 +160,7 @@ impl CommitManager {
         } else {
             self.poll_pending(fetcher);
         }
-        let id = match fetcher.refresh_metadata() {
+        let id = match fetcher.partitions.refresh_metadata() {
             Ok(()) => {
                 let offsets = self.uncommitted_offsets(fetcher.assignment_mut());
                 let deadline = fetcher.node().env().api_deadline();
@@ -289,7 +289,7 @@ impl CommitManager {
         // Wait first, because a retried commit could overwrite the transaction's offsets.
         self.wait_for_pending(fetcher, session);
         // The refresh fails only if the log is closed, and then nothing can be committed anyway.
-        let _ = fetcher.refresh_metadata();
+        let _ = fetcher.partitions.refresh_metadata();
         let indexes = fetcher.assignment_mut().uncommitted_indexes();
         let OffsetsWithTopicIds { offsets, topic_ids } =
             collect_offsets(fetcher.assignment(), indexes, TopicPartitionState::uncommitted_fetch_position);

@@ -126,7 +126,7 @@ impl PositionInitializer {
             if result.is_ok() {
                 remaining -= 1;
             } else if first_error.is_ok() && !fetcher.assignment().is_paused(&partition) {
-                fetcher.set_error_partition(partition);
+                fetcher.errors.set_partition(partition);
                 first_error = result;
             }
         }
@@ -157,7 +157,7 @@ impl PositionInitializer {
             fetcher.assignment_mut().state_mut(index).committed = committed_position;
             return Ok(());
         }
-        let position = fetcher.start_position(index, self.start_offset)?;
+        let position = fetcher.partitions.start_position(index, self.start_offset)?;
         fetcher.assignment_mut().seek(index, position);
         fetcher.assignment_mut().require_start_commit(index);
         Ok(())

@@ -82,7 +82,7 @@ impl Handover {
         let mut expired = PartitionSet::default();
         let mut first_error = None;
         for state in fetcher.assignment().states_in(&revocation.partitions) {
-            let Some(awaited) = AwaitedRecord::of(state, fetcher.handling()) else { continue };
+            let Some(awaited) = AwaitedRecord::of(state, fetcher.settings.handling) else { continue };
             let id = state.partition_id();
             let first_unfinished = state.queue.as_ref().and_then(QueueHandle::first_offset);
             let since = match previous.get(&id) {

@@ -76,7 +76,7 @@ impl ProcessingManager {
 
     /// Returns the tracker of a partition for which the current poll has fetched `records`.
     pub(super) fn tracker(&mut self, fetcher: &mut Fetcher, records: &PartitionRecords) -> Result<ProcessingTracker> {
-        let index = fetcher.index_of(records.topic(), records.partition())?;
+        let index = fetcher.partitions.index_of(records.topic(), records.partition())?;
         let tracker = fetcher.assignment_mut().state_mut(index).processing.get_or_insert_default();
         // A tracker with unconfirmed records is listed already.
         if tracker.first_unconfirmed().is_none() {
@@ -114,10 +114,10 @@ impl ProcessingManager {
 
     /// Applies the changes of the assignment, ends the backoffs that are due, and reports the records that are stuck.
     pub(super) fn update(&mut self, fetcher: &mut Fetcher) {
-        if !self.has_queues() && fetcher.handling() == Handling::Sequential {
+        if !self.has_queues() && fetcher.settings.handling == Handling::Sequential {
             return;
         }
-        if fetcher.handling() == Handling::Sequential {
+        if fetcher.settings.handling == Handling::Sequential {
             self.take_back(fetcher, |state| !state.paused);
         }
         self.configure_queues(fetcher);
@@ -169,7 +169,7 @@ impl ProcessingManager {
         while self.dispatcher.has_room() {
             match fetcher.fetch(None)? {
                 FetchOutcome::Records(records) => add_to_queues(fetcher, records)?,
-                FetchOutcome::Idle if fetcher.has_deferred_reads() => return Ok(FetchOutcome::Retry),
+                FetchOutcome::Idle if fetcher.round_robin.has_deferred_reads() => return Ok(FetchOutcome::Retry),
                 outcome => return Ok(outcome),
             }
         }
@@ -217,7 +217,7 @@ impl ProcessingManager {
 
 fn add_to_queues(fetcher: &Fetcher, records: ConsumerRecords) -> Result<()> {
     for partition in records.into_partitions() {
-        let index = fetcher.index_of(partition.topic(), partition.partition())?;
+        let index = fetcher.partitions.index_of(partition.topic(), partition.partition())?;
         let Some(queue) = &fetcher.assignment().states()[index].queue else {
             return Err(Error::Internal { reason: "a partition was fetched without a queue" });
         };

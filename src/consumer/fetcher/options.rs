@@ -1,0 +1,102 @@
+//! The options that the application gives a consumer or reader, and the settings that vary between its polls.
+
+use super::collector::PollLimits;
+use crate::consumer::position::OffsetResetPolicy;
+use crate::error::{Error, Result};
+use crate::partition::ReadOptions;
+use crate::types::IsolationLevel;
+
+const DEFAULT_FETCH_BYTES: usize = ReadOptions::new().max_bytes;
+
+#[derive(Clone, Copy, Debug)]
+pub(in crate::consumer) struct FetchOptions {
+    pub(in crate::consumer) isolation: IsolationLevel,
+    pub(in crate::consumer) offset_reset_policy: OffsetResetPolicy,
+    /// The limit for a whole poll. Kafka: `fetch.max.bytes`.
+    pub(in crate::consumer) max_bytes: usize,
+    /// The limit for one turn of a partition. Kafka: `max.partition.fetch.bytes`.
+    pub(in crate::consumer) max_partition_bytes: usize,
+    pub(in crate::consumer) max_poll_records: Option<usize>,
+}
+
+impl FetchOptions {
+    /// Returns the defaults of a reader. One poll's records fit in the CPU cache.
+    pub(in crate::consumer) const fn for_reader() -> Self {
+        Self {
+            isolation: IsolationLevel::ReadCommitted,
+            offset_reset_policy: OffsetResetPolicy::Error,
+            max_bytes: DEFAULT_FETCH_BYTES,
+            max_partition_bytes: DEFAULT_FETCH_BYTES,
+            max_poll_records: None,
+        }
+    }
+
+    /// Returns the defaults of a consumer. A consumer must process each poll in time, and usually commits after it, so
+    /// the number of records is the limit that matters. [`PollSize`](super::poll_size::PollSize) chooses that number.
+    pub(in crate::consumer) const fn for_consumer() -> Self {
+        Self { max_bytes: 50 << 20, ..Self::for_reader() }
+    }
+
+    /// Returns the most bytes that one turn of a partition reads.
+    pub(super) fn max_fetch_bytes(&self) -> usize {
+        self.max_partition_bytes.min(self.max_bytes)
+    }
+
+    pub(in crate::consumer) fn validate(&self) -> Result<()> {
+        if self.max_poll_records == Some(0) {
+            return Err(Error::InvalidConfig { setting: "max_poll_records", reason: "must be at least 1".to_owned() });
+        }
+        Ok(())
+    }
+}
+
+/// The settings of the current poll. A client changes them between polls.
+pub(in crate::consumer) struct PollSettings {
+    pub(super) options: FetchOptions,
+    /// The limit on a poll's records, unless the application has set one in `options`.
+    pub(in crate::consumer) default_poll_records: usize,
+    pub(in crate::consumer) scope: PollScope,
+    pub(in crate::consumer) handling: Handling,
+}
+
+impl PollSettings {
+    pub(super) const fn new(options: FetchOptions) -> Self {
+        Self {
+            options,
+            default_poll_records: usize::MAX,
+            scope: PollScope::ReadyPartitions,
+            handling: Handling::Sequential,
+        }
+    }
+
+    pub(in crate::consumer) fn max_poll_records(&self) -> usize {
+        self.options.max_poll_records.unwrap_or(self.default_poll_records)
+    }
+
+    pub(super) fn poll_limits(&self) -> PollLimits {
+        let fetches = match (self.handling, self.scope) {
+            (Handling::Sequential, PollScope::ReadyPartitions) => usize::MAX,
+            (Handling::Sequential, PollScope::OneFetch) | (Handling::Concurrent, _) => 1,
+        };
+        PollLimits { records: self.max_poll_records(), bytes: self.options.max_bytes, fetches }
+    }
+}
+
+/// How much a poll fetches within its limits on records and bytes.
+#[derive(Clone, Copy)]
+pub(in crate::consumer) enum PollScope {
+    ReadyPartitions,
+    /// For a stream of single records. It puts back the records that it has not returned in time, so the partitions
+    /// after the first would lose their turns.
+    #[cfg_attr(not(feature = "async"), expect(dead_code, reason = "only that feature has streams"))]
+    OneFetch,
+}
+
+/// The way in which the application processes the records of the current poll.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::consumer) enum Handling {
+    Sequential,
+    /// The records go to the partitions' queues. A fetch then ends after one turn with records, because those records
+    /// change how much room the other partitions have.
+    Concurrent,
+}

@@ -1,0 +1,287 @@
+//! Gives the assigned partitions their turns in a fetch.
+//!
+//! - Whatever the result of a turn, the next one goes to the next partition, also in the next poll. A busy or failing
+//!   partition cannot starve the others. Only a partition whose remainder does not fit in memory keeps its turn.
+//! - A poll that has records returns them. If it meets an error, it leaves that to the next poll.
+//! - After a poll has returned a partition's error, waiting polls give that partition no turn for [`ERROR_BACKOFF`].
+//!
+//! An `index` is a partition's place in the assignment.
+
+use std::time::Duration;
+
+use super::collector::FetchCollector;
+use super::context::FetchContext;
+use super::options::{FetchOptions, Handling};
+use super::outcome::{FetchOutcome, TurnOutcome};
+use super::partition_fetcher::PartitionFetcher;
+use super::read;
+use super::ready_set::ReadySet;
+use super::repeated_reads::RepeatedReads;
+use crate::clock::MonotonicTime;
+use crate::consumer::consumer_records::ConsumerRecords;
+use crate::consumer::position::FetchPosition;
+use crate::consumer::processing::Amount;
+use crate::consumer::subscription_state::{Buffered, StartCommit, SubscriptionState};
+use crate::directory::local_topics::Target;
+use crate::error::{Error, Result};
+
+/// How long waiting polls skip a partition after its error. Hundreds of partitions can fail at once, so it is long.
+const ERROR_BACKOFF: Duration = Duration::from_secs(1);
+
+/// Decides which partition is fetched next, and which ones must wait.
+pub(in crate::consumer) struct RoundRobin {
+    ready: ReadySet,
+    partition_fetcher: PartitionFetcher,
+    repeated_reads: RepeatedReads,
+    failed_partitions: FailedPartitions,
+    /// The number of times that a partition was tried.
+    #[cfg(test)]
+    pub(in crate::consumer) visit_count: usize,
+}
+
+/// How the current attempt of a poll treats the partitions whose errors were returned less than [`ERROR_BACKOFF`] ago.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::consumer) enum FailedPartitions {
+    /// The poll cannot wait, and an empty result would pass for the end of the log.
+    Retry,
+    /// The poll can wait. `next_retry` is when the first of the skipped partitions is due.
+    Skip { next_retry: Option<MonotonicTime> },
+}
+
+impl RoundRobin {
+    pub(super) fn new(options: &FetchOptions) -> Self {
+        Self {
+            ready: ReadySet::default(),
+            partition_fetcher: PartitionFetcher::new(options),
+            repeated_reads: RepeatedReads::default(),
+            failed_partitions: FailedPartitions::Retry,
+            #[cfg(test)]
+            visit_count: 0,
+        }
+    }
+
+    /// Resets the state that lasts until a poll returns or waits.
+    pub(in crate::consumer) fn begin_attempt(&mut self, failed_partitions: FailedPartitions) {
+        self.partition_fetcher.clear_skip_limits();
+        self.failed_partitions = failed_partitions;
+    }
+
+    /// If the current attempt has skipped failed partitions, returns when the first of them is due.
+    pub(in crate::consumer) fn next_retry(&self) -> Option<MonotonicTime> {
+        match self.failed_partitions {
+            FailedPartitions::Retry => None,
+            FailedPartitions::Skip { next_retry } => next_retry,
+        }
+    }
+
+    /// Lets the partition that has waited longest read its discarded records again. See `repeated_reads`.
+    pub(super) fn permit_repeated_read(&mut self, assignment: &mut SubscriptionState) {
+        if let Some(index) = self.repeated_reads.permit_next(assignment.revision()) {
+            assignment.mark_received(index);
+        }
+    }
+
+    /// Returns `true` if a partition waits for [`Self::permit_repeated_read`].
+    pub(in crate::consumer) fn has_deferred_reads(&self) -> bool {
+        self.repeated_reads.has_deferred()
+    }
+
+    /// Gives the ready partitions their turns in round-robin order.
+    pub(super) fn fetch(&mut self, context: &mut FetchContext<'_>) -> Result<FetchOutcome> {
+        self.ready.refresh(&mut context.partitions.assignment, context.signal);
+        let mut collector =
+            FetchCollector::new(context.settings.poll_limits(), context.settings.options.max_fetch_bytes());
+        let mut without_records = FetchOutcome::Idle;
+        let mut start = context.assignment().next_fetch_index();
+        for _ in 0..self.ready.len() {
+            let Some(index) = self.ready.next_from(start) else { break };
+            start = index + 1;
+            if context.bound.excludes(context.state(index)) {
+                continue;
+            }
+            if let Some(retry_at) = self.backoff_end(context, index) {
+                let next_retry = self.next_retry().map_or(retry_at, |earlier| earlier.min(retry_at));
+                self.failed_partitions = FailedPartitions::Skip { next_retry: Some(next_retry) };
+                continue;
+            }
+            match self.take_turn(context, index, &mut collector)? {
+                TurnOutcome::Records(records) => collector.add(index, records),
+                TurnOutcome::Retry => without_records = FetchOutcome::Retry,
+                TurnOutcome::NoRoom | TurnOutcome::Idle => {}
+            }
+            if collector.is_finished() {
+                break;
+            }
+        }
+        while let Some(index) = collector.next_unfinished() {
+            if let TurnOutcome::Records(records) = self.take_turn(context, index, &mut collector)? {
+                collector.add(index, records);
+            }
+        }
+        if collector.is_empty() {
+            return Ok(without_records);
+        }
+        let records = collector.into_records();
+        // The lease may have expired during the reads.
+        if !context.has_valid_lease() {
+            rewind(context.assignment_mut(), &records);
+            return Ok(FetchOutcome::Idle);
+        }
+        Ok(FetchOutcome::Records(records))
+    }
+
+    /// Returns when a partition that has failed gets its next turn, or `None` if it need not wait.
+    fn backoff_end(&self, context: &FetchContext<'_>, index: usize) -> Option<MonotonicTime> {
+        let retry_at = context.state(index).prefetch.retry_at?;
+        let must_wait = self.failed_partitions != FailedPartitions::Retry && context.partitions.now() < retry_at;
+        if must_wait { Some(retry_at) } else { None }
+    }
+
+    /// Fetches from one partition, and records whose turn is next. Fails only if the poll has no records yet.
+    fn take_turn(
+        &mut self,
+        context: &mut FetchContext<'_>,
+        index: usize,
+        collector: &mut FetchCollector,
+    ) -> Result<TurnOutcome> {
+        let prefetch = &context.state(index).prefetch;
+        let had_buffered = prefetch.buffered.is_some();
+        let was_throttled = prefetch.is_throttled;
+        let result = self.fetch_partition(context, index, collector);
+        let handling = context.settings.handling;
+        let can_end_turn = self.partition_fetcher.remainders().reserve(context.state_mut(index), handling);
+        if had_buffered || was_throttled {
+            context.update_prefetcher(index);
+        }
+        match result {
+            Ok(TurnOutcome::Idle) => Ok(TurnOutcome::Idle),
+            Ok(outcome) => {
+                let state = context.state_mut(index);
+                state.stop_listening_to_appends();
+                state.prefetch.retry_at = None;
+                let has_no_room = matches!(outcome, TurnOutcome::NoRoom);
+                if has_no_room || state.prefetch.has_remainder() {
+                    collector.finish();
+                }
+                let next_index = if can_end_turn && !has_no_room { index + 1 } else { index };
+                context.assignment_mut().set_next_fetch_index(next_index);
+                Ok(outcome)
+            }
+            Err(error) if collector.is_empty() => {
+                end_failed_turn(context, index, &error);
+                Err(error)
+            }
+            Err(error) => {
+                // The next poll starts here. It finds a local error again, and with current details.
+                if had_buffered || read::is_store_error(context.state(index), &error) {
+                    put_back_error(context, index, error);
+                }
+                context.assignment_mut().set_next_fetch_index(index);
+                collector.finish();
+                Ok(TurnOutcome::Idle)
+            }
+        }
+    }
+
+    /// Fetches from one partition. If it is idle, makes sure that its next change raises the signal.
+    fn fetch_partition(
+        &mut self,
+        context: &mut FetchContext<'_>,
+        index: usize,
+        collector: &mut FetchCollector,
+    ) -> Result<TurnOutcome> {
+        #[cfg(test)]
+        {
+            self.visit_count += 1;
+        }
+        let state = context.state(index);
+        // A group member skips deleted partitions, because the group will revoke them.
+        let awaits_revocation = state.is_leaving || (state.is_deleted() && context.membership.is_some());
+        let awaits_start =
+            state.fetch_position == FetchPosition::Uninitialized || state.start_commit == StartCommit::InFlight;
+        if state.paused || awaits_revocation || awaits_start {
+            self.ready.remove(index);
+            return Ok(TurnOutcome::Idle);
+        }
+        if state.start_commit == StartCommit::Due && !state.fetch_position.is_awaiting_lookup() {
+            // The next attempt sends the commit.
+            return Ok(TurnOutcome::Retry);
+        }
+        let room = match (context.settings.handling, &state.queue) {
+            // The next attempt creates the queue.
+            (Handling::Concurrent, None) => return Ok(TurnOutcome::Retry),
+            (Handling::Concurrent, Some(queue)) => queue.room(),
+            // An ordinary poll must not overtake the records of concurrent handlers.
+            (Handling::Sequential, Some(queue)) if !queue.is_empty() => Amount::default(),
+            (Handling::Sequential, _) => Amount::UNLIMITED,
+        };
+        if room.is_exhausted() {
+            // The end of a handler brings the partition back.
+            context.state_mut(index).throttle();
+            self.ready.remove(index);
+            return Ok(TurnOutcome::Idle);
+        }
+        let has_discarded_records = state.prefetch.is_throttled && state.prefetch.buffered.is_none();
+        if has_discarded_records && context.settings.handling == Handling::Concurrent {
+            let is_permitted = self.repeated_reads.request(index, context.assignment().revision());
+            if !is_permitted {
+                self.ready.remove(index);
+                return Ok(TurnOutcome::Idle);
+            }
+        }
+        context.state_mut(index).prefetch.is_throttled = false;
+        collector.begin_turn(room);
+        let outcome = self.partition_fetcher.fetch(context, &mut self.ready, index, collector)?;
+        if !matches!(outcome, TurnOutcome::Idle) {
+            return Ok(outcome);
+        }
+        let state = context.partitions.assignment.state_mut(index);
+        match state.fetch_target() {
+            Target::Local(_) if state.has_listener_with_id(index) => {}
+            Target::Local(_) => {
+                // A listener's id is the partition's index in the assignment. Replace any listener whose id is
+                // outdated.
+                state.listen(context.signal, index);
+                // Fetch again, because the listener does not report changes from before it was registered.
+                return self.partition_fetcher.fetch(context, &mut self.ready, index, collector);
+            }
+            Target::Remote(_) | Target::NoLeader => {
+                state.listener = None;
+                if !state.prefetch.has_records() {
+                    self.ready.remove(index);
+                }
+            }
+        }
+        Ok(TurnOutcome::Idle)
+    }
+}
+
+/// Records that the poll returns the error of a partition.
+fn end_failed_turn(context: &mut FetchContext<'_>, index: usize, error: &Error) {
+    let retry_at = context.partitions.now().after(ERROR_BACKOFF);
+    let state = context.state_mut(index);
+    state.listener = None;
+    state.prefetch.retry_at = Some(retry_at);
+    context.assignment_mut().set_next_fetch_index(index + 1);
+    context.set_error_partition(index);
+    if matches!(error, Error::UnknownTopic { .. }) {
+        let topics = context.partitions.node.local_topics().snapshot();
+        context.assignment_mut().mark_deletion_reported(index, &topics);
+    }
+}
+
+/// Keeps an error from another node or the object store for the next poll. Such an error takes a request to recur,
+/// so busy polls could otherwise discard it forever.
+fn put_back_error(context: &mut FetchContext<'_>, index: usize, error: Error) {
+    context.state_mut(index).prefetch.buffered = Some(Buffered::Ready(Err(error)));
+    context.update_prefetcher(index);
+}
+
+/// Moves the positions back to the start of `records`, which the poll will not return.
+fn rewind(assignment: &mut SubscriptionState, records: &ConsumerRecords) {
+    for partition in records.partitions() {
+        if let Some(index) = assignment.index_of(partition.topic(), partition.partition()) {
+            assignment.set_position(index, FetchPosition::At(partition.start()));
+        }
+    }
+}
