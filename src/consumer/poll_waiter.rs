@@ -56,43 +56,65 @@ impl Pollable for Fetcher {
     }
 }
 
+/// The reason why the poll loop has ended without an error.
+enum PollOutcome<R> {
+    Records(R),
+    /// No records have arrived yet, but the timeout has expired or the waker has interrupted the wait.
+    NoRecordsYet,
+    /// All records below the end of the poll's [`FetchBound`] have been returned. Only a bounded poll ends this way.
+    BoundReached,
+}
+
+impl<R: Default> PollOutcome<R> {
+    /// Returns the result of a poll that has no bound.
+    fn records_or_empty(self) -> R {
+        match self {
+            Self::Records(records) => records,
+            Self::NoRecordsYet | Self::BoundReached => R::default(),
+        }
+    }
+}
+
 /// Polls until records are available, `timeout` expires or the waker interrupts the wait.
 pub(super) fn poll<C: Pollable>(client: &mut C, timeout: Duration) -> Result<C::Records> {
     client.fetcher().clear_end_offsets();
     let deadline = client.fetcher().now().after(timeout);
-    let records = poll_paced(client, None, deadline)?;
-    Ok(records.unwrap_or_default())
+    let outcome = poll_paced(client, None, deadline)?;
+    Ok(outcome.records_or_empty())
 }
 
 /// Polls until records are available or all partitions are idle.
 pub(super) fn try_poll<C: Pollable>(client: &mut C) -> Result<C::Records> {
     client.fetcher().clear_end_offsets();
-    let records = poll_without_waiting(client, None)?;
-    Ok(records.unwrap_or_default())
+    let outcome = poll_without_waiting(client, None)?;
+    Ok(outcome.records_or_empty())
 }
 
-/// Like [`poll`], but returns `None` once the end of `bound` is reached, and fails if `timeout` expires.
+/// Like [`poll`], but fails if `timeout` expires. The result is that of [`Reader::poll_to`](super::Reader::poll_to):
+/// `None` once the end of `bound` is reached, and empty records if the waker has interrupted the wait.
 pub(super) fn poll_to(
     client: &mut impl Pollable<Records = ConsumerRecords>,
     bound: &FetchBound,
     timeout: Duration,
 ) -> Result<Option<ConsumerRecords>> {
     let deadline = client.fetcher().now().after(timeout);
-    let Some(records) = poll_paced(client, Some(bound), deadline)? else {
-        client.fetcher().clear_end_offsets();
-        return Ok(None);
-    };
-    if records.is_empty() && client.fetcher().now() >= deadline {
-        return Err(Error::timed_out());
+    match poll_paced(client, Some(bound), deadline)? {
+        PollOutcome::Records(records) => Ok(Some(records)),
+        PollOutcome::NoRecordsYet if client.fetcher().now() >= deadline => Err(Error::timed_out()),
+        PollOutcome::NoRecordsYet => Ok(Some(ConsumerRecords::default())),
+        PollOutcome::BoundReached => {
+            client.fetcher().clear_end_offsets();
+            Ok(None)
+        }
     }
-    Ok(Some(records))
 }
 
+/// Like [`poll_until`], but waits before it returns an error that repeats the previous one.
 fn poll_paced<C: Pollable>(
     client: &mut C,
     bound: Option<&FetchBound>,
     deadline: MonotonicTime,
-) -> Result<Option<C::Records>> {
+) -> Result<PollOutcome<C::Records>> {
     let result = poll_until(client, bound, deadline);
     match result {
         Ok(_) => client.fetcher().errors.clear_reported(),
@@ -133,20 +155,20 @@ fn sleep(fetcher: &Fetcher, wake_at: MonotonicTime) {
     }
 }
 
-/// Returns `None` only if the end of `bound` is reached.
+/// Fetches until the poll has an outcome, and blocks whenever it is idle before `deadline`.
 fn poll_until<C: Pollable>(
     client: &mut C,
     bound: Option<&FetchBound>,
     deadline: MonotonicTime,
-) -> Result<Option<C::Records>> {
+) -> Result<PollOutcome<C::Records>> {
     client.begin_poll()?;
     let mut driver = ClockDriver::until(deadline);
     let mut listener: Option<NodeListener> = None;
     loop {
         client.fetcher().round_robin.begin_attempt(FailedPartitions::Skip { next_retry: None });
         match client.poll_once(bound)? {
-            FetchOutcome::Records(records) => return Ok(Some(records)),
-            FetchOutcome::BoundReached => return Ok(None),
+            FetchOutcome::Records(records) => return Ok(PollOutcome::Records(records)),
+            FetchOutcome::BoundReached => return Ok(PollOutcome::BoundReached),
             FetchOutcome::Retry => {
                 if client.fetcher().now() >= deadline {
                     return poll_without_waiting(client, bound);
@@ -158,11 +180,11 @@ fn poll_until<C: Pollable>(
                     if has_skipped_errors {
                         return poll_without_waiting(client, bound);
                     }
-                    return Ok(Some(C::Records::default()));
+                    return Ok(PollOutcome::NoRecordsYet);
                 }
                 let was_woken = client.fetcher().waker().take_wakeup();
                 if was_woken {
-                    return Ok(Some(C::Records::default()));
+                    return Ok(PollOutcome::NoRecordsYet);
                 }
                 let wake_at = client.next_wakeup(deadline);
                 let fetcher = &*client.fetcher();
@@ -179,14 +201,15 @@ fn poll_until<C: Pollable>(
     }
 }
 
-fn poll_without_waiting<C: Pollable>(client: &mut C, bound: Option<&FetchBound>) -> Result<Option<C::Records>> {
+/// Fetches until the poll has an outcome or is idle. Partitions that have failed recently get their turns too.
+fn poll_without_waiting<C: Pollable>(client: &mut C, bound: Option<&FetchBound>) -> Result<PollOutcome<C::Records>> {
     client.fetcher().round_robin.begin_attempt(FailedPartitions::Retry);
     loop {
         match client.poll_once(bound)? {
-            FetchOutcome::Records(records) => return Ok(Some(records)),
-            FetchOutcome::BoundReached => return Ok(None),
+            FetchOutcome::Records(records) => return Ok(PollOutcome::Records(records)),
+            FetchOutcome::BoundReached => return Ok(PollOutcome::BoundReached),
             FetchOutcome::Retry => {}
-            FetchOutcome::Idle => return Ok(Some(C::Records::default())),
+            FetchOutcome::Idle => return Ok(PollOutcome::NoRecordsYet),
         }
     }
 }
