@@ -102,7 +102,7 @@ impl TransactionAdmin<'_> {
                     coordinator_epoch: LeaderEpoch(state.coordinator_epoch.unwrap_or(0)),
                 };
                 let write = MarkerWrite::start(groups, marker, replica, leader_epoch, self.env.now())?;
-                write.committed().await?;
+                write.wait_until_log_committed().await?;
             }
         }
         trace::warn!(partition, "aborted the transaction of producer {} on request", producer.id.0);

@@ -18,16 +18,20 @@ use crate::types::LeaderEpoch;
 pub(crate) struct MarkerWrite {
     pub(super) replica: Arc<Replica>,
     leader_epoch: Option<LeaderEpoch>,
-    pub(super) state: WriteState,
+    pub(super) state: AppendState,
 }
 
+/// What has become of the marker's append. Whether the partition's log is durable or committed is a separate question.
 #[derive(Clone)]
-pub(super) enum WriteState {
+pub(super) enum AppendState {
     /// The group coordinator performs the append.
     Delegated(MarkerResponder),
     Appended(AppendTicket),
-    /// The partition has seen a later epoch, and needs no marker.
-    Skipped,
+    /// Nothing was appended, because the marker has no transaction left to end. A batch with a later epoch is already
+    /// in the log, or the partition is a read replica, which has rejected the transaction's records too.
+    ///
+    /// That later batch may not be committed yet, so [`MarkerWrite::wait_until_log_committed`] still waits.
+    Obsolete,
 }
 
 impl MarkerWrite {
@@ -43,35 +47,40 @@ impl MarkerWrite {
         let partition = replica.partition();
         let delegated = groups.submit_marker(partition.name(), marker, now);
         let state = if let Some(responder) = delegated {
-            WriteState::Delegated(responder)
+            AppendState::Delegated(responder)
         } else {
-            let ticket = marker.write(replica, leader_epoch, now, |_, _| {})?;
-            WriteState::after_append(ticket)
+            match marker.write(replica, leader_epoch, now, |_, _| {})? {
+                Some(ticket) => AppendState::Appended(ticket),
+                None => AppendState::Obsolete,
+            }
         };
         Ok(Self { replica: Arc::clone(replica), leader_epoch, state })
     }
 
-    /// Starts the sync of an appended marker in the background.
+    /// Starts a background sync of the log, which has the marker or the batch that made it obsolete. Does nothing if
+    /// the group coordinator performs the append.
     pub(crate) fn request_flush(&self) {
-        if !matches!(self.state, WriteState::Delegated(_)) {
+        if !matches!(self.state, AppendState::Delegated(_)) {
             self.replica.partition().flusher().request_flush();
         }
     }
 
     /// Takes the result of a delegated append, if it is available.
     pub(super) fn poll_delegated(&mut self) -> Result<()> {
-        let WriteState::Delegated(responder) = &self.state else { return Ok(()) };
+        let AppendState::Delegated(responder) = &self.state else { return Ok(()) };
         if let Some(result) = responder.try_take() {
-            self.state = WriteState::Appended(result?);
+            self.state = AppendState::Appended(result?);
         }
         Ok(())
     }
 
-    /// Waits until the partition is committed up to its current log end offset. This is necessary even if nothing was
-    /// appended because the partition already has this marker or a newer producer epoch: that earlier batch may not be
-    /// committed yet.
-    pub(crate) async fn committed(self) -> Result<()> {
-        if let WriteState::Delegated(responder) = &self.state {
+    /// Waits until the partition is committed up to its current log end offset.
+    ///
+    /// This also waits for an [obsolete](AppendState::Obsolete) marker. Suppose that the batch that made it obsolete is
+    /// at offset 10, and that the high watermark is 8. A new leader could lack that batch. The transaction would then
+    /// be open in its log, and would need the marker after all.
+    pub(crate) async fn wait_until_log_committed(self) -> Result<()> {
+        if let AppendState::Delegated(responder) = &self.state {
             responder.wait_async().await?;
         }
         let ticket = self.replica.partition().log_end_ticket();
@@ -79,14 +88,5 @@ impl MarkerWrite {
         // append.
         self.replica.check_leader(self.leader_epoch)?;
         self.replica.committed(ticket).await
-    }
-}
-
-impl WriteState {
-    const fn after_append(ticket: Option<AppendTicket>) -> Self {
-        match ticket {
-            Some(ticket) => Self::Appended(ticket),
-            None => Self::Skipped,
-        }
     }
 }

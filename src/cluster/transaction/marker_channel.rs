@@ -217,7 +217,7 @@ impl MarkerChannel {
 
 async fn committed(job: Result<MarkerJob>) -> Result<()> {
     let write = job?.await?;
-    write.committed().await
+    write.wait_until_log_committed().await
 }
 
 fn to_request(marker: TxnMarkerEntry, partitions: &[(TopicId, TopicPartition)]) -> WriteTxnMarkersRequest {

@@ -22,7 +22,7 @@ use crate::runtime::background_errors::report_error;
 use crate::runtime::environment::Environment;
 use crate::runtime::scheduler::COMPLETION_POLL_INTERVAL;
 use crate::transaction::context::PendingMarkers;
-use crate::transaction::marker_write::{MarkerWrite, WriteState};
+use crate::transaction::marker_write::{AppendState, MarkerWrite};
 use crate::types::TopicPartition;
 
 /// The delay before a failed marker write is retried.
@@ -85,9 +85,10 @@ impl LocalMarkers {
             return;
         }
         let ticket = match write.state {
-            WriteState::Delegated(_) => return self.writes.push(write),
-            WriteState::Appended(ticket) => ticket,
-            WriteState::Skipped => return,
+            AppendState::Delegated(_) => return self.writes.push(write),
+            AppendState::Appended(ticket) => ticket,
+            // A standalone log has no other replica that could lack the batch that made the marker obsolete.
+            AppendState::Obsolete => return,
         };
         let result = match self.marker.version {
             TransactionVersion::V1 => partition.flusher().poll_synced(ticket),

@@ -17,7 +17,7 @@ use self::local_markers::{LocalMarkers, MarkerTargets};
 use self::startup_check::{StartupCheck, wait_for_hanging_markers};
 use super::context::{PendingMarkers, TransactionContext};
 use super::coordinator::{Resolution, TransactionCoordinator, TransactionMode};
-use super::marker_write::WriteState;
+use super::marker_write::AppendState;
 use super::request::TxnRequest;
 use super::state_machine::{Command, Reply};
 use crate::clock::MonotonicTime;
@@ -99,7 +99,7 @@ impl StandaloneTransactions {
         let writes = context.lock().unsynced_writes(id);
         self.parallelism.sync_each(writes.len(), &|index| {
             let write = &writes[index];
-            if let WriteState::Appended(ticket) = write.state {
+            if let AppendState::Appended(ticket) = write.state {
                 // If the sync fails, the next `LocalMarkers::poll` sees the error and writes the marker again.
                 let _ = write.replica.partition().flusher().wait_synced(ticket);
             }

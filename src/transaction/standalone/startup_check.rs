@@ -20,7 +20,7 @@ use crate::partition::{OpenTransaction, Partition};
 use crate::record::control::{TransactionResult, TransactionVersion};
 use crate::state_machine::ProducerIdentity;
 use crate::transaction::context::TransactionContext;
-use crate::transaction::marker_write::WriteState;
+use crate::transaction::marker_write::AppendState;
 use crate::transaction::state_machine::TransactionMetadata;
 use crate::types::{ProducerEpoch, ProducerId, TopicPartition};
 use crate::util::collections::SortedMap;
@@ -189,7 +189,7 @@ pub(super) fn wait_for_hanging_markers(context: &Mutex<TransactionContext>) {
         writes.extend_from_slice(markers.unsynced_writes());
     }
     for write in writes {
-        if let WriteState::Appended(ticket) = write.state {
+        if let AppendState::Appended(ticket) = write.state {
             // If the sync fails, the next poll sees the error and writes the marker again.
             let _ = write.replica.partition().flusher().wait_durable(ticket);
         }
