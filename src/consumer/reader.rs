@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::builder::read_config::{ReadConfig, read_setters};
 use super::consumer_records::ConsumerRecords;
 use super::fetcher::{FetchBound, FetchOptions, Fetcher};
 use super::poll_waiter;
@@ -39,14 +40,13 @@ pub struct ReaderBuilder {
     pub(super) node: Arc<Node>,
     topics: Vec<String>,
     partitions: Vec<(String, u32)>,
-    pub(super) start_offset: StartOffset,
-    pub(super) options: FetchOptions,
+    pub(super) read: ReadConfig,
 }
 
 impl ReaderBuilder {
     pub(crate) fn new(node: Arc<Node>) -> Self {
-        let options = FetchOptions::for_reader();
-        Self { node, topics: Vec::new(), partitions: Vec::new(), start_offset: StartOffset::Earliest, options }
+        let read = ReadConfig::new(FetchOptions::for_reader());
+        Self { node, topics: Vec::new(), partitions: Vec::new(), read }
     }
 
     /// Adds all partitions of the named topics to the assignment.
@@ -68,56 +68,28 @@ impl ReaderBuilder {
         self
     }
 
-    /// Sets the initial position in each partition.
-    ///
-    /// Default: [`StartOffset::Earliest`]. Kafka: `auto.offset.reset` (default: `latest`).
-    #[doc(alias = "auto.offset.reset")]
-    pub fn start_offset(mut self, start: StartOffset) -> Self {
-        self.start_offset = start;
-        self
-    }
+    read_setters! {
+        /// Sets the initial position in each partition.
+        ///
+        /// Default: [`StartOffset::Earliest`]. Kafka: `auto.offset.reset` (default: `latest`).
+        start_offset;
 
-    /// Sets how a poll handles a position that is out of range, for example because retention deleted it.
-    ///
-    /// Default: [`OffsetResetPolicy::Error`]. Kafka: `auto.offset.reset` (default: `latest`).
-    #[doc(alias = "auto.offset.reset")]
-    pub fn offset_reset_policy(mut self, policy: OffsetResetPolicy) -> Self {
-        self.options.offset_reset_policy = policy;
-        self
-    }
+        /// Sets the maximum total size in bytes of the batches returned by one poll. The first batch is returned even
+        /// if it is larger.
+        ///
+        /// Default: 256 KiB, so that the records are still in the CPU cache when you read them. Kafka:
+        /// `fetch.max.bytes` (default: 50 MiB).
+        max_bytes;
 
-    /// Sets which transactional records are visible.
-    ///
-    /// Default: [`IsolationLevel::ReadCommitted`]. Kafka: `isolation.level` (default: `read_uncommitted`).
-    #[doc(alias = "isolation.level")]
-    pub fn isolation_level(mut self, isolation: IsolationLevel) -> Self {
-        self.options.isolation = isolation;
-        self
-    }
-
-    /// Sets the maximum total size in bytes of the batches returned by one poll. The first batch is returned even if it
-    /// is larger.
-    ///
-    /// Default: 256 KiB, so that the records are still in the CPU cache when you read them. Kafka: `fetch.max.bytes`
-    /// (default: 50 MiB).
-    #[doc(alias = "fetch.max.bytes")]
-    pub fn max_bytes(mut self, bytes: usize) -> Self {
-        self.options.max_bytes = bytes;
-        self
-    }
-
-    /// Sets the maximum number of records that one poll returns. Must be at least 1.
-    ///
-    /// The position advances only past the returned records, even in the middle of a batch. The rest of the fetch stays
-    /// in memory until the partition's next turn. Until those records are returned or a seek discards them, they keep
-    /// their segment's files from being removed, like [`ConsumerRecords`].
-    ///
-    /// Default: unlimited, so that only [`max_bytes`](Self::max_bytes) applies. Kafka: `max.poll.records` (default:
-    /// 500).
-    #[doc(alias = "max.poll.records")]
-    pub fn max_poll_records(mut self, count: usize) -> Self {
-        self.options.max_poll_records = Some(count);
-        self
+        /// Sets the maximum number of records that one poll returns. Must be at least 1.
+        ///
+        /// The position advances only past the returned records, even in the middle of a batch. The rest of the fetch
+        /// stays in memory until the partition's next turn. Until those records are returned or a seek discards them,
+        /// they keep their segment's files from being removed, like [`ConsumerRecords`].
+        ///
+        /// Default: unlimited, so that only [`max_bytes`](Self::max_bytes) applies. Kafka: `max.poll.records` (default:
+        /// 500).
+        max_poll_records;
     }
 
     /// Opens the reader.
@@ -134,14 +106,14 @@ impl ReaderBuilder {
     ///   [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     pub fn open(self) -> Result<Reader> {
         self.node.check_open()?;
-        self.options.validate()?;
-        self.start_offset.validate()?;
+        self.read.options.validate()?;
+        self.read.start_offset.validate()?;
         if self.topics.is_empty() && self.partitions.is_empty() {
             let reason = "specify at least one topic or partition to read".to_owned();
             return Err(Error::InvalidConfig { setting: "topics", reason });
         }
         let deadline = self.node.env().api_deadline();
-        let mut fetcher = Fetcher::new(Arc::clone(&self.node), self.options);
+        let mut fetcher = Fetcher::new(Arc::clone(&self.node), self.read.options);
         for name in &self.topics {
             let topic = self.node.find_topic(name, None, deadline)?;
             fetcher.assignment_mut().assign_topic(&topic);
@@ -150,7 +122,7 @@ impl ReaderBuilder {
             let topic = self.node.find_topic(name, Some(*partition), deadline)?;
             fetcher.assignment_mut().assign_partition(&topic, *partition)?;
         }
-        fetcher.partitions.seek_with_deadline(PartitionSelector::All, self.start_offset, deadline)?;
+        fetcher.partitions.seek_with_deadline(PartitionSelector::All, self.read.start_offset, deadline)?;
         Ok(Reader { fetcher: ProcessLocal::new(fetcher) })
     }
 }
@@ -160,8 +132,8 @@ impl fmt::Debug for ReaderBuilder {
         f.debug_struct("ReaderBuilder")
             .field("topics", &self.topics)
             .field("partitions", &self.partitions)
-            .field("start_offset", &self.start_offset)
-            .field("options", &self.options)
+            .field("start_offset", &self.read.start_offset)
+            .field("options", &self.read.options)
             .finish_non_exhaustive()
     }
 }

@@ -1,6 +1,7 @@
 //! Configures consumers and readers with Kafka's property names.
 
 use super::builder::ConsumerBuilder;
+use super::builder::read_config::ReadConfig;
 use super::fetcher::FetchOptions;
 use super::position::{OffsetResetPolicy, StartOffset};
 use super::reader::ReaderBuilder;
@@ -21,6 +22,8 @@ const ALIASES: &[Alias] = &[
     ("metadata.broker.list", "bootstrap.servers"),
 ];
 
+const START_SETTERS: &[Setter<ReadConfig>] = &[("auto.offset.reset", set_offset_reset)];
+
 const FETCH_SETTERS: &[Setter<FetchOptions>] = &[
     ("isolation.level", |options, text| set(&mut options.isolation, parse_enum(IsolationLevel::NAMES, text))),
     ("max.poll.records", |options, text| set(&mut options.max_poll_records, parse_number(text, "records").map(Some))),
@@ -29,7 +32,6 @@ const FETCH_SETTERS: &[Setter<FetchOptions>] = &[
 ];
 
 const CONSUMER_SETTERS: &[Setter<ConsumerBuilder>] = &[
-    ("auto.offset.reset", |builder, text| set_offset_reset(&mut builder.start_offset, &mut builder.options, text)),
     ("group.id", |builder, text| set(&mut builder.group, Ok(text.to_owned()))),
     ("group.instance.id", |builder, text| set(&mut builder.details.instance_id, Ok(Some(text.to_owned())))),
     ("group.remote.assignor", |builder, text| {
@@ -45,9 +47,6 @@ const CONSUMER_SETTERS: &[Setter<ConsumerBuilder>] = &[
     ("enable.auto.commit", |builder, text| set(&mut builder.auto_commit, parse_bool(text))),
     ("auto.commit.interval.ms", |builder, text| set(&mut builder.auto_commit_interval, parse_duration(text))),
 ];
-
-const READER_SETTERS: &[Setter<ReaderBuilder>] =
-    &[("auto.offset.reset", |builder, text| set_offset_reset(&mut builder.start_offset, &mut builder.options, text))];
 
 const UNSUPPORTED: &[Unsupported] = &[
     Unsupported {
@@ -92,15 +91,15 @@ const UNSUPPORTED_IN_READERS: &[Unsupported] = &[Unsupported {
 
 /// Applies `auto.offset.reset`, which covers both a missing position and one that is out of range. Also accepts
 /// librdkafka's names for its values.
-fn set_offset_reset(start: &mut StartOffset, options: &mut FetchOptions, text: &str) -> ParseResult<()> {
+fn set_offset_reset(read: &mut ReadConfig, text: &str) -> ParseResult<()> {
     match text.trim().to_ascii_lowercase().as_str() {
         "earliest" | "smallest" | "beginning" => {
-            *start = StartOffset::Earliest;
-            options.offset_reset_policy = OffsetResetPolicy::Earliest;
+            read.start_offset = StartOffset::Earliest;
+            read.options.offset_reset_policy = OffsetResetPolicy::Earliest;
         }
         "latest" | "largest" | "end" => {
-            *start = StartOffset::Latest;
-            options.offset_reset_policy = OffsetResetPolicy::Latest;
+            read.start_offset = StartOffset::Latest;
+            read.options.offset_reset_policy = OffsetResetPolicy::Latest;
         }
         "none" => {
             return Err(
@@ -117,7 +116,12 @@ fn set_offset_reset(start: &mut StartOffset, options: &mut FetchOptions, text: &
     Ok(())
 }
 
-/// Completes `lookup` with the tables that consumers and readers share.
+/// Begins a lookup with the first of the tables that consumers and readers share. `client` names the client in errors.
+fn begin<'a>(client: &'static str, key: &'a str, value: &'a str, read: &mut ReadConfig) -> Lookup<'a> {
+    Lookup::new(client, key, value).aliases(ALIASES).setters(START_SETTERS.iter().copied(), read)
+}
+
+/// Completes `lookup` with the other tables that consumers and readers share.
 fn finish(lookup: Lookup<'_>, options: &mut FetchOptions) -> Result<()> {
     let lookup = lookup.setters(FETCH_SETTERS.iter().copied(), options);
     lookup.unsupported(UNSUPPORTED).unsupported(COMMON_CLIENT_PROPERTIES).finish()
@@ -152,9 +156,9 @@ impl ConsumerBuilder {
     ///   checked by [`open`](Self::open).
     #[cfg_attr(not(feature = "cluster"), doc = "", doc = "[crate::guide::configuration]: crate#cargo-features")]
     pub fn set(mut self, key: &str, value: &str) -> Result<Self> {
-        let lookup = Lookup::new("consumer", key, value).aliases(ALIASES);
+        let lookup = begin("consumer", key, value, &mut self.read);
         let lookup = lookup.setters(CONSUMER_SETTERS.iter().copied(), &mut self);
-        finish(lookup, &mut self.options)?;
+        finish(lookup, &mut self.read.options)?;
         Ok(self)
     }
 
@@ -180,9 +184,8 @@ impl ReaderBuilder {
     /// - [`Error::InvalidConfig`] if the value is malformed or not supported. Ranges are
     ///   checked by [`open`](Self::open).
     pub fn set(mut self, key: &str, value: &str) -> Result<Self> {
-        let lookup = Lookup::new("reader", key, value).aliases(ALIASES);
-        let lookup = lookup.setters(READER_SETTERS.iter().copied(), &mut self);
-        finish(lookup.unsupported(UNSUPPORTED_IN_READERS), &mut self.options)?;
+        let lookup = begin("reader", key, value, &mut self.read);
+        finish(lookup.unsupported(UNSUPPORTED_IN_READERS), &mut self.read.options)?;
         Ok(self)
     }
 

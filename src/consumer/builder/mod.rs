@@ -1,9 +1,12 @@
 //! Consumer configuration and its validation.
 
+pub(super) mod read_config;
+
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::read_config::{ReadConfig, read_setters};
 use super::commit_manager::CommitManager;
 use super::core::ConsumerCore;
 use super::fetcher::poll_size::PollSize;
@@ -57,8 +60,7 @@ pub struct ConsumerBuilder {
     partitions: SortedSet<(String, u32)>,
     pub(super) auto_commit: bool,
     pub(super) auto_commit_interval: Duration,
-    pub(super) start_offset: StartOffset,
-    pub(super) options: FetchOptions,
+    pub(super) read: ReadConfig,
     pending: PendingOptions,
     listener: Option<Box<dyn RebalanceListener>>,
 }
@@ -73,8 +75,7 @@ impl ConsumerBuilder {
             partitions: SortedSet::new(),
             auto_commit: false,
             auto_commit_interval: Duration::from_secs(5),
-            start_offset: StartOffset::Earliest,
-            options: FetchOptions::for_consumer(),
+            read: ReadConfig::new(FetchOptions::for_consumer()),
             pending: PendingOptions::default(),
             listener: None,
         }
@@ -220,77 +221,50 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Sets where a new group starts. A committed offset always takes precedence.
-    ///
-    /// With [`StartOffset::Latest`] or [`StartOffset::Offset`], [`open`](Self::open) creates the group and commits its
-    /// start, so the group receives every later record even if this consumer never polls. If the group exists, these
-    /// two values have no effect. It then reads each partition without a committed offset from the beginning, such as
-    /// an added partition, a recreated topic, or a topic that is added to the subscription. Kafka would skip their
-    /// records. To skip them, seek or call [`Log::reset_group_offsets`](crate::Log::reset_group_offsets). To start at
-    /// the end in every run, use a [`Reader`](crate::Reader).
-    ///
-    /// With the other values, the first poll commits each partition's start before it returns records from there. The
-    /// group therefore gets an error if retention deletes records that it has not processed, even before its own first
-    /// commit. [`StartOffset::Time`] applies to every partition without a committed offset, including those added
-    /// later.
-    ///
-    /// Default: [`StartOffset::Earliest`]. Kafka: `auto.offset.reset` (default: `latest`).
-    #[doc(alias = "auto.offset.reset")]
-    pub fn start_offset(mut self, start: StartOffset) -> Self {
-        self.start_offset = start;
-        self
-    }
+    read_setters! {
+        /// Sets where a new group starts. A committed offset always takes precedence.
+        ///
+        /// With [`StartOffset::Latest`] or [`StartOffset::Offset`], [`open`](Self::open) creates the group and commits
+        /// its start, so the group receives every later record even if this consumer never polls. If the group exists,
+        /// these two values have no effect. It then reads each partition without a committed offset from the beginning,
+        /// such as an added partition, a recreated topic, or a topic that is added to the subscription. Kafka would
+        /// skip their records. To skip them, seek or call
+        /// [`Log::reset_group_offsets`](crate::Log::reset_group_offsets). To start at the end in every run, use a
+        /// [`Reader`](crate::Reader).
+        ///
+        /// With the other values, the first poll commits each partition's start before it returns records from there.
+        /// The group therefore gets an error if retention deletes records that it has not processed, even before its
+        /// own first commit. [`StartOffset::Time`] applies to every partition without a committed offset, including
+        /// those added later.
+        ///
+        /// Default: [`StartOffset::Earliest`]. Kafka: `auto.offset.reset` (default: `latest`).
+        start_offset;
 
-    /// Sets how a poll handles a position that is out of range, for example because retention deleted it.
-    ///
-    /// Default: [`OffsetResetPolicy::Error`]. Kafka: `auto.offset.reset` (default: `latest`).
-    #[doc(alias = "auto.offset.reset")]
-    pub fn offset_reset_policy(mut self, policy: OffsetResetPolicy) -> Self {
-        self.options.offset_reset_policy = policy;
-        self
-    }
+        /// Sets the maximum total size in bytes of the batches returned by one poll. The first batch is returned even
+        /// if it is larger.
+        ///
+        /// This also limits the memory of the decoded batches that wait for a later poll, but not to less than 16 MiB.
+        /// If one batch of each busy partition does not fit, [`Consumer::poll`] finishes some batches before it moves
+        /// on to the next partition, and [`Consumer::poll_pending`] reads some batches several times.
+        ///
+        /// Default: 50 MiB. Kafka: `fetch.max.bytes`.
+        max_bytes;
 
-    /// Sets which transactional records are visible.
-    ///
-    /// Default: [`IsolationLevel::ReadCommitted`]. Kafka: `isolation.level` (default: `read_uncommitted`).
-    #[doc(alias = "isolation.level")]
-    pub fn isolation_level(mut self, isolation: IsolationLevel) -> Self {
-        self.options.isolation = isolation;
-        self
-    }
-
-    /// Sets the maximum total size in bytes of the batches returned by one poll. The first batch is returned even if it
-    /// is larger.
-    ///
-    /// This also limits the memory of the decoded batches that wait for a later poll, but not to less than 16 MiB.
-    /// If one batch of each busy partition does not fit, [`Consumer::poll`] finishes some batches before it moves on to
-    /// the next partition, and [`Consumer::poll_pending`] reads some batches several times.
-    ///
-    /// Default: 50 MiB. Kafka: `fetch.max.bytes`.
-    #[doc(alias = "fetch.max.bytes")]
-    pub fn max_bytes(mut self, bytes: usize) -> Self {
-        self.options.max_bytes = bytes;
-        self
-    }
-
-    /// Sets the maximum number of records that one poll returns. Must be at least 1.
-    ///
-    /// Set it if processing 500 records can take longer than [`max_poll_interval`](Self::max_poll_interval), or if the
-    /// application needs a fixed limit, for example because it passes each poll to one bulk insert.
-    ///
-    /// The position advances only past the returned records, even in the middle of a batch. The rest of the fetch stays
-    /// in memory until the partition's next turn (see [`max_bytes`](Self::max_bytes)). Until those records are returned
-    /// or a seek discards them, they keep their segment's files from being removed, like
-    /// [`ConsumerRecords`](super::ConsumerRecords).
-    ///
-    /// Default: 500, or more for a loop that mostly waits for its commits. The polls of such a loop double in size, up
-    /// to 64,000 records, until processing one takes four times as long as its commit, or a second. If the handler
-    /// then slows down, iterating over the large poll counts as polling, and the next poll is small again. Polls in a
-    /// transaction and for concurrent handlers do not grow. Kafka: `max.poll.records` (default: 500).
-    #[doc(alias = "max.poll.records")]
-    pub fn max_poll_records(mut self, count: usize) -> Self {
-        self.options.max_poll_records = Some(count);
-        self
+        /// Sets the maximum number of records that one poll returns. Must be at least 1.
+        ///
+        /// Set it if processing 500 records can take longer than [`max_poll_interval`](Self::max_poll_interval), or if
+        /// the application needs a fixed limit, for example because it passes each poll to one bulk insert.
+        ///
+        /// The position advances only past the returned records, even in the middle of a batch. The rest of the fetch
+        /// stays in memory until the partition's next turn (see [`max_bytes`](Self::max_bytes)). Until those records
+        /// are returned or a seek discards them, they keep their segment's files from being removed, like
+        /// [`ConsumerRecords`](super::ConsumerRecords).
+        ///
+        /// Default: 500, or more for a loop that mostly waits for its commits. The polls of such a loop double in size,
+        /// up to 64,000 records, until processing one takes four times as long as its commit, or a second. If the
+        /// handler then slows down, iterating over the large poll counts as polling, and the next poll is small again.
+        /// Polls in a transaction and for concurrent handlers do not grow. Kafka: `max.poll.records` (default: 500).
+        max_poll_records;
     }
 
     /// Sets which [`PendingRecord`](super::PendingRecord)s may be processed at the same time. The order applies within
@@ -385,12 +359,12 @@ impl ConsumerBuilder {
     }
 
     pub(super) fn open_in(self, turn: &Turn) -> Result<Consumer> {
-        self.options.validate()?;
+        self.read.options.validate()?;
         self.pending.validate()?;
-        self.start_offset.validate()?;
+        self.read.start_offset.validate()?;
         check_group_id(&self.group)?;
         let deadline = self.node.env().api_deadline();
-        let mut fetcher = Fetcher::new(Arc::clone(&self.node), self.options);
+        let mut fetcher = Fetcher::new(Arc::clone(&self.node), self.read.options);
         let is_manual = !self.partitions.is_empty();
         if is_manual {
             self.check_no_subscription()?;
@@ -427,8 +401,8 @@ impl ConsumerBuilder {
     /// Stores the start of a new group if necessary. Returns the start offset for the partitions that still have no
     /// committed offset.
     fn start_group(&self, turn: &Turn, deadline: MonotonicTime) -> Result<StartOffset> {
-        let offset = match self.start_offset {
-            StartOffset::Earliest | StartOffset::Time(_) => return Ok(self.start_offset),
+        let offset = match self.read.start_offset {
+            StartOffset::Earliest | StartOffset::Time(_) => return Ok(self.read.start_offset),
             StartOffset::Latest => None,
             StartOffset::Offset(offset) => Some(offset),
         };
@@ -437,7 +411,7 @@ impl ConsumerBuilder {
             group: &self.group,
             subscription: &self.details.subscription,
             manual_assignment: &self.partitions,
-            isolation: self.options.isolation,
+            isolation: self.read.options.isolation,
             offset,
         };
         self.node.scheduler().block_on(turn.run(start.store(deadline)))??;
@@ -473,8 +447,8 @@ impl fmt::Debug for ConsumerBuilder {
             .field("details", &self.details)
             .field("partitions", &self.partitions)
             .field("auto_commit", &self.enabled_auto_commit_interval())
-            .field("start_offset", &self.start_offset)
-            .field("options", &self.options)
+            .field("start_offset", &self.read.start_offset)
+            .field("options", &self.read.options)
             .field("pending", &self.pending)
             .finish_non_exhaustive()
     }
