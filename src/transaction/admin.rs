@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::context::TransactionContext;
 use super::coordinator::{Resolution, TransactionCoordinator};
 use super::marker_write::MarkerWrite;
-use super::request::TxnRequest;
+use super::request::{TxnCall, TxnRequest};
 use super::state_machine::{TransactionCoordinatorShard, TransactionMetadata};
 use crate::clock::MonotonicTime;
 use crate::coordinator::txn_marker::TxnMarkerEntry;
@@ -86,7 +86,7 @@ impl TransactionAdmin<'_> {
         match resolution {
             Resolution::Pending { id } => {
                 let request = TxnRequest::EndTxn { producer, outcome: TransactionResult::Aborted };
-                mode.call(self.coordinator, &id, request, deadline, /* attempts */ &mut 0).await?;
+                mode.call(self.coordinator, TxnCall { id: &id, request, deadline, attempts: &mut 0 }).await?;
             }
             Resolution::Hanging(TransactionResult::Committed) => {
                 let reason = "the transaction is committed";

@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::admin::TransactionAdmin;
 use super::coordinator::TransactionCoordinator;
 use super::held_leases::HeldLease;
-use super::request::TxnRequest;
+use super::request::{TxnCall, TxnRequest};
 use super::verification::VerificationGuard;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::ClusterConfig;
@@ -125,10 +125,8 @@ impl TransactionClient {
         let coordinator = Arc::clone(&self.coordinator);
         let deadline = self.env.api_deadline();
         self.scheduler.executor().spawn_detached(Box::pin(async move {
-            let _ = coordinator
-                .mode()
-                .call(&coordinator, &id, TxnRequest::KeepAlive, deadline, /* attempts */ &mut 0)
-                .await;
+            let call = TxnCall { id: &id, request: TxnRequest::KeepAlive, deadline, attempts: &mut 0 };
+            let _ = coordinator.mode().call(&coordinator, call).await;
         }));
     }
 
@@ -281,7 +279,7 @@ impl TransactionClient {
         deadline: MonotonicTime,
         attempts: &mut u64,
     ) -> Result<Reply> {
-        self.coordinator.mode().call(&self.coordinator, id, request, deadline, attempts).await
+        self.coordinator.mode().call(&self.coordinator, TxnCall { id, request, deadline, attempts }).await
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::context::{PendingMarkers, TransactionContext};
 use super::held_leases::{HeldLease, HeldLeases};
-use super::request::TxnRequest;
+use super::request::{TxnCall, TxnRequest};
 use super::state_machine::{Command, ConnectionId, Reply};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::controller::producer_ids::ProducerIdManager;
@@ -146,8 +146,7 @@ impl TransactionCoordinator {
     ) -> Result<Reply> {
         if result.is_ok() && request.ends_transaction() {
             // Start sending the markers now, so that consumers need not wait for a background thread to do it.
-            self.advance(context);
-            self.runtime.schedule_context(context);
+            self.advance_and_schedule(context);
         }
         let must_confirm_leadership = match &result {
             // A verification writes nothing, so a replaced coordinator could confirm a transaction that has ended,
@@ -251,15 +250,19 @@ impl TransactionCoordinator {
         let deadline_expired = self.runtime.clear_expired_deadline(now.monotonic);
         if deadline_expired {
             for context in self.runtime.contexts_if_initialized() {
-                self.advance(context);
-                self.runtime.schedule_context(context);
+                self.advance_and_schedule(context);
             }
             self.mode.after_timers(self);
         }
     }
 
-    /// Does all work of `context` that needs no waiting. The caller must then call `schedule_context`, which reports
-    /// the context's next deadline to the scheduler.
+    /// Does all work of `context` that needs no waiting, and reports the context's next deadline to the scheduler.
+    pub(crate) fn advance_and_schedule(self: &Arc<Self>, context: &Mutex<TransactionContext>) {
+        self.advance(context);
+        self.runtime.schedule_context(context);
+    }
+
+    /// Like [`Self::advance_and_schedule`], for a caller that has more to do before it calls `schedule_context` itself.
     pub(crate) fn advance(self: &Arc<Self>, context: &Mutex<TransactionContext>) {
         let send_markers = |id: &str, marker, partitions| self.mode.send_markers(self, id, marker, partitions);
         let mut context = context.lock();
@@ -298,14 +301,11 @@ pub(crate) trait TransactionMode: Send + Sync {
     /// Returns `true` if a request may wait for another node. Otherwise, every future is ready on the first poll.
     fn waits_for_peers(&self) -> bool;
 
-    /// Runs a request on the coordinator of `id`, and counts in `attempts` how often it was sent.
+    /// Runs a request on the coordinator of its transactional id.
     fn call<'a>(
         &'a self,
         coordinator: &'a Arc<TransactionCoordinator>,
-        id: &'a str,
-        request: TxnRequest<'a>,
-        deadline: MonotonicTime,
-        attempts: &'a mut u64,
+        call: TxnCall<'a>,
     ) -> BoxFuture<'a, Result<Reply>>;
 
     /// Starts a task that renews the lease of the transaction of `producer`, if another node may coordinate it.

@@ -2,12 +2,24 @@
 
 use std::time::Duration;
 
+use crate::clock::MonotonicTime;
 use crate::directory::local_topics::Topics;
 use crate::error::{Error, Result};
 use crate::record::control::TransactionResult;
 use crate::state_machine::ProducerIdentity;
 use crate::transaction::state_machine::Command;
 use crate::types::{ProducerId, TopicId, TopicPartition};
+
+/// A request on its way to the coordinator of a transactional id.
+pub(crate) struct TxnCall<'a> {
+    /// The transactional id.
+    pub(crate) id: &'a str,
+    pub(crate) request: TxnRequest<'a>,
+    pub(crate) deadline: MonotonicTime,
+    /// Counts how often the request was sent. From this, the caller can tell whether an earlier attempt may have taken
+    /// effect.
+    pub(crate) attempts: &'a mut u64,
+}
 
 /// A request for one transactional id. See the [`Command`] of the same name.
 #[derive(Clone, Copy, Debug)]

@@ -27,7 +27,7 @@ use crate::state_machine::ProducerIdentity;
 use crate::transaction::context::{PendingMarkers, TransactionContext};
 use crate::transaction::coordinator::{Resolution, TransactionCoordinator, TransactionMode};
 use crate::transaction::marker_write::MarkerWrite;
-use crate::transaction::request::TxnRequest;
+use crate::transaction::request::{TxnCall, TxnRequest};
 use crate::transaction::state_machine::Reply;
 use crate::types::{ProducerEpoch, ProducerId, TopicPartition};
 use crate::util::sync::Mutex;
@@ -138,16 +138,13 @@ impl TransactionMode for ClusterTransactions {
         true
     }
 
-    /// Retries until `deadline` if the coordinator moves, or the previous transaction is still completing. From
-    /// `attempts`, the caller can tell whether an earlier attempt may have taken effect.
+    /// Retries until the call's deadline if the coordinator moves, or the previous transaction is still completing.
     fn call<'a>(
         &'a self,
         coordinator: &'a Arc<TransactionCoordinator>,
-        id: &'a str,
-        request: TxnRequest<'a>,
-        deadline: MonotonicTime,
-        attempts: &'a mut u64,
+        call: TxnCall<'a>,
     ) -> BoxFuture<'a, Result<Reply>> {
+        let TxnCall { id, request, deadline, attempts } = call;
         Box::pin(async move {
             let runtime = coordinator.runtime();
             let executor = self.markers.router.executor();
@@ -239,8 +236,7 @@ impl TransactionMode for ClusterTransactions {
             }
             task_is_committed.store(true, Ordering::Release);
             if let Some(context) = coordinator.runtime().context_for(&id) {
-                coordinator.advance(context);
-                coordinator.runtime().schedule_context(context);
+                coordinator.advance_and_schedule(context);
             }
         });
         Box::new(MarkerTask { is_committed, _task: task })

@@ -18,9 +18,8 @@ use self::startup_check::{StartupCheck, wait_for_hanging_markers};
 use super::context::{PendingMarkers, TransactionContext};
 use super::coordinator::{Resolution, TransactionCoordinator, TransactionMode};
 use super::marker_write::AppendState;
-use super::request::TxnRequest;
+use super::request::TxnCall;
 use super::state_machine::{Command, Reply};
-use crate::clock::MonotonicTime;
 use crate::coordinator::txn_marker::TxnMarkerEntry;
 use crate::directory::base_components::BaseComponents;
 use crate::error::Result;
@@ -82,8 +81,7 @@ impl StandaloneTransactions {
             // If the write fails, the leases and the ids expire as they do in a cluster.
             guard.inner.submit_detached(self.targets.env.now(), Command::ReleaseEmbeddedProducers);
             drop(guard);
-            coordinator.advance(context);
-            coordinator.runtime().schedule_context(context);
+            coordinator.advance_and_schedule(context);
         }
     }
 
@@ -131,13 +129,10 @@ impl TransactionMode for StandaloneTransactions {
     fn call<'a>(
         &'a self,
         coordinator: &'a Arc<TransactionCoordinator>,
-        id: &'a str,
-        request: TxnRequest<'a>,
-        deadline: MonotonicTime,
-        attempts: &'a mut u64,
+        call: TxnCall<'a>,
     ) -> BoxFuture<'a, Result<Reply>> {
-        *attempts += 1;
-        Box::pin(coordinator.handle(id, request, None, deadline))
+        *call.attempts += 1;
+        Box::pin(coordinator.handle(call.id, call.request, None, call.deadline))
     }
 
     fn start_renewals(
