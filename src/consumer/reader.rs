@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::builder::read_config::{ReadConfig, read_setters};
 use super::consumer_records::ConsumerRecords;
 use super::fetcher::{FetchBound, FetchOptions, Fetcher};
 use super::poll_waiter;
@@ -39,14 +40,13 @@ pub struct ReaderBuilder {
     pub(super) node: Arc<Node>,
     topics: Vec<String>,
     partitions: Vec<(String, u32)>,
-    pub(super) start_offset: StartOffset,
-    pub(super) options: FetchOptions,
+    pub(super) read: ReadConfig,
 }
 
 impl ReaderBuilder {
     pub(crate) fn new(node: Arc<Node>) -> Self {
-        let options = FetchOptions::for_reader();
-        Self { node, topics: Vec::new(), partitions: Vec::new(), start_offset: StartOffset::Earliest, options }
+        let read = ReadConfig::new(FetchOptions::for_reader());
+        Self { node, topics: Vec::new(), partitions: Vec::new(), read }
     }
 
     /// Adds all partitions of the named topics to the assignment.
@@ -68,56 +68,28 @@ impl ReaderBuilder {
         self
     }
 
-    /// Sets the initial position in each partition.
-    ///
-    /// Default: [`StartOffset::Earliest`]. Kafka: `auto.offset.reset` (default: `latest`).
-    #[doc(alias = "auto.offset.reset")]
-    pub fn start_offset(mut self, start: StartOffset) -> Self {
-        self.start_offset = start;
-        self
-    }
+    read_setters! {
+        /// Sets the initial position in each partition.
+        ///
+        /// Default: [`StartOffset::Earliest`]. Kafka: `auto.offset.reset` (default: `latest`).
+        start_offset;
 
-    /// Sets how a poll handles a position that is out of range, for example because retention deleted it.
-    ///
-    /// Default: [`OffsetResetPolicy::Error`]. Kafka: `auto.offset.reset` (default: `latest`).
-    #[doc(alias = "auto.offset.reset")]
-    pub fn offset_reset_policy(mut self, policy: OffsetResetPolicy) -> Self {
-        self.options.offset_reset_policy = policy;
-        self
-    }
+        /// Sets the maximum total size in bytes of the batches returned by one poll. The first batch is returned even
+        /// if it is larger.
+        ///
+        /// Default: 256 KiB, so that the records are still in the CPU cache when you read them. Kafka:
+        /// `fetch.max.bytes` (default: 50 MiB).
+        max_bytes;
 
-    /// Sets which transactional records are visible.
-    ///
-    /// Default: [`IsolationLevel::ReadCommitted`]. Kafka: `isolation.level` (default: `read_uncommitted`).
-    #[doc(alias = "isolation.level")]
-    pub fn isolation_level(mut self, isolation: IsolationLevel) -> Self {
-        self.options.isolation = isolation;
-        self
-    }
-
-    /// Sets the maximum total size in bytes of the batches returned by one poll. The first batch is returned even if it
-    /// is larger.
-    ///
-    /// Default: 256 KiB, so that the records are still in the CPU cache when you read them. Kafka: `fetch.max.bytes`
-    /// (default: 50 MiB).
-    #[doc(alias = "fetch.max.bytes")]
-    pub fn max_bytes(mut self, bytes: usize) -> Self {
-        self.options.max_bytes = bytes;
-        self
-    }
-
-    /// Sets the maximum number of records that one poll returns. Must be at least 1.
-    ///
-    /// The position advances only past the returned records, even in the middle of a batch. The rest of the fetch stays
-    /// in memory until the partition's next turn. Until those records are returned or a seek discards them, they keep
-    /// their segment's files from being removed, like [`ConsumerRecords`].
-    ///
-    /// Default: unlimited, so that only [`max_bytes`](Self::max_bytes) applies. Kafka: `max.poll.records` (default:
-    /// 500).
-    #[doc(alias = "max.poll.records")]
-    pub fn max_poll_records(mut self, count: usize) -> Self {
-        self.options.max_poll_records = Some(count);
-        self
+        /// Sets the maximum number of records that one poll returns. Must be at least 1.
+        ///
+        /// The position advances only past the returned records, even in the middle of a batch. The rest of the fetch
+        /// stays in memory until the partition's next turn. Until those records are returned or a seek discards them,
+        /// they keep their segment's files from being removed, like [`ConsumerRecords`].
+        ///
+        /// Default: unlimited, so that only [`max_bytes`](Self::max_bytes) applies. Kafka: `max.poll.records` (default:
+        /// 500).
+        max_poll_records;
     }
 
     /// Opens the reader.
@@ -134,14 +106,14 @@ impl ReaderBuilder {
     ///   [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     pub fn open(self) -> Result<Reader> {
         self.node.check_open()?;
-        self.options.validate()?;
-        self.start_offset.validate()?;
+        self.read.options.validate()?;
+        self.read.start_offset.validate()?;
         if self.topics.is_empty() && self.partitions.is_empty() {
             let reason = "specify at least one topic or partition to read".to_owned();
             return Err(Error::InvalidConfig { setting: "topics", reason });
         }
         let deadline = self.node.env().api_deadline();
-        let mut fetcher = Fetcher::new(Arc::clone(&self.node), self.options);
+        let mut fetcher = Fetcher::new(Arc::clone(&self.node), self.read.options);
         for name in &self.topics {
             let topic = self.node.find_topic(name, None, deadline)?;
             fetcher.assignment_mut().assign_topic(&topic);
@@ -150,7 +122,7 @@ impl ReaderBuilder {
             let topic = self.node.find_topic(name, Some(*partition), deadline)?;
             fetcher.assignment_mut().assign_partition(&topic, *partition)?;
         }
-        fetcher.seek_with_deadline(PartitionSelector::All, self.start_offset, deadline)?;
+        fetcher.partitions.seek_with_deadline(PartitionSelector::All, self.read.start_offset, deadline)?;
         Ok(Reader { fetcher: ProcessLocal::new(fetcher) })
     }
 }
@@ -160,8 +132,8 @@ impl fmt::Debug for ReaderBuilder {
         f.debug_struct("ReaderBuilder")
             .field("topics", &self.topics)
             .field("partitions", &self.partitions)
-            .field("start_offset", &self.start_offset)
-            .field("options", &self.options)
+            .field("start_offset", &self.read.start_offset)
+            .field("options", &self.read.options)
             .finish_non_exhaustive()
     }
 }
@@ -366,7 +338,7 @@ impl Reader {
     /// - [`Error::Closed`] if the log is closed.
     pub fn seek(&mut self, partition: impl Into<TopicPartition>, position: impl Into<Position>) -> Result<()> {
         let TopicPartition { topic, partition } = partition.into();
-        self.fetcher.seek(&topic, partition, position.into())
+        self.fetcher.partitions.seek(&topic, partition, position.into())
     }
 
     /// Seeks to the log start offset, which is evaluated lazily by the next fetch.
@@ -383,7 +355,7 @@ impl Reader {
     /// - [`Error::Closed`] if the log is closed.
     #[doc(alias = "seekToBeginning")]
     pub fn seek_to_beginning<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
-        self.fetcher.seek_to(partitions.into(), StartOffset::Earliest)
+        self.fetcher.partitions.seek_to(partitions.into(), StartOffset::Earliest)
     }
 
     /// Seeks past the last visible record of each selected partition, so that only new records are read.
@@ -394,7 +366,7 @@ impl Reader {
     /// returns [`Error::TimedOut`] after [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     #[doc(alias = "seekToEnd")]
     pub fn seek_to_end<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
-        self.fetcher.seek_to(partitions.into(), StartOffset::Latest)
+        self.fetcher.partitions.seek_to(partitions.into(), StartOffset::Latest)
     }
 
     /// Seeks to the first record whose timestamp is at or after `timestamp` (milliseconds since the Unix epoch), like
@@ -412,7 +384,7 @@ impl Reader {
         partitions: impl Into<PartitionSelector<'a>>,
         timestamp: Timestamp,
     ) -> Result<()> {
-        self.fetcher.seek_to(partitions.into(), StartOffset::Time(timestamp))
+        self.fetcher.partitions.seek_to(partitions.into(), StartOffset::Time(timestamp))
     }
 
     /// Returns the position of the next fetch from a partition. This also works after the log is closed.
@@ -426,9 +398,9 @@ impl Reader {
     /// like [`Reader::seek_to_end`].
     pub fn position(&self, partition: impl Into<TopicPartition>) -> Result<Position> {
         let TopicPartition { topic, partition } = partition.into();
-        let position = self.fetcher.position(&topic, partition, self.fetcher.node().env().api_deadline())?;
+        let position = self.fetcher.partitions.position(&topic, partition, self.fetcher.node().env().api_deadline())?;
         // A reader's positions are always initialized, because they do not depend on committed offsets.
-        self.fetcher.identify(&topic, partition, position.unwrap_or_default())
+        self.fetcher.partitions.identify(&topic, partition, position.unwrap_or_default())
     }
 
     /// Stops fetching from the selected partitions until [`Reader::resume`] is called.
@@ -440,7 +412,7 @@ impl Reader {
     /// Returns the same errors as [`Reader::seek_to_beginning`], except that assigned partitions of a deleted topic can
     /// be paused.
     pub fn pause<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
-        self.fetcher.pause(partitions.into())
+        self.fetcher.partitions.pause(partitions.into())
     }
 
     /// Resumes fetching from the selected partitions.
@@ -449,13 +421,13 @@ impl Reader {
     ///
     /// Returns the same errors as [`Reader::pause`].
     pub fn resume<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
-        self.fetcher.resume(partitions.into())
+        self.fetcher.partitions.resume(partitions.into())
     }
 
     /// Returns the paused partitions, sorted by topic and partition.
     #[must_use]
     pub fn paused(&self) -> Vec<TopicPartition> {
-        self.fetcher.paused()
+        self.fetcher.partitions.paused()
     }
 
     /// Returns the partitions assigned as of the last poll or seek, sorted by topic and partition.
@@ -485,7 +457,7 @@ impl Reader {
     /// ```
     #[must_use]
     pub fn last_error_partition(&self) -> Option<&TopicPartition> {
-        self.fetcher.last_error_partition()
+        self.fetcher.errors.partition()
     }
 }
 
@@ -498,7 +470,7 @@ impl fmt::Debug for Reader {
 #[cfg(all(test, not(loom)))]
 impl Reader {
     pub(crate) fn visit_count(&self) -> usize {
-        self.fetcher.visit_count
+        self.fetcher.round_robin.visit_count
     }
 
     pub(super) fn listener_count(&self) -> usize {
