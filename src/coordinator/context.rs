@@ -6,12 +6,14 @@ use super::shard_driver::{Input, Responder, ShardDriver};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::ClusterConfig;
 use crate::error::Result;
+use crate::runtime::background_errors::ERROR_LIFETIME;
 use crate::runtime::completion::Completion;
 use crate::runtime::scheduler::COMPLETION_POLL_INTERVAL;
 use crate::state_machine::CoordinatorShard;
 
 /// The delay before a failed load is retried.
 pub(super) const RELOAD_BACKOFF: Duration = Duration::from_millis(100);
+const _: () = assert!(RELOAD_BACKOFF.as_millis() < ERROR_LIFETIME.as_millis(), "a lasting error would expire");
 
 /// A [`CoordinatorContext`] extended with the state specific to the group or transaction coordinator.
 pub(crate) trait CoordinatorKind: Sized + Send + 'static {

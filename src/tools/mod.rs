@@ -8,7 +8,7 @@
 //! | Find and repair corruption | [`verify::Verifier`] |
 //! | Move from or to a Kafka broker | [`KafkaImport`], [`KafkaExport`] |
 
-mod backup;
+pub(crate) mod backup;
 mod kafka_export;
 mod kafka_import;
 mod kafka_metadata;
@@ -16,6 +16,7 @@ mod metadata_files;
 mod progress;
 pub(crate) mod read_only;
 mod restore;
+mod transfer;
 pub mod verify;
 
 pub use crate::directory::backup_dir::BackupInfo;

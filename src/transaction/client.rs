@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::admin::TransactionAdmin;
 use super::coordinator::TransactionCoordinator;
 use super::held_leases::HeldLease;
-use super::request::TxnRequest;
+use super::request::{TxnCall, TxnRequest};
 use super::verification::VerificationGuard;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::ClusterConfig;
@@ -31,11 +31,23 @@ use crate::runtime::next_deadline::earlier;
 use crate::runtime::scheduled_task::ScheduledTask;
 use crate::runtime::scheduler::Scheduler;
 use crate::state_machine::ProducerIdentity;
-use crate::transaction::state_machine::{ConnectionId, Reply, validate_id, validate_timeout};
+use crate::transaction::state_machine::{
+    ConnectionId, EXPIRY_GRACE_PERIOD, ID_EXPIRATION, REFRESH_AGE, Reply, validate_id, validate_timeout,
+};
 use crate::types::{TopicId, TopicPartition};
 
 /// The period of a lease in a standalone log. It passes only for a transaction that its producer has failed to end.
 const STANDALONE_LEASE: Duration = Duration::from_secs(10);
+
+// The state machine cannot import the interval between keep-alives, so its limits are checked here.
+const _: () = assert!(
+    KEEP_ALIVE_INTERVAL.as_millis() < EXPIRY_GRACE_PERIOD.as_millis(),
+    "an id in use could expire after a load"
+);
+const _: () = assert!(
+    REFRESH_AGE.as_millis() + KEEP_ALIVE_INTERVAL.as_millis() < ID_EXPIRATION.as_millis(),
+    "an id in use could expire before its refresh"
+);
 
 /// The entry point for transaction requests, and the owner of this node's coordinator.
 ///
@@ -125,10 +137,8 @@ impl TransactionClient {
         let coordinator = Arc::clone(&self.coordinator);
         let deadline = self.env.api_deadline();
         self.scheduler.executor().spawn_detached(Box::pin(async move {
-            let _ = coordinator
-                .mode()
-                .call(&coordinator, &id, TxnRequest::KeepAlive, deadline, /* attempts */ &mut 0)
-                .await;
+            let call = TxnCall { id: &id, request: TxnRequest::KeepAlive, deadline, attempts: &mut 0 };
+            let _ = coordinator.mode().call(&coordinator, call).await;
         }));
     }
 
@@ -281,7 +291,7 @@ impl TransactionClient {
         deadline: MonotonicTime,
         attempts: &mut u64,
     ) -> Result<Reply> {
-        self.coordinator.mode().call(&self.coordinator, id, request, deadline, attempts).await
+        self.coordinator.mode().call(&self.coordinator, TxnCall { id, request, deadline, attempts }).await
     }
 }
 

@@ -18,15 +18,16 @@ use crate::directory::replica::Replica;
 use crate::error::Error;
 use crate::group::coordinator::GroupCoordinator;
 use crate::record::control::TransactionVersion;
-use crate::runtime::background_errors::report_error;
+use crate::runtime::background_errors::{ERROR_LIFETIME, report_error};
 use crate::runtime::environment::Environment;
 use crate::runtime::scheduler::COMPLETION_POLL_INTERVAL;
 use crate::transaction::context::PendingMarkers;
-use crate::transaction::marker_write::{MarkerWrite, WriteState};
+use crate::transaction::marker_write::{AppendState, MarkerWrite};
 use crate::types::TopicPartition;
 
 /// The delay before a failed marker write is retried.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+const _: () = assert!(RETRY_BACKOFF.as_millis() < ERROR_LIFETIME.as_millis(), "a lasting error would expire");
 
 /// The components that markers are written to.
 pub(super) struct MarkerTargets {
@@ -85,9 +86,10 @@ impl LocalMarkers {
             return;
         }
         let ticket = match write.state {
-            WriteState::Delegated(_) => return self.writes.push(write),
-            WriteState::Appended(ticket) => ticket,
-            WriteState::Skipped => return,
+            AppendState::Delegated(_) => return self.writes.push(write),
+            AppendState::Appended(ticket) => ticket,
+            // A standalone log has no other replica that could lack the batch that made the marker obsolete.
+            AppendState::Obsolete => return,
         };
         let result = match self.marker.version {
             TransactionVersion::V1 => partition.flusher().poll_synced(ticket),
