@@ -73,7 +73,8 @@ impl ReadBounds<'_> {
 pub(crate) enum Decoding {
     /// Verify the checksum, then decompress and validate the records.
     Records,
-    /// Like `Records`, for a search that drops them at once. A large batch leaves no memory in the thread's heap.
+    /// Like `Records`, for a search that drops the records at once. The memory of a large decompressed batch then
+    /// returns to the operating system, instead of staying in the thread's heap.
     ShortLivedRecords,
     /// Verify the checksum. Only the headers and bytes of the batches may be used.
     ChecksumOnly,

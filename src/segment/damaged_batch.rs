@@ -1,10 +1,16 @@
-//! Works out where an invalid batch ends, and whether an interrupted write explains it.
+//! Works out where an invalid batch ends, and whether an incomplete write explains it.
+//!
+//! A write can be incomplete in two ways. An *interrupted write* is what a killed process leaves: the start of a batch,
+//! followed only by zeros. A *failed write* leaves a single batch, any parts of which may be missing. A complete batch
+//! with a flipped bit is neither of these, but corruption.
 //!
 //! Three things indicate the end of a batch, and none is enough alone:
 //!
-//! - The length field, which the checksum does not cover.
-//! - The checksum. A sender can choose a value that makes it fit a shorter length too.
-//! - The lengths of the records, unless they are compressed. No value has any influence on where they lead.
+//! - The length field. The checksum does not cover it, so it can be wrong unnoticed.
+//! - The position at which the checksum matches. A sender can choose a record's value so that the checksum also matches
+//!   at an earlier position.
+//! - The position that the lengths of the records add up to. The contents of a value cannot influence it, but it is
+//!   unknown if the records are compressed.
 
 use std::io;
 use std::ops::Range;
@@ -23,10 +29,10 @@ const LOG_OVERHEAD: u64 = 12;
 /// The length of a record without key, value and headers.
 const MIN_RECORD_LENGTH: u64 = 6;
 const MAX_VARINT_BYTES: u64 = 5;
-/// Limits the bytes that are examined to find another length at which the checksum fits.
+/// Limits the bytes that are examined to find other ends at which the checksum matches.
 const MAX_SEARCH_BYTES: u64 = 64 << 20;
-/// Limits the lengths that are tried. More than one occurs only in a forged batch.
-const MAX_CHECKSUM_FITS: usize = 8;
+/// Limits the number of such ends that are tried. Only a forged batch has more than one.
+const MAX_CHECKSUM_MATCHES: usize = 8;
 const MAX_DECOMPRESSED_BYTES: usize = 64 << 20;
 /// The offsets of one segment differ by at most this much.
 const MAX_OFFSET_GAP: u64 = i32::MAX.unsigned_abs() as u64;
@@ -39,7 +45,7 @@ pub(super) struct DamagedBatch {
     header: [u8; HEADER_BYTES],
 }
 
-/// The byte position at which a [`DamagedBatch`] ends.
+/// The byte position at which a [`DamagedBatch`] ends. A scan may resume at an exact end, but not at a lower bound.
 pub(super) enum BatchEnd {
     Exactly(u64),
     AtLeast(u64),
@@ -66,7 +72,7 @@ impl DamagedBatch {
         self.position + LOG_OVERHEAD + u64::from(self.length())
     }
 
-    /// Finds the end of the batch, which is not expected beyond byte `limit`.
+    /// Finds the end of the batch. The search for a position at which the checksum matches stops at byte `limit`.
     pub(super) fn end(
         &self,
         cursor: &mut BatchCursor<'_>,
@@ -81,20 +87,25 @@ impl DamagedBatch {
             if end == declared_end || self.is_intact_up_to(cursor, end)? {
                 return Ok(BatchEnd::Exactly(end));
             }
-            // A successor there discredits the length field, but may itself be part of a value.
+            // If the next batch seems to start where the records end, the length field is probably wrong. However, that
+            // next batch may be part of a record's value, so neither position is certain.
             if self.offsets_continue_at(cursor, validator, end)? {
                 return Ok(unknown);
             }
         }
+        // If the batch is intact up to its declared end, only a field outside the checksum is damaged.
         if self.is_intact_up_to(cursor, declared_end)? {
             return Ok(BatchEnd::Exactly(declared_end));
         }
-        if !self.starts_at(expected) {
+        // The contents are damaged or the length is wrong. If the base offset is wrong as well, these bytes may not be
+        // a header at all.
+        if !self.has_base_offset(expected) {
             return Ok(unknown);
         }
-        let fits = self.ends_matching_checksum(cursor, limit)?;
-        for end in &fits {
-            // This is no place to resume, because a Kafka client can pad a compressed stream with bytes of its choice.
+        let matching_ends = self.ends_matching_checksum(cursor, limit)?;
+        for end in &matching_ends {
+            // The length field is damaged. This end is only a lower bound, because a Kafka client can pad a compressed
+            // stream with bytes of its choice. The padding could hold a forged batch.
             if self.is_intact_up_to(cursor, *end)? {
                 return Ok(BatchEnd::AtLeast(*end));
             }
@@ -102,15 +113,17 @@ impl DamagedBatch {
         if declared_end < self.records_start() {
             return Ok(unknown);
         }
-        let fits_other_length = fits.iter().any(|end| *end != declared_end);
-        if !fits_other_length && self.offsets_continue_at(cursor, validator, declared_end)? {
+        // Trust the length field if the checksum suggests no other end, and the next batch starts at the declared end.
+        let matches_elsewhere = matching_ends.iter().any(|end| *end != declared_end);
+        if !matches_elsewhere && self.offsets_continue_at(cursor, validator, declared_end)? {
             return Ok(BatchEnd::Exactly(declared_end));
         }
         if BatchHeader::parse(&self.header).is_ok() { Ok(BatchEnd::AtLeast(declared_end)) } else { Ok(unknown) }
     }
 
-    /// Returns whether the bytes up to `written_end`, which only zeros follow, can be the start of a valid batch.
-    pub(super) fn is_incomplete(&self, cursor: &mut BatchCursor<'_>, written_end: u64) -> io::Result<bool> {
+    /// Returns whether the bytes up to `written_end` can be the start of a valid batch. The file has only zeros from
+    /// `written_end` onwards.
+    pub(super) fn may_be_interrupted_write(&self, cursor: &mut BatchCursor<'_>, written_end: u64) -> io::Result<bool> {
         let declared_end = self.declared_end();
         if written_end >= declared_end || BatchHeader::parse(&self.header).is_err() {
             return Ok(false);
@@ -133,21 +146,23 @@ impl DamagedBatch {
         self.lacks_last_bytes(cursor, written_end..declared_end)
     }
 
-    /// Returns whether other bytes in place of the `zeros` at the end of the batch would explain its checksum. Most
-    /// complete batches end in a zero too.
+    /// Returns whether the checksum would match if the `zeros` at the end of the batch were other bytes. The zeros
+    /// alone do not show that a write was interrupted, because most complete batches end in a zero too.
     fn lacks_last_bytes(&self, cursor: &mut BatchCursor<'_>, zeros: Range<u64>) -> io::Result<bool> {
         let mismatch = self.checksum_mismatch(cursor, zeros.end)?;
         if mismatch == 0 {
             return Ok(false);
         }
-        // A CRC is linear. Running it backwards from the mismatch yields the bits that would have to differ.
+        // A CRC is linear. Running it backwards from the mismatch, over the length of the zeros, yields the bits that
+        // would have to differ there. With fewer than four zeros, those bits must fit into the zeros.
         let zero_bits = (zeros.end - zeros.start) * 8;
         let difference = (0..zero_bits).fold(mismatch, |crc, _| unshift(crc));
         if zero_bits < u32::BITS.into() {
             return Ok(difference >> zero_bits == 0);
         }
-        // Four bytes can explain any checksum, so a flipped bit before them is the better explanation, if there is one.
-        // A bit that is missing among the zeros is exactly what an interrupted write leaves.
+        // With four or more zeros, some bytes in their place always make the checksum match, which proves nothing. If a
+        // single flipped bit before the zeros also explains the mismatch, the batch is taken to be corrupt. If that bit
+        // lies among the zeros, the write was interrupted just before it.
         let flipped_byte = self.find_flipped_byte(cursor, mismatch)?;
         Ok(flipped_byte.is_none_or(|position| zeros.contains(&position)))
     }
@@ -175,8 +190,9 @@ impl DamagedBatch {
         Ok(has_valid_records(checksum, &checksummed).then_some(position))
     }
 
-    /// Returns whether the bytes up to `written_end`, which only zeros follow, can be one batch with parts missing.
-    pub(super) fn may_lack_parts(
+    /// Returns whether the bytes up to `written_end` can be a single batch with parts missing. The file has only zeros
+    /// from `written_end` onwards, and the batch should start at the offset `expected`.
+    pub(super) fn may_be_failed_write(
         &self,
         cursor: &mut BatchCursor<'_>,
         expected: Offset,
@@ -186,6 +202,8 @@ impl DamagedBatch {
             return Ok(false);
         }
         let declared_end = self.declared_end();
+        // A later header shows that more than one batch was written. If the records confirm the declared end, however,
+        // a header before that end is only part of a value.
         let is_end_confirmed = self.end_of_records(cursor)? == Some(declared_end);
         if !is_end_confirmed && self.has_later_header(cursor, expected, written_end)? {
             return Ok(false);
@@ -194,11 +212,14 @@ impl DamagedBatch {
         if lacks_length {
             return Ok(true);
         }
+        // Data follows the batch, so it was not the last write.
         if declared_end < written_end {
             return Ok(false);
         }
         for end in self.ends_matching_checksum(cursor, declared_end)? {
             if self.is_intact_up_to(cursor, end)? {
+                // All bytes that the checksum covers were written. The only missing part that is accepted then is the
+                // base offset.
                 return Ok(end == declared_end && self.lacks_base_offset(expected));
             }
         }
@@ -209,8 +230,8 @@ impl DamagedBatch {
         Ok(self.find_flipped_byte(cursor, mismatch)?.is_none())
     }
 
-    /// Returns whether a batch with offsets above `expected` seems to start before `written_end`. That is only taken as
-    /// a sign of corruption. Nothing resumes there.
+    /// Returns whether a batch with offsets above `expected` seems to start before `written_end`. Such a header may be
+    /// part of a value, so it only serves as a sign of corruption. No scan resumes there.
     fn has_later_header(&self, cursor: &mut BatchCursor<'_>, expected: Offset, written_end: u64) -> io::Result<bool> {
         let max_size = cursor.end() - self.records_start();
         let written = cursor.read_bytes(self.position, written_end - self.position)?;
@@ -219,7 +240,8 @@ impl DamagedBatch {
         Ok(headers.any(|header| later_offsets.contains(&header.base_offset()) && header.size() <= max_size))
     }
 
-    /// Returns whether the base offset is zero instead of `expected`, and one flipped bit does not explain that.
+    /// Returns whether the base offset seems to be unwritten: it is zero instead of `expected`. If `expected` has only
+    /// one bit set, as 64 has, a flipped bit explains the zero too, and the result is `false`.
     fn lacks_base_offset(&self, expected: Offset) -> bool {
         self.base_offset() == Offset::ZERO && expected.0.count_ones() > 1
     }
@@ -263,12 +285,13 @@ impl DamagedBatch {
         Ok(cursor.checksum(self.checksummed_start()..end)? ^ self.checksum())
     }
 
-    /// Returns the ends up to byte `limit` at which the checksum fits. Stops at unreadable bytes.
+    /// Returns the ends up to byte `limit` at which the checksum matches. Stops at unreadable bytes.
     fn ends_matching_checksum(&self, cursor: &mut BatchCursor<'_>, limit: u64) -> io::Result<Vec<u64>> {
         let table: Vec<u32> = (0..256).map(|byte| (0..8).fold(byte, |crc, _| shift(crc))).collect();
         let limit = limit.min(self.position + MAX_SEARCH_BYTES);
+        // A CRC-32C inverts its state at the end, so compare the running state with the inverted checksum.
         let wanted = !self.checksum();
-        let mut fits = Vec::new();
+        let mut ends = Vec::new();
         let mut crc = u32::MAX;
         let mut position = self.checksummed_start();
         while position < limit {
@@ -277,12 +300,12 @@ impl DamagedBatch {
             for byte in chunk {
                 crc = (crc >> 8) ^ table[usize::from(crc.to_le_bytes()[0] ^ byte)];
                 position += 1;
-                if crc == wanted && fits.len() < MAX_CHECKSUM_FITS {
-                    fits.push(position);
+                if crc == wanted && ends.len() < MAX_CHECKSUM_MATCHES {
+                    ends.push(position);
                 }
             }
         }
-        Ok(fits)
+        Ok(ends)
     }
 
     /// Returns whether there is a header at `position` whose offsets follow those of this batch.
@@ -299,7 +322,7 @@ impl DamagedBatch {
         Ok(counts.into_iter().any(|count| distance == count || (distance > count && !validator.contiguous)))
     }
 
-    fn starts_at(&self, expected: ExpectedOffset) -> bool {
+    fn has_base_offset(&self, expected: ExpectedOffset) -> bool {
         let max_gap = if expected.exact { 0 } else { MAX_OFFSET_GAP };
         (expected.offset..=expected.offset.plus(max_gap)).contains(&self.base_offset())
     }

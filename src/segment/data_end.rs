@@ -31,6 +31,8 @@ pub(super) fn find_data_end(files: &SegmentFiles, base_offset: Offset) -> io::Re
         }
     }
     while let Some((bytes, region)) = scan.next_region()? {
+        // Invalid bytes that no valid batch follows may be a write in progress. If the writer completes that batch, the
+        // data ends before it. Otherwise the bytes are corrupt, and count as data.
         let is_past_data = match region {
             Region::Zeros => true,
             Region::Corrupt { reason, resume_offset: None } if reason != Corruption::Unreadable => {
@@ -53,12 +55,13 @@ fn wait_for_batch(files: &SegmentFiles, base_offset: Offset, position: u64, offs
         let file = files.storage().open_read_only(&files.path(FileKind::Log))?;
         let mut scan = FileScan::new(&*file, base_offset, &ReadBounds::default())?;
         scan.move_to(position, ExpectedOffset::at_least(offset));
-        // This check comes first, because it is also `false` for a batch that has just been completed.
-        let is_incomplete = scan.is_interrupted_write()?;
+        // Check for an interrupted write before verifying. In the other order, the writer could complete the batch
+        // between the two checks. Both would then fail, and the batch would count as corrupt.
+        let is_interrupted = scan.is_interrupted_write()?;
         if scan.verify()?.is_ok() {
             return Ok(true);
         }
-        if !is_incomplete {
+        if !is_interrupted {
             break;
         }
     }

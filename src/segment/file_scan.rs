@@ -93,9 +93,11 @@ pub enum Region<'a> {
 /// What the following batch says about a batch's base offset, which the checksum does not cover.
 #[derive(PartialEq, Eq)]
 enum Successor {
+    /// The following batch starts at or after the end of this one.
     Confirms,
-    /// It goes back to a lower offset.
+    /// The following batch starts below the end of this one.
     Contradicts,
+    /// No well-formed header follows.
     Missing,
 }
 
@@ -154,9 +156,12 @@ impl<'a> FileScan<'a> {
     /// Sets an offset at which the log once ended, and which must therefore be the end of a batch. This applies only to
     /// a scan of the last segment.
     ///
-    /// The checksum does not cover a batch's base offset. If the log can have gaps between offsets, the last batch has
-    /// no successor to check its base offset against either. The scan reports that batch as corrupt if it follows a
-    /// gap, and `offset` lies inside the gap or the batch.
+    /// The checksum does not cover a batch's base offset. If the log can have gaps between offsets, the previous batch
+    /// gives only a lower bound, and the last batch has no successor to compare with. The scan therefore reports the
+    /// last batch as corrupt if it follows a gap, and `offset` lies inside the gap or the batch.
+    ///
+    /// Suppose that `offset` is 100, the previous batch ends at 90, and the last batch claims to start at 218. No batch
+    /// would end at 100, so the base offset 218 must be wrong.
     pub(crate) const fn set_synced_offset(&mut self, offset: Offset) {
         self.synced_offset = offset;
     }
@@ -185,8 +190,8 @@ impl<'a> FileScan<'a> {
                 if self.is_at_end() {
                     return Ok(Some(invalid));
                 }
-                // A writer may have been filling preallocated space while this batch was read. The scan has found a
-                // later batch, so the writer has finished this one in the meantime. Read it again.
+                // The batch may have looked invalid only because a writer was still writing it into preallocated space.
+                // The scan has since found a later batch, so that write would be complete by now. Read the batch again.
                 let Ok(header) = rescan.verify()? else { return Ok(Some(invalid)) };
                 *self = rescan;
                 header
@@ -335,12 +340,13 @@ impl<'a> FileScan<'a> {
         let position = self.position();
         let Some(written_end) = if_readable(cursor.end_of_data(position))? else { return Ok(false) };
         if written_end < position + HEADER_BYTES as u64 {
-            // An empty batch can be this short, but it has no records to lose.
+            // The nonzero bytes end inside the header. That is also true of a complete batch without records, but
+            // mistaking such a batch for an interrupted write loses no records.
             return Ok(if_readable(cursor.read_bytes(position, HEADER_BYTES as u64))?.is_some());
         }
         let Some(batch) = DamagedBatch::read(&mut cursor, position)? else { return Ok(false) };
-        let is_incomplete = if_readable(batch.is_incomplete(&mut cursor, written_end))?;
-        Ok(is_incomplete == Some(true))
+        let is_interrupted = if_readable(batch.may_be_interrupted_write(&mut cursor, written_end))?;
+        Ok(is_interrupted == Some(true))
     }
 
     /// Returns whether the invalid bytes at the current position may be what a failed last write leaves: any parts of
@@ -349,8 +355,8 @@ impl<'a> FileScan<'a> {
         let mut cursor = self.new_cursor();
         let Some(written_end) = if_readable(cursor.end_of_data(self.position()))? else { return Ok(false) };
         let Some(batch) = DamagedBatch::read(&mut cursor, self.position())? else { return Ok(false) };
-        let may_lack_parts = if_readable(batch.may_lack_parts(&mut cursor, self.next_offset(), written_end))?;
-        Ok(may_lack_parts == Some(true))
+        let is_failed = if_readable(batch.may_be_failed_write(&mut cursor, self.next_offset(), written_end))?;
+        Ok(is_failed == Some(true))
     }
 
     /// Returns the position at which the scan would resume after the corrupt batch at the current position.
@@ -363,7 +369,10 @@ impl<'a> FileScan<'a> {
     }
 
     /// Returns the end offset of the valid batches that start where the corrupt batch at the current position seems to
-    /// end, if there are any. They may be part of that batch, so this is no reason to resume there.
+    /// end, if there are any.
+    ///
+    /// Those batches may be part of a value in the corrupt batch, so the scan does not resume there. They may also be
+    /// real, so recovery can use the result to avoid reusing their offsets.
     pub(super) fn apparent_end_offset(&self) -> io::Result<Option<Offset>> {
         let index = self.index_entries()?;
         let batch_end = find_end(&mut self.new_cursor(), self.position(), &self.validator, self.expected, &index)?;
@@ -385,6 +394,7 @@ impl<'a> FileScan<'a> {
         let Some(batch) = DamagedBatch::read(&mut cursor, position)? else { return Ok(false) };
         let expected = ExpectedOffset::at_least(min_offset);
         let found_end = batch.end(&mut cursor, &self.validator, expected, self.remaining.end)?.position();
+        // No batch ends inside its own header, so such a result means that no end was found.
         let is_unknown = found_end < position + HEADER_BYTES as u64;
         let end = if is_unknown { batch.declared_end() } else { found_end };
         let Some(written_end) = if_readable(cursor.end_of_data(position))? else { return Ok(false) };
@@ -431,7 +441,9 @@ impl<'a> FileScan<'a> {
             Err(reason) => return Ok(Err(reason)),
         };
         let mut validator = self.validator;
-        // Accept an overflowing offset by validating the batch against its own base offset.
+        // The validator limits the distance from the segment's base offset. To lift that limit, give it the batch's own
+        // base offset instead. If the next batch goes back to a lower offset, the high offset may be corrupt, so the
+        // limit stays.
         if self.allows_overflow && self.successor(&header)? != Successor::Contradicts {
             validator.base_offset = header.base_offset();
         }

@@ -1,4 +1,4 @@
-//! Names, handles and lifecycle of the four files of a segment.
+//! Names, opens, syncs, renames and removes the four files of a segment.
 //!
 //! The `.log` is opened immediately and the indexes on first use. The files of an idle segment are closed again. Those
 //! of a deleted segment are renamed immediately, and removed when the last reference to the segment is dropped.
@@ -68,7 +68,8 @@ impl FileKind {
     }
 }
 
-/// Whether recovery would complete the deletion of a segment if it were interrupted.
+/// Whether the decision to delete a segment is already stored on disk, so that recovery would complete the deletion
+/// after a crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Deletion {
     /// A durable log start offset or a committed swap has made the segment obsolete.
@@ -98,7 +99,8 @@ pub(crate) struct SegmentFiles {
     synced_txn_index_version: AtomicU64,
     /// Whether the transaction index was created, and its directory has not been synced since.
     is_txn_index_new: AtomicBool,
-    /// The error of a failed sync, until recovery takes over. The lock is held during each sync, and before `state`.
+    /// The error of a failed sync, until recovery takes over. The lock is held during each sync, and is acquired before
+    /// the `state` lock.
     sync_failure: Mutex<Option<Box<Error>>>,
     state: Mutex<FileState>,
 }
@@ -330,8 +332,10 @@ impl SegmentFiles {
     /// Syncs `file`, which is the segment's file of the given kind.
     ///
     /// The operating system reports a failed writeback to only one sync, and the others succeed although the data is
-    /// lost. The syncs of a segment therefore run one at a time, and all that follow a failure return its error. A
-    /// sync that cannot reopen the file has not begun, so it has consumed no such report.
+    /// lost. The syncs of a segment therefore run one at a time, and all that follow a failure return its error.
+    ///
+    /// There is one exception. If the process has no file descriptor left to reopen the file, the sync fails before it
+    /// begins. The operating system has then reported nothing, so later syncs may still succeed.
     pub(super) fn sync_file(&self, kind: FileKind, file: &dyn StorageFile) -> Result<()> {
         let mut failure = self.sync_failure.lock();
         if let Some(error) = &*failure {
@@ -385,8 +389,12 @@ impl SegmentFiles {
         }
     }
 
-    /// Renames all files to `.deleted`. The indexes go first, so that an interruption leaves no orphaned files. However,
-    /// a `.log` that recovery may keep needs its transaction index, or its aborted records would look committed.
+    /// Renames all files to `.deleted`. The indexes normally go first, so that a crash leaves no index without a
+    /// `.log`.
+    ///
+    /// An [unrecorded](Deletion::Unrecorded) deletion renames the transaction index last, once the rename of the `.log`
+    /// is durable. Recovery keeps the segment if a crash leaves its `.log`. Without the transaction index, the
+    /// segment's aborted records would then look committed.
     pub(super) fn mark_deleted(&self, serial: u64, deletion: Deletion) -> Result<()> {
         let open_error = |error| self.io_error("open", FileKind::TxnIndex, error);
         let needs_txn_index = match deletion {

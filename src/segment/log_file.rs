@@ -27,8 +27,10 @@ use crate::util::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 /// Chunk size for copying, zeroing or rewriting a range.
 const CHUNK_BYTES: u64 = 1 << 20;
-/// Writeback stops at a multiple of this size, which is the most that small appends make the page cache hold as one
-/// unit. The unit that receives appends thus stays dirty. A clean one could be evicted, and an append would reread it.
+/// Writeback stops at a multiple of this size, so that the end of the file stays dirty in the page cache.
+///
+/// The page cache holds a file in units, which small appends grow to at most this size. If the last unit were written
+/// back, it would be clean and could be evicted. The next append would then have to read it again.
 const WRITEBACK_BYTES: u64 = 256 << 10;
 
 /// A `.log` file and the size up to which it can be read.
@@ -77,7 +79,8 @@ impl LogFile {
         Self { is_corrupt, ..Self::new(Arc::clone(&self.files), self.base_offset, config, size) }
     }
 
-    /// Makes reads verify the batches that they skip, because a corrupt length field can lead into a record's value.
+    /// Records that the file has a corrupt batch. From then on, reads verify the batches that they skip. A read that
+    /// followed a corrupt length field could land inside a record's value, and take the bytes there for a batch.
     pub(super) fn mark_corrupt(&self) {
         self.is_corrupt.store(true, Ordering::Relaxed);
     }

@@ -65,6 +65,7 @@ impl OffsetSearch<'_> {
         }
         let validator = BatchValidator::with_bounds(self.log.base_offset, bounds);
         let entry = self.indexes.lookup(self.log, &validator, from)?;
+        // Position 0 is the start of the segment. It is not a real index entry, so there is no offset to confirm.
         let (expected, indexed_offset) = match entry.position {
             0 => (validator.expected_at_start(), None),
             _ => (validator.expected_anywhere(), Some(entry.offset)),
@@ -102,6 +103,7 @@ impl OffsetSearch<'_> {
         let expected = ExpectedOffset::exactly(location.header.base_offset());
         let mut scan = self.log.scan(0..request.segment_size, &request.validator);
         scan.move_to(location.position, expected);
+        // The scan makes more checks than `read_batches`, so end the read before the first batch that the scan rejects.
         let max_bytes = count_valid_bytes(&mut scan, request.max_bytes).map_err(|e| self.log.read_error(e))?;
         let request = ReadRequest { max_bytes, ..*request };
         let ReadOutput { fetched, rejected } = read_batches(self.log, &request, location.position, expected, None)?;
@@ -159,6 +161,7 @@ impl OffsetSearch<'_> {
                 }
             }
         }
+        // The range of an error must include `from`, so that a caller who skips that range makes progress.
         let resume_offset = bounds.next_base_offset.unwrap_or(bounds.up_to).max(from.plus(1));
         if let Some(corruption) = corruption {
             return Err(corrupt_until(corruption, resume_offset));
@@ -199,6 +202,7 @@ impl OffsetSearch<'_> {
                 offset_index = self.indexes.offset_index(self.log, validator)?;
                 target = from;
             } else if let Some(previous_offset) = entry.offset.0.checked_sub(1) {
+                // Try the entry before this one.
                 target = Offset(previous_offset);
             } else {
                 break;

@@ -4,8 +4,9 @@
 //! A fetch (`read_batches.rs`) first validates a list of batches, and its caller then parses their records again. With
 //! small batches, that takes longer than verifying the checksums.
 //!
-//! This shortcut makes the same checks, but handles only valid *plain* batches (see [`is_plain`]) in a log without
-//! offset gaps. It stops at any other batch, which a fetch then reads or reports as corrupt.
+//! This shortcut makes the same checks, but only in a log without offset gaps, and only for valid *plain* batches. A
+//! plain batch is small and uncompressed, and is neither transactional nor a control batch. The shortcut stops at any
+//! other batch, which a fetch then reads or reports as corrupt.
 
 use std::ops::Range;
 

@@ -1,7 +1,8 @@
 //! Collects validated batches from a segment in a single pass.
 //!
 //! A small fetch usually needs one file read. A large one first reads a little to find its first batch, because the
-//! batch before that may be large too. The pass stops at the first invalid batch and reports the reason.
+//! batch before that may be large too. A *lookup* is a read of a single batch (`max_bytes` is 0). It predicts where
+//! that batch ends, and reads only a little further. The pass stops at the first invalid batch and reports the reason.
 //!
 //! [`read_batches`] serves fetches. It starts at an index entry, skips the batches before the requested offset, and
 //! collects batches up to a limit. `BatchCollector::step` handles any one batch. Once the next base offset is known
@@ -162,12 +163,14 @@ fn average_record_bytes(log: &LogFile, offset: Offset, position: u64) -> u64 {
 
 /// If `request` is for one batch, predicts where that batch ends, from the index entry at `offset` and `position`.
 fn predict_lookup_end(log: &LogFile, request: &ReadRequest<'_>, offset: Offset, position: u64) -> Option<u64> {
+    // Count the records from the indexed one up to and including the requested one.
     let records = request.from.0 - offset.0 + 1;
     let bytes = records.saturating_mul(average_record_bytes(log, offset, position));
     (request.max_bytes == 0).then_some(position.saturating_add(bytes))
 }
 
-/// Releases the memory for the bytes before the range `read`, if that range crosses a multiple of the release interval.
+/// Lets the storage release the mapped pages before the byte range `read`. To keep that rare, it happens only if `read`
+/// crosses a multiple of [`RELEASE_INTERVAL_BYTES`].
 ///
 /// Batches that are not decoded are sent to another process or checked once. If their pages stayed mapped, the resident
 /// size of the process would grow with all the data that it has served.
@@ -237,6 +240,8 @@ impl BatchCollector<'_> {
         self.position += header.size();
     }
 
+    /// Returns whether the base offset of the next batch is known exactly, as the faster loops require. That is the
+    /// case in a log without gaps, once a batch has matched the index entry at which the read started.
     #[inline]
     fn is_next_offset_confirmed(&self) -> bool {
         self.expected.exact && self.indexed_offset.is_none()
@@ -250,6 +255,8 @@ impl BatchCollector<'_> {
     #[inline]
     fn check_gap(&mut self, found: Option<Offset>) -> std::result::Result<(), ReadFailure> {
         let Some(position) = self.skipped_position.take() else { return Ok(()) };
+        // In a log without gaps, a corrupt header cannot pass for a gap. If the next batch starts at or before the
+        // requested offset, there is no gap to explain.
         if self.request.validator.contiguous || found.is_some_and(|base| base <= self.request.from) {
             return Ok(());
         }
@@ -332,10 +339,12 @@ impl BatchCollector<'_> {
     #[inline(never)]
     fn read_chunk(&mut self, len: u64) -> std::result::Result<(), ReadFailure> {
         let max_skipped = u64::from(self.log.config.index_interval_bytes).min(VERIFY_CHUNK_BYTES);
+        // Only the first chunk is a small one for the search. Any later chunk must have room for the whole result.
         self.is_searching &= self.chunk.is_empty();
         let wanted_bytes = if self.is_searching { 0 } else { self.request.max_bytes as u64 };
         let read_size = wanted_bytes.saturating_add(max_skipped + READ_AHEAD_BYTES).max(len);
         let mut read_end = self.position.saturating_add(read_size).min(self.request.segment_size);
+        // A lookup shortens its first read to the predicted end of its batch, plus a margin for wrong predictions.
         if let Some(predicted_end) = self.predicted_end.filter(|_| self.chunk.is_empty()) {
             let wanted_end = predicted_end.saturating_add(self.log.lookup_margin.bytes());
             read_end = read_end.min(wanted_end.max(self.position + len));
@@ -428,8 +437,10 @@ impl BatchCollector<'_> {
     }
 
     /// Handles a first batch that extends past `up_to`. The batch is verified first, so that a corrupt header is not
-    /// mistaken for the read limit. If the batch starts at or after `up_to`, or is a gap filler, no records remain
-    /// below that limit, so the next offset becomes `up_to`.
+    /// mistaken for the read limit.
+    ///
+    /// No records remain below `up_to` if the batch starts at or after that offset, or if it is a gap filler (a batch
+    /// without records, which covers offsets that compaction has removed). The next offset then becomes `up_to`.
     #[cold]
     fn stop_at_limit(&mut self, header: &BatchHeader) -> std::result::Result<(), Corruption> {
         let size = usize::try_from(header.size()).unwrap_or(usize::MAX);

@@ -115,7 +115,9 @@ impl SegmentReader {
         decoding: Decoding,
     ) -> Result<SegmentBatches> {
         let mut read = self.search().read(from, max_bytes, bounds, decoding)?;
-        // Each replica has its own gap fillers, so a copy of the log can end inside one. It continues as after a gap.
+        // A gap filler is a batch without records, which covers offsets that compaction has removed. Each replica
+        // compacts on its own, so another replica's log can end inside one of this segment's fillers. A read that
+        // starts inside a filler treats the rest of it as a gap, and continues after it.
         if let Some(first) = read.batches.get(0).map(|batch| *batch.header())
             && first.is_gap_filler()
             && first.base_offset() < from
@@ -140,7 +142,7 @@ impl SegmentReader {
         self.is_incomplete.store(true, Ordering::Relaxed);
     }
 
-    /// Makes reads verify the batches that they skip.
+    /// Records that the segment has a corrupt batch, which makes reads verify the batches that they skip.
     pub(crate) fn mark_corrupt(&self) {
         self.log.mark_corrupt();
     }
@@ -269,7 +271,9 @@ impl SegmentReader {
     /// Returns a checkpoint for the first `log_bytes`, which end at offset `end`, if one is possible. The segment may
     /// grow meanwhile, but must not be truncated.
     ///
-    /// The entries that `previous` confirms need not be compared with the log.
+    /// An *index checkpoint* holds the sizes and a checksum of the indexes, so that recovery can keep their entries
+    /// instead of rebuilding them. Entries that still match the checksum of `previous` need not be compared with the
+    /// log again.
     pub(crate) fn index_checkpoint(
         &self,
         previous: Option<&IndexCheckpoint>,
@@ -348,7 +352,8 @@ impl SegmentReader {
     /// Closes the files and unloads the sparse indexes, if the segment was not used since the previous call. The
     /// segment must be sealed and synced, because a closed file may never report a failed writeback.
     ///
-    /// The transaction index stays loaded. Only recovery compares its file with a checksum.
+    /// The transaction index stays loaded. Only recovery compares its file with a checksum, so loading the file again
+    /// could accept damaged entries.
     pub(crate) fn release_if_idle(&self) {
         let files = &self.log.files;
         let activity = files.usage.check();
@@ -411,6 +416,8 @@ impl SegmentReader {
     pub(crate) fn offset_before(&self, offset: Offset, bytes: u64) -> Result<Offset> {
         let index = self.indexes.offset_index_from(&self.log, &BatchValidator::new(self.log.base_offset), offset)?;
         let position = index.lookup(offset).position.saturating_sub(bytes);
+        // Find the last entry at or before `position`. It holds the last offset of a batch, so the next batch starts
+        // one offset later.
         match index.last_before_position(position + 1) {
             Some(entry) => Ok(entry.offset.plus(1)),
             None => Ok(self.log.base_offset),
@@ -434,9 +441,9 @@ impl SegmentReader {
 
     /// Returns the end offset after cutting the segment to `size` bytes, which hold only offsets below `limit`.
     ///
-    /// If those bytes end in corrupt data, the result is `limit`, because that data may hold any offset below it. The
-    /// corrupt data stays, to be reported and repaired. If it were removed, its offsets would look like a gap from
-    /// compaction.
+    /// If those bytes end in corrupt data, the result is `limit`, because that data may hold any offset below `limit`.
+    /// The corrupt data stays in the file, to be reported and repaired. If it were removed, its offsets would look like
+    /// a gap from compaction.
     pub(crate) fn truncation_point_at(&self, size: u64, limit: Offset) -> Result<Offset> {
         let validator = BatchValidator::new(self.log.base_offset);
         let start = self.last_indexed_position(|entry| entry.position < size)?;
@@ -553,7 +560,8 @@ impl SegmentReader {
     }
 
     /// Skips batches from byte `start` while `should_skip` accepts their headers, until `max_bytes` have been skipped.
-    /// The first batch must start at or after `min_offset`. Never skips the last batch or one with an invalid header.
+    /// The first batch must start at or after `min_offset`. Never skips a batch with an invalid header. Nor does it
+    /// skip the last batch, whose header compaction may have to keep.
     ///
     /// `should_skip` receives each header both parsed and as bytes. Returns the byte position reached and the lowest
     /// base offset allowed there.

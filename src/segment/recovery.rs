@@ -1,4 +1,5 @@
-//! Segment recovery: verifies the batches and rebuilds the indexes in one pass. It can skip an [`IndexedPrefix`].
+//! Segment recovery: verifies the batches and rebuilds the indexes in one pass. It can skip an [`IndexedPrefix`], which
+//! is the start of a segment whose index entries are known to be intact.
 //!
 //! Recovery does not modify the `.log`. It reports where the valid data ends and why, and the partition decides what to
 //! truncate. It checks the CRC, the header fields, and the order and range of offsets, then runs the caller's
@@ -121,16 +122,18 @@ pub(crate) struct InvalidTail {
     pub(crate) cause: TailCause,
     /// The magic byte, if the tail starts with a valid message in Kafka's v0 or v1 format.
     pub(crate) legacy_magic: Option<i8>,
-    /// The end offset of the batches that seem to follow the invalid one. Not set if a crash explains the tail.
+    /// The end offset of the valid batches that seem to follow the invalid one. They may be part of a record's value,
+    /// so the scan does not accept them. It is set only if the invalid batch is unreadable, or lies below
+    /// [`RecoveryOptions::holes_possible_from`].
     pub(crate) apparent_end: Option<Offset>,
 }
 
 /// The most harmless explanation of an [`InvalidTail`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TailCause {
-    /// See [`FileScan::is_interrupted_write`].
+    /// A killed process can have left the tail: at most the start of a batch, and then only zeros.
     InterruptedWrite,
-    /// See [`FileScan::is_failed_write`].
+    /// A write that failed can have left the tail: a single batch, any parts of which may be missing.
     FailedWrite,
     /// Only a power loss or corruption explains it.
     Other,
@@ -268,16 +271,20 @@ impl RecoveryScan<'_> {
         self.report.valid_bytes = self.batches.position();
         if let Some(tail) = &self.report.invalid_tail {
             self.report.valid_bytes = tail.position;
+            // No valid batch followed these ranges after all, so they belong to the tail.
             self.report.corrupt_ranges.retain(|range| range.position < tail.position);
         }
+        // A corrupt range at the end of the file already covers the offsets up to the next segment.
         if !ends_in_corruption {
             self.check_missing_tail();
         }
         Ok(())
     }
 
-    /// Notes where the invalid tail may start, and decides whether to look for valid batches after the next one.
+    /// Handles the next batch, which is invalid. Notes that the invalid tail may start there, and decides whether the
+    /// scan continues after that batch.
     fn handle_invalid_batch(&mut self, reason: &Corruption) -> io::Result<NextStep> {
+        // A sealed segment is never cut, so its only possible tail is preallocated space.
         if self.options.mode == RecoveryMode::Sealed && !self.is_at_leftover_preallocation()? {
             return Ok(NextStep::Skip);
         }
@@ -361,8 +368,10 @@ impl RecoveryScan<'_> {
         Ok(InvalidTail { position, reason, all_zeros, cause, legacy_magic, apparent_end: None })
     }
 
-    /// Copies the old index entries from byte `position` onwards, so that a scan can still resume there if the invalid
-    /// tail is kept. Truncating the tail removes them.
+    /// Copies the entries from byte `position` onwards from the old offset index to the new one.
+    ///
+    /// The partition may decide to keep the invalid tail. A later scan can then need these entries to find the valid
+    /// batches after the invalid one. If the partition truncates the tail instead, that removes the entries too.
     fn keep_index_entries_from(&self, position: u64) -> io::Result<()> {
         for entry in self.batches.index_entries()? {
             if (position..self.log.size()).contains(&entry.position) {

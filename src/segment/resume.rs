@@ -24,7 +24,8 @@ pub(super) fn find_resume_position(
     mut expected: ExpectedOffset,
     index: &[IndexEntry],
 ) -> io::Result<Option<u64>> {
-    // If either this batch or the next could have the corrupt base offset, skip both.
+    // This batch may be intact except that its offsets conflict with those of the next batch. If either of the two
+    // could have the corrupt base offset, skip both.
     if let Ok(header) = cursor.verify_batch(position, validator, expected)?
         && compare_with_successors(cursor, position, &header, validator, expected)? == BaseOffsetCheck::Ambiguous
     {

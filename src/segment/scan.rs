@@ -274,7 +274,8 @@ pub(crate) fn find_legacy_message(file: &dyn StorageFile) -> io::Result<Option<(
         position += header.size();
     }
     let Some(magic) = cursor.legacy_magic(position)? else { return Ok(None) };
-    // A corrupt length can lead into a value that contains such a message.
+    // If the last batch has a corrupt length, `position` may be inside a record's value, which can hold a v0 or v1
+    // message. Trust the position only if that batch is intact.
     if let Some((start, header)) = last_batch
         && cursor.verify_contents(start, header)?.is_err()
     {
@@ -301,7 +302,7 @@ pub(super) enum BaseOffsetCheck {
 /// Checks the base offset of the otherwise valid batch at `position` against the following batches.
 ///
 /// This is the only way to detect a wrong base offset when `expected` is not exact, that is, in a log with gaps or
-/// after corruption.
+/// after corruption. The base offset counts as valid unless the following batches are evidence against it.
 pub(super) fn compare_with_successors(
     cursor: &mut BatchCursor<'_>,
     position: u64,
@@ -325,6 +326,9 @@ pub(super) fn compare_with_successors(
     // The offsets of this batch (the first) and the next (the second) conflict, so one of them is corrupt. The third
     // batch decides. Assume that the second directly follows the first: if the third's base offset does not fit that
     // assumption, the first is corrupt.
+    //
+    // Suppose that the first batch claims the offsets 40 to 49, and the second claims 20 to 29. If the first is right,
+    // the second really has 50 to 59. A third batch at 60 fits that. One at 30 shows that the first is wrong.
     let third_position = second_position + second.size();
     let third = cursor.parse_header(third_position)?.ok().map(|third| third.base_offset());
     let Some(third) = third.or(validator.next_base_offset) else {

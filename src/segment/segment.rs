@@ -82,7 +82,8 @@ pub struct Segment {
     file_len: u64,
     /// Present only while the segment is being appended to.
     active_indexes: Option<ActiveIndexes>,
-    /// Set by a truncation, which may remove the final time index entry. `seal` must then add that entry again.
+    /// Set by a truncation, which drops `active_indexes` and may remove the final time index entry. `seal` must then
+    /// restore `active_indexes`, in order to add that entry again.
     was_truncated: bool,
     txn_writer: TxnIndexWriter,
     last_append: LastAppend,
@@ -105,7 +106,8 @@ impl fmt::Debug for Segment {
 #[derive(Debug)]
 enum LastAppend {
     None,
-    /// The batches up to this offset were in the file when it was opened, and have not been written again yet.
+    /// The batches up to this offset were in the file when it was opened, and may not be durable. `make_writable` must
+    /// write them again before the first append.
     ByEarlierWriter(Offset),
     EndedAt(Offset),
     Poisoned(Box<Error>),
@@ -115,7 +117,7 @@ enum LastAppend {
 #[derive(Clone, Copy)]
 pub(crate) enum DiskSpace {
     Free,
-    /// Also the space that is set aside for recovering from a full disk.
+    /// The free space, and also the reserve that is set aside for recovering from a full disk.
     Reserved,
 }
 
@@ -191,13 +193,15 @@ impl Segment {
         Ok(Self::from_files(files, base_offset, size, config))
     }
 
-    /// Prepares a segment that was opened for its first append.
+    /// Prepares a segment from [`Segment::open`] for its first append. Does nothing for any other segment.
     fn make_writable(&mut self) -> Result<()> {
         if self.files().is_read_only() {
             self.reopen_writable()?;
         }
         if let LastAppend::ByEarlierWriter(end) = self.last_append {
-            // Nothing shows how far that writer has synced the file and its name, or whether one of its syncs failed.
+            // The earlier writer may not have synced the file or its directory entry. If one of its syncs failed, later
+            // syncs skip the affected pages unless they are written again. Rewrite all batches, so that the next sync
+            // covers them.
             self.check_no_other_writer()?;
             self.rewrite(0)?;
             sync_directory(&**self.files().storage(), self.files().directory())?;
@@ -553,21 +557,24 @@ impl Segment {
     fn unseal(&mut self) -> Result<()> {
         let log = self.reader.log.file();
         log.unshare().map_err(|e| self.files().io_error("copy", FileKind::Log, e))?;
-        // Restoring cuts the time index after the last entry of the offset index.
+        // `ActiveIndexes::restore` truncates the time index after the last entry of the offset index.
         let last_indexed = self.reader.offset_index(&BatchValidator::new(self.base_offset()))?.last();
-        self.check_indexes_at(last_indexed.map_or(self.base_offset(), |entry| entry.offset.plus(1)))?;
+        self.prepare_index_truncation(last_indexed.map_or(self.base_offset(), |entry| entry.offset.plus(1)))?;
         self.active_indexes = Some(ActiveIndexes::restore(&self.reader.log, &self.reader.indexes)?);
         self.was_truncated = false;
         Ok(())
     }
 
-    /// Rebuilds the sparse indexes if damage would make a cut at offset `end` keep the wrong entries.
-    fn check_indexes_at(&mut self, end: Offset) -> Result<()> {
+    /// Prepares the sparse indexes (the offset index and the time index) for removing their entries from offset `end`
+    /// onwards. A damaged entry in a file could make that truncation keep the wrong entries, so this compares the
+    /// entries with the log, and rebuilds the indexes if they differ.
+    fn prepare_index_truncation(&mut self, end: Offset) -> Result<()> {
         let validator = BatchValidator::new(self.base_offset());
         let time_index = self.reader.time_index(&validator)?;
         let offset_index = self.reader.offset_index(&validator)?;
         let log = &self.reader.log;
-        // In a corrupt segment, a mismatch is no evidence against the indexes.
+        // In a corrupt segment, a mismatch may be the fault of the batch instead of the entry. Entries in memory need
+        // no check, because damage to a file does not affect them.
         if log.is_corrupt() || !self.reader.indexes.has_file_only_entries() {
             return Ok(());
         }
@@ -593,7 +600,7 @@ impl Segment {
     fn roll_back_write(&mut self, position: u64, size: u64, error: io::Error) -> Error {
         let error = self.files().io_error(Error::WRITE, FileKind::Log, error);
         if error.is_shortage() {
-            // The file could not be reopened, so nothing was written.
+            // The process had no file descriptor left to reopen the file, so nothing was written.
             return error;
         }
         match self.erase_partial_write(position, size) {
@@ -612,10 +619,14 @@ impl Segment {
         self.files().sync_log()
     }
 
-    /// Leaves only zeros or the end of the file in `range`, which follows the data.
+    /// Removes the bytes that a failed write may have left in `range`, which directly follows the data.
+    ///
+    /// If the write has not changed the preallocated zeros, they stay, and only the bytes beyond them are truncated.
+    /// Otherwise the file is truncated to the end of the data.
     fn erase_range(&mut self, range: Range<u64>) -> io::Result<()> {
         let preallocated = range.start..self.file_len.clamp(range.start, range.end);
-        // Overwriting with zeros can need space, and would look like corruption if a kill interrupted it.
+        // Writing the zeros again is not an option. That can need disk space, and would look like corruption if a kill
+        // interrupted it.
         let is_untouched =
             self.reader.log.file().read(preallocated).is_ok_and(|bytes| bytes.iter().all(|byte| *byte == 0));
         if !is_untouched {
@@ -787,8 +798,8 @@ impl Segment {
         self.shrink(size, /* file_len */ size, Offset::MAX)
     }
 
-    /// Like [`Self::truncate_bytes`], if only zeros follow. They remain as preallocated space if the disk is too full
-    /// to remove them, as it can be if the file has other links.
+    /// Like [`Self::truncate_bytes`], for a file that has only zeros after `size`. Truncating a file with other hard
+    /// links copies it first, so it can fail on a full disk. The zeros then remain as preallocated space.
     pub(crate) fn truncate_zeros(&mut self, size: u64) -> Result<()> {
         match self.truncate_bytes(size) {
             Err(error) if error.is_disk_full() => self.shrink(size, self.file_len, Offset::MAX),
@@ -805,10 +816,13 @@ impl Segment {
         self.shrink(position, self.file_len, offset)
     }
 
-    /// Reduces the data to `size` bytes, which hold only offsets below `limit`, and the file to `file_len` bytes.
+    /// Reduces the data to its first `size` bytes, and the file to `file_len` bytes. The remaining batches must have
+    /// only offsets below `limit`.
+    ///
+    /// The segment gets a new reader, whose indexes lack the entries of the removed batches.
     fn shrink(&mut self, size: u64, file_len: u64, limit: Offset) -> Result<()> {
         let end_offset = self.reader.truncation_point_at(size, limit)?;
-        self.check_indexes_at(end_offset)?;
+        self.prepare_index_truncation(end_offset)?;
         let validator = BatchValidator::new(self.base_offset());
         let offset_index = self.reader.offset_index(&validator)?;
         let time_index = self.reader.time_index(&validator)?;
@@ -846,8 +860,11 @@ impl Segment {
         self.reader.log.rewrite(from)
     }
 
-    /// Makes lookups use the entries of `prefix` until the segment is recovered. After a crash, the index files are
-    /// incomplete or torn, so loading them would rebuild them from all batches.
+    /// Makes lookups use the index entries of `prefix` until the segment is recovered. `prefix` is the start of the
+    /// segment, whose entries an index checkpoint has shown to be intact.
+    ///
+    /// After a crash, the index files are incomplete or torn. A lookup that loaded them would therefore have to rebuild
+    /// them from all batches.
     pub(crate) fn use_indexes_of(&self, prefix: &IndexedPrefix) {
         self.reader.indexes.replace(prefix.loaded_indexes(&self.reader.log), IndexState::Rebuilt);
         self.reader.txn_cache.replace(Arc::new(prefix.txn_index()));
@@ -863,8 +880,11 @@ impl Segment {
         self.recover_after(None, options, checks)
     }
 
-    /// Verifies the batches, and rebuilds all three indexes. Keeps the entries of `prefix`, and starts at its last
-    /// indexed batch. `checks` must return no aborted transaction below the end of `prefix`.
+    /// Verifies the batches, and rebuilds all three indexes.
+    ///
+    /// `prefix` is the start of the segment, whose index entries are known to be intact. Those entries are kept, and
+    /// the scan starts at the last batch in the offset index of `prefix`. `checks` must return no aborted transaction
+    /// below the end of `prefix`, because `prefix` already lists those transactions.
     ///
     /// The `.log` is not modified. In [`RecoveryMode::Active`](super::RecoveryMode::Active), pass
     /// [`SegmentRecovery::valid_bytes`] to [`Segment::truncate_bytes`] before appending.

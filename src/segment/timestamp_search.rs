@@ -46,7 +46,7 @@ impl TimestampSearch<'_> {
         let from = from.max(self.log.base_offset);
         let mut next_offset = self.search_start_offset(timestamp, &validator)?.max(from);
         while next_offset < bounds.up_to {
-            let candidate = match self.find_candidate(timestamp, next_offset, &validator)? {
+            let read_from = match self.find_batch_to_read(timestamp, next_offset, &validator)? {
                 HeaderSearch::Found(header) => header.base_offset().max(next_offset),
                 // Read batch by batch, which reports the corruption.
                 HeaderSearch::InvalidHeader => next_offset,
@@ -54,7 +54,7 @@ impl TimestampSearch<'_> {
             };
             let search = OffsetSearch { log: self.log, indexes: self.indexes };
             let fetched =
-                search.read(candidate, /* max_bytes: one batch */ 1, bounds, Decoding::ShortLivedRecords)?;
+                search.read(read_from, /* max_bytes: one batch */ 1, bounds, Decoding::ShortLivedRecords)?;
             for batch in &fetched.batches {
                 for record in batch.records() {
                     if let Some(record_timestamp) = record.timestamp()
@@ -81,9 +81,11 @@ impl TimestampSearch<'_> {
     /// Returns the largest timestamp in the segment.
     pub(super) fn largest(&self) -> Result<Option<Timestamp>> {
         let validator = BatchValidator::new(self.log.base_offset);
-        // This comes first, so that the time index covers the batches before it even if the segment grows.
+        // The result combines the time index with a scan from `position`, so the time index must cover all earlier
+        // batches. Get `position` first, because the segment may grow between the two steps.
         let position = self.indexed_position(Offset::MAX, &validator)?;
         let time_index = self.indexes.time_index_from(self.log, &validator, Timestamp(i64::MAX))?;
+        // An entry in memory is trusted. One from the file may be damaged, and must match the log.
         let mut last = time_index.0.find_last_in_memory(|_| true);
         if last.is_none() {
             last = match time_index.0.find_last_in_file(|_| true) {
@@ -121,10 +123,10 @@ impl TimestampSearch<'_> {
         timestamp: Timestamp,
         validator: &BatchValidator<'_>,
     ) -> Result<Option<Offset>> {
-        let is_candidate = |entry: TimeIndexEntry| entry.timestamp <= timestamp;
-        let entry = match time_index.0.find_last_in_memory(is_candidate) {
+        let is_at_or_before = |entry: TimeIndexEntry| entry.timestamp <= timestamp;
+        let entry = match time_index.0.find_last_in_memory(is_at_or_before) {
             Some(entry) => entry,
-            None => match time_index.0.find_last_in_file(is_candidate) {
+            None => match time_index.0.find_last_in_file(is_at_or_before) {
                 Ok(None) => return Ok(Some(self.log.base_offset)),
                 Ok(Some(entry)) if self.is_first_with_timestamp(time_index, entry, validator)? => entry,
                 Ok(Some(_)) | Err(_) => return Ok(None),
@@ -150,6 +152,7 @@ impl TimestampSearch<'_> {
         self.matches_log(entry, previous.map_or(self.log.base_offset, |previous| previous.offset), validator)
     }
 
+    /// Returns whether `entry` describes the first batch from offset `from` onwards that reaches its timestamp.
     fn matches_log(&self, entry: TimeIndexEntry, from: Offset, validator: &BatchValidator<'_>) -> Result<bool> {
         let offset_index = self.indexes.offset_index_from(self.log, validator, Offset::MAX)?;
         time_entry_matches_log(self.log, &offset_index, entry, from).map_err(|e| self.log.read_error(e))
@@ -162,7 +165,7 @@ impl TimestampSearch<'_> {
     }
 
     /// Finds the first batch that ends at or after `from`, and is corrupt or reaches `timestamp`.
-    fn find_candidate(
+    fn find_batch_to_read(
         &self,
         timestamp: Timestamp,
         from: Offset,

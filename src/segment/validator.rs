@@ -103,6 +103,7 @@ impl<'a> BatchValidator<'a> {
         let started_epochs = epochs.partition_point(|(_, start)| *start <= header.base_offset());
         // If there is none, take the first. It starts at the log start offset, which can be inside or after the batch.
         let Some(&(expected, start)) = epochs.get(started_epochs.saturating_sub(1)) else { return Ok(()) };
+        // The whole batch is older than the first known epoch, so there is nothing to compare with.
         if start > header.last_offset() {
             return Ok(());
         }

@@ -65,7 +65,8 @@ impl ActiveIndexes {
         indexer.max_time_entry = time_index.last();
         scan_tail_timestamps(log, &mut indexer, &validator)?;
         if log.is_corrupt() {
-            // New entries would ignore the timestamps of the corrupt batches, and be wrong once those are restored.
+            // New entries would ignore the timestamps of the corrupt batches, and be wrong once those batches are
+            // repaired. Keep the index out of its file, so that the next load rebuilds it.
             time_index = Arc::new(TimeIndex(time_index.0.move_to_memory()));
         }
         let first_timestamp = log.first_timestamp()?;

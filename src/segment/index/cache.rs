@@ -99,7 +99,8 @@ impl IndexCache {
         self.offset_index_from(log, validator, Offset::ZERO)
     }
 
-    /// Like [`Self::offset_index`], for looking up only `from` and later offsets.
+    /// Like [`Self::offset_index`], for looking up only `from` and later offsets. If `from` is recent, only the end of
+    /// a large index is checked. `Offset::MAX` thus gives the cheapest load.
     pub(crate) fn offset_index_from(
         &self,
         log: &LogFile,
@@ -218,7 +219,8 @@ impl IndexCache {
         let (builder, readability) = index_log(log, validator).map_err(|e| log.read_error(e))?;
         let (offset_index, time_index) = builder.finish();
         let (offset_index, time_index) = match readability {
-            // The time index lacks the timestamps of the corrupt batches, and would be wrong once they are restored.
+            // Do not store the time index. It lacks the timestamps of the corrupt batches, and would be wrong once
+            // those batches are repaired.
             Readability::Complete if log.is_corrupt() => (spill_offset_index(offset_index), time_index),
             Readability::Complete => spill_indexes(offset_index, time_index),
             // Keep the files, which may describe batches that become readable again.
@@ -233,8 +235,11 @@ impl IndexCache {
         Ok((offset_index, time_index))
     }
 
-    /// Rebuilds the indexes after an entry turned out to be wrong. Only notes the damage and returns `false` if they
-    /// have already been rebuilt or the writer is appending to them.
+    /// Rebuilds the indexes after an entry turned out to be wrong. Returns whether it did.
+    ///
+    /// A reader does not rebuild indexes that have already been rebuilt, or that the writer is appending to. It only
+    /// sets [`Self::is_damaged`], which makes the writer rebuild the indexes of the active segment later. The flag is
+    /// not set if all entries are in memory, because damage to a file then cannot be the cause.
     pub(crate) fn try_rebuild(&self, log: &LogFile, validator: &BatchValidator<'_>) -> Result<bool> {
         let mut state = self.state.lock();
         if *state != IndexState::Stored {
@@ -259,13 +264,14 @@ impl IndexCache {
         self.indexes.load().has_file_only_entries()
     }
 
-    /// Keeps readers from rebuilding the files, which a writer is about to change through another cache.
+    /// Keeps the readers of this cache from rebuilding the index files. A writer calls this when it gives the segment a
+    /// new reader with a cache of its own, and is about to change the files through that one.
     pub(crate) fn leave_to_writer(&self) {
         *self.state.lock() = IndexState::Active;
     }
 
-    /// Drops the indexes of a sealed segment until they are next used. Keeps those that the files cannot replace,
-    /// because the next use would have to build them from the whole log.
+    /// Drops the indexes of a sealed segment until they are next used. Keeps them if their files are incomplete,
+    /// because the next use would then have to rebuild them from the whole log.
     pub(crate) fn unload(&self, log: &LogFile) {
         // Whoever holds the lock is using the indexes, and may be waiting for the disk.
         let Some(mut state) = self.state.try_lock() else { return };

@@ -27,8 +27,9 @@ use crate::types::{Offset, Timestamp};
 
 /// The result of [`find_confirmed_entry`].
 pub(super) enum ConfirmedEntry {
+    /// The last entry that satisfies the predicate, or the start of the segment if none does.
     Exact(IndexEntry),
-    /// A later entry is unreadable, or does not match the log.
+    /// An earlier entry or the start of the segment, because the wanted entry is unreadable or does not match the log.
     BeforeDamage(IndexEntry),
 }
 
@@ -38,6 +39,7 @@ pub(super) fn find_confirmed_entry(
     index: &OffsetIndex,
     predicate: impl Fn(IndexEntry) -> bool,
 ) -> io::Result<ConfirmedEntry> {
+    // An entry in memory needs no comparison with the log, because damage to the file does not affect it.
     if let Some(entry) = index.0.find_last_in_memory(&predicate) {
         return Ok(ConfirmedEntry::Exact(entry));
     }
@@ -60,8 +62,10 @@ pub(super) fn find_confirmed_entry(
 
 /// Returns whether `entry` describes the first batch from offset `from` onwards that reaches its timestamp.
 ///
-/// The entry's own offset as `from` confirms only its timestamp, because a damaged offset can point to a later batch
-/// with the same timestamp. The offset of the previous entry confirms both.
+/// The choice of `from` decides how much is confirmed. Suppose that the batches that end at 10 and 20 both have the
+/// timestamp 500, and that damage has changed the offset of the entry from 10 to 20. With `from` = 20, the entry
+/// matches, so only its timestamp is confirmed. With the offset of the previous entry as `from`, the scan reaches the
+/// batch at 10 first, and the entry does not match.
 pub(crate) fn time_entry_matches_log(
     log: &LogFile,
     offset_index: &OffsetIndex,
@@ -84,6 +88,7 @@ pub(crate) fn can_cut_indexes(
 ) -> io::Result<bool> {
     let Some(mut offsets) = offset_index.0.checked_entries() else { return Ok(false) };
     let Some(mut times) = time_index.0.checked_entries() else { return Ok(false) };
+    // Only the entries that come from the files can be damaged.
     offsets.truncate(offset_index.0.file_only_len());
     times.truncate(time_index.0.file_only_len());
 
@@ -130,6 +135,7 @@ pub(super) fn all_entries_match_log(
     Ok(true)
 }
 
+/// Returns `true` if the first and last entries match the log, and no later batch lacks an entry.
 pub(crate) fn offset_index_matches_log(log: &LogFile, index: &OffsetIndex) -> io::Result<bool> {
     let mut last_indexed = 0;
     if !index.is_empty() {

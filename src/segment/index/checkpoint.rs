@@ -48,8 +48,8 @@ pub(crate) struct IndexCheckpoint {
 }
 
 impl IndexCheckpoint {
-    /// Describes the first `log_bytes` of `log`, which end at offset `end`. Returns `None` if they have no index entry,
-    /// or if an entry or a last batch is invalid.
+    /// Describes the first `log_bytes` of `log`, which end at offset `end`. Returns `None` if they have no offset index
+    /// entry, if an index entry is invalid, or if a batch from the last offset index entry onwards is invalid.
     pub(in crate::segment) fn compute(
         log: &LogFile,
         cache: &IndexCache,
@@ -128,7 +128,8 @@ impl IndexCheckpoint {
             txn_index_bytes: fields.next()?.parse().ok()?,
             checksum: fields.next()?.parse().ok()?,
         };
-        // The file is removed under the name that is derived from the fields.
+        // Reject other spellings, such as leading zeros. The file could not be removed later, because its name is
+        // derived from the fields.
         (checkpoint.file_name() == file_name).then_some(checkpoint)
     }
 }
@@ -203,12 +204,14 @@ impl EncodedIndexes {
         let Some(offsets) = offset_index.0.to_checked_bytes() else { return Ok(None) };
         let Some(times) = time_index.0.to_checked_bytes() else { return Ok(None) };
         let indexes = Self { offsets, times, aborts: txn_index.to_bytes().into() };
-        let offsets_end = offset_index.0.file_only_len() * offset_index::RawEntry::BYTES;
-        let times_end = time_index.0.file_only_len() * time_index::RawEntry::BYTES;
-        if offsets_end == 0 && times_end == 0 {
+        let file_only_offset_bytes = offset_index.0.file_only_len() * offset_index::RawEntry::BYTES;
+        let file_only_time_bytes = time_index.0.file_only_len() * time_index::RawEntry::BYTES;
+        if file_only_offset_bytes == 0 && file_only_time_bytes == 0 {
             return Ok(Some(indexes));
         }
 
+        // The entries that are only in the files may be damaged. Those that still match the checksum of `previous` are
+        // intact. Compare the others with the batch headers.
         let mut scan = log.scan(0..log.size(), &BatchValidator::new(log.base_offset));
         let mut confirmed = IndexedPrefix::default();
         if let Some(previous) = previous
@@ -217,8 +220,8 @@ impl EncodedIndexes {
             prefix.skip(&mut scan);
             confirmed = prefix;
         }
-        let offsets = indexes.offsets.get(confirmed.offset_index_bytes..offsets_end).unwrap_or_default();
-        let times = indexes.times.get(confirmed.time_index_bytes..times_end).unwrap_or_default();
+        let offsets = indexes.offsets.get(confirmed.offset_index_bytes..file_only_offset_bytes).unwrap_or_default();
+        let times = indexes.times.get(confirmed.time_index_bytes..file_only_time_bytes).unwrap_or_default();
         let offsets: Vec<_> = decode_entries::<offset_index::RawEntry>(offsets, log.base_offset).collect();
         let times: Vec<_> = decode_entries::<time_index::RawEntry>(times, log.base_offset).collect();
         let largest = confirmed.last_time_entry.map(|entry| entry.timestamp);
@@ -269,7 +272,8 @@ fn read_start(log: &LogFile, kind: FileKind, len: u64) -> io::Result<Bytes> {
     if len == 0 {
         return Ok(Bytes::new());
     }
-    // The length comes from a file name, so check it before allocating. No index has larger entries than this one.
+    // The length comes from a file name, so check it before allocating. The transaction index has the largest entries,
+    // so its limit is enough for all three indexes.
     if len > log.files.max_index_entries()? * txn_index::ENTRY_BYTES as u64 {
         return Err(io::ErrorKind::InvalidData.into());
     }

@@ -26,7 +26,8 @@ impl LookupMargin {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Records that a lookup needed `excess` bytes more than predicted. The margin stays at least twice as large.
+    /// Records that a lookup needed `excess` bytes more than predicted. The margin shrinks a little, but is then at
+    /// least twice `excess`, up to [`MAX_BYTES`].
     pub(in crate::segment) fn record(&self, excess: u64) {
         let current = self.bytes();
         let next = (current - current / DECAY_DIVISOR).max(excess.saturating_mul(2)).min(MAX_BYTES);

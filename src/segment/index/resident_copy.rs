@@ -1,8 +1,10 @@
 //! Keeps a copy of an index file in memory once it is searched often.
 //!
-//! A search in the file takes several read calls, which cost more than reading the batch that it finds. A scan searches
-//! rarely, about once for every 256 entries, so it causes no copy. The copy ends with its table, when the segment has
-//! been idle or its indexes are replaced.
+//! A search in the file takes several read calls, which cost more than reading the batch that it finds. Random reads
+//! therefore gain from a copy. A sequential reader searches only about once for every 256 entries, which is too rarely
+//! to cause a copy.
+//!
+//! The copy is dropped with the `IndexTable` that owns it, when the segment has been idle or its indexes are replaced.
 
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,6 +16,7 @@ use crate::util::memory_budget::{MemoryBudget, Reservation};
 
 /// The size of all copies in the process. With the default index interval, it covers 64 GiB of records.
 const MAX_TOTAL_BYTES: usize = 128 << 20;
+/// The number of searches after which a small file is copied.
 const MIN_SEARCHES: usize = 64;
 /// A larger file needs one more search for each of this many bytes.
 const BYTES_PER_SEARCH: usize = 512;
@@ -34,6 +37,7 @@ impl ResidentCopy {
             return Some(bytes);
         }
         let searches = self.searches.fetch_add(1, Ordering::Relaxed) + 1;
+        // Try at each multiple of the threshold, because an attempt fails if the budget is used up or the read fails.
         if !searches.is_multiple_of(MIN_SEARCHES + len / BYTES_PER_SEARCH) {
             return None;
         }

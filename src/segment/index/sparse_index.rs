@@ -153,6 +153,7 @@ impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
         for entry in self.table.entries() {
             copy.table.push(entry);
         }
+        // Only the truncation of the file is wanted, not the table that this returns.
         self.table.truncated(0);
         copy
     }
@@ -165,8 +166,8 @@ impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
         bytes
     }
 
-    /// Encodes all entries. Some may be read from the file again, so this checks their order as a load does. Returns
-    /// `None` if that is wrong, or if the file cannot be read.
+    /// Encodes all entries. Those that are only in the file may have been damaged since the load, so this checks their
+    /// order again. Returns `None` if they are out of order, or if the file cannot be read.
     pub(crate) fn to_checked_bytes(&self) -> Option<Bytes> {
         let mut bytes = self.table.read_bytes(0, self.table.file_only_len()).ok()?.to_vec();
         for entry in self.table.entries_in_memory() {

@@ -46,7 +46,7 @@ pub(crate) struct IndexTable<E, const WORDS: usize> {
     file: Option<(Arc<SegmentFiles>, FileKind)>,
     /// The number of leading entries that are only in the file.
     file_only: usize,
-    /// A copy of those entries.
+    /// A copy of the file-only entries, which is made once they are searched often.
     resident: ResidentCopy,
     memory: AppendOnlyVec<WORDS>,
     /// The number of entries written to the file, including those that are also in memory.
@@ -276,8 +276,11 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
     }
 }
 
-/// Truncates an index file. Offset index entries are removed durably, because one that returned after a power loss
-/// could point into the value of a newer record. If that sync fails, so do the later syncs of the segment.
+/// Truncates an index file, and syncs it if that removes entries of the offset index. If the sync fails, so do the
+/// later syncs of the segment.
+///
+/// Without the sync, a power loss could bring a removed entry back after new batches have taken the place of the old
+/// ones. The entry could then point into a record's value, and a read could take the bytes there for a batch.
 fn truncate_file(files: &SegmentFiles, file: &dyn StorageFile, kind: FileKind, len: u64) -> io::Result<()> {
     let removes_positions = kind == FileKind::OffsetIndex && file.len()? > len;
     file.truncate(len)?;

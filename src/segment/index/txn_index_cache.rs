@@ -1,7 +1,7 @@
 //! Loads a segment's transaction index on first use, and keeps it in memory.
 //!
-//! The file has no checksum of its own. Recovery loads it and compares it with the partition's checksums, so it must
-//! never be loaded again afterwards.
+//! The file has no checksum of its own. Recovery loads it, and compares it with a checksum that the partition stores. A
+//! later load would lack that comparison and could accept damaged entries, so the index is never unloaded.
 
 use std::sync::Arc;
 
@@ -12,8 +12,8 @@ use crate::segment::log_file::LogFile;
 use crate::storage::unreadable::try_read;
 use crate::util::sync::{self, ArcCell, Mutex};
 
-/// A transaction index that is too large for the size of its `.log` is rejected as corrupt, unless it has at most this
-/// many bytes.
+/// The size limit of a transaction index depends on the size of its `.log`, but is never below this many bytes. A file
+/// above the limit is rejected as corrupt.
 const MIN_TXN_INDEX_SIZE_LIMIT: u64 = 1 << 20;
 
 /// The transaction index, shared by the writer and the readers of a segment.

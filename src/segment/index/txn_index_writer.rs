@@ -119,8 +119,9 @@ fn replace_entries(files: &SegmentFiles, bytes: &[u8]) -> Result<()> {
         Some(file) if bytes.is_empty() && file.len().map_err(write_error)? == 0 => return Ok(()),
         Some(file) => file,
     };
-    // Correct entries must stay in the file. If a crash or a full disk prevented writing them again, the next recovery
-    // would find a valid index without them. An unreadable file is written anew.
+    // Truncate only from the first byte that differs. Suppose that the whole file were truncated, and a crash or a full
+    // disk then prevented the write. The next recovery would find a valid index that lacks entries. An unreadable file
+    // is written anew.
     let stored = try_read(&*file, 0..bytes.len() as u64).map_err(write_error)?.unwrap_or_default();
     let correct_bytes = stored.iter().zip(bytes).take_while(|(stored, new)| stored == new).count();
     let correct_end = correct_bytes as u64;
