@@ -83,7 +83,8 @@ impl Batches {
         Ok(batches)
     }
 
-    /// Like [`parse`](Self::parse) for the first batch only, which is decompressed into at least `capacity` bytes.
+    /// Like [`parse`](Self::parse), for the first batch only. If that batch is compressed, the buffer for its records
+    /// starts with a capacity of at least `capacity` bytes.
     pub(crate) fn parse_first(bytes: Bytes, max_decompressed_bytes: usize, capacity: usize) -> Result<Self> {
         let invalid = |reason| Error::InvalidBatch { position: 0, reason };
         let header = BatchHeader::parse(&bytes).map_err(invalid)?;
@@ -118,6 +119,8 @@ impl Batches {
         header: BatchHeader,
         limit: usize,
     ) -> std::result::Result<(), BatchError> {
+        // The decompressed size is not known in advance. Try the limit of a small batch first. If the records exceed
+        // it, decompress them again, into a buffer that is so large that the allocator maps it separately.
         match self.push(start, header, limit.min(compression::SMALL_BATCH_BYTES)) {
             Err(BatchError::DecompressedSizeExceeded { .. }) if limit > compression::SMALL_BATCH_BYTES => {
                 self.push_with_capacity(start, header, limit, compression::buffer_capacity(limit))
@@ -178,8 +181,8 @@ impl Batches {
     }
 
     /// Moves up to `max_records` records from the front of the batch at `index` to a new batch in `target`, which must
-    /// share this buffer. Records below offset `from` are discarded. Returns the number of records moved and the offset
-    /// of the last one, or `None` if no record was moved.
+    /// share this buffer. Records below offset `from` move too, but are not counted. Returns the number of counted
+    /// records and the offset of the last one, or `None` if no record was counted.
     ///
     /// Nothing is copied or decompressed. Afterwards, only the records of the two batches are meaningful, because their
     /// headers no longer match their bytes.

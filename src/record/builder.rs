@@ -370,7 +370,8 @@ impl BatchBuilder {
         self.batch = BatchState::default();
     }
 
-    /// Copies the records into the memory of the builder `empty`, and then exchanges the memory of the two.
+    /// Moves the records to the buffer of the builder `empty`, which must have no records. `empty` gets the old buffer
+    /// in exchange.
     pub(crate) fn swap_memory(&mut self, empty: &mut Self) {
         self.encoder.swap_memory(&mut empty.encoder);
     }
@@ -428,7 +429,8 @@ impl BatchBuilder {
         self.encoder.sealed_bytes_mut()
     }
 
-    /// Returns the buffer that starts with the sealed batch. If it is taken, it must be put back before the next call.
+    /// Returns the buffer that starts with the sealed batch. A caller may take the buffer to share the batch without a
+    /// copy, but must put it back before using the builder again.
     pub(crate) fn output_buffer(&mut self) -> &mut Vec<u8> {
         self.encoder.output_buffer(self.compression)
     }

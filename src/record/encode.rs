@@ -274,7 +274,8 @@ impl fmt::Debug for BatchEncoder {
     }
 }
 
-/// Returns a batch without records that spans `offsets`. There must be between 1 and 2^31 of them.
+/// Returns a *gap filler*: a batch without records or a producer, which only covers `offsets`. The range must have
+/// between 1 and 2^31 offsets.
 pub(crate) fn gap_filler(offsets: Range<Offset>, leader_epoch: Option<LeaderEpoch>) -> (BatchHeader, Vec<u8>) {
     let header = BatchHeader::EMPTY.with_offset_and_epoch(offsets.start, leader_epoch).with_next_offset(offsets.end);
     let mut batch = vec![0; HEADER_BYTES];

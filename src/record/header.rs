@@ -246,8 +246,11 @@ impl BatchHeader {
         if self.attributes & DELETE_HORIZON == 0 { None } else { Timestamp::from_i64(self.base_timestamp) }
     }
 
-    /// Returns the delete horizon, unless it is unlimited. `c2674e2a` sets such a horizon in a topic that keeps its
-    /// tombstones, and a limit that the topic names later must replace it.
+    /// Like [`Self::delete_horizon`], but treats the horizon `i64::MAX` as missing.
+    ///
+    /// Release `c2674e2a` writes `i64::MAX` as the horizon if the topic keeps its tombstones for ever. Suppose that the
+    /// topic later limits `delete_retention` to one day. With that horizon, the tombstones would still never expire.
+    /// Because the horizon counts as missing, compaction replaces it with one that is a day ahead.
     pub(crate) fn limited_delete_horizon(&self) -> Option<Timestamp> {
         self.delete_horizon().filter(|horizon| horizon.0 < i64::MAX)
     }
@@ -291,7 +294,8 @@ impl BatchHeader {
         self.record_count
     }
 
-    /// Returns whether the batch only stands for offsets that compaction has removed: it has no records or producer.
+    /// Returns whether this is a *gap filler*: a batch without records or a producer, which only covers offsets that
+    /// compaction has removed.
     pub(crate) const fn is_gap_filler(&self) -> bool {
         self.record_count == 0 && self.producer_id < 0
     }

@@ -85,8 +85,11 @@ pub(crate) trait CoordinatorShard: StateMachine {
         None
     }
 
-    /// Sets the range of the true time for the next commands. The shard checks for expiry by the lower bound, and stores
-    /// the upper bound as the time of a use, so that nothing expires early.
+    /// Tells the shard the earliest and the latest time that it can be now, given that the wall clock may be wrong. The
+    /// bounds apply to the next commands.
+    ///
+    /// The shard stores the latest time when it records that something was used, and compares with the earliest time
+    /// when it checks for expiry. Nothing therefore expires early.
     fn set_wall_bounds(&mut self, _bounds: WallBounds) {}
 
     /// Encodes an event as a record.

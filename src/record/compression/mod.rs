@@ -146,9 +146,11 @@ pub(crate) const SMALL_BATCH_BYTES: usize = 2 << 20;
 
 /// Returns the initial size of a short-lived buffer for a batch that may decompress to `limit` bytes.
 ///
-/// A large batch gets a buffer so large that the allocator maps it separately, and unmaps it when it is freed. Only
-/// the pages that are written use memory. Smaller buffers, up to 32 MiB with glibc, would stay in the heap of each
-/// thread that has received a decompression bomb.
+/// An allocator keeps freed buffers in the heap of the thread that used them. With glibc, that applies to buffers of up
+/// to 32 MiB. Each thread that has received a decompression bomb would therefore keep that much memory.
+///
+/// If the batch may be large, its buffer thus starts with at least 33 MiB. The allocator maps such a buffer separately,
+/// and unmaps it when it is freed. Only the pages that are written use memory.
 pub(crate) fn buffer_capacity(limit: usize) -> usize {
     if limit > SMALL_BATCH_BYTES { limit.clamp(33 << 20, 64 << 20) } else { 0 }
 }

@@ -35,7 +35,8 @@ pub(super) struct Encoder(Option<CCtx<'static>>);
 
 impl Encoder {
     pub(super) fn with_level(level: i32) -> Result<Self, BatchError> {
-        /// The levels above this one need up to 700 MiB for a large batch, and a Kafka client chooses both.
+        /// Higher levels need up to 700 MiB of memory for a large batch. A Kafka client can choose both the level and
+        /// the size of the batch, so the level is capped.
         const MAX_LEVEL: i32 = 19;
         Ok(Self(Some(new_context(level.min(MAX_LEVEL))?)))
     }

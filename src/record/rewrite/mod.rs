@@ -5,7 +5,7 @@
 //! recomputed, as is the max timestamp unless the batch uses log append time.
 //!
 //! The first compaction that encounters a tombstone or transaction marker sets the delete horizon (KIP-534). The
-//! horizon replaces the base timestamp and never changes afterwards.
+//! horizon replaces the base timestamp. Later rewrites keep the horizon, unless the caller passes a new one.
 //!
 //! A batch with no remaining records is just a 61-byte header, with no codec or delete horizon, base timestamp −1, and
 //! its original max timestamp. Compaction retains such a batch if its sequence number or last offset is still needed.

@@ -8,7 +8,9 @@ use crate::record::encode::write_header;
 use crate::record::header::HEADER_BYTES;
 use crate::types::Compression;
 
-/// Larger batches get the codec's default level. At the highest ones, they would hold a shared slot for up to a minute.
+/// A batch with more bytes of records is compressed at the codec's default level, whichever level the topic sets. At
+/// the highest levels, such a batch would take up to a minute. Only a few batches are validated with a codec at the
+/// same time, so the batches of other clients would have to wait.
 const MAX_BYTES_WITH_LEVEL: usize = 2 << 20;
 
 /// The codec in which a topic stores the batches of Kafka clients.
