@@ -1,4 +1,7 @@
 //! Detects that a log and a manifest describe different histories, for example after a directory was copied.
+//!
+//! The *manifest* is the object in the bucket that lists a partition's uploaded records. It also has their leader
+//! epochs, and the checksum of their last batch.
 
 use super::upload::{original_checksum, read_batches};
 use crate::error::Result;
@@ -8,7 +11,7 @@ use crate::record::header::BatchHeader;
 use crate::tiering::format::Manifest;
 use crate::types::{LeaderEpoch, Offset};
 
-/// Implements `CopyDownloader::contradiction_with`.
+/// Describes how the log contradicts `manifest`, or returns `None` if uploads can continue at the manifest's end.
 pub(super) fn find(view: &LogSegments, log_end: Offset, manifest: &Manifest) -> Result<Option<String>> {
     let end = manifest.end;
     if log_end < end {
@@ -25,6 +28,7 @@ pub(super) fn find(view: &LogSegments, log_end: Offset, manifest: &Manifest) -> 
             return Ok(Some(format!("the manifest and the local log have different leader epochs at offset {offset}")));
         }
     }
+    // What remains is to compare the last uploaded batch, which needs both sides to still have it.
     if manifest.objects.is_empty() || end <= view.local_log_start {
         return Ok(None);
     }
@@ -49,7 +53,8 @@ fn has_different_epoch(view: &LogSegments, log_end: Offset, manifest: &Manifest,
     if view.contiguous {
         return Ok(true);
     }
-    // An epoch that was learned from compacted batches can seem to start late, so only a batch is proof.
+    // A replica that has fetched a compacted log learns the start of an epoch from the first batch that compaction has
+    // kept, which can be later than the true start. Only the epoch of an actual batch proves a difference.
     let Some(header) = first_header_from(view, log_end, offset.max(view.local_log_start))? else { return Ok(false) };
     Ok(are_different(header.leader_epoch(), uploaded_epoch(manifest, header.last_offset())))
 }
@@ -63,7 +68,8 @@ fn are_different<T: Copy + PartialEq>(local: Option<T>, uploaded: Option<T>) -> 
     local.is_some() && uploaded.is_some() && local != uploaded
 }
 
-/// Returns `None` for a gap filler, whose offsets and epoch say nothing about the batches that it replaces.
+/// Returns the header of the first batch that ends after `offset`, unless it is a *gap filler*: an empty batch in place
+/// of those that compaction has removed. A filler's offsets and epoch say nothing about the removed batches.
 fn first_header_from(view: &LogSegments, log_end: Offset, offset: Offset) -> Result<Option<BatchHeader>> {
     let read = read_batches(view, log_end, offset..log_end, 1)?;
     Ok(read.batches.get(0).map(|batch| *batch.header()).filter(|header| !header.is_gap_filler()))

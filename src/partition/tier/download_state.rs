@@ -8,7 +8,7 @@ use crate::types::Offset;
 /// What is known about the uploaded records that a partition lacks.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DownloadState {
-    /// Damage that is not in the findings, where it would take a standalone partition offline.
+    /// Damage that is noted only in memory. Adding it to the findings would take a standalone partition offline.
     pub(super) suspected: Vec<Range<Offset>>,
     /// The damage that the latest download could not repair.
     pub(super) unavailable: Vec<Range<Offset>>,
@@ -16,16 +16,15 @@ pub(crate) struct DownloadState {
     pub(super) comparison: Comparison,
 }
 
-/// The result of comparing a compacted log with its copy.
+/// The result of comparing a compacted log with its copy in the bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Comparison {
     #[default]
     Due,
     /// Compaction explains the absence of every uploaded record that the log lacks.
     Complete,
-    Inconclusive {
-        retry_at: MonotonicTime,
-    },
+    /// The log is not known to be complete, so the comparison is repeated at `retry_at`.
+    Inconclusive { retry_at: MonotonicTime },
 }
 
 impl DownloadState {

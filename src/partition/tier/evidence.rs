@@ -1,7 +1,11 @@
 //! Decides whether a copy of a tiered partition's records may be destroyed. Performs no I/O.
 //!
-//! A committed manifest is evidence once the leader has checked it in its current run, and until the store contradicts
-//! it. A timeout is no contradiction.
+//! Most ways to destroy one copy rely on the other copy being intact. The evidence that the bucket has the records is
+//! the *manifest*, the object that lists the uploads. It counts only after the leader has checked it since its last
+//! restart, which sets [`TierState::confirmed_end`]. Two things void the evidence, but a timeout does not:
+//!
+//! - A *conflict* means that the bucket contradicts the local log.
+//! - A *fault* is a sign that an object is missing, corrupt or outdated, or that it belongs to another log.
 //!
 //! `src/guide/design/tiering.md` explains the design.
 
@@ -16,7 +20,8 @@ pub(crate) enum Destruction {
     Evict,
     /// Empties a follower, which then skips the uploaded records instead of copying them.
     Restart,
-    /// Empties an unclean leader that lacks records of the manifest which it has just claimed.
+    /// Empties a leader from an unclean election that lacks uploaded records, so that it continues at the manifest's
+    /// end.
     Adopt,
     /// Removes superseded records, tombstones and markers from the disk.
     Compact,
@@ -34,8 +39,9 @@ impl TierState {
         let is_owner = self.config.access == BucketAccess::Owner;
         let is_intact = self.faults.is_empty();
         match destruction {
-            // The absence of records proves no compaction.
+            // The log may be smaller than its copy because it has lost records. Only a comparison rules that out.
             Destruction::Replace if !self.download.is_log_complete() => Offset::ZERO,
+            // A log that does not own the bucket uploads nothing, so its compaction has nothing to wait for.
             Destruction::Compact if !is_owner => Offset::MAX,
             _ if self.conflict.is_some() => Offset::ZERO,
             // Compaction waits for the upload, so that the copy in the bucket misses no tombstone or marker.

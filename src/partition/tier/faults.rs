@@ -1,7 +1,8 @@
 //! Tracks the faults in the bucket that concern one replica. Performs no I/O.
 //!
-//! A failed request only raises a suspicion, because a transfer can end early and retention can overtake a read. The
-//! node then inspects the bucket, and either dismisses or confirms the fault.
+//! A *fault* is a sign that the manifest or a data object is missing, corrupt, outdated or another log's. One failed
+//! request does not prove that: a transfer can end early, and retention can delete an object just before it is read.
+//! The node therefore *inspects* the bucket by reading the object again, and then dismisses or confirms the fault.
 
 use crate::types::{Fault, Offset};
 use crate::util::collections::SortedSet;
@@ -12,7 +13,8 @@ pub(crate) struct Faults {
     confirmed: Option<Fault>,
     /// This replica's own requests have failed on these.
     seen: SortedSet<Fault>,
-    /// Other replicas have seen these. Passing them on unconfirmed would let them circulate forever.
+    /// Other replicas have seen these. This replica passes one on only after confirming it. Otherwise, the replicas
+    /// would keep reporting a dismissed fault to each other.
     reported: SortedSet<Fault>,
 }
 
@@ -35,8 +37,9 @@ impl Faults {
         [self.confirmed, self.seen.first().copied()].into_iter().flatten().min()
     }
 
-    /// Returns the first offset of a damaged object. Only this must survive a restart, because a leader reads the
-    /// catalog and the manifest before it permits anything.
+    /// Returns the first offset of a damaged data object, which is the only fault that is stored on the disk. A fault
+    /// in the manifest need not be stored, because a leader reads the manifest again after a restart, before it lets
+    /// any replica remove uploaded records from its disk.
     pub(crate) fn damaged_offset(&self) -> Option<Offset> {
         match [self.announced(), self.reported.first().copied()].into_iter().flatten().min()? {
             Fault::Object(offset) => Some(offset),

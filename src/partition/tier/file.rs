@@ -1,4 +1,5 @@
-//! Stores a partition's tier and its offsets in the name of an empty file.
+//! Stores a partition's tier and its offsets in the name of an empty file. A *tier* is the set of objects that a topic
+//! has uploaded to the bucket, and the *tiered offset* is the end of the partition's uploaded records.
 //!
 //! ```text
 //! tier-<tier id>-<log start offset>-<tiered offset>
@@ -24,10 +25,11 @@ const FORMER_PREFIX: &str = "former-";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TierFile {
     pub(crate) id: TierId,
-    /// The log starts at the lower of this and the local log start offset. A deletion raises this one first.
+    /// The first retained offset, including the records that are only in the bucket. The log starts at the lower of
+    /// this offset and the first offset on the disk. A deletion raises this offset first.
     pub(crate) log_start: Offset,
     pub(crate) tiered_offset: Offset,
-    /// The largest timestamp of the evicted records. Only the names from `c2674e2a` and earlier have it.
+    /// The largest timestamp of the records that have left the disk. Only release `c2674e2a` and earlier ones wrote it.
     pub(super) max_evicted_timestamp: Option<Timestamp>,
     /// An offset whose object may be missing or corrupt.
     pub(super) damaged_offset: Option<Offset>,

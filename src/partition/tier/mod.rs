@@ -1,4 +1,8 @@
 //! A partition's side of tiered storage.
+//!
+//! A *tier* is the set of objects that a topic has uploaded to the bucket. Each partition has a *manifest* there, an
+//! object that lists its data objects. The *tiered offset* is the end of the listed records. An *eviction* removes
+//! uploaded segments from the disk, so the *local log start offset* can be above the log start offset.
 
 mod contradiction;
 pub(super) mod download;

@@ -34,6 +34,7 @@ pub(crate) fn tier_progress(dir: &PartitionDir) -> Option<(Offset, BucketAccess)
 pub(crate) fn fit_tier_to_log(dir: &PartitionDir, local_start: Offset, log_end: Offset) -> Result<()> {
     dir.tier.with_state(|state| {
         state.log_start = state.log_start.min(local_start);
+        // Retained records that are not on the disk must have been uploaded.
         if state.log_start < local_start {
             state.tiered_offset = state.tiered_offset.max(local_start);
         }
@@ -48,7 +49,8 @@ pub(crate) fn fit_tier_to_log(dir: &PartitionDir, local_start: Offset, log_end: 
         }
     });
     dir.tier.retract_sync(log_end)?;
-    // The flag is cleared before the file of an old tier is renamed, and set once that of a new tier is durable.
+    // The flag says that the tier file must exist, so it must never be set while there is no such file. The first call
+    // clears it before the file of an old tier is renamed. The second sets it once the file of a new tier is durable.
     save_tier_flag(dir)?;
     dir.tier.save(dir.tier.log_start().unwrap_or(local_start))?;
     save_tier_flag(dir)

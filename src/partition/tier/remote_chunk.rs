@@ -1,4 +1,5 @@
-//! The batches of a downloaded chunk.
+//! Reads and searches a downloaded *chunk*: consecutive batches of a data object that share one checksum, and are
+//! therefore downloaded together.
 
 use std::ops::Range;
 use std::path::PathBuf;

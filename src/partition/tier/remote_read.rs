@@ -1,7 +1,10 @@
 //! Reads the *remote* records: those between the log start offset and the local log start offset.
 //!
-//! Every read tries the segments first. If they reject an offset that is within the log, it continues here, and holds
-//! no view. An error of the object store therefore never starts a repair, and a wait never keeps deleted files.
+//! Every read tries the local segments first. If the offset is within the log but no longer on the disk, the read
+//! releases its view of the segments, and continues here. An error of the object store therefore never starts a repair
+//! of a segment, and a read that waits for a download does not keep deleted files open.
+//!
+//! Records are downloaded and cached in *chunks*, which are runs of consecutive batches.
 
 use std::ops::Range;
 use std::pin::{Pin, pin};
@@ -149,7 +152,8 @@ impl RemoteReader<'_> {
         let mut from = chunk.offset_before(last, max_bytes).max(range.start).min(last);
         loop {
             let fetched = RemoteFetch { raw: chunk.read(from..range.end, usize::MAX), chunk: Some(Arc::clone(&chunk)) };
-            // Decoding can stop early. The later records must be returned first.
+            // Decoding can stop before the end of `range`, but the result must reach that end. Drop the decoded batches
+            // in that case, and continue after them.
             match self.decode(fetched, from, ReadOptions::new()) {
                 Ok(fetched) if fetched.next_offset() < range.end => from = fetched.next_offset(),
                 Err(Error::Corrupt { offsets, .. }) if offsets.end < range.end => from = offsets.end,
@@ -236,7 +240,8 @@ impl RemoteReader<'_> {
     fn decode(&self, fetched: RemoteFetch, offset: Offset, options: ReadOptions) -> Result<FetchData> {
         let RemoteFetch { mut raw, chunk } = fetched;
         let max_offset = raw.max_offset(options.isolation_level);
-        // The read has applied its own limit, which can be the log end offset.
+        // `fetch` has already applied the limit of `options`, which can be as high as the log end offset. Keep the
+        // decoding from applying the last stable offset as another limit.
         raw.last_stable_offset = Offset::MAX;
         let max_decompressed_bytes = self.partition.inner.settings.max_decompressed_bytes();
         let result = FetchData::from_raw(raw, offset, options.isolation_level, max_decompressed_bytes);

@@ -8,7 +8,8 @@ use crate::tiering::format::{ObjectEntry, PageEntry};
 use crate::types::{Offset, Timestamp};
 use crate::util::invariant::debug_invariant;
 
-/// The part of a data object, or of a page of them, that is below the local log start offset.
+/// The part of a manifest's entry that is below the local log start offset. An entry describes either one uploaded
+/// object, or a *page*, which is a separately stored list of older objects.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RemoteSpan {
     pub(crate) summary: SegmentSummary,
@@ -16,7 +17,8 @@ pub(crate) struct RemoteSpan {
 }
 
 impl RemoteSpan {
-    /// Describes all remote records without a manifest. The size errs towards keeping them.
+    /// Describes all remote records as one span, for use while the manifest is unknown. The span has no bytes and the
+    /// latest possible timestamp, so that retention errs towards keeping the records.
     pub(crate) fn estimate(view: &LogSegments) -> Self {
         let summary = SegmentSummary { base_offset: view.log_start(), end_offset: view.local_log_start, bytes: 0 };
         Self { summary, max_timestamp: Timestamp(i64::MAX) }

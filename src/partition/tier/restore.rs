@@ -1,4 +1,8 @@
 //! Fills a partition from a manifest: in a restored log, in a read replica, or on a replica that is too far behind.
+//!
+//! The *manifest* is the object in the bucket that lists a partition's uploaded records, and the *tiered offset* is
+//! their end. A [`RestartPoint`] has what a log needs to continue at that offset: the manifest, the producer state, and
+//! the aborted transactions of the last object.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -71,7 +75,8 @@ impl TierRestore<'_> {
         self.partition.inner.lock_writer()?.tier().complete_download(&manifest)?;
         self.partition.tiered_log().set_manifest(prefix.tier, Arc::clone(&manifest), None);
 
-        // A marker that was lost with the last objects will follow them instead.
+        // If the last objects were unreadable, the abort markers in them are lost. Move those markers to the manifest's
+        // end, so that `end_uploaded_transactions` appends them again.
         for transaction in &mut aborted {
             transaction.last_offset = transaction.last_offset.max(manifest.end);
         }
@@ -103,8 +108,11 @@ impl TierRestore<'_> {
         }
     }
 
-    /// Returns batches in place of the markers that may have been in `gap`. Without its marker, an open transaction
-    /// would get the outcome of its producer's next one.
+    /// Returns batches in place of the transaction markers that may have been in `gap`, an unreadable range. Without
+    /// its marker, an open transaction would get the outcome of its producer's next transaction.
+    ///
+    /// `aborted` lists the transactions that are open at the start of the gap and abort later. All other open
+    /// transactions commit, but it is unknown at which offsets.
     fn markers_for_gap(
         &self,
         gap: Range<Offset>,
@@ -120,12 +128,14 @@ impl TierRestore<'_> {
         for (producer_id, producer) in producers.iter().filter(|(_, producer)| producer.txn_first_offset.is_some()) {
             let marker = |result| end_marker(producer_id, producer, result, self.partition.inner.clock.wall());
             match aborted.iter().find(|transaction| transaction.producer_id == producer_id) {
+                // This abort marker follows the gap.
                 Some(transaction) if transaction.last_offset >= gap.end => {}
                 Some(_) => aborts.push(marker(TransactionResult::Aborted)),
                 None => commits.push(marker(TransactionResult::Committed)),
             }
         }
         drop(producers);
+        // Each marker takes one offset of the gap.
         if gap.start.plus((aborts.len() + commits.len()) as u64) > gap.end {
             commits = self.needed_commits(commits, &gap, reader)?;
         }
@@ -141,8 +151,12 @@ impl TierRestore<'_> {
         Ok(batches)
     }
 
-    /// Returns those of `commits` whose producer continues with an aborted transaction after `gap`, earliest first.
-    /// Their originals were lost, so there is room for them. The other transactions are committed without them.
+    /// Selects the commit markers that cannot be left out, for a gap that has no room for all of them.
+    ///
+    /// A marker is needed if its producer continues with an aborted transaction after `gap`, because that abort would
+    /// otherwise cover the committed records too. The original of such a marker was in the gap, so there is room for
+    /// it. The other transactions are committed by a later marker. The result is in the order of the aborted
+    /// transactions.
     fn needed_commits(
         &self,
         mut commits: Vec<EndTxnMarker>,
@@ -259,7 +273,7 @@ impl TierRestore<'_> {
     fn missing_markers(&self, point: &RestartPoint) -> Vec<EndTxnMarker> {
         let mut markers = Vec::new();
         if point.producers.is_none() {
-            // Retention has moved the manifest's end, which says nothing about the transactions before it.
+            // There is no last object that records the outcomes, for example because retention has deleted all objects.
             return markers;
         }
         let end = point.manifest.end;
@@ -277,8 +291,9 @@ impl TierRestore<'_> {
         markers
     }
 
-    /// Forgets the uploads and the faults that precede a rebuilt manifest, which the leader has yet to claim. Writes to
-    /// the disk.
+    /// Forgets what was known about the bucket, after `Log::attach_store` has replaced the manifest with `manifest`.
+    /// The leader has yet to *claim* the new manifest, that is, to check it against the log and become its only writer.
+    /// Writes to the disk.
     pub(crate) fn adopt_rebuilt_manifest(&self, tier: TierId, manifest: &Manifest) -> Result<()> {
         self.partition.tiered_log().update_tier(tier, |state| {
             state.tiered_offset = state.tiered_offset.min(manifest.end);

@@ -1,8 +1,12 @@
 //! Tracks what a partition knows about its tier, and keeps that consistent with its files.
 //!
-//! The leader deletes the objects below its log start offset, so no fault may advance that offset. A bit in the
-//! partition's flags therefore records that the [`TierFile`] must exist. If the file is lost, the log starts at offset
-//! 0 until a manifest or a leader corrects it.
+//! The *tier* is the set of objects that the partition's topic has uploaded to the bucket. The partition's *manifest*
+//! is the object that lists its part of them.
+//!
+//! The leader deletes the objects below its log start offset, so damage to the disk must never advance that offset. It
+//! is stored in the [`TierFile`]. If that file were lost unnoticed, the log would start at its first local record, and
+//! the leader would delete all earlier ones. A bit in the partition's flags therefore records that the file must exist.
+//! If the file is lost, the log starts at offset 0 until a manifest or a leader corrects it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -23,23 +27,26 @@ use crate::util::sync::Mutex;
 #[derive(Clone, Debug)]
 pub(crate) struct TierState {
     pub(crate) config: PartitionTiering,
-    /// See [`TierFile::log_start`].
+    /// The first retained offset, including the records that are only in the bucket.
     pub(crate) log_start: Offset,
     /// The offset below which the records have been uploaded.
     pub(crate) tiered_offset: Offset,
     /// The latest manifest that is known to match the log.
     pub(crate) manifest: Option<Arc<Manifest>>,
-    /// The oldest page of that manifest, which lets retention delete single objects.
+    /// The oldest *page* of that manifest, which is a separately stored list of its older objects. With the page,
+    /// retention can delete those objects one at a time.
     pub(crate) first_page: Option<Arc<Page>>,
     pub(crate) requests: TierRequests,
     /// The offset below which the leader has found the records in the bucket. It is 0 after a restart.
     pub(crate) confirmed_end: Offset,
     /// Whether the replica has yet to compare its log with the manifest, as a leader and since it was opened.
     pub(crate) awaits_manifest: bool,
+    /// The signs that objects in the bucket are missing or damaged.
     pub(crate) faults: Faults,
     /// The location of an object which shows that this log is an old or second copy.
     pub(crate) conflict: Option<String>,
-    /// The log end offset when the partition was opened or began to lead. No predecessor can have uploaded more.
+    /// The log end offset when the partition was opened or began to lead. No earlier leader can have uploaded more, so
+    /// a manifest that is longer was written either by this leader or by another copy of the log.
     pub(crate) inherited_end: Offset,
     pub(crate) upload_status: UploadStatus,
     pub(crate) download: DownloadState,
@@ -52,7 +59,7 @@ pub(crate) struct TierRequests {
     pub(crate) upload_for_commits: Offset,
     /// An upload that would let records leave the disk.
     pub(crate) upload_for_space: Offset,
-    /// The removal of uploaded segments from the disk, once the node has inspected the bucket.
+    /// The removal of uploaded segments from the disk, once their records have been verified in the bucket.
     pub(crate) eviction: Offset,
 }
 
@@ -97,11 +104,11 @@ pub(super) enum IfFileMissing {
     Lost,
 }
 
-/// That bit, in memory and on the disk.
+/// The value that [`IfFileMissing`] should have, and the value that the partition's flags have on the disk.
 #[derive(Clone, Copy, Debug)]
 struct Flag {
     wanted: IfFileMissing,
-    /// `None` after a failed write. That or any later write of the flags may have changed the bit.
+    /// `None` after a failed write, because the failed write or any later write of the flags may have changed the bit.
     stored: Option<IfFileMissing>,
 }
 
@@ -255,8 +262,8 @@ impl TierTracker {
             is_former: false,
         });
         let Some(file) = file else {
-            // The partition is not tiered. While the flags still require a file, keep that of the previous tier.
-            // Without it, the next tier's would count as lost.
+            // The partition is not tiered. Keep the file of the previous tier until the stored flags no longer require
+            // a file. Otherwise, if the partition got a new tier, that tier's file would count as lost.
             return if self.is_flag_stored() { files.save(None) } else { Ok(()) };
         };
         match files.save(Some(file)) {
@@ -370,7 +377,8 @@ impl TierTracker {
         self.with_state(|state| state.upload_status = status);
     }
 
-    /// Asks the node to inspect the bucket, and then to call `PartitionRetention::evict`. Does not block.
+    /// Asks the node to verify the uploaded records below `end`, and then to remove their segments from the disk. Does
+    /// not block.
     pub(crate) fn request_eviction(&self, end: Offset) {
         self.with_state(|state| state.requests.eviction = state.requests.eviction.max(end));
     }

@@ -1,6 +1,10 @@
 //! Records what a partition's tier holds, and relates that to the local log.
 //!
-//! A method that takes a tier id does nothing if the partition has another one by then.
+//! The *manifest* is the object in the bucket that lists the partition's uploaded records, and the *tiered offset* is
+//! their end. An *eviction* removes uploaded segments from the disk.
+//!
+//! A topic can get a new tier while an upload to the old one is running. A method that takes a tier id therefore does
+//! nothing unless the partition still has that id.
 
 use std::sync::Arc;
 
@@ -48,6 +52,7 @@ impl<'a> TieredLog<'a> {
         self.update_tier(tier, |state| state.confirmed_end = offset);
     }
 
+    /// Records that this leader has finished comparing its log with the manifest, whatever the result.
     pub(crate) fn mark_manifest_seen(&self, tier: TierId) {
         self.update_tier(tier, |state| state.awaits_manifest = false);
     }
@@ -67,7 +72,7 @@ impl<'a> TieredLog<'a> {
         }
     }
 
-    /// Fails with the error that appends get during a conflict.
+    /// Fails if the bucket is known to contradict this log, with the error that an append would get.
     pub(crate) fn check_no_conflict(&self) -> Result<()> {
         self.dir.tier.check_no_conflict(self.published.log_end())
     }
@@ -97,7 +102,7 @@ impl<'a> TieredLog<'a> {
         }
     }
 
-    /// Returns the end of the segments that wait for an inspection of the bucket. Does not block.
+    /// Returns the end of the segments that will be evicted once their uploads are verified. Does not block.
     pub(crate) fn requested_eviction(&self) -> Option<Offset> {
         let end = self.dir.tier.with_state(|state| state.requests.eviction)?;
         if end > self.published.view().local_log_start { Some(end) } else { None }
@@ -168,7 +173,8 @@ impl<'a> TieredLog<'a> {
             bytes = bytes.saturating_add(scale(summary.bytes, unread_count, count));
             if summary.base_offset <= offset {
                 let newest = span.max_timestamp;
-                // The previous span is fully read, so `timestamp` is still its largest one.
+                // `timestamp` is the largest timestamp of the previous span, if there is one, because all of that span
+                // is below `offset`. It serves as the oldest timestamp of this span.
                 let oldest = timestamp.unwrap_or(newest).min(newest);
                 let later_millis = scale(newest.0.abs_diff(oldest.0), unread_count.saturating_sub(1), count);
                 timestamp = Some(Timestamp(newest.0.saturating_sub_unsigned(later_millis)));

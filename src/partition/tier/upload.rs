@@ -1,4 +1,8 @@
-//! Cuts the log into data objects.
+//! Reads the log for its upload, and cuts it into data objects.
+//!
+//! A data object has consecutive batches, an index, and the producer state after the last batch. The index divides the
+//! batches into *chunks*, each with a checksum, and lists their aborted transactions. Only *stable* batches, those
+//! below the last stable offset, are uploaded.
 
 use std::ops::Range;
 use std::sync::{Arc, Weak};
@@ -140,8 +144,8 @@ impl UploadSource<'_> {
         Ok(())
     }
 
-    /// Returns an object without batches for lost `offsets`. If the local log follows them, replicas may restart from
-    /// that object, so it then has the state of the producers.
+    /// Returns an object without batches, which covers the lost `offsets` in the manifest. If the local log starts
+    /// right after them, the object gets the producer state there, because a replica may continue from its end.
     pub(crate) fn empty_object(&self, offsets: Range<Offset>) -> Result<DataObject> {
         let end = offsets.end;
         let chunk = Chunk { offsets: offsets.clone(), bytes: 0..0, max_timestamp: Chunk::NO_TIMESTAMP, checksum: 0 };
@@ -194,7 +198,8 @@ impl ObjectBuilder<'_> {
         if self.position.offset < start {
             let replay = ProducerReplay::new(partition.dir(), self.view, Timestamp::default());
             let corrupt = replay.apply_valid_batches(&mut self.position.producers, self.position.offset..start)?;
-            // An object never changes, so it must not hold provisional state.
+            // The producer state would lack the corrupt batches. Wait for their repair, because an object never
+            // changes.
             if let Some(range) = corrupt.first() {
                 return Err(range.to_error());
             }
@@ -214,7 +219,8 @@ impl ObjectBuilder<'_> {
         if end == start {
             return Ok(None);
         }
-        // The outcome of a transaction is provisional if its marker may be in a corrupt range.
+        // A transaction that is open at `end` has its marker later in the log. If a later range is corrupt, the marker
+        // may be in it, and the object could record the wrong outcome.
         if !self.position.producers.open_transactions().is_empty()
             && let Some(range) = partition.corruption().findings().ranges.iter().find(|range| range.offsets.end > end)
         {

@@ -1,11 +1,12 @@
 //! Tells lost records from those that compaction has removed, by comparing a log with its copy in the bucket.
 //!
-//! A compacted log is complete if each key of the copy has the same or a later state in it, and each of its
-//! transactions still has its marker. This relies on no local record of the loss, which may be gone too, or may be on
-//! the replica from which this one was copied.
+//! A compacted log is complete if each key of the copy has the same or a later state in the log, and each transaction
+//! in the log still has its marker. The comparison does not rely on a local note of the loss. Such a note can be lost
+//! with the records, and a follower that has replicated a damaged log never had it.
 //!
-//! Once a topic is tiered, compaction stays below the tiered offset, so the copy has every record that has superseded
-//! another. Earlier compaction may have removed tombstones that the copy lacks, which `compare_keys` allows for.
+//! Once a topic is tiered, compaction stops at the end of the uploaded records, so the copy has every record that has
+//! superseded another. Compaction before that time may have removed tombstones that were never uploaded, which
+//! `compare_keys` allows for.
 //!
 //! `src/guide/design/tiering.md` explains the design.
 
@@ -80,8 +81,8 @@ impl CopyDownloader<'_> {
         inner.dir.check_downloaded()
     }
 
-    /// Compares a log that is not compacted, but may have been earlier. A gap that compaction has not reached is a
-    /// loss. For any other, the keys decide.
+    /// Compares a log whose topic is not compacted now, but may have been earlier. If the copy has batches in a gap
+    /// that compaction has not reached, they were lost. If compaction has reached the gap, this compares the keys.
     fn compare_gaps(&self, local: &LocalCopy, copy: &mut UploadedCopy) -> Result<Verdict> {
         let Some(gap) = last_uploaded_gap(local, copy)? else { return Ok(Verdict::Complete) };
         let cleaned_offset = self.partition.inner.lock_writer()?.metadata().cleaned_offset.unwrap_or(Offset::ZERO);
@@ -92,23 +93,28 @@ impl CopyDownloader<'_> {
         self.compare_keys(local, copy)
     }
 
-    /// Compares the latest state of each key. The design note draws the offsets, and lists the cases in this order.
+    /// Compares the latest state of each key in the copy with its state in the log.
+    ///
+    /// Two offsets tell whether compaction can explain a missing record. The *cleaned offset* is how far this replica
+    /// has compacted. The *tombstone horizon* is how far any replica may have removed tombstones.
     fn compare_keys(&self, local: &LocalCopy, copy: &mut UploadedCopy) -> Result<Verdict> {
         let Range { start, end } = copy.offsets;
         if start >= end {
             return Ok(Verdict::Complete);
         }
         if end < self.partition.replication().tombstone_horizon() {
-            // A replica has removed later tombstones before the topic was tiered. The copy then has deleted records,
-            // and must be replaced.
+            // Before the topic was tiered, a replica may have removed tombstones above the end of the copy. The copy
+            // may still have the records that they deleted, and a download would revive those. The leader must replace
+            // the copy instead.
             return Ok(Verdict::Complete);
         }
         if start < local.view.local_log_start {
-            // The log has lost its beginning. An empty range stands for the offset at which it starts.
+            // The log has lost its beginning. Given an empty range, `covers_any` checks the offset `start`.
             let is_copy_readable_at_start = copy.covers_any(&(start..start))?;
             return Ok(if is_copy_readable_at_start { Verdict::Lacks(start) } else { Verdict::Inconclusive });
         }
         let cleaned_offset = self.partition.inner.lock_writer()?.metadata().cleaned_offset.unwrap_or(Offset::ZERO);
+        // A local record above `end` can supersede an uploaded one, so the log is read up to its last stable offset.
         let stable_end = self.partition.last_stable_offset().max(end).min(local.log_end);
         // Each pass reads both sides, and compares as many keys as fit in memory. The empty key is the lowest.
         let mut next_key = Some(Vec::new());
@@ -121,7 +127,9 @@ impl CopyDownloader<'_> {
             }
             pass.read_local(local, stable_end)?;
             if let Some(offset) = pass.last_missing() {
-                // The record may have a tombstone that neither copy shows.
+                // Compaction may have removed the record because of a tombstone that the copy does not show. That
+                // tombstone would be in an unreadable part of the copy, or above its end. For example, let the copy end
+                // at 100, and the record be at 40. With a cleaned offset of 120, a tombstone may have been at 110.
                 let may_be_deleted = offset < pass.unreadable_end || end < cleaned_offset;
                 let compacted_end = cleaned_offset.max(self.partition.replication().tombstone_horizon());
                 let is_uncertain = may_be_deleted && offset < compacted_end;
@@ -171,6 +179,7 @@ impl<'a> MarkerCheck<'a> {
 
     fn add(&mut self, uploaded: &Piece) -> Result<()> {
         let Ok(batches) = &uploaded.batches else {
+            // Any open transaction may have ended in the unreadable part.
             self.open = SortedSet::new();
             return Ok(());
         };
@@ -209,7 +218,7 @@ fn nonempty_batches(local: &LocalCopy, mut offsets: Range<Offset>) -> Result<Sor
 /// Compares the keys in `first_key..end_key`. It visits all uploaded records, and then the local ones.
 struct KeyPass {
     first_key: Vec<u8>,
-    /// Lowered whenever the memory is exhausted.
+    /// `None` while all keys fit in memory. When they do not, the highest key is dropped and becomes the end.
     end_key: Option<Vec<u8>>,
     latest: SortedMap<Vec<u8>, Latest>,
     memory_bytes: usize,
@@ -269,7 +278,7 @@ impl KeyPass {
             if header.is_control() || is_aborted(&header, aborted) {
                 continue;
             }
-            // Such a batch is the same in both copies, because compaction cannot decode it either.
+            // A batch that cannot be decoded is the same on both sides, because compaction cannot decode it either.
             let Ok(decoded) = Batches::parse(bytes, self.max_decompressed_bytes) else { continue };
             for record in decoded.iter().flat_map(|batch| batch.records()) {
                 if let Some(key) = record.key()

@@ -1,4 +1,9 @@
-//! Tracks the damage that the bucket may be able to repair. None of this is stored.
+//! Tracks the damage that a download from the bucket may be able to repair, and rejects operations that must wait for
+//! that download.
+//!
+//! The damage is either in the partition's findings, or *suspected*: noted only in memory, for example by a read that
+//! has failed. After a download, the ranges that the bucket could not repair are *unavailable*, and nothing waits for
+//! them any more. This file stores nothing on the disk.
 
 use std::ops::Range;
 use std::sync::{OnceLock, Weak};
@@ -51,7 +56,8 @@ impl PartitionDir {
         });
     }
 
-    /// Returns the damaged ranges, if this log uploads the partition. An empty one stands for the segment there.
+    /// Returns the damaged ranges, or none unless this log owns the bucket. An empty range stands for the whole segment
+    /// at its offset.
     pub(super) fn damaged_offsets(&self) -> Vec<Range<Offset>> {
         let state = self.tier.with_state(|state| (state.config.access, state.download.suspected.clone()));
         let Some((BucketAccess::Owner, mut damaged)) = state else { return Vec::new() };
@@ -60,6 +66,7 @@ impl PartitionDir {
             return if self.kind == PartitionKind::Replica { Vec::new() } else { damaged };
         }
         for range in self.corruption.findings().ranges {
+            // A stand-in only reports that the findings file was unreadable, and names no offsets.
             if range.was_durable && !range.is_stand_in() {
                 damaged.push(range.offsets);
             }
@@ -67,6 +74,7 @@ impl PartitionDir {
         damaged
     }
 
+    /// Returns the lowest damaged range that is not equal to one of `ranges`.
     pub(super) fn first_damage_outside(&self, ranges: &[Range<Offset>]) -> Option<Range<Offset>> {
         let outside = self.damaged_offsets().into_iter().filter(|offsets| !ranges.contains(offsets));
         outside.min_by_key(|offsets| offsets.start)
@@ -94,7 +102,7 @@ impl PartitionDir {
         if self.tier.is_read_replica() {
             return Err(self.read_replica_error());
         }
-        // Only the manifest tells which offsets such a log has already used.
+        // An append could reuse uploaded offsets, because only the manifest tells how far the log had reached.
         if self.has_lost_end(log_end) {
             self.check_downloaded()?;
         }
@@ -112,11 +120,12 @@ impl PartitionDir {
             && self.corruption.findings().lost_offsets.is_some_and(|lost| lost.end == log_end)
     }
 
+    /// Marks the damage that remains in the `searched` ranges as unavailable, and schedules another attempt for it.
     pub(super) fn finish_download(&self, searched: &[Range<Offset>], now: MonotonicTime) {
         let mut unavailable = self.damaged_offsets();
         unavailable.retain(|offsets| searched.contains(offsets));
         self.tier.with_state(|state| {
-            // Reads find such damage again, unless its segment is gone by then.
+            // If a suspected range is still damaged, the next read of it suspects it again.
             state.download.suspected.retain(|offsets| !searched.contains(offsets));
             state.download.retry_at = if unavailable.is_empty() { None } else { Some(now.after(RETRY_INTERVAL)) };
             state.download.unavailable = unavailable;

@@ -1,8 +1,17 @@
-//! Downloads the uploaded records that a partition has lost, and keeps its newer ones.
+//! Compares a partition's local log with its *copy*, the records that it has uploaded to the bucket. The copy's
+//! *manifest* is an object that lists the uploaded data objects, with their offsets and leader epochs.
 //!
-//! Recovery, reads and scrubs find most damage. A gap can also pass for compaction, so a leader compares its log with
-//! the bucket's copy too (`comparison.rs`). [`CopyDownloader::download_missing`] then rewrites the affected segments
-//! (`rewrite.rs`). Whatever the bucket lacks stays in the findings, for other replicas or an operator to resolve.
+//! [`CopyDownloader`] has four jobs:
+//!
+//! - It downloads the uploaded records that the log has lost, and keeps the log's newer records.
+//! - It restores the sequence numbers of producers whose batches are no longer on the disk.
+//! - It verifies the copy before an *eviction*, which removes uploaded segments from the disk.
+//! - It tells a leader whether the manifest contradicts the log.
+//!
+//! Recovery, reads and scrubs find most damage. However, missing records can look like a gap that compaction has left,
+//! so a leader also compares its log with the copy (`comparison.rs`). [`CopyDownloader::download_missing`] then
+//! rewrites the affected segments (`rewrite.rs`). Whatever the bucket lacks stays in the findings, for other replicas
+//! or an operator to resolve.
 
 mod comparison;
 mod damage;
@@ -32,6 +41,16 @@ pub(crate) struct CopyDownloader<'a> {
     pub(in crate::partition) partition: &'a PartitionHandle,
 }
 
+/// How the end of a standalone log relates to the end of its manifest.
+enum LogEnd {
+    /// The log reaches the end of the manifest.
+    CoversManifest,
+    /// The log has lost its last records. Either recovery has noticed that, or the log wrote the longer manifest itself.
+    Lost,
+    /// The manifest is longer, but nothing shows that this log ever had those records.
+    Unexplained,
+}
+
 impl CopyDownloader<'_> {
     pub(crate) fn set_copy_source(&self, source: Weak<dyn CopySource>) {
         self.partition.inner.downloads.source.get_or_init(|| source);
@@ -55,13 +74,14 @@ impl CopyDownloader<'_> {
         source.find_outage(prefix)
     }
 
-    /// Serves the requested eviction on the calling thread, or waits for the thread that serves it.
+    /// Verifies and evicts the segments whose eviction has been requested. If another thread is already evicting them,
+    /// only waits for that thread.
     pub(crate) fn evict_requested(&self) -> Result<()> {
         let retention = self.partition.retention();
         let Some(end) = retention.unserved_eviction() else { return Ok(()) };
         match self.verify_uploaded(end) {
             Ok(()) => retention.evict(end),
-            // The request remains for the node's inspection, which reports the error.
+            // The eviction stays requested. The node's background task repeats the verification, and reports the error.
             Err(Error::Tier { .. }) => Ok(()),
             Err(error) => Err(error),
         }
@@ -84,7 +104,11 @@ impl CopyDownloader<'_> {
             self.finish_download(&self.partition.dir().damaged_offsets());
             return Ok(());
         };
-        self.adopt_history(&mut copy)?;
+        if self.partition.is_replicated() {
+            self.limit_to_shared_history(&mut copy)?;
+        } else {
+            self.adopt_history(&mut copy)?;
+        }
         self.scan_corrupt_segments()?;
         let mut searched = Vec::new();
         while let Some(damaged) = self.partition.dir().first_damage_outside(&searched) {
@@ -124,8 +148,9 @@ impl CopyDownloader<'_> {
         self.partition.dir().findings_store().save()
     }
 
-    /// Downloads the producers whose last batch is below the local log start offset, if the disk may have lost them.
-    /// The log must not contradict `manifest`. Blocks on the store and the disk.
+    /// Restores the epochs and sequence numbers of the producers whose last batch is below the local log start offset,
+    /// if the disk may have lost that state. It comes from the producer snapshot in the last uploaded object. The log
+    /// must not contradict `manifest`. Blocks on the store and the disk.
     pub(crate) fn restore_earlier_producers(
         &self,
         bucket: &Bucket,
@@ -140,8 +165,11 @@ impl CopyDownloader<'_> {
         self.adopt_earlier_producers(&UploadedCopy::new(bucket, prefix, manifest))
     }
 
-    /// Returns whether a replay finds the producer state at the local log start offset. That takes the snapshot at the
-    /// start of the first segment, and the deleted batches of that segment, which a download leaves out.
+    /// Returns whether a replay of the local log can rebuild the producer state at the local log start offset.
+    ///
+    /// The replay needs the snapshot at the base offset of the first segment, and all batches of that segment. If the
+    /// log starts in the middle of the segment, the batches before the start may be gone, because a download does not
+    /// restore them.
     fn can_replay_earlier_producers(&self) -> Result<bool> {
         let inner = &*self.partition.inner;
         let mut writer = inner.lock_writer()?;
@@ -192,8 +220,10 @@ impl CopyDownloader<'_> {
         Ok(())
     }
 
-    /// Advances the log start offset to that of the copy, whose first batch may begin with deleted records. Keeps all
-    /// readable local records, because the manifest has not been claimed.
+    /// Advances the log start offset to that of the copy, whose first batch may begin with deleted records.
+    ///
+    /// Stops at the first readable local batch. A download only reads the manifest, whereas a leader first checks it
+    /// against the log and becomes its only writer. Until then, the manifest is no reason to delete readable records.
     fn adopt_log_start(&self, copy: &UploadedCopy) -> Result<()> {
         let local = LocalCopy::new(self.partition);
         let first_readable = local.first_header_from(local.view.local_log_start)?;
@@ -201,15 +231,32 @@ impl CopyDownloader<'_> {
         self.partition.retention().adopt_log_start(copy.tier(), copy.offsets.start.min(limit))
     }
 
-    /// Checks that the log and the copy have the same history, and restores the log's end offset and leader epochs.
+    /// Makes `copy` end where its leader epochs stop matching those of this replica, and checks that both have the same
+    /// batch there. The replica keeps its end offset and its epochs, because only an election may change them.
+    fn limit_to_shared_history(&self, copy: &mut UploadedCopy) -> Result<()> {
+        let local = LocalCopy::new(self.partition);
+        copy.offsets.end = self.partition.log_state().matching_end(&copy.manifest());
+        self.check_same_records(local.last_header_in(&copy.offsets)?, copy)
+    }
+
+    /// Checks that a standalone log and its copy have the same history, and restores the log's end offset and leader
+    /// epochs from the manifest.
     fn adopt_history(&self, copy: &mut UploadedCopy) -> Result<()> {
         let local = LocalCopy::new(self.partition);
         let manifest = copy.manifest();
-        if self.partition.is_replicated() {
-            // Only an election may change a replica's history.
-            copy.offsets.end = self.partition.log_state().matching_end(&manifest);
-            return self.check_same_records(local.last_header_in(&copy.offsets)?, copy);
+        self.check_same_history(&local, &manifest, copy)?;
+        match self.compare_ends(local.log_end, manifest.end, copy.author) {
+            LogEnd::CoversManifest => {
+                self.partition.inner.lock_writer()?.tier().adopt_epochs(&manifest, manifest.end)?;
+                self.partition.repair().replay_after_repair()
+            }
+            LogEnd::Lost => self.extend_to(&manifest, local.log_end),
+            LogEnd::Unexplained => Err(copy.diverged("the local log ends before the manifest")),
         }
+    }
+
+    /// Fails if the local batches on either side of the manifest's end contradict the copy.
+    fn check_same_history(&self, local: &LocalCopy, manifest: &Manifest, copy: &mut UploadedCopy) -> Result<()> {
         let start = local.view.local_log_start.min(manifest.log_start);
         let last_local = local.last_header_in(&(start..manifest.end))?;
         self.check_same_records(last_local, copy)?;
@@ -217,21 +264,27 @@ impl CopyDownloader<'_> {
         if self.continues_before_epoch(manifest.end, last_epoch)? {
             return Err(copy.diverged("the local log continues in an earlier leader epoch"));
         }
-        // This needs no object, so it also detects a manifest from before a restore whose objects are gone.
+        // Unlike `check_same_records`, this check reads no data object. It therefore also detects a manifest that
+        // predates a restore, even if the objects of that manifest are gone.
         if last_local.is_some_and(|header| header.leader_epoch() > last_epoch) {
             return Err(copy.diverged("the local log has records of a later leader epoch at the same offsets"));
         }
-        // After a crash, the last of the lost offsets stands for an unknown number of records.
-        let has_lost_end = self.partition.dir().has_lost_end(local.log_end);
+        Ok(())
+    }
+
+    fn compare_ends(&self, log_end: Offset, manifest_end: Offset, author: Author) -> LogEnd {
+        let has_lost_end = self.partition.dir().has_lost_end(log_end);
+        // After a crash, recovery cannot tell how many records are lost, so it reports one extra offset that stands for
+        // all later ones. Suppose that this is offset 150, so that the log ends at 151. If the manifest ends at 151 too,
+        // the download fills offset 150. The log must then be extended again, or the loss would go unreported.
         let is_end_unknown = has_lost_end && self.partition.recovery().possible_loss == PossibleLoss::Synced;
-        if local.log_end < manifest.end || (local.log_end == manifest.end && is_end_unknown) {
-            if !has_lost_end && copy.author != Author::ThisLog {
-                return Err(copy.diverged("the local log ends before the manifest"));
-            }
-            return self.extend_to(&manifest, local.log_end);
+        if log_end > manifest_end || (log_end == manifest_end && !is_end_unknown) {
+            LogEnd::CoversManifest
+        } else if has_lost_end || author == Author::ThisLog {
+            LogEnd::Lost
+        } else {
+            LogEnd::Unexplained
         }
-        self.partition.inner.lock_writer()?.tier().adopt_epochs(&manifest, manifest.end)?;
-        self.partition.repair().replay_after_repair()
     }
 
     /// Returns how the log contradicts `manifest`, or `None` if it can be uploaded from the manifest's end. Compares
@@ -246,7 +299,9 @@ impl CopyDownloader<'_> {
         Ok(header.leader_epoch().is_some_and(|local| Some(local) < epoch))
     }
 
-    /// Compares `last`, the last local batch below the end of the copy. Histories that have diverged never agree again.
+    /// Fails if `last`, the last local batch below the end of the copy, differs from the uploaded batch at its offset.
+    /// One batch is enough, because histories that have diverged never agree again. Succeeds if the copy is unreadable
+    /// at that offset, or starts after it.
     fn check_same_records(&self, last: Option<BatchHeader>, copy: &mut UploadedCopy) -> Result<()> {
         let Some(last) = last.filter(|last| last.last_offset() >= copy.offsets.start) else { return Ok(()) };
         let Ok(batches) = copy.read(last.last_offset())?.batches else { return Ok(()) };
@@ -255,7 +310,8 @@ impl CopyDownloader<'_> {
                 let checksums = original_checksum(&last).zip(original_checksum(uploaded));
                 last.leader_epoch() == uploaded.leader_epoch() && checksums.is_none_or(|(ours, theirs)| ours == theirs)
             }
-            // Another replica may have compacted its log further, and so may this one before a download.
+            // The copy has no such batch. It may have been uploaded from a log that was compacted further: that of
+            // another replica, or this one before a download.
             None => self.partition.is_replicated() || copy.author == Author::ThisLog,
         };
         if is_same { Ok(()) } else { Err(copy.diverged("the manifest and the local log have different records")) }
@@ -294,10 +350,12 @@ impl CopyDownloader<'_> {
         Ok(())
     }
 
-    /// Ends the uploaded transactions whose markers were lost before their upload.
+    /// Appends new markers for the transactions whose records were uploaded, but whose markers were lost before their
+    /// upload. The last uploaded object records the outcome of each transaction that is open at its end.
     fn replace_lost_markers(&self, copy: &UploadedCopy) -> Result<()> {
         let end = copy.offsets.end;
-        // The last object knows nothing about the markers before it.
+        // If an uploaded range is still damaged, a transaction may only look open because its marker is in that range.
+        // The last object does not record the outcome of such a transaction.
         let has_earlier_damage = self.partition.dir().damaged_offsets().iter().any(|offsets| offsets.start < end);
         if has_earlier_damage || self.partition.open_transactions().is_empty() {
             return Ok(());

@@ -1,8 +1,9 @@
 //! Replaces damaged segments in one swap. The new ones have the uploaded batches, and the local ones where the bucket
 //! has none.
 //!
-//! A compacted log is rewritten from its start to the tiered offset. One copy may have removed a tombstone or a marker
-//! while the other still has the records that it applies to, so their parts cannot be combined.
+//! Normally only the damaged segment is rewritten. A compacted log is instead rewritten from its start to the end of
+//! the uploaded records. Compaction may have removed a tombstone or a marker on one side, while the other side still
+//! has the records that it applies to. Mixing their parts could thus revive a deleted key, or leave a transaction open.
 
 use std::io;
 use std::ops::Range;
@@ -23,7 +24,10 @@ use crate::segment::{Segment, SegmentConfig, SegmentFileName, SegmentReader};
 use crate::types::Offset;
 use crate::util::{metrics, trace};
 
-/// A rewrite in progress. The cleaner's state owns the output, so that closing deletes it without waiting for the store.
+/// A rewrite in progress.
+///
+/// The new segments are kept in the state of the partition's cleaner, and not here. Closing the partition can then
+/// delete them while this rewrite is blocked on the store.
 pub(super) struct Rewrite<'a> {
     partition: &'a PartitionHandle,
     local: LocalCopy,
@@ -31,8 +35,10 @@ pub(super) struct Rewrite<'a> {
     offsets: Range<Offset>,
     /// The local log start offset after the rewrite.
     local_start: Offset,
+    /// The partition's number of truncations and reopens at the start. The rewrite fails if it changes.
     rewind_count: u64,
-    /// The offsets that neither copy has. Each range ends a new segment, so that it cannot pass for a gap.
+    /// The offsets that neither the disk nor the bucket has. A new segment starts after each range, so that the range
+    /// is missing from the end of a segment. Reads then fail there, instead of skipping it as a gap from compaction.
     lost: Vec<Range<Offset>>,
     /// The number of offsets that the batches so far span.
     written_offsets: u64,
@@ -70,7 +76,8 @@ impl<'a> Rewrite<'a> {
         let mut start = originals.first().map_or(end, |segment| segment.base_offset());
         let mut local_start = view.local_log_start;
         if is_compacted {
-            // Such a log is never evicted, so any records before its first segment were lost.
+            // A compacted log keeps its segments on the disk after their upload. Any retained records before its first
+            // segment were therefore lost.
             local_start = local_start.min(view.log_start().max(copy.offsets.start));
             start = start.min(local_start);
         } else if damaged < start {
@@ -157,7 +164,8 @@ impl<'a> Rewrite<'a> {
         let mut bytes = Vec::new();
         // Both copies return the batch in which the uploaded log starts.
         for (header, batch) in batches.iter().filter(|(header, _)| header.next_offset() > output.next_offset()) {
-            // The two copies have different gap fillers, which may overlap. The next compaction writes new ones.
+            // A gap filler is an empty batch in place of those that compaction has removed. The local and the uploaded
+            // fillers differ, and may overlap. The next compaction writes new ones.
             if header.is_gap_filler() {
                 continue;
             }
@@ -262,6 +270,8 @@ impl<'a> Rewrite<'a> {
         ranges
     }
 
+    /// Replaces the findings of the old segments with `lost_ranges`. If the log had lost its end, that loss now starts
+    /// at the first of its offsets that is still damaged, and is forgotten if there is none.
     fn replace_findings(&self, findings: &mut Findings, lost_ranges: &[CorruptRange]) {
         findings.ranges.retain(|range| range.segment().is_none_or(|base| !self.offsets.contains(&base)));
         add_ranges(findings, lost_ranges);
@@ -273,7 +283,8 @@ impl<'a> Rewrite<'a> {
     }
 }
 
-/// Unlike [`Findings::add`], also adds a range that a wider one covers. Recovery drops that one once it has a batch.
+/// Unlike [`Findings::add`], also adds a range that a wider range covers. The narrow range must be listed by itself,
+/// because recovery drops the wider one as soon as it finds a batch in it.
 fn add_ranges(findings: &mut Findings, ranges: &[CorruptRange]) {
     findings.ranges.retain(|known| !ranges.contains(known));
     findings.ranges.extend_from_slice(ranges);
