@@ -1,6 +1,11 @@
-//! Inspects a replica's objects before an eviction and after a fault. Leaders and followers do the same.
+//! Reads a replica's uploaded objects back from the bucket, to check that they are intact. Leaders and followers do the
+//! same.
 //!
-//! A *fault* is a sign that the manifest or an object is missing, corrupt or not this log's.
+//! Such an *inspection* has two causes:
+//!
+//! - An *eviction* is about to remove uploaded segments from the disk.
+//! - The replica has a *fault*: a sign that a data object, or the *manifest* that lists the objects, is missing,
+//!   corrupt or not this log's. A fault stops evictions until an inspection finds that the problem is gone.
 //!
 //! `src/guide/design/tiering.md` explains the design.
 
@@ -129,6 +134,7 @@ impl Inspection {
     async fn inspect(&self, fault: Fault) -> Result<(), Failure> {
         let bucket = self.gate.remote.retrying_bucket.unobserved();
         let reader = self.read_manifest(bucket).await.map_err(|error| Failure { part: Fault::Manifest, error })?;
+        // Reading the manifest was the whole check for a fault in the manifest.
         let Fault::Object(offset) = fault else { return Ok(()) };
         let listed = reader.manifest.log_start..reader.manifest.end;
         let reader = Arc::new(Mutex::new(reader));

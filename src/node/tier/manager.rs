@@ -1,4 +1,12 @@
-//! Runs an uploader for each tiered partition that this node leads, and the inspections of all its replicas.
+//! Runs a node's background tasks for tiered storage, and implements the `Log` methods that wait for them.
+//!
+//! - Each tiered partition that this node leads has an *uploader*, which uploads its records and lists them in the
+//!   partition's *manifest*.
+//! - Any replica can have an *inspection*, which reads uploaded objects back. One runs before segments leave the disk,
+//!   and after a *fault*, which is a sign that an object is missing or damaged.
+//! - One task stores the *conflicts* in the metadata. A conflict is a note that an object contradicts this log.
+//! - One task compares the log with the bucket at startup, and one tells when consumer groups' offsets may be listed in
+//!   their manifests.
 
 use std::mem;
 use std::ops::Range;
@@ -49,7 +57,7 @@ struct RunningUploader {
     task: Option<Task<()>>,
 }
 
-/// Stops the uploaders. They start again with a new claim when this is dropped.
+/// Stops the uploaders. When this is dropped, they start again, and read their manifests anew.
 struct Pause<'a>(&'a UploadManager);
 
 impl<'a> Pause<'a> {
@@ -172,7 +180,8 @@ impl UploadManager {
         replicas
     }
 
-    /// Connects this node's tiered replicas to the faults and conflicts.
+    /// Registers this node's tiered replicas for the faults that requests find, and tells each about its conflict, if
+    /// any.
     fn update_replicas(&self) {
         let remote = &self.gate.remote;
         let replicas = self.tiered_replicas();
@@ -348,7 +357,8 @@ impl UploadManager {
         partitions
     }
 
-    /// Waits until the partitions have their tier ids. Another thread applies those, and the catalog can be faster.
+    /// Waits until the local partitions have their tier ids. Another thread applies the ids to the partitions, so the
+    /// catalog can list a topic before that has happened.
     async fn wait_for_tiers(&self, deadline: MonotonicTime) -> Result<()> {
         let remote = &self.gate.remote;
         let is_applied = || self.are_tiers_applied();

@@ -1,4 +1,9 @@
-//! Prepares a replica's restart from the tier.
+//! Prepares a replica's *restart from the tier*: the replica discards its log, and continues at the end of the uploaded
+//! records. A follower does so if the records that it needs next have left the leader's disk. A leader from an unclean
+//! election may have to do so if it lacks uploaded records.
+//!
+//! The functions return a [`RestartPoint`], which has the *manifest* (the list of uploads) and the producer state at
+//! its end.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,8 +20,9 @@ use crate::types::{LeaderEpoch, Offset, TopicPartition};
 
 /// Returns the current end of a partition's manifest. Reports errors and retries until it succeeds.
 ///
-/// A restart drops the follower's records at the offsets `local`. It also skips the leader's from `leader_local_start`
-/// on, which are deleted at the end of a move. The bucket must therefore have both intact.
+/// This first verifies the uploaded records in two ranges, because the restart gives up a copy of each. The follower
+/// discards its own records at the offsets `local`. It also does not fetch the leader's records from
+/// `leader_local_start` on, and the leader deletes those if the partition is being moved away from it.
 pub(crate) async fn load(
     gate: &CatalogGate,
     name: &TopicPartition,
@@ -58,8 +64,8 @@ async fn try_load(
     Ok(point)
 }
 
-/// Claims the manifest, so that no leader of an epoch before `epoch` can extend it, and returns its end. Reports errors
-/// and retries until it succeeds.
+/// Makes this replica the manifest's only writer, so that no leader of an epoch before `epoch` can extend it, and
+/// returns its end. Reports errors and retries until it succeeds.
 pub(crate) async fn fence_and_load(
     gate: &CatalogGate,
     partition: &Partition,
@@ -87,8 +93,9 @@ async fn try_fence_and_load(
     loop {
         let claimable = Claimable::read(gate, prefix, epoch).await?;
         if partition.log_end_offset() == Offset::ZERO {
-            // The records that contradicted the manifest are gone. The conflict also keeps the tier from being deleted,
-            // so it stays until this replica has read the manifest, and is entitled to claim it.
+            // A stored conflict says that this partition's log contradicts the manifest. The log is now empty, so that
+            // is no longer true. The conflict also keeps the uploads from being deleted, so it is removed only now that
+            // this replica has read the manifest, and is entitled to claim it.
             gate.remote.conflicts.remove(&prefix.manifest_key());
         }
         if let Some(claimed) = claimable.claim(gate).await? {

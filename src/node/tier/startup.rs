@@ -1,9 +1,10 @@
 //! Decides whether a node that has just started may write to the bucket. It must not if it belongs to an old copy of
 //! the log, such as a restored backup, and the original has uploaded more records since.
 //!
-//! An idle partition of an old copy matches its manifest, so no partition can decide this alone. Each leader compares
-//! its log without writing, and stores any conflict in the metadata before it reports that it is done. A node that has
-//! heard from all leaders, and then fetches the metadata, therefore knows all conflicts.
+//! An idle partition of an old copy still matches its *manifest*, the bucket's list of its uploads, so no partition can
+//! decide this alone. Each leader compares its log with its manifest, without writing to the bucket. If they contradict
+//! each other, the leader stores a *conflict* in the metadata before it reports that it is done. A node that has heard
+//! from all leaders, and then fetches the metadata, therefore knows all conflicts.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -21,10 +22,11 @@ use crate::tiering::format::{Catalog, PartitionPrefix};
 use crate::tiering::retries::StoreBackoff;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Limits one call of [`query_comparisons`]. It does not shrink with the budget, so the last call can still finish.
+/// Limits one call of [`query_comparisons`]. The limit is the same however little of [`COMPARISON_BUDGET`] remains, so
+/// that the last call can still finish.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Runs until it has opened the node's startup barrier.
+/// Runs until it has opened the node's *startup barrier*, for which the node's writes to the bucket wait.
 pub(super) async fn run(controller: ControllerLink) {
     let gate = &controller.gate;
     let executor = gate.remote.executor();
@@ -90,7 +92,8 @@ async fn query_comparisons(controller: &ControllerLink, catalog: &Catalog) -> Re
     let progress = gate.leader_progress(&listed_partitions(catalog, &image)).await;
     let mut comparisons = match progress {
         LeaderProgress::Pending => Comparisons::Pending,
-        // A replica that adopts a manifest writes to the bucket before it leads, so the barrier cannot wait for it.
+        // After an unclean election or an acknowledged loss, a replica writes the manifest before it leads, and then
+        // makes its log match. That write waits for the barrier, so the barrier must not wait for the replica.
         LeaderProgress::MayAdopt | LeaderProgress::Compared => Comparisons::Complete,
     };
     for &tier in image.retired_tiers() {

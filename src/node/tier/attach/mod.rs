@@ -1,9 +1,11 @@
 //! Makes a damaged or empty bucket fit the log again, at an operator's request.
 //!
-//! 1. The catalog is checked, and each partition that this node leads is surveyed. Nothing is written unless all of
-//!    them belong to this log's history.
+//! 1. The *catalog*, the bucket's list of topics, is checked. Each partition that this node leads is *surveyed*, to find
+//!    out which of its uploaded records the bucket still has. Nothing is written unless all objects belong to this log's
+//!    history.
 //! 2. The catalog is written from the metadata.
-//! 3. Each damaged partition gets a new manifest in one conditional write. Its next claim sweeps the rest.
+//! 3. Each damaged partition gets a new *manifest*, the list of its objects, in one conditional write. When its uploader
+//!    starts again, it deletes the objects that the new manifest does not list.
 
 mod rebuild;
 mod survey;
@@ -106,7 +108,8 @@ fn check_followers_lack(led: &LedPartition, lost: &[Range<Offset>]) -> Result<()
     Err(Error::Other(OtherError::InvalidRequest { reason }))
 }
 
-/// Returns the keys of the conflicts whose objects are gone. Fails if another one concerns the log or `partitions`.
+/// Returns the keys of the conflicts whose objects are gone. A *conflict* is a stored note that an object contradicts
+/// this log. Fails if the object of a conflict still exists, and puts the whole log or one of `partitions` in doubt.
 async fn obsolete_conflicts(remote: &Remote, partitions: &[Arc<LedPartition>]) -> Result<Vec<String>> {
     let mut keys = Vec::new();
     for (key, scope) in remote.conflicts.all() {

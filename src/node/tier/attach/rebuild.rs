@@ -1,4 +1,6 @@
-//! Writes the manifest that a survey has planned, and the objects that it lacks.
+//! Writes a new *manifest*, the list of a partition's uploaded objects, after the bucket has lost some of them.
+//!
+//! The [`Survey`] tells for each range of offsets whether its object is intact, must be uploaded again, or is lost.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -25,7 +27,8 @@ pub(super) async fn run(controller: &ControllerLink, led: &Arc<LedPartition>, su
     let builder = ManifestBuilder::new(Arc::clone(led), &survey);
     let manifest = remote.read_copy(led.partition(), move |_| builder.build(survey)).await?;
     if has_loss {
-        // Another bucket may still have the records, and must not take their loss for a deletion.
+        // Record the loss in the metadata. Another bucket may still have the lost records, under an older manifest. If
+        // the log is later opened with that bucket, it must not delete them as if they had expired.
         controller.execute(write_marks::raise(&controller.image(), &prefix.manifest_key(), manifest.claim)).await?;
     }
     let replacement = remote.replace_manifest(&remote.waiting_bucket, prefix, manifest.clone(), expected).await?;
@@ -44,7 +47,9 @@ struct ManifestBuilder {
 
 impl ManifestBuilder {
     fn new(led: Arc<LedPartition>, survey: &Survey) -> Self {
-        // The latest numbers may be lost, but caches and old directories remember them. The time exceeds them all.
+        // The manifest's two counters, `claim` and `sequence`, must exceed all their earlier values, which caches and
+        // old directories may remember. The latest values may be lost with the old manifest, so continue from the time
+        // in milliseconds, which is larger than any of them.
         let time = led.remote.env().now().wall.0.clamp(0, MAX_CLOCK_NUMBER).cast_unsigned();
         let previous = survey.previous.value.as_ref();
         let manifest = Manifest {

@@ -1,4 +1,8 @@
 //! Finds out which of a partition's uploaded records the bucket still has. Changes nothing.
+//!
+//! The partition's *manifest* lists its data objects, but may itself be missing, corrupt or outdated. The survey
+//! therefore also looks for unlisted objects that fill the gaps. Each writer of the manifest has a higher *claim*
+//! number than the previous one, and puts that number in the keys of its objects.
 
 use std::cmp::Reverse;
 use std::ops::Range;
@@ -21,7 +25,7 @@ pub(super) struct Survey {
     /// The highest claim in the manifest and in any key.
     pub(super) last_claim: u64,
     pub(super) log_start: Offset,
-    /// The listed offsets below `log_start` that were given up while the log used another manifest.
+    /// The offsets below `log_start` that the previous manifest lists, but that an earlier attach has given up as lost.
     abandoned: Option<Range<Offset>>,
     /// These cover the offsets from `log_start` on without gaps.
     pub(super) pieces: Vec<Piece>,
@@ -37,6 +41,7 @@ pub(super) enum Verify {
     All,
 }
 
+/// The source of one range of offsets in the new manifest.
 pub(super) enum Piece {
     Intact(ObjectEntry),
     /// These offsets must be uploaded again.
@@ -45,9 +50,10 @@ pub(super) enum Piece {
 }
 
 impl Survey {
-    /// Returns `None` if the partition's objects are intact. Fails if they are another copy's.
+    /// Returns `None` if the partition's objects are intact. Fails if another copy of the log has written them.
     ///
-    /// A manifest with a claim below `min_claim` precedes an accepted loss, and is always replaced.
+    /// `min_claim` is the claim with which an earlier attach last gave up lost records. A manifest with a lower claim
+    /// predates that loss, and is always replaced.
     pub(super) async fn run(
         led: &Arc<LedPartition>,
         writer: Writer,
@@ -185,7 +191,8 @@ impl<'a> Surveyor<'a> {
         let mut objects = Vec::new();
         let mut position = gap.start;
         for id in candidates {
-            // Only the first object of a manifest can start early.
+            // Objects must not overlap. Only the first one may start before `position`, which is then the log start
+            // offset.
             if id.start < position && position > self.uploaded.start {
                 continue;
             }
@@ -253,7 +260,8 @@ impl<'a> Surveyor<'a> {
     fn plan(&self, objects: &[ObjectEntry]) -> Vec<Piece> {
         let start = self.uploaded.start;
         let end = objects.iter().map(|object| object.end).fold(self.uploaded.end, Offset::max);
-        // A gap may have had the tombstones for earlier objects, which compaction has removed from the disk since.
+        // A missing object may have had tombstones for records in earlier objects. Compaction may have removed those
+        // tombstones from the disk, so filling only the gap could revive deleted keys. Upload the whole log instead.
         let has_gaps = !gaps_between(objects, start..end).is_empty();
         let is_local_whole = self.local_state == LocalState::Authoritative && self.local.start <= start;
         if self.led.is_compacted && has_gaps && is_local_whole {
@@ -267,7 +275,8 @@ impl<'a> Surveyor<'a> {
             position = object.end;
         }
         self.plan_gap(position..end, &mut pieces);
-        // The uploader continues from the end of the manifest, and is faster.
+        // Leave a last local piece to the partition's uploader, which continues from the end of the manifest, and is
+        // faster.
         pieces.pop_if(|piece| matches!(piece, Piece::Local(_)));
         pieces
     }

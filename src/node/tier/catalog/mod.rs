@@ -1,5 +1,8 @@
 //! The controller's work on the bucket: it keeps the catalog up to date, and empties the deleted tiers.
 //!
+//! The *catalog* is the object that lists the log's topics. A *tier* is the set of objects that one topic has uploaded,
+//! whose keys start with the tier's id.
+//!
 //! Every write is conditional on a version that was just read and checked, and never lowers the catalog's metadata
 //! version. A stale controller or a late request can therefore only make the active controller read again.
 
@@ -85,6 +88,8 @@ impl CatalogClient<'_> {
     /// Reads the catalog and checks it against the metadata. Returns `None` if it was never written.
     async fn load(self) -> Result<Option<Stored<Catalog>>> {
         let stored = self.gate.load(&self.controller.image()).await?;
+        // The catalog is newer than any that this log is known to have written. Either a later controller wrote it, or
+        // another copy of the log did.
         if let Some(stored) = &stored
             && stored.value.metadata_version > self.gate.own_version(&self.controller.image())
         {
@@ -103,6 +108,8 @@ impl CatalogClient<'_> {
     async fn replace(self, mut catalog: Catalog, expected: Option<ObjectVersion>) -> Result<Replacement<Catalog>> {
         let remote = &self.gate.remote;
         self.gate.probe().await?;
+        // Record the version before writing it, so that this log recognizes the catalog as its own even if the reply is
+        // lost. A cluster records it in the metadata too, for the next controller.
         self.gate.add_own_version(catalog.metadata_version);
         let image = self.controller.image();
         if image.is_cluster() && write_marks::get(&image, CATALOG_KEY) < Some(catalog.metadata_version) {

@@ -1,7 +1,12 @@
-//! Guards the commands of a cluster that has just started, and does not know yet that its disks are current.
+//! Guards the controller's commands in a cluster that has just started, and so may be an old copy of the log, such as a
+//! restored backup.
 //!
-//! The deletion of a tier waits, because only the leaders can compare the manifests with their logs, and they cannot
-//! once the topic is gone.
+//! To find out, each leader compares its log with the *manifest*, the bucket's list of the partition's uploads. A
+//! mismatch is stored in the metadata as a *conflict*. The node's *startup barrier* opens once the comparisons have
+//! finished or timed out.
+//!
+//! A command that deletes a topic's uploads waits for the comparisons of that topic, because nobody can make them once
+//! the topic is gone.
 
 use std::time::Duration;
 
@@ -16,7 +21,8 @@ use crate::tiering::format::CATALOG_KEY;
 const STORE_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Returns `command`, with wider conflicts if the controller cannot tell that the rest of the cluster is current.
+/// Returns `command`. While the startup barrier is closed, any conflict that the command stores for one partition
+/// becomes a conflict of the whole log, because the other disks may be old too.
 pub(crate) fn widen_conflicts(gate: &CatalogGate, mut command: Command) -> Command {
     if let Command::ChangeSettings { changes } = &mut command
         && !gate.startup.is_open()
@@ -33,7 +39,8 @@ pub(crate) async fn wait_for_leaders(gate: &CatalogGate, command: &Command, imag
     let executor = remote.executor();
     let partitions: Vec<_> = (0..topic.config.partitions).map(|index| (topic, index)).collect();
     loop {
-        // The barrier stays closed while the catalog is unreadable, which also holds back the leaders.
+        // The time limit applies only once the barrier is open, and counts from the store's first answer. While the
+        // catalog is unreadable, the barrier stays closed, and the leaders cannot compare either.
         let usable_since = if gate.startup.is_open() { gate.first_answer.get() } else { None };
         let has_waited_enough = usable_since.is_some_and(|time| executor.now().since(*time) >= COMPARISON_BUDGET);
         if has_waited_enough || remote.conflicts.blocking_key().is_some() {
@@ -47,7 +54,7 @@ pub(crate) async fn wait_for_leaders(gate: &CatalogGate, command: &Command, imag
             let response = executor.timeout_at(executor.now().after(STORE_TIMEOUT), gate.load(image)).await;
             match response {
                 Some(Ok(_)) => {}
-                // After a takeover, the command affects only this log's disks.
+                // A restored log has taken over the bucket, so the command affects only this log's disks.
                 Some(Err(Error::Tier { problem: TierProblem::Fenced, .. })) => return Ok(()),
                 Some(Err(error)) if is_fault(&error) => return Err(error),
                 // The catalog's writer reports these errors.

@@ -1,7 +1,10 @@
 //! Deletes the objects of the tiers that the catalog lists as deleted.
 //!
-//! A stale leader or a late request can add objects to such a tier. It is therefore swept at growing intervals, and
-//! leaves the catalog only when it has been empty for a day.
+//! A *tier* is the set of objects that one topic has uploaded, and the *catalog* is the bucket's list of topics. A
+//! stale leader or a late request can add objects to a deleted tier. The tier is therefore *swept* (listed and emptied)
+//! at growing intervals, and leaves the catalog only when it has been empty for a day.
+//!
+//! The sweeper also reports, once, the objects that belong to no tier in the catalog. It does not delete those.
 
 use std::time::Duration;
 

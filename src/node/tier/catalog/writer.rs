@@ -1,4 +1,8 @@
 //! Assigns tier ids, and writes the catalog whenever the topics change.
+//!
+//! The *catalog* is the bucket's list of topics. A *tier* is the set of objects that one topic has uploaded, whose keys
+//! start with the tier id. When a topic gives up its tier, the metadata lists the tier as *retired* until the catalog
+//! lists it as deleted. The sweeper then deletes its objects.
 
 use std::sync::Arc;
 
@@ -98,6 +102,7 @@ pub(super) async fn describe(
     deleted.retain(|tier| image.topics().all(|topic| topic.tier != Some(tier.id)));
     let foreign_keys = remote.conflicts.foreign_keys();
     for &id in image.retired_tiers() {
+        // If another copy of the log may have written to the tier, only an operator may delete it.
         let is_foreign = foreign_keys.iter().any(|key| key.starts_with(&tier_prefix(id)));
         if !is_foreign && deleted.iter().all(|tier| tier.id != id) {
             check_last_writer(remote, id).await?;

@@ -1,9 +1,11 @@
-//! Makes a read replica follow the catalog and the manifests of the log that owns the bucket.
+//! Makes a read replica follow the log that owns the bucket. It polls the *catalog*, which lists the topics, and each
+//! partition's *manifest*, which lists the uploaded records.
 //!
 //! A followed partition stores no records. It is an empty log at the end of its manifest, so all reads go to the store,
 //! where the outcome of every transaction is already recorded.
 //!
-//! A rehearsed restore follows only the log start offsets, because the owner deletes the objects below them.
+//! A *rehearsed restore* is a restored log that leaves the bucket to its owner. It follows only the log start offsets,
+//! because the owner deletes the objects below them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -116,6 +118,7 @@ impl BucketFollower {
             }
         }
         for &topic in followed.values() {
+            // Committed offsets under this name belong to an earlier topic.
             if image.topic_by_id(topic.id).is_none() {
                 self.groups.delete_offsets_for_topic(&topic.name)?;
             }

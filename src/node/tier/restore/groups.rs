@@ -35,6 +35,7 @@ pub(super) fn prepare_groups(
         let manifest = match restored.get(partition) {
             Some((topic_id, manifest)) if commit.applies_to(*topic_id) => manifest,
             _ => {
+                // The commit is for a partition that was not restored, or for an earlier topic of the same name.
                 events.push(replace(None));
                 continue;
             }
@@ -57,8 +58,9 @@ pub(super) fn prepare_groups(
     Ok(lowered_offsets)
 }
 
-/// Returns the position at which the records that a group has consumed stop being those of `manifest`, or `None` if the
-/// manifest has them all.
+/// Returns the position to which a group must go back, or `None` if `manifest` has all records that it has consumed. If
+/// the group has committed offset 120 and the uploads end at 100, it goes back to 100. It would otherwise skip the new
+/// records at 100..120.
 fn lower(committed: &OffsetAndMetadata, manifest: &Manifest) -> Option<OffsetAndMetadata> {
     // This is below the end if an earlier restore has lost the records, and others were uploaded in their place.
     let diverges_at = match committed.leader_epoch {

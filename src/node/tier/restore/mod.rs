@@ -1,12 +1,16 @@
 //! Creates a standalone log from the objects in a bucket.
 //!
+//! The bucket's *catalog* lists the topics, and each partition's *manifest* lists its uploaded records. A *takeover*
+//! makes the new log the bucket's owner. The other modes, a rehearsal and a read replica, never write to the bucket.
+//!
 //! 1. The catalog is read. Then the directory is locked and gets the file `restore.taffrail`, which prevents it from
 //!    being opened as a log.
 //! 2. The metadata log is written from the catalog, and each partition continues at the end of its manifest.
 //!    `__consumer_offsets` comes first, so that a running log cannot make it newer than the other partitions.
 //! 3. The committed offsets are lowered to the ends of their partitions.
 //! 4. Only now that all of this has worked does a takeover fence the old log: it raises the owner epoch in the catalog,
-//!    and claims every readable manifest. If one has changed meanwhile, it repeats the steps above.
+//!    and rewrites every readable manifest, so that the old log's next conditional write fails. If the old log has
+//!    changed any of them meanwhile, the restore repeats the steps above.
 //! 5. Once everything is durable, `restore.taffrail` is removed.
 //!
 //! No node runs meanwhile, so no background task sees an incomplete log. A repeated restore starts over. One
@@ -112,6 +116,7 @@ impl Restore<'_> {
                 match self.source.take_over(&catalog, &contents.points)? {
                     Takeover::Complete => {}
                     Takeover::CatalogChanged => continue,
+                    // The old log is fenced now, so the manifests cannot change again.
                     Takeover::ManifestsChanged => {
                         drop(target);
                         target = self.empty_directory()?;
@@ -131,7 +136,9 @@ impl Restore<'_> {
     fn prepare(&self, catalog: &NewCatalog) -> Result<Option<(NewLog, Contents)>> {
         let target = self.empty_directory()?;
         let contents = self.fill(&target, &catalog.value)?;
-        // A deleted topic looks like damage, and a new one can have the output for the committed offsets.
+        // Start over if the old log has changed its topics meanwhile. The objects of a deleted topic would look like
+        // damage. A new topic may have records that a group produced before its restored commit, and that it would not
+        // produce again.
         if self.source.is_outdated(catalog)? {
             return Ok(None);
         }

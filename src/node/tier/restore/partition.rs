@@ -1,4 +1,8 @@
 //! Restores one partition from its current manifest, and finds its missing and corrupt objects.
+//!
+//! The *manifest* lists the partition's uploaded data objects, and keeps its older entries in separate *pages*. A
+//! compacted partition is downloaded in full, except by a read replica. Any other partition starts as an empty log at
+//! the manifest's end, and needs only the last object, which has the producer state.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -67,7 +71,8 @@ impl PartitionRestore<'_> {
             }
             Err(error) => {
                 damage.needed.push(self.unreadable(error, prefix.manifest_key(), None)?);
-                // Only a takeover can attach the store, which makes the earlier offsets readable again.
+                // A log that takes over the bucket can later rebuild the manifest with `Log::attach_store`, which makes
+                // the objects readable again. It must therefore continue after their offsets.
                 let end = if mode == RestoreMode::TakeOver { self.end_of_objects()? } else { Offset::ZERO };
                 self.restart_without_producers(Arc::new(Manifest { end, ..Manifest::default() }))?;
                 return Ok(None);
@@ -133,7 +138,8 @@ impl PartitionRestore<'_> {
 
     /// Returns the offset after all data objects. One that is corrupt counts as a single offset.
     fn end_of_objects(&self) -> Result<Offset> {
-        // The keys are sorted by their first offset, and only the objects of different claims overlap.
+        // The keys are sorted by their first offset. Objects overlap only if they have different claims, that is, if
+        // different writers of the manifest uploaded them. The last object of each claim is therefore enough.
         let mut last_by_claim = SortedMap::new();
         for id in self.source.bucket.list_data_objects(self.prefix)? {
             last_by_claim.insert(id.claim, id);

@@ -1,4 +1,8 @@
 //! Reads the catalog and the manifests for a restore, and takes them over. The old log may still be changing them.
+//!
+//! The *catalog* lists the topics, and each partition's *manifest* lists its uploaded records. A takeover raises the
+//! catalog's *owner epoch*, which counts the takeovers. It then *claims* each manifest: it writes the manifest with the
+//! new owner epoch, so that the old log can no longer change it.
 
 use super::{check_topics, try_in_parallel};
 use crate::error::{Error, Result, TierProblem};
@@ -20,7 +24,7 @@ pub(super) struct Source<'a> {
 
 /// The catalog from which the new log starts.
 pub(super) struct NewCatalog {
-    /// Its owner epoch is that of the new log, and its producer id and its leader epoch are the first ones there.
+    /// Has the owner epoch of the new log, and the first producer id and leader epoch that the new log uses.
     pub(super) value: Catalog,
     /// The version of the old log's catalog.
     replaces: ObjectVersion,
@@ -64,7 +68,7 @@ impl Source<'_> {
         Ok(catalog)
     }
 
-    /// Derives the new log's catalog from the bucket, without changing that.
+    /// Derives the new log's catalog from the old one and from the manifests. Does not write to the bucket.
     pub(super) fn new_catalog(&self, mode: RestoreMode) -> Result<NewCatalog> {
         let Stored { value: mut catalog, version } = self.read_catalog()?;
         let mut prefixes = Vec::new();
@@ -105,7 +109,8 @@ impl Source<'_> {
         Ok(NewCatalog { value: catalog, replaces: version })
     }
 
-    /// Returns `None` only if the partition has no objects at all. They would otherwise be swept.
+    /// Returns `None` only if the partition has no objects at all, and fails if it has objects but no manifest. The new
+    /// log would otherwise start with an empty manifest, and delete those objects as unused.
     pub(super) fn read_manifest(&self, prefix: PartitionPrefix) -> Result<Option<Stored<Manifest>>> {
         let detail = "the partition has objects, but its manifest does not exist";
         let if_lost = || self.bucket.raise(&prefix.manifest_key(), TierProblem::Missing, detail);

@@ -1,4 +1,8 @@
-//! Makes a leader the only writer of a manifest.
+//! Makes a leader the only writer of a *manifest*, the object that lists a partition's uploaded records.
+//!
+//! The leader *claims* the manifest by incrementing a counter in it. Every write of a manifest is conditional on the
+//! version that the writer last saw, so the previous leader's next write fails. The *catalog*, the bucket's list of
+//! topics, must list the partition first.
 
 use std::sync::Arc;
 
@@ -40,6 +44,8 @@ impl Claimable {
             return Err(fenced(&remote.bucket, prefix, writer, stored.value.writer));
         }
         let key = prefix.manifest_key();
+        // If `Log::attach_store` has given up lost records, the metadata has the claim number of the manifest that it
+        // wrote. A manifest with a lower number predates that loss.
         let claim_of_last_loss = write_marks::get(&gate.metadata.image(), &key);
         if claim_of_last_loss.is_some_and(|claim| stored.value.claim < claim) {
             let detail = "the manifest may list records that this log has given up since (attaching deletes them)";
@@ -57,8 +63,8 @@ impl Claimable {
         let remote = &gate.remote;
         let replacement = remote.replace_manifest(&remote.bucket, self.prefix, claimed.clone(), self.version).await?;
         let Replacement::Written(version) = replacement else { return Ok(None) };
-        // If the tier was deleted and swept meanwhile, no manifest has fenced this leader. It must not upload records
-        // there and then evict them.
+        // Check the catalog again. If the topic's objects were all deleted in the meantime, this write has merely
+        // created a new manifest. The leader must not upload records there, and then remove them from its disk.
         match gate.authorize_again(self.prefix).await? {
             Authorization::Granted { .. } => Ok(Some(Stored { value: claimed, version })),
             Authorization::Pending => Ok(None),

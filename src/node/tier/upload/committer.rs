@@ -1,4 +1,8 @@
 //! Commits uploaded objects and the log start offset to the manifest.
+//!
+//! The *manifest* is the object that lists a partition's uploaded records, and a *commit* is one write of it. The
+//! committer collects the changes for the next commit in a [`Draft`]. It runs for as long as this leader's *claim*
+//! lasts, that is, until another writer changes the manifest or the leader claims it again.
 
 use std::mem;
 use std::sync::Arc;
@@ -25,7 +29,7 @@ use crate::util::invariant::debug_invariant;
 use crate::util::mutants;
 use crate::util::sync::Mutex;
 
-/// Every commit writes the same object.
+/// Every commit overwrites the same object, so commits are spaced out unless a caller is waiting for the upload.
 const MIN_COMMIT_INTERVAL: Duration = WRITE_INTERVAL;
 
 /// Writes the manifest of one partition under one claim. Its methods fail only if the claim is lost.
@@ -33,6 +37,8 @@ pub(crate) struct Committer {
     led: Arc<LedPartition>,
     gate: Arc<CatalogGate>,
     objects: Arc<Mutex<ClaimObjects>>,
+    /// Holds back the commits of `__consumer_offsets` until the groups' output, the records that were produced before
+    /// the offsets, is uploaded too.
     output: OutputWait,
     draft: Draft,
     version: ObjectVersion,
@@ -99,7 +105,8 @@ impl Committer {
         if self.output.has_caught_up() { work.await } else { race(work, self.output.caught_up()).await }
     }
 
-    /// Checked only once per poll, because the work may leave these conditions unchanged.
+    /// Returns whether the partition needs the manifest again, or the manifest is worth replacing. The caller checks
+    /// this only after the node's next poll, because these conditions can stay true, and the loop would then spin.
     fn has_periodic_work(&self) -> bool {
         let partition = self.led.partition();
         let manifest = &self.draft.manifest;
@@ -112,7 +119,8 @@ impl Committer {
     fn has_changes(&self) -> bool {
         let has_expired_records = self.expired_end() > self.draft.manifest.log_start;
         let has_uploads = self.objects.lock().is_oldest_upload_finished();
-        // Committed offsets were uploaded before the records that their groups produced, which have now followed.
+        // The manifest warns that its groups' offsets may be ahead of their output. Once the output is uploaded,
+        // another commit must clear the warning.
         let has_obsolete_flag = self.draft.manifest.may_be_ahead_of_output && self.output.has_caught_up();
         (has_expired_records || has_uploads || has_obsolete_flag) && self.led.is_leading()
     }
@@ -135,7 +143,8 @@ impl Committer {
         self.output.notify_commit();
     }
 
-    /// Gives the partition an earlier leader's log start offset, and the oldest entries.
+    /// Gives the partition what its retention needs: the manifest's log start offset, which an earlier leader may have
+    /// advanced, and the first page, which lists the oldest objects.
     async fn prepare_retention(&mut self) -> Result<()> {
         let prefix = self.led.prefix;
         let log_start = self.draft.manifest.log_start;
@@ -210,7 +219,8 @@ impl Committer {
         loop {
             match self.gate.check_listed(self.led.prefix, catalog_gate::MAX_AGE).await {
                 Err(error) if !is_fault(&error) => self.led.back_off(Activity::Commit, &error, &mut backoff).await,
-                // A takeover includes these records if it has not claimed the manifest yet.
+                // A restored log has taken over the catalog. If it has not claimed this manifest yet, it will still
+                // include the records of this commit. Otherwise, the commit fails.
                 Err(Error::Tier { problem: TierProblem::Fenced, .. }) if self.only_adds_records() => return Ok(()),
                 result => return result,
             }

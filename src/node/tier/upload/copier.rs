@@ -1,4 +1,8 @@
 //! Decides when to cut a data object, and uploads it.
+//!
+//! Stable records wait until they fill an object, or until they are *due*: their upload interval has passed, or
+//! something is waiting for their upload. Several uploads can run at once. The copier does not list its objects in the
+//! partition's manifest, which is the committer's job.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -29,7 +33,7 @@ enum Event {
     RecordsWaiting(Range<Offset>),
 }
 
-/// Uploads the records of one partition under one claim.
+/// Uploads the records of one partition, for as long as this leader is the writer of its manifest.
 pub(crate) struct Copier {
     led: Arc<LedPartition>,
     resources: Arc<CopyResources>,
@@ -39,7 +43,8 @@ pub(crate) struct Copier {
     next: Offset,
     /// The records below this offset do not wait for their object to fill.
     due_end: Offset,
-    /// The offsets that were last found to be too few for an object.
+    /// The waiting offsets at the last time that they were too few to fill an object. They are not measured again until
+    /// they change.
     too_few: Range<Offset>,
     backlog: Backlog,
     next_size: ObjectSize,
@@ -99,6 +104,7 @@ impl Copier {
         self.next = start;
         self.next_size = ObjectSize::Small;
         let wanted = self.led.wanted_offsets();
+        // If the records no longer need an upload, no later success would clear the failure.
         if start.max(wanted.start) >= wanted.end {
             self.led.clear_failure(Activity::Upload);
         }
@@ -161,6 +167,7 @@ impl Copier {
         if self.next_size == ObjectSize::Small {
             config.object_bytes = config.object_bytes.div_ceil(SMALL_OBJECT_DIVISOR);
         }
+        // A slot is a permit to keep one object in memory.
         let slot = self.resources.slots.acquire().await;
         let reader = Arc::clone(&self.reader);
         let partition = self.led.partition().clone();
@@ -183,7 +190,8 @@ impl Copier {
         Ok(())
     }
 
-    /// Waits for the next poll or request, so that continuous appends do not keep the copier busy.
+    /// Waits for the node's next poll, which comes once a second, or for a request to upload. Continuous appends would
+    /// otherwise keep the copier busy.
     async fn pause(&self) {
         let count = self.led.poll_count();
         let has_new_request = || self.led.requested().end > self.due_end;

@@ -1,4 +1,7 @@
 //! The next version of a manifest. Performs no I/O.
+//!
+//! A manifest lists a partition's uploaded data objects. To stay small, it moves its older entries into *pages*, which
+//! are separate objects, and lists those instead. A *commit* writes the draft to the bucket.
 
 use std::sync::Arc;
 
@@ -70,6 +73,8 @@ impl Draft {
         }
     }
 
+    /// Removes the pages that end at or below `log_start`, and adds the expired objects of all pages to the garbage. If
+    /// a page has not been read, the keys of its objects are unknown, and only a listing of the bucket can find them.
     fn expire_pages(&mut self, log_start: Offset) {
         while let Some(&entry) = self.manifest.pages.first()
             && entry.id.start < log_start

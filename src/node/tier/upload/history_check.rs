@@ -1,6 +1,9 @@
-//! Checks, before a leader claims a manifest, that the uploaded records are those of its log.
+//! Checks that the uploaded records are those of the leader's log, before the leader *claims* the manifest that lists
+//! them, and so becomes its only writer.
 //!
-//! They differ if the log's directory is an old or second copy, or has lost records. That is recorded as a conflict.
+//! The records differ if the log's directory is an old or second copy, or has lost records. The check then records a
+//! *conflict*, a lasting note that the manifest contradicts this log. The conflict's [`Scope`] tells how much of the
+//! log is in doubt.
 
 use std::sync::Arc;
 
@@ -24,6 +27,7 @@ enum LastRecords {
     KnownToBeUploaded,
     /// They are not below the local log start offset, so they can be compared with the log.
     Comparable,
+    /// They have left the disk, although the log does not know of their upload.
     DeletedLocally,
 }
 
@@ -39,7 +43,8 @@ impl HistoryCheck<'_> {
         if contradiction.is_none() {
             contradiction = self.find_foreign_records().await?;
         }
-        // Any other leader has the history of its predecessors, and may merely have missed their last deletion.
+        // A leader in a cluster is exempt. It has the history of its predecessors, and may merely have missed their
+        // last deletion.
         if contradiction.is_none() && led.replica.is_standalone() {
             contradiction = self.unknown_deletion();
         }
@@ -48,6 +53,7 @@ impl HistoryCheck<'_> {
             let detail = format!("the manifest contradicts the log of {}: {contradiction}", led.partition().name());
             return Err(led.remote.bucket.raise(&led.prefix.manifest_key(), TierProblem::Diverged, detail));
         }
+        // The records could not be compared, so check who wrote the manifest instead.
         if self.last_records() == LastRecords::DeletedLocally {
             self.check_last_writer().await?;
         }
@@ -68,7 +74,8 @@ impl HistoryCheck<'_> {
     async fn find_contradiction(&self) -> Result<Option<String>> {
         let compared = Arc::clone(self.manifest);
         match self.led.with_partition(move |partition| partition.downloader().contradiction_with(&compared)).await {
-            // A standalone log may be unable to repair the batch, which need not hold back later ones.
+            // The local batch is corrupt, and a standalone log may never be able to repair it. That need not stop the
+            // upload of later batches, so check who wrote the manifest instead.
             Err(Error::Corrupt { .. }) if self.led.replica.is_standalone() => {
                 self.check_last_writer().await?;
                 Ok(None)
@@ -77,7 +84,9 @@ impl HistoryCheck<'_> {
         }
     }
 
-    /// Detects records that no predecessor can have uploaded, even if either side has deleted them since.
+    /// Detects uploads by another copy of the log, in the cases where the records cannot be compared because either
+    /// side has deleted them. An earlier leader of this log cannot have uploaded beyond the log end offset at which
+    /// this leader took over.
     async fn find_foreign_records(&self) -> Result<Option<String>> {
         let partition = self.led.partition();
         match self.last_records() {

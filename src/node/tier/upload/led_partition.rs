@@ -1,4 +1,7 @@
 //! A tiered partition that this node leads, with the progress of its uploads.
+//!
+//! In this file, offsets are *committed* once the partition's manifest, the object that lists its uploads, has been
+//! written with them.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -33,7 +36,8 @@ pub(crate) struct LedPartition {
 struct Progress {
     /// The log start offset and the tiered offset that the application waits for.
     requested: Range<Offset>,
-    /// The same offsets in the manifest, while this leader holds the claim and the manifest is not ahead of the output.
+    /// The log start offset and the end of the manifest. `None` unless this leader is the manifest's writer. Also
+    /// `None` while a manifest of `__consumer_offsets` may be ahead of the uploads of the other topics.
     committed: Option<Range<Offset>>,
     backlog: Backlog,
     failures: SortedMap<Activity, Failure>,
@@ -97,7 +101,7 @@ impl LedPartition {
         self.replica.check_leader(Some(self.epoch)).is_ok()
     }
 
-    /// Returns `true` if `image` has this tier, and no later leader epoch.
+    /// Returns `true` if the topic still has the same tier in `image`, and the partition has no later leader epoch.
     pub(crate) fn is_leader_in(&self, image: &MetadataImage) -> bool {
         let Some(topic) = image.topic(&self.partition().name().topic) else { return false };
         let partition = topic.partitions.get(self.prefix.partition as usize);

@@ -1,4 +1,8 @@
-//! What the leader of a tiered partition does: it claims the manifest, and then runs three tasks.
+//! What the leader of a tiered partition does.
+//!
+//! The *manifest* is the object that lists the partition's uploaded data objects. The leader's `Uploader` first
+//! *claims* it: it increments a counter in the manifest, and so becomes its only writer. The uploader then runs three
+//! tasks:
 //!
 //! | Task | Work |
 //! |---|---|
@@ -6,9 +10,11 @@
 //! | `Committer` | adds them to the manifest in order, and removes the expired ones |
 //! | `Sweeper` | deletes the objects that the manifest does not list |
 //!
-//! Every change to a manifest is conditional, so a leader that has been replaced can commit nothing once its successor
-//! has claimed it. An object that has left the manifest, or was not in it at a later claim, never enters it again.
-//! Deleting such an object is therefore safe at any time.
+//! Every write of a manifest is conditional on the version that the writer last saw. A replaced leader can therefore
+//! change nothing once its successor has claimed the manifest.
+//!
+//! An object that has been removed from the manifest never enters it again. Nor does an object that was still unlisted
+//! when a later claim was made. Deleting either kind is therefore safe at any time.
 //!
 //! `src/guide/design/tiering.md` explains the design.
 

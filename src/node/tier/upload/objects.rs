@@ -1,4 +1,8 @@
 //! Tracks the objects of one claim from their upload to their deletion.
+//!
+//! A *claim* is one period in which a leader is the only writer of a partition's manifest, the list of its uploaded
+//! objects. Claims are numbered from 1, and an object's id has the claim and a serial number. The *copier* uploads an
+//! object, the *committer* lists it in the manifest, and the *sweeper* deletes it once it is no longer listed.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -56,9 +60,11 @@ pub(crate) struct Garbage {
 pub(crate) struct ObjectsInUse {
     pub(crate) manifest: Arc<Manifest>,
     next_number: u64,
+    /// The serial numbers of the objects that are on their way into the manifest.
     uncommitted: SortedSet<u64>,
-    /// The key and the end offset of each abandoned upload. Its object may exist, and is the last intact copy if the
-    /// disk has failed since. It becomes garbage once the manifest reaches its end.
+    /// The key and the end offset of each upload that was given up, because it or an earlier one has failed. Its object
+    /// may exist, and is the last intact copy if the disk has failed since. It becomes garbage once the manifest
+    /// reaches its end.
     abandoned: Vec<(String, Offset)>,
 }
 
@@ -79,6 +85,7 @@ impl ObjectsInUse {
 
 impl ClaimObjects {
     pub(crate) fn new(manifest: Arc<Manifest>) -> Self {
+        // An earlier claim may have left objects that it never listed.
         let garbage = Garbage { keys: Vec::new(), needs_sweep: manifest.claim > 1 };
         let in_use = ObjectsInUse { manifest, next_number: 0, uncommitted: SortedSet::new(), abandoned: Vec::new() };
         Self { in_use, uploads: VecDeque::new(), garbage }

@@ -1,8 +1,12 @@
 //! Keeps the committed offsets in the bucket from running ahead of the records that were produced before them.
 //!
+//! Suppose that a group reads the offsets up to 100, produces its *output* to another topic, and commits 100. If the
+//! bucket had that commit but not the output, a restored group would resume at 100, and never produce the output again.
+//!
 //! The log does not know which partitions hold a group's output, so it waits for all of them. A *round* asks the leader
 //! of every partition whose uploads are enabled for its high watermark, and ends once all have uploaded that far. New
-//! objects of `__consumer_offsets` enter their manifest only after a round that started after they were read.
+//! objects of `__consumer_offsets` enter their manifest, the list of uploads that a restore reads, only after a round
+//! that started after they were read.
 //!
 //! The last stable offset would not do: output can follow another producer's open transaction, and a transaction's
 //! marker can reach `__consumer_offsets` first.
@@ -33,7 +37,7 @@ pub(crate) const MIN_UPLOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// so a stuck partition would otherwise fill the disk.
 const MAX_INTERVALS: u32 = 3;
 
-/// The state that a node's committers share with its [`RoundRunner`].
+/// The state that a node's [`RoundRunner`] shares with its *committers*, the tasks that write the manifests.
 #[derive(Default)]
 pub(crate) struct OutputBarrier {
     rounds: Mutex<Rounds>,
@@ -45,7 +49,7 @@ pub(crate) struct OutputBarrier {
 #[derive(Clone, Copy, Default)]
 struct Rounds {
     requested: u64,
-    /// The rounds up to this one start the uploads that they wait for.
+    /// The rounds up to this one are *urgent*: they ask the leaders to upload at once, and not at their next interval.
     urgent: u64,
     started: u64,
     finished: u64,
@@ -109,7 +113,8 @@ impl OutputWait {
         let round = self.barrier.request_round();
         self.round = Some(round);
         if self.awaited_round.is_some_and(|awaited| !self.barrier.has_finished(awaited)) {
-            // The output is still stuck, and the manifest says so already.
+            // An earlier wait has timed out, and its round is still running. Do not wait again, because the manifest
+            // already warns that it may be ahead of the output.
             self.barrier.make_urgent(round);
             return;
         }

@@ -1,11 +1,15 @@
-//! Writes data objects, so that partitions whose requests fail or hang cannot take the resources of the others.
+//! Writes data objects to the store, with the threads, memory and bandwidth that all partitions of a node share. A
+//! partition whose requests fail or hang must not use these up.
 //!
-//! An object needs a slot, because it is in memory during its upload. It does not keep the slot for long:
+//! Each partition has a *copier*, the task that cuts its log into objects. An object is in memory until its upload
+//! ends, so the copier first acquires a *slot*: one permit of a semaphore that has as many permits as there are copier
+//! threads. No object keeps its slot for long:
 //!
 //! - If the upload fails twice, the object is dropped. The copier starts over with one object that is small enough to
 //!   be retried without a slot.
-//! - A request that hangs cannot be cancelled, so its object moves to a separate allowance. Only while that is used up
-//!   does it keep its slot, until the store's client times out.
+//! - If the upload is still running after [`SLOT_TIME`], it is *overdue*. Its request cannot be cancelled, so its bytes
+//!   stay in memory. The object gives up its slot, and is charged to a separate memory budget for overdue uploads. Only
+//!   if that budget is used up does the object keep its slot, until the store's client times out.
 
 use std::num::NonZeroU64;
 use std::pin::pin;
@@ -29,19 +33,23 @@ use crate::util::sync::slots::{Slot, Slots};
 
 /// The time after which an upload is overdue, and should give up its slot.
 const SLOT_TIME: Duration = Duration::from_secs(2);
-/// The smallest allowance for overdue uploads. It is otherwise as large as the objects in all slots.
+/// The budget for overdue uploads is one full object for each slot, but at least this many bytes.
 const MIN_OVERDUE_BYTES: u64 = 16 << 20;
 
-/// The threads, memory, bandwidth and barrier that the uploaders of a node share.
+/// The resources that the uploads of all partitions on a node share.
 pub(crate) struct CopyResources {
+    /// Reads objects from the disk, and runs the requests of [`Self::put`].
     pub(super) pool: Arc<RequestPool>,
+    /// Bounds the memory for the objects that are being read or uploaded.
     pub(super) slots: Arc<Slots>,
     /// Bounds the memory for comparing large compacted partitions with their copies.
     pub(super) comparison_slots: Arc<Slots>,
+    /// Delays the upload of consumer groups' offsets until the records that were produced before them are uploaded.
     pub(crate) barrier: Arc<OutputBarrier>,
+    /// Runs the requests of [`Self::put_small`], so that repeated failures occupy no thread of `pool`.
     retry_pool: Arc<RequestPool>,
-    /// The unused part of the allowance for overdue uploads.
-    free_allowance: AtomicU64,
+    /// The unused part of the budget for overdue uploads.
+    free_overdue_bytes: AtomicU64,
     throttle: Mutex<Throttle>,
 }
 
@@ -54,7 +62,7 @@ impl CopyResources {
             comparison_slots: Slots::new(threads),
             barrier: Arc::default(),
             retry_pool: RequestPool::with_spare_threads(&remote.scheduler, "taffrail-retry", threads),
-            free_allowance: AtomicU64::new(MIN_OVERDUE_BYTES.max(threads as u64 * remote.config.object_bytes)),
+            free_overdue_bytes: AtomicU64::new(MIN_OVERDUE_BYTES.max(threads as u64 * remote.config.object_bytes)),
             throttle: Mutex::default(),
         }
     }
@@ -87,8 +95,8 @@ impl CopyResources {
         if let Some(state) = executor.timeout_at(due, &mut attempts).await {
             return state;
         }
-        let allowance = Allowance::take(&self.free_allowance, entry.bytes);
-        if allowance.is_some() {
+        let reservation = Reservation::take(&self.free_overdue_bytes, entry.bytes);
+        if reservation.is_some() {
             drop(slot);
         }
         attempts.await
@@ -123,20 +131,20 @@ fn put_request(
     move || bucket.create(&key, &parts)
 }
 
-/// Bytes that return to a counter when dropped.
-struct Allowance<'a> {
+/// Bytes that are taken from a budget, and return to it when this is dropped.
+struct Reservation<'a> {
     available: &'a AtomicU64,
     bytes: u64,
 }
 
-impl<'a> Allowance<'a> {
+impl<'a> Reservation<'a> {
     fn take(available: &'a AtomicU64, bytes: u64) -> Option<Self> {
         available.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(bytes)).ok()?;
         Some(Self { available, bytes })
     }
 }
 
-impl Drop for Allowance<'_> {
+impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         self.available.fetch_add(self.bytes, Ordering::Relaxed);
     }

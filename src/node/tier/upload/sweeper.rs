@@ -1,4 +1,12 @@
 //! Deletes the objects of a partition that its manifest does not list.
+//!
+//! The *manifest* lists the objects that are in use, and a *sweep* lists the bucket to find all others. An unlisted
+//! object can be the last intact copy of its records, so the sweeper waits in two cases:
+//!
+//! - The object may have *inherited* records, which were in the log when this leader became the manifest's writer, and
+//!   which the manifest does not list yet. Their only other copy is on the disk, which may be damaged.
+//! - The bucket has a *fault*, such as a missing or corrupt listed object, or a *conflict*, which means that it
+//!   contradicts the log.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,14 +22,14 @@ use crate::tiering::manifest_reader::{ManifestReader, manifest_gone, manifest_re
 use crate::types::{Offset, Timestamp};
 use crate::util::sync::Mutex;
 
-/// A write can take effect long after its writer has given up, so a sweep after each claim is not enough.
+/// A write can take effect long after its writer has given up, so one sweep by each new leader is not enough.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Deletes expired objects as soon as their removal is committed, and lists the partition daily to find any others.
 pub(crate) struct Sweeper {
     pub(crate) led: Arc<LedPartition>,
     pub(crate) objects: Arc<Mutex<ClaimObjects>>,
-    /// The end of the records that an earlier claim may have uploaded without committing them.
+    /// The end of the inherited records. An earlier writer of the manifest may have uploaded them without listing them.
     pub(crate) inherited_end: Offset,
 }
 
@@ -86,7 +94,8 @@ impl Sweeper {
     async fn find_offsets(&self, key: &str, stored: &[ObjectId]) -> Option<Range<Offset>> {
         let prefix = self.led.prefix;
         let id = self.data_id(key)?;
-        // Keys have no end offsets. The next upload of the claim starts at the end of this one, or else starts over.
+        // A key has only the first offset of its object. The writer's next object starts where this one ends, unless
+        // the writer went back after a failed upload. In that case, or if there is no next object, download this one.
         let is_next = |next: &&ObjectId| next.claim == id.claim && next.number.checked_sub(1) == Some(id.number);
         if let Some(next) = stored.iter().find(is_next)
             && id.start < next.start

@@ -1,4 +1,9 @@
 //! Claims the manifest of a partition, and runs the tasks that need the claim.
+//!
+//! The *manifest* is the object that lists the partition's uploaded records. To *claim* it, the leader increments a
+//! counter in it, which makes the next write of any earlier leader fail. Before that, the leader compares the manifest
+//! with its log. A node that has just started waits for these comparisons of all partitions before it writes to the
+//! bucket.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +40,8 @@ pub(crate) struct Uploader {
     /// The end of the records that the leader found in its log. They are uploaded at once, because frequent restarts or
     /// elections could otherwise keep the upload interval from ever passing.
     inherited_end: Offset,
-    /// From then on, a manifest that is ahead of the log is the work of another copy, and not a sign of local loss.
+    /// Whether the log has matched the manifest once. After that, a manifest that is ahead of the log was written by
+    /// another copy of the log, and is not a sign that this one has lost records.
     has_matched_manifest: bool,
     /// The manifest whose copy has been compared with the log for the next claim. A failed claim can be repeated
     /// without downloading that copy again.
@@ -45,6 +51,7 @@ pub(crate) struct Uploader {
 /// What a leader does with the objects that it has claimed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Plan {
+    /// Keep them, and upload the records that follow.
     Extend,
     /// Upload a compacted partition again.
     Replace,
@@ -71,7 +78,8 @@ impl Uploader {
             }
             self.led.back_off(Activity::Claim, &error, &mut backoff).await;
         };
-        // Never claim again, or two copies of a log would take turns. The error stays listed while it is repeated.
+        // Another writer has claimed the manifest. Never claim it back, or two copies of a log would take turns. Keep
+        // reporting the error, because a background error expires unless it is repeated.
         loop {
             self.led.back_off(Activity::Claim, &fenced, &mut backoff).await;
             let has_rival = self.is_rightful_writer().await;
@@ -89,8 +97,9 @@ impl Uploader {
         }
     }
 
-    /// Ends the comparison once any conflict is stored, unless it was the catalog that failed. The next failed claim
-    /// tries again.
+    /// Ends a comparison that has failed, after storing any conflict with the bucket in the metadata, where the waiting
+    /// nodes look for it. Does nothing if the catalog is unusable or the conflict cannot be stored. The next failed
+    /// claim then tries again.
     async fn end_failed_comparison(&self) {
         if !self.led.partition().tier().awaits_manifest() {
             return;
@@ -142,7 +151,8 @@ impl Uploader {
         if may_lack_tombstones || is_worth_replacing(led, manifest) { Ok(Plan::Replace) } else { Ok(Plan::Extend) }
     }
 
-    /// Keeps a standalone log from taking its own loss for a contradiction.
+    /// Downloads the records that a standalone log may have lost. Otherwise, the comparison would find that the
+    /// manifest is ahead of the log, and report a contradiction.
     async fn download_before_claim(&self, manifest: &Manifest) -> Result<()> {
         let partition = self.led.partition();
         let may_have_lost_end = !self.has_matched_manifest && partition.tiered_log().is_behind(manifest);
@@ -150,7 +160,7 @@ impl Uploader {
             return Ok(());
         }
         match self.led.remote.read_copy(partition, |local| local.downloader().download_missing()).await {
-            // The plan explains the contradiction.
+            // `Self::plan` runs next, and reports the contradiction in more detail.
             Err(Error::Tier { problem: TierProblem::Diverged, .. }) if !partition.dir().awaits_download() => Ok(()),
             result => result,
         }
