@@ -36,7 +36,8 @@ impl CreationMode {
         matches!(self, Self::Exact(_))
     }
 
-    /// Creates a file. `denied` is the result of [`restrict_entries`] for its directory.
+    /// Creates a file. `denied` holds the classes that [`restrict_entries`] has denied access to the entries of the
+    /// file's directory. Only [`Self::Inherited`] uses it.
     pub(crate) fn create_file(self, location: &Location, denied: Classes) -> io::Result<fs::File> {
         match self {
             Self::Inherited => location.create(denied.removed_from(inherited_mode(location)) & 0o666),
@@ -52,7 +53,7 @@ impl CreationMode {
     /// Like [`Self::create_file`], for a directory.
     pub(crate) fn create_directory(self, location: &Location, denied: Classes) -> io::Result<()> {
         match self {
-            Self::Inherited if location.is_inside_open_directory() => {
+            Self::Inherited if location.is_inside_locked_directory() => {
                 location.create_directory(denied.removed_from(inherited_mode(location)))
             }
             Self::Inherited => location.create_directory(0o700),
@@ -103,8 +104,8 @@ impl Classes {
         self.0 |= other.0;
     }
 
-    const fn remove(&mut self, other: Self) {
-        self.0 &= !other.0;
+    const fn except(self, other: Self) -> Self {
+        Self(self.0 & !other.0)
     }
 
     const fn have_permissions_in(self, mode: u32) -> bool {
@@ -117,16 +118,20 @@ impl Classes {
     }
 }
 
+/// Returns the mode of a new entry under [`CreationMode::Inherited`], before the umask applies.
 fn inherited_mode(location: &Location) -> u32 {
-    // If the parent cannot be inspected, creating an entry in it fails too. If it belongs to another user, as under
-    // `sudo`, that user must still be able to read the new file.
-    if location.is_inside_open_directory()
-        && let Ok(parent) = location.parent().status()
-        && parent.owner == rustix::process::geteuid().as_raw()
-    {
-        return Classes::lacking(Access::SearchDirectory, parent.mode).removed_from(0o777);
+    const UNRESTRICTED: u32 = 0o777;
+    if !location.is_inside_locked_directory() {
+        return UNRESTRICTED;
     }
-    0o777
+    // If the parent cannot be inspected, creating the entry fails too, and reports the error.
+    let Ok(parent) = location.parent().status() else { return UNRESTRICTED };
+    if parent.owner != rustix::process::geteuid().as_raw() {
+        // Under `sudo`, for example, the new entry belongs to root. The parent's owner can then read it only through
+        // the permissions of the group or others.
+        return UNRESTRICTED;
+    }
+    Classes::lacking(Access::SearchDirectory, parent.mode).removed_from(UNRESTRICTED)
 }
 
 fn private_mode(location: &Location) -> io::Result<u32> {
@@ -142,7 +147,8 @@ pub(crate) fn copy_permissions(copy: &fs::File, source: &fs::File) -> io::Result
     if copy.metadata()?.gid() != source.gid() {
         let changed = fchown(copy, None, Some(source.gid()));
         if changed.is_err() {
-            // With another group, both classes keep only what both had.
+            // A user may now be in the copy's group but not in the source's, or the reverse. The group and others
+            // therefore get only the permissions that both had: 0o664 becomes 0o644, and 0o640 becomes 0o600.
             let common = mode & (mode >> 3) & Classes::OTHERS.0;
             mode = Classes::GROUP_AND_OTHERS.removed_from(mode) | (common << 3) | common;
         }
@@ -166,7 +172,7 @@ fn deny_entries(directory: &Location, denied: Classes) -> io::Result<()> {
     let user = rustix::process::geteuid();
     for name in directory.names()? {
         let entry = directory.join(name);
-        // A link shares its permissions with a file that may belong to someone else.
+        // Skip hard and symbolic links. Changing their mode could also change a file outside this directory.
         if let Ok(status) = entry.status()
             && (status.is_directory || status.links == 1)
             && !entry.is_symlink()
@@ -178,31 +184,45 @@ fn deny_entries(directory: &Location, denied: Classes) -> io::Result<()> {
     Ok(())
 }
 
-/// Keeps the users who cannot read `source` from the entries of `directory`, whose own permissions stay. A source of
-/// `None` counts as private. Returns the classes that new entries must deny, which include `already_denied`.
+/// Denies the users who cannot read `source` access to the entries of `directory`, which is to hold a copy of `source`.
+/// The permissions of `directory` itself do not change. A source of `None` counts as readable only by its owner.
 ///
-/// A directory that is meant for its group keeps that group, because the user who supplied it has asked for that.
+/// Returns the classes that must get no access to new entries either. They include `already_denied`, which is the
+/// result of the previous call for this directory.
 pub(crate) fn restrict_entries(
     directory: &Location,
     source: Option<&Location>,
     already_denied: Classes,
 ) -> io::Result<Classes> {
     let status = directory.status()?;
-    let mut denied = match source {
+    let cannot_read_source = match source {
         Some(source) => classes_to_deny(directory, &status, source, &source.status()?)?,
         None => Classes::GROUP_AND_OTHERS,
     };
-    denied.remove(Classes::lacking(Access::SearchDirectory, status.mode));
-    // A directory that is open to everyone is merely the result of the usual umask.
-    let is_meant_for_group = status.mode & SET_GROUP_ID != 0 || !Classes::OTHERS.have_permissions_in(status.mode);
-    if is_meant_for_group {
-        denied.remove(Classes::GROUP);
-    }
+    let mut denied = cannot_read_source.except(exempt_classes(status.mode));
     denied.insert(already_denied);
     if denied != already_denied {
         deny_entries(directory, denied)?;
     }
     Ok(denied)
+}
+
+/// Returns the classes whose permissions [`restrict_entries`] leaves alone in a directory with `directory_mode`.
+fn exempt_classes(directory_mode: u32) -> Classes {
+    // A class that cannot search the directory cannot reach its entries anyway.
+    let mut exempt = Classes::lacking(Access::SearchDirectory, directory_mode);
+    if is_meant_for_group(directory_mode) {
+        exempt.insert(Classes::GROUP);
+    }
+    exempt
+}
+
+/// Returns whether the user who supplied a directory has chosen to leave access to its group: the directory has the
+/// set-group-id bit, or is closed to others, as with 0o750. The mode 0o755 shows no such choice, because it results
+/// from the usual umask.
+fn is_meant_for_group(directory_mode: u32) -> bool {
+    let is_closed_to_others = !Classes::OTHERS.have_permissions_in(directory_mode);
+    directory_mode & SET_GROUP_ID != 0 || is_closed_to_others
 }
 
 /// Fails if a hard link to `file`, which shares its permissions, would give access to a class in `denied`.
@@ -213,7 +233,8 @@ pub(crate) fn check_linkable(file: &Location, denied: Classes) -> io::Result<()>
     Ok(())
 }
 
-/// Implements [`Storage::restrict_access`](crate::storage::Storage::restrict_access).
+/// Denies the users who cannot read `source` access to `copy`, by changing the permissions of `copy` itself. Implements
+/// [`Storage::restrict_access`](crate::storage::Storage::restrict_access).
 pub(crate) fn restrict(copy: &Location, source: &Location) -> io::Result<()> {
     let source_status = source.status()?;
     let copy_status = copy.status()?;
@@ -222,10 +243,11 @@ pub(crate) fn restrict(copy: &Location, source: &Location) -> io::Result<()> {
         return Ok(());
     }
     copy.set_mode(denied.removed_from(copy_status.mode))?;
-    // Under `sudo`, the owner of a file must still be able to read its replacement.
+    // A copy of a file in the same directory is taken to be its replacement. Under `sudo`, the copy belongs to root, so
+    // the source's owner may just have lost access to it. Give the copy to that owner.
     let are_files = !source_status.is_directory && !copy_status.is_directory;
-    let is_foreign = copy_status.owner != source_status.owner && rustix::process::geteuid().is_root();
-    if are_files && is_foreign && copy.parent().id()? == source.parent().id()? {
+    let is_root_copying_for_user = copy_status.owner != source_status.owner && rustix::process::geteuid().is_root();
+    if are_files && is_root_copying_for_user && copy.parent().id()? == source.parent().id()? {
         fchown(copy.open_read_only()?, Some(source_status.owner), None)?;
     }
     Ok(())
@@ -242,6 +264,10 @@ fn classes_to_deny(
 
     // Also deny the users who cannot search a directory above the source. Skip the directories that are above the copy
     // too, because they already keep those users from reaching the copy.
+    //
+    // Ending the walk at the copy's directory only saves system calls: that directory and all higher ones are above the
+    // copy, and would be skipped. The shortcut is for the frequent case of a file that is copied within its directory,
+    // where the walk ends at its first step. The result does not depend on it.
     let are_files = !source_status.is_directory && !copy_status.is_directory;
     let copy_directory = if are_files { Some(copy.parent().id()?) } else { None };
     let is_above_copy = |id| ancestors(copy, copy_status, None).iter().any(|ancestor| ancestor.id == id);
@@ -282,7 +308,8 @@ fn denied_classes(access: Access, source: &Status, copy: &Status) -> Classes {
     }
 }
 
-/// Returns the directories above `location`, as far up as this process may search. Stops below `limit`.
+/// Returns the directories above `location`, nearest first, as far up as this process may search. If `limit` is one of
+/// them, it and all higher ones are omitted.
 fn ancestors(location: &Location, status: &Status, limit: Option<FileId>) -> Vec<Status> {
     let mut ancestors: Vec<Status> = Vec::new();
     let mut next = if status.is_directory { location.join("..") } else { location.parent() };

@@ -72,8 +72,9 @@ impl Location {
         Self { start: Some(Arc::clone(directory)), path: Path::new(".").join(path) }
     }
 
-    /// Returns whether the path starts at an open directory.
-    pub(crate) const fn is_inside_open_directory(&self) -> bool {
+    /// Returns whether the path starts at an open directory. The storage creates such a location only for a directory
+    /// that it has locked exclusively, such as a log directory.
+    pub(crate) const fn is_inside_locked_directory(&self) -> bool {
         self.start.is_some()
     }
 
@@ -211,8 +212,8 @@ impl Location {
                 names.push(PathBuf::from(name));
             }
         }
-        // A directory that was removed while it was open reads as empty.
-        if names.is_empty() && self.is_inside_open_directory() && self.is_removed()? {
+        // A locked directory stays reachable through its descriptor after it was removed, and then reads as empty.
+        if names.is_empty() && self.is_inside_locked_directory() && self.is_removed()? {
             return Err(removed_error());
         }
         Ok(names)

@@ -312,7 +312,8 @@ fn call<T>(path: &Path, operation: impl FnMut() -> io::Result<T>) -> io::Result<
     }
 }
 
-/// `error` must come from the thread's last call.
+/// Returns whether a call has failed because the file is deleted, but keeps its name while it is still open. `error`
+/// must come from the thread's last system call, because the check reads that call's status.
 fn is_delete_pending(error: &io::Error) -> bool {
     has_code(error, ERROR_DELETE_PENDING) || (has_code(error, ERROR_ACCESS_DENIED) && win32::was_delete_pending())
 }

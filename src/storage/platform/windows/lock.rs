@@ -3,8 +3,9 @@
 //! A file lock is mandatory: nobody else can read the locked bytes. It therefore covers one byte far past the end of
 //! the file, so that the holder's process id stays readable.
 //!
-//! A directory cannot be locked. Instead, a holder keeps an event whose name consists of the directory's id and the
-//! lock mode. It first creates its own event, and then looks for that of the other mode. If two conflicting attempts
+//! A directory cannot be locked. Instead, a holder keeps a named *event* open. This kernel object is never signalled,
+//! and serves only as a name that all processes see. The name consists of the directory's id and the lock mode. A
+//! holder first creates its own event, and then looks for the event of the other mode. If two conflicting attempts
 //! overlap, at least one of them therefore fails.
 
 use std::os::windows::io::OwnedHandle;
@@ -45,7 +46,7 @@ impl Lock {
         let exclusive = format!("{prefix}-exclusive");
         let shared = format!("{prefix}-shared");
         let own_name = if mode == LockMode::Exclusive { &exclusive } else { &shared };
-        // No event is named just `prefix`, but a sandbox denies access to every name.
+        // No event is named just `prefix`. If one seems to exist, a sandbox is denying access to every name.
         let is_sandboxed = || event_exists(&prefix);
         let (event, existed) = match win32::create_event(own_name) {
             Ok((event, existed)) => (Some(event), existed),
