@@ -1,4 +1,5 @@
-//! Helpers that list, create, remove, sync and lock directories, and attach the path to errors.
+//! Helpers that list, create, remove, sync and lock directories, and restrict their permissions. They call a
+//! [`Storage`], and attach the path to its errors.
 
 use std::io;
 use std::path::Path;
@@ -40,7 +41,8 @@ pub(crate) fn list_if_exists(storage: &dyn Storage, directory: &Path) -> Result<
     if_exists(storage.list(directory)).map_err(|error| Error::io("list", directory, error))
 }
 
-/// Lists a partition's directory. A missing one counts as empty, unless it is a link, whose target may come back.
+/// Lists a partition's directory. A missing directory counts as empty. A symbolic link without a target is an error
+/// instead, because the records may still exist, for example on a disk that is not mounted.
 pub(crate) fn list_partition(storage: &dyn Storage, directory: &Path) -> Result<Vec<DirEntry>> {
     if let Some(entries) = list_if_exists(storage, directory)? {
         return Ok(entries);
@@ -58,7 +60,8 @@ pub(crate) fn sync_directory(storage: &dyn Storage, directory: &Path) -> Result<
     storage.sync_directory(directory).map_err(|error| Error::io(Error::SYNC, directory, error))
 }
 
-/// Stores a value in `name`, the name of an empty file. Renames the file with the `previous` value, if there is one.
+/// Stores a value as the name of an empty file: renames the file `previous` to `name`, or creates the file `name` if
+/// there is no previous one.
 ///
 /// Unlike an overwrite, a rename cannot be torn and needs no free space. The caller must sync the directory.
 pub(crate) fn store_in_name(storage: &dyn Storage, directory: &Path, previous: Option<&str>, name: &str) -> Result<()> {
@@ -152,6 +155,7 @@ pub(crate) fn lock_unmanaged_partition(
     entries: &[DirEntry],
 ) -> Result<Box<dyn StorageLock>> {
     let contains = |name: &str| entries.iter().any(|entry| entry.name == name);
+    // Only a partition that was opened on its own has a lock file. A log removes that file when it takes over.
     let is_from_log = contains(partition_metadata::NAME) && !contains(LOCK_FILE_NAME);
     // Use `..` instead of `parent_of`. If `directory` is a symbolic link, the operating system follows it first, so
     // `..` is the log that really contains the partition.
@@ -163,7 +167,7 @@ pub(crate) fn lock_unmanaged_partition(
 /// own or in a log.
 pub(crate) fn lock_out_partition(storage: &dyn Storage, directory: &Path) -> Result<Vec<Box<dyn StorageLock>>> {
     let mut locks = vec![acquire_lock(storage, &directory.join(LOCK_FILE_NAME), LockMode::Shared)?];
-    // A log may have locked only its top directory.
+    // A log that is short of descriptors does not keep a lock on each partition, so lock the log's directory too.
     let is_from_log = storage.modified(&directory.join(partition_metadata::NAME)).is_ok();
     if is_from_log && let Some(parent) = parent_of(directory) {
         locks.extend(lock_if_log(storage, parent)?);
@@ -267,8 +271,10 @@ pub(crate) fn sync_ancestors(storage: &dyn Storage, directory: &Path) -> Result<
     sync_parent(storage, directory)?;
     let mut current = parent;
     while let Some(ancestor) = parent_of(current) {
-        // A higher ancestor may be inaccessible or support no sync, in which case its creator is responsible for it.
-        if let Err(error) = storage.sync_directory(ancestor)
+        // Report only a failing disk, or a lack of space or descriptors. A higher ancestor may also be inaccessible or
+        // support no sync. Whoever created the entry in it is then responsible for making that entry durable.
+        let synced = storage.sync_directory(ancestor);
+        if let Err(error) = synced
             && (is_media_error(&error) || is_out_of_space(&error) || is_out_of_descriptors(&error))
         {
             return Err(Error::io(Error::SYNC, ancestor, error));

@@ -1,7 +1,8 @@
 //! Keeps two partitions from sharing a directory on a file system that ignores case, as is usual on macOS and Windows.
 //!
-//! A new topic cannot differ from an existing one only in case. Such names still meet in logs that come from Kafka, and
-//! where a directory outlives its topic, as it does in a backup.
+//! A log rejects a new topic whose name differs from an existing one only in case, such as `Orders` and `orders`. Both
+//! names can still occur in a log that comes from Kafka. They can also occur if the directory of a deleted topic
+//! remains, as it does in a backup.
 
 use std::io;
 use std::path::Path;
@@ -21,6 +22,7 @@ pub(crate) struct DirectoryNames<'a> {
 impl<'a> DirectoryNames<'a> {
     /// Reads the names in `directory`, which must have a lock file.
     pub(crate) fn read(storage: &dyn Storage, directory: &'a Path) -> Result<Self> {
+        // The file `.lock` is also found as `.LOCK` if the file system ignores case.
         let ignores_case = file_exists(storage, &directory.join(LOCK_FILE_NAME.to_ascii_uppercase()))?;
         if !ignores_case {
             return Ok(Self { directory, names: None });

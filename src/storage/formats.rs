@@ -1,10 +1,14 @@
-//! The names and versions of taffrail's framed files, and the check that refuses the files of other releases.
+//! The names and versions of taffrail's framed files, and the check that refuses the files of other releases. A *frame*
+//! is a header with a checksum and a version, followed by the content.
 //!
 //! The check runs before anything in a directory changes. Without it, recovery would take a file that it does not
 //! understand for a lost one, and replace it.
 //!
-//! Only the types in `protocol::stored` have tags. Any other change to a file, even a new flag, needs a higher version.
-//! An empty file has no version, so a new field in its name needs a higher version of [`FLAGS`] or [`NODE`].
+//! A type that is declared with `protocol::stored` can gain a tagged field (KIP-482) without a new version. Any other
+//! change to a file, even a new flag, needs a higher version.
+//!
+//! Some values are stored in the name of an empty file, which has no version of its own. To add a field to such a name,
+//! raise the version of [`FLAGS`] or [`NODE`], so that earlier releases refuse the directory.
 
 use std::path::Path;
 
@@ -83,7 +87,10 @@ impl FramedFile {
         Self { first_frame_bytes: Some(framed::HEADER_BYTES + content_bytes), ..self }
     }
 
-    /// Reads the first frame, unless its header has the expected version. Most files are thus not read completely.
+    /// Fails with [`Error::UnsupportedVersion`] if the file's first frame is intact and has another version.
+    ///
+    /// If the header has the expected version, the rest of the file is not read. Otherwise, the frame's checksum tells
+    /// whether the file comes from another release or is corrupt.
     fn check_version(self, storage: &dyn Storage, path: &Path) -> Result<()> {
         let read_error = |error| Error::io("read", path, error);
         let file = storage.open_read_only(path).map_err(read_error)?;

@@ -93,6 +93,7 @@ impl Extent {
 
     /// Marks all bytes below `end` as loaned. Returns `false` if they are not all stable.
     fn try_lend(&self, end: u64) -> bool {
+        // Only the second check is needed for safety. This one keeps a refused loan from raising `loaned_end`.
         if end > self.stable_end.load(Ordering::Acquire) {
             return false;
         }

@@ -86,8 +86,9 @@ impl FileMap {
         let start = self.clamp_to_map(range.start);
         let end = self.clamp_to_map(range.end);
         if start < end {
-            // A failure is harmless: the pages only stay resident. SAFETY: the range is within the map. The map is
-            // shared and backed by a file, so the next access maps the same bytes again, and loans see no change.
+            // A failure is harmless: the pages only stay resident.
+            // SAFETY: the range is within the map. The map is shared and backed by a file, so the next access maps the
+            // same bytes again, and loans see no change.
             let _ = unsafe { self.raw.unchecked_advise_range(memmap2::UncheckedAdvice::DontNeed, start, end - start) };
         }
     }
@@ -420,8 +421,8 @@ static FINISHED_FORKS: AtomicU64 = AtomicU64::new(0);
 /// A child's value is one more than its parent's.
 static FORK_DEPTH: AtomicU64 = AtomicU64::new(0);
 
-/// A point in time from which calls to `fork` are noticed. Unlike a [`ForkDetector`], this also works in the parent,
-/// and is cheap enough to create for each descriptor.
+/// A snapshot of the process's fork counters, which later tells whether there has been a `fork`. Unlike a
+/// [`ForkDetector`], this also works in the parent, and is cheap enough to create for each descriptor.
 #[derive(Clone, Copy)]
 pub(super) struct ForkMark {
     finished_forks: u64,
@@ -444,6 +445,7 @@ impl ForkMark {
 
     /// Returns whether another process may have a copy of the values that were created after the mark.
     pub(super) fn has_forked_since(self) -> bool {
+        // Comparing started with finished forks also counts a fork that was in progress when the mark was made.
         STARTED_FORKS.load(Ordering::SeqCst) != self.finished_forks
     }
 

@@ -39,6 +39,7 @@ impl<'a> Rewriter<'a> {
         if self.is_on_disk(position, bytes)? { Ok(()) } else { Err(error) }
     }
 
+    /// Returns whether the disk is known to hold `bytes`. This is always `false` until a write has found the disk full.
     fn is_on_disk(&self, position: u64, bytes: &[u8]) -> io::Result<bool> {
         let Some(file) = &self.on_disk else { return Ok(false) };
         Ok(file.read(position..position + bytes.len() as u64)? == bytes)

@@ -1,7 +1,7 @@
 //! Reads files that may have blocks which the disk cannot read.
 //!
-//! Every function here repeats a failed read, and checks that the file is otherwise accessible. Neither a single
-//! failure nor a storage that fails altogether passes for a bad block.
+//! Bytes count as unreadable only if reading them fails twice, while the file's length can still be read. A single
+//! failure, or a storage on which every call fails, is thus not mistaken for a bad block.
 
 use std::io;
 use std::ops::Range;
@@ -62,9 +62,12 @@ pub(crate) fn read_ahead(file: &dyn StorageFile, range: Range<u64>, needed: u64)
     }
 }
 
+/// Continues [`read_ahead`] after its read has failed. Reads the first `needed` bytes again, and then one block at a
+/// time until a read fails.
 #[cold]
 fn read_prefix(file: &dyn StorageFile, range: Range<u64>, needed: u64) -> io::Result<Bytes> {
     let needed_end = range.end.min(range.start + needed);
+    // If this fails too, the whole storage is failing, and the error is not marked as a bad block.
     let file_len = file.len()?;
     let mut prefix = match file.read(range.start..needed_end) {
         Err(error) if is_media_error(&error) => return Err(io::Error::new(error.kind(), BadBlock(error))),

@@ -72,6 +72,9 @@ pub(crate) fn write_and_rename(storage: &dyn Storage, path: &Path, bytes: &[u8])
 }
 
 /// Returns `true` if the file is known to be unchanged after an atomic replacement has failed with `error`.
+///
+/// That is so if the replacement lacked disk space, descriptors or memory. A failed sync of the directory never counts,
+/// because that sync comes after the rename.
 pub(crate) fn left_unchanged(error: &Error) -> bool {
     matches!(error, Error::Io { operation, .. } if *operation != Error::SYNC)
         && (error.is_disk_full() || error.is_shortage())
@@ -93,6 +96,7 @@ pub(crate) fn skip_if_disk_full(result: Result<()>) -> Result<bool> {
     }
 }
 
+/// Writes and syncs a new file at `path`, which no more users can read than can read the file at `replaced`.
 fn write_temporary(
     storage: &dyn Storage,
     path: &Path,
@@ -279,6 +283,7 @@ fn parse_entries<T, const N: usize>(
 
     let Some(count) = lines.next() else { return Ok(Vec::new()) };
     let count = parse_number::<usize>(count.trim()).map_err(|message| malformed_line(2, &message))?;
+    // An entry that was cut short could still parse, for example with the offset 10 instead of 1020.
     if !text.ends_with('\n') && count > 0 {
         return Err(malformed("the last line is truncated"));
     }

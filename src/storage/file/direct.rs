@@ -14,7 +14,8 @@ use crate::storage::mmap::AioContext;
 const BLOCK_BYTES: usize = 4096;
 
 thread_local! {
-    /// Kept between reads, because destroying a context takes tens of milliseconds.
+    /// The thread's context for asynchronous reads. It is kept between reads, because destroying a context takes tens
+    /// of milliseconds.
     static CONTEXT: Cell<Option<AioContext>> = const { Cell::new(None) };
 }
 
@@ -24,6 +25,8 @@ pub(super) fn read(file: &fs::File, position: u64, len: usize) -> io::Result<Opt
     if fcntl_setfl(file, OFlags::DIRECT).is_err() {
         return Ok(None);
     }
+    // Read whole blocks into an aligned part of a larger buffer. `skipped` counts the bytes of the first block that
+    // come before `position`, and `padding` the bytes of the buffer that come before its first aligned address.
     let skipped = usize::try_from(position % BLOCK_BYTES as u64).unwrap_or(0);
     let aligned_len = (skipped + len).next_multiple_of(BLOCK_BYTES);
     let mut buffer = super::allocate_buffer(aligned_len + BLOCK_BYTES)?;
@@ -53,6 +56,7 @@ fn read_blocks(file: &fs::File, blocks: &mut [u8], position: u64) -> rustix::io:
     });
     match result {
         Ok(Some(result)) => result,
+        // The system has refused a context, the context has failed, or the thread is exiting.
         Ok(None) | Err(_) => retry_on_intr(|| pread(file, &mut *blocks, position)),
     }
 }

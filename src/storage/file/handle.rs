@@ -22,7 +22,8 @@
 //! would through a descriptor that had stayed open.
 //!
 //! A file may be a hard or symbolic link to a file of another log, for example after `cp -al`. Before its first
-//! modification, a handle therefore replaces such a link with a copy. If the directory's sync then fails, a power loss
+//! modification, a handle therefore replaces such a link with a copy, which *unshares* the file. A handle also switches
+//! to a copy to change bytes that are loaned. If the directory's sync fails after either replacement, a power loss
 //! could bring the original back. Each later modification or sync repeats the directory's sync until it succeeds.
 //!
 //! Writes to a file that was removed or replaced would succeed, and be lost. A write therefore first checks that the
@@ -126,6 +127,7 @@ pub(super) struct FileHandle {
     file: RwLock<Option<Arc<fs::File>>>,
     /// The open file's place in the pool. Changed only under the write lock of `file`.
     registration: Mutex<Option<Arc<Registration>>>,
+    /// The current memory map and extent. Readers get the file's length here, without the `writer` lock.
     mmap_slot: MmapSlot<FileMap>,
     writer: Mutex<Writer>,
 }
@@ -186,6 +188,8 @@ impl Writer {
 
     /// Allocates the next 2 MiB on disk if growing to `len` takes the file past a multiple of that size. This is cheaper
     /// than letting writes reserve one block at a time. The truncation that removes the zeros frees the unused blocks.
+    ///
+    /// The first allocation starts at 2 MiB, so a smaller file gets none.
     #[cfg(target_os = "linux")]
     fn allocate_blocks(&self, len: u64) {
         const STEP_BYTES: u64 = 2 << 20;
@@ -240,8 +244,10 @@ impl FileIdentity {
         found.id == self.id && !self.is_older_than(found)
     }
 
-    /// A file that has reused the inode was created later. An earlier time says nothing: macOS and FreeBSD lower a
-    /// file's creation time when its modification time is set to an earlier one.
+    /// Returns whether `found` was created later than this file, and so is another file even if it has the same inode.
+    ///
+    /// An earlier creation time proves nothing: macOS and FreeBSD lower a file's creation time when its modification
+    /// time is set to an earlier one.
     fn is_older_than(&self, found: &FileInfo) -> bool {
         self.created.is_some() && self.created < found.created
     }
@@ -289,7 +295,8 @@ impl FileHandle {
     ) -> Arc<Self> {
         let OpenedFile { file, metadata, is_writable } = opened;
         let length = metadata.len;
-        // Linux reports that all pages are in memory if the process may not write the file.
+        // A mapped read must first ask Linux whether its pages are in memory. If the process may not write the file,
+        // Linux always answers yes, so a read-only file is not mapped.
         let maps_reads = methods.maps_reads && is_writable && capacity.max(length) >= MIN_MAPPED_BYTES;
         let extent = sync::Arc::new(Extent::new(length, length));
         let file = Arc::new(file);
@@ -381,11 +388,11 @@ impl FileHandle {
             location.identity.id = metadata.id;
         }
         if !location.identity.matches(&metadata) {
-            // The file of this handle is gone, just as if nothing had taken its place.
+            // Another file is at the path. Report `NotFound`, as for a file that was only removed.
             return Err(file_replaced_error(io::ErrorKind::NotFound));
         }
         if metadata.len < self.mmap_slot.length() {
-            // A write must notice the truncation.
+            // The file was truncated while it was closed. Make the next write check the path, and so fail.
             self.next_path_check.store(0, Ordering::Relaxed);
         }
         let file = Arc::new(file);
@@ -394,8 +401,11 @@ impl FileHandle {
         Ok(file)
     }
 
-    /// Returns whether this file is closed, and `file` is the same one with a new inode number. The length stands in
-    /// for that number.
+    /// Returns whether this handle's file is closed, and the newly opened `file` is the same file with a new inode
+    /// number.
+    ///
+    /// File systems such as FAT store no inode numbers, so the number can change while a file is closed. On those, a
+    /// file counts as the same if it has the expected length and was not created later.
     fn is_renumbered(&self, location: &FileLocation, file: &fs::File, metadata: &FileInfo) -> bool {
         self.file.read().is_none()
             && metadata.len == self.mmap_slot.length()
@@ -463,8 +473,10 @@ impl FileHandle {
         }
     }
 
-    /// Returns the memory map, creating a new one if necessary. Returns `None` if the file cannot be mapped.
+    /// Returns the memory map, creating a new one if necessary. Returns `None` if the file cannot be mapped, or if
+    /// another thread holds the `writer` lock.
     fn get_or_map(&self, request: MapRequest) -> io::Result<Option<sync::Arc<Mapping<FileMap>>>> {
+        // Reopen the file if the pool has closed it.
         self.descriptor()?;
         let Some(mut writer) = self.writer.try_lock() else { return Ok(None) };
         let previous = self.mmap_slot.map();
@@ -488,6 +500,8 @@ impl FileHandle {
             return None;
         }
         writer.file = Some(Arc::clone(&file));
+        // The range lock must last as long as the map. Where the map itself does not keep the lock, the map must keep
+        // the descriptor open, which counts towards the pool's limit.
         let mut lock_holder: Option<Box<dyn Send + Sync>> = None;
         if !system::map_keeps_locks(&file) {
             let slot = self.pool.reserve_for_lock()?;
@@ -570,6 +584,7 @@ impl FileHandle {
         super::direct::read(&file, position, len).ok()?
     }
 
+    /// Gives `writer` a descriptor, and syncs the directory if that is still due after a switch to a copy.
     fn ensure_writer_open(&self, writer: &mut Writer) -> io::Result<()> {
         self.touch();
         if writer.file.is_none() {
@@ -578,7 +593,7 @@ impl FileHandle {
         self.finish_replacement()
     }
 
-    /// Repeats the last step of [`Self::switch_to_copy`] if it has failed.
+    /// Syncs the directory if that last step of [`Self::switch_to_copy`] has failed.
     #[inline]
     fn finish_replacement(&self) -> io::Result<()> {
         if !self.needs_directory_sync.load(Ordering::Acquire) {
@@ -597,7 +612,8 @@ impl FileHandle {
         Ok(())
     }
 
-    /// Opens the file for a modification after its stable end, which must reach neither another path nor another map.
+    /// Opens the file for a modification after its stable end. Switches to a copy if the modification would also be
+    /// visible through a link at another path, or through the map of another descriptor.
     #[inline]
     fn prepare_modification(&self, writer: &mut Writer) -> io::Result<()> {
         self.ensure_writer_open(writer)?;
@@ -668,7 +684,7 @@ impl FileHandle {
 
     /// Prevents new loans on the bytes that are about to be overwritten. If a reader may already hold those bytes and
     /// the write would change them, switches to a copy of the file. The caller must restore the stable end, also after
-    /// an error. Otherwise, the next overwrite would pass for an append.
+    /// an error. Otherwise, the next write to those bytes would be treated as an append, and skip this check.
     #[cold]
     fn prepare_overwrite(&self, writer: &mut Writer, position: u64, slices: &[IoSlice<'_>]) -> io::Result<()> {
         writer.append_map = None;
@@ -725,8 +741,8 @@ impl FileHandle {
     ) -> io::Result<(fs::File, FileInfo, RangeLocks)> {
         let copy = retry_with_eviction(&self.pool, || copy_prefix(writer.file(), temporary, len))?;
         if self.is_dirty() {
-            // After a failed writeback, the copy may have been read from outdated blocks. Only the original can report
-            // that failure, which the owner's next sync then returns.
+            // If a writeback of the original has failed, the copy may have been read from outdated blocks. Only the
+            // original's descriptor can report that failure, so sync it now. The owner's next sync returns any error.
             self.sync_for_eviction();
         }
         if !platform::CAN_REPLACE_OPEN_FILES {
@@ -792,6 +808,7 @@ impl StorageFile for FileHandle {
     /// `fstat`, which would force Linux to update the file's timestamps on the next write.
     fn write_hint(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
         let slices = [IoSlice::new(bytes)];
+        // The code below neither checks this handle's loans nor updates the length. Use `write` if either is needed.
         if self.methods.maps_reads || position.saturating_add(bytes.len() as u64) > self.len()? {
             return self.write(position, &slices);
         }

@@ -25,14 +25,15 @@ pub(super) struct DirectoryLock {
     _registration: Option<Registration>,
     _file: Option<Lock>,
     _directory: Option<Lock>,
+    /// Counts the descriptor of a subdirectory's lock towards the limit on open files.
     _slot: Option<LockSlot>,
-    /// The directory, if this is an exclusive lock on the directory itself.
+    /// The directory's id, if [`Self::exclusive`] has locked the directory itself and not only its lock file.
     locked: Option<FileId>,
 }
 
 impl StorageLock for ProcessLocal<DirectoryLock> {
-    /// A copy of a whole disk has the same inode numbers. It is another device, or else it is on another machine, which
-    /// has another boot id.
+    /// A copy of the directory must get another id, but a copy of a whole disk has the same inode numbers. On the same
+    /// machine, the device number tells that copy from the original. On another machine, the boot id does.
     fn id(&self) -> Option<String> {
         let FileId { device, inode } = self.locked?;
         Some(format!("{}/{device}/{inode}", boot_id()?))
@@ -107,7 +108,7 @@ fn share_directory(location: &Location) -> io::Result<Option<Lock>> {
 /// Locks the lock file exclusively, and writes the process id to it.
 fn lock_file(location: &Location, mode: CreationMode) -> io::Result<Lock> {
     if location.is_symlink() {
-        // Such a copy changes whenever its original does.
+        // The directory is probably a copy made of symbolic links, whose files change whenever the originals do.
         let message = "it is a symbolic link, so the directory's files may belong to another log; copy them with \
                        `cp -aL` instead of linking to them";
         return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
@@ -119,7 +120,8 @@ fn lock_file(location: &Location, mode: CreationMode) -> io::Result<Lock> {
             continue; // the previous holder removed the file after we opened it
         }
         if file_info(&file)?.links > 1 {
-            // The file also belongs to a copy of the directory, which needs a lock of its own.
+            // The directory was copied with hard links, as by `cp -al`, so two directories share this lock file.
+            // Replace it with a new file, so that each directory can be locked on its own.
             location.remove()?;
             continue;
         }
@@ -146,7 +148,7 @@ fn write_process_id(file: &fs::File) -> io::Result<()> {
     let process_id = std::process::id().to_string();
     let written = file.set_len(0).and_then(|()| file.write_all_at(process_id.as_bytes(), 0));
     match written {
-        // Ignore a full disk, because the process id is only used in error messages.
+        // Ignore a full disk, because the lock works without the process id.
         Err(error) if is_out_of_space(&error) => Ok(()),
         result => result,
     }

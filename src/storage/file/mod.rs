@@ -235,17 +235,21 @@ impl FileStorage {
         platform::make_private(&self.resolver.resolve(directory)?)
     }
 
-    /// Implements [`Storage::restrict_access`]. A source of `None` counts as private.
+    /// Implements [`Storage::restrict_access`]. A source of `None` counts as readable only by its owner.
     ///
-    /// A locked directory may be one that the user has supplied, so only its entries are restricted.
+    /// If `copy` is a locked directory, the user may have supplied it, so it keeps its permissions. Its present and
+    /// future entries are restricted instead. With a [`file_mode`](Self::file_mode), the permissions of new entries are
+    /// fixed, so the directory itself must be restricted.
     pub(crate) fn restrict(&self, copy: &Path, source: Option<&Path>) -> io::Result<()> {
         let location = self.resolver.resolve(copy)?;
         let source = source.map(|source| self.resolver.resolve(source)).transpose()?;
-        if let Some(earlier) = self.resolver.denied_in(copy)
+        // `denied_in` returns `Some` only for a locked directory.
+        if let Some(already_denied) = self.resolver.denied_in(copy)
             && !self.creation_mode.is_exact()
         {
-            let restrict = || platform::restrict_entries(&location, source.as_ref(), earlier);
-            self.resolver.deny_in(copy, retry_with_eviction(&self.pool, restrict)?);
+            let restrict = || platform::restrict_entries(&location, source.as_ref(), already_denied);
+            let denied = retry_with_eviction(&self.pool, restrict)?;
+            self.resolver.deny_in(copy, denied);
             return Ok(());
         }
         match source {
@@ -484,8 +488,10 @@ fn retry_with_eviction<T>(pool: &DescriptorPool, mut open: impl FnMut() -> io::R
     }
 }
 
-/// Keeps a sync that has run from passing for one that lacked a descriptor. A file system in user space may fail a sync
-/// with any code.
+/// Converts the error of a sync that has run, so that it never has the code for too many open files.
+///
+/// Callers take that code to mean that the sync did not start, and can be repeated without losing data. However, a file
+/// system in user space may fail a sync with any code.
 fn failed_sync(error: io::Error) -> io::Error {
     if is_out_of_descriptors(&error) { io::Error::other(error) } else { error }
 }
@@ -541,7 +547,7 @@ fn write_coalesced(file: &fs::File, mut position: u64, slices: &[IoSlice<'_>]) -
 /// Writes a synced copy of the first `len` bytes of `file` to `target`.
 fn copy_prefix(file: &fs::File, target: &Location, len: u64) -> io::Result<(fs::File, FileInfo, RangeLocks)> {
     const BLOCK_BYTES: u64 = 256 << 10;
-    // A leftover of an interrupted copy may itself be a link by now.
+    // An interrupted copy may have left a file here. Do not reuse it, because it may have been linked to since.
     if target.has_entry() {
         target.remove()?;
     }

@@ -155,7 +155,7 @@ impl DescriptorPool {
         let open = self.open_count.fetch_add(1, Ordering::Relaxed) + 1;
         let enqueued_at = self.tick.fetch_add(1, Ordering::Relaxed) + 1;
         let mut queue = self.queue.lock();
-        // Most stale entries are from one brief read or write.
+        // Most stale entries are from a file that was opened for one brief read or write, and so are last in the queue.
         queue.pop_back_if(|entry| entry.is_stale());
         // Remove the other stale entries once they clearly outnumber the open files.
         if queue.len() > 2 * open + 64 {
@@ -207,6 +207,7 @@ impl DescriptorPool {
             let Some(file) = entry.file() else { continue };
             let last_used = file.last_used();
             let was_used_since_enqueued = last_used > entry.enqueued_at;
+            // A recently used file gets its second chance: like a busy one, it moves to the back of the queue.
             let result = if was_used_since_enqueued { CloseResult::Busy } else { file.try_close() };
             match result {
                 CloseResult::Closed => {

@@ -35,10 +35,13 @@ const fn mapped_range_from(position: u64) -> LockRange {
 
 /// The range locks of one descriptor, which must be passed to each method.
 pub(super) struct RangeLocks {
+    /// Whether the descriptor holds the lock on byte 0.
     is_writer: bool,
+    /// Whether the descriptor holds the lock on the bytes from 1 onwards.
     is_mapper: bool,
     /// The position from which no other descriptor has mapped the file or can do so, if one is known.
     unmapped_from: Option<u64>,
+    /// Tells whether the process has forked since this value was created, and whether this process is the child.
     created: ForkMark,
 }
 
@@ -91,6 +94,8 @@ impl RangeLocks {
     /// Returns whether the file may be mapped. If so, it has at least `len` bytes, and no other descriptor changes it
     /// until [`Self::release`].
     pub(super) fn try_lock_for_map(&mut self, file: &File, len: u64) -> bool {
+        // A forked child shares the descriptor's locks, so they cannot keep the parent from changing the child's mapped
+        // bytes. Never map in a child, or where forks cannot be detected.
         if self.created.is_inherited() || !ForkMark::is_supported() {
             return false;
         }
@@ -117,6 +122,7 @@ impl RangeLocks {
     /// Releases all locks but the one for the bytes below `loaned_end`. The descriptor must not write or lend again.
     pub(super) fn release(&self, file: &File, loaned_end: u64) {
         if self.created.is_inherited() {
+            // A forked child shares the descriptor, so unlocking would release the parent's locks.
             return;
         }
         if self.is_mapper {

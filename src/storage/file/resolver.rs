@@ -8,6 +8,9 @@
 //!   moved away is no longer part of its log, so the log must not access it at its new location.
 //!
 //! Paths reported back to the application keep their original form.
+//!
+//! For each locked directory, the resolver also remembers the classes of users (the group or others) that must get no
+//! access to new entries, because the directory holds a copy of data that they cannot read.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
@@ -120,15 +123,18 @@ fn locate_in_root(root: &Arc<Directory>, root_path: &Path, path: &Path) -> Locat
     Location::inside(root, relative)
 }
 
+/// Fails unless the directory at `subdirectory` is still the one that had `id` when it was locked.
 fn check_in_place(subdirectory: &Location, id: FileId) -> io::Result<()> {
     let current = subdirectory.id()?;
     if current == id {
         return Ok(());
     }
+    // On file systems that store no inode numbers, such as FAT, the same directory can get a new one.
     if subdirectory.open_directory().is_ok_and(|directory| system::may_have_renumbered(&directory, id, current)) {
         return Ok(());
     }
-    // Callers may take `NotFound` to mean that an optional file was never written, and `Other` to mean a bad block.
+    // The error must not be `NotFound`, which callers may take to mean that an optional file was never written. Nor may
+    // it be `Other`, which they may take to mean a bad block.
     Err(io::Error::new(
         io::ErrorKind::StaleNetworkFileHandle,
         "the partition's directory was replaced or unmounted while in use; put it back, and open the log again",

@@ -59,7 +59,8 @@ pub(super) struct SimulatedMachine {
     seed: u64,
     /// The number of reboots so far. It is part of the boot id.
     boot_count: u64,
-    /// Tells a copy of the disk from its original. It lists the number of each copy that led to this one.
+    /// Gives the locks on a copy of the disk other ids than those on the original. It is empty for the original, `[2]`
+    /// for its second copy, and `[2, 1]` for the first copy of that copy.
     lineage: Vec<u64>,
     /// The number of copies that were made of this disk.
     copy_count: u64,

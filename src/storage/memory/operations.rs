@@ -307,7 +307,8 @@ impl SimulatedMachine {
     fn write_partially(&mut self, inode: u64, change: &Change, range: &Range<u64>, fault: Fault) {
         let len = range.end - range.start;
         let mut parts = self.partially_written_ranges(fault, len);
-        // A write that lacks one bit looks like a complete write with a flipped bit, which recovery must report.
+        // If the omitted parts hold exactly one set bit, the result looks like a complete write with a flipped bit.
+        // Recovery would rightly report that as corruption, so write everything instead.
         if fault == Fault::Io && change.differs_in_one_bit_from(&parts) {
             parts = vec![0..len];
         }
@@ -361,6 +362,7 @@ impl SimulatedMachine {
         Ok(())
     }
 
+    /// Replaces the file with a copy if it has other hard links. Fault rules see this as a truncation of no bytes.
     pub(super) fn unshare(&mut self, handle: u64) -> io::Result<()> {
         self.finish_replacement(handle)?;
         let Handle { inode, path, .. } = self.use_handle(handle)?;

@@ -1,4 +1,5 @@
-//! The rules of Windows for open files, as on its strictest file systems.
+//! Simulates the rules of Windows for open files, as on its strictest file systems: an open file cannot be replaced,
+//! and a deleted file keeps its name until it is closed. The rules apply if `has_windows_rules` is set.
 
 use std::ffi::OsString;
 use std::io;
@@ -11,7 +12,8 @@ use super::normalize_path;
 use crate::storage::pending_removals::Volume;
 
 impl SimulatedMachine {
-    /// Fails if the rules apply, and the file at `path` is open through a handle other than `closing`.
+    /// Fails if the rules apply, and the file at `path` is open through a handle other than `closing`. That is
+    /// the handle that replaces its own file, which `FileStorage` would close first.
     pub(super) fn check_replaceable(&self, path: &str, closing: Option<u64>) -> io::Result<()> {
         if self.has_windows_rules && self.is_open(path, closing) {
             return Err(path_error(io::ErrorKind::PermissionDenied, "is open, so Windows cannot replace it", path));
@@ -19,7 +21,8 @@ impl SimulatedMachine {
         Ok(())
     }
 
-    /// Returns a handle to a lock file, if the rules apply and the file exists.
+    /// Opens a lock file, so that it counts as open while the lock is held. Returns `None` unless the rules apply and
+    /// the file exists.
     pub(super) fn hold_lock_file(&mut self, path: &str) -> Option<u64> {
         if !self.has_windows_rules {
             return None;
