@@ -1,4 +1,8 @@
 //! Tells jumps of the wall clock from the passing of time.
+//!
+//! A *jump* is a change of the wall clock by more than 10 seconds relative to the monotonic clock. It may be a mistake,
+//! so it is *confirmed* only after it has lasted for a while. Until then, the *trusted* time continues as if there had
+//! been no jump, and the true time is taken to lie between the trusted time and the wall clock.
 
 use std::time::Duration;
 
@@ -9,8 +13,9 @@ use crate::types::Timestamp;
 pub(crate) const MAX_DRIFT_MS: u64 = 10_000;
 /// A larger change forwards is confirmed, and takes effect, once it has lasted for this long.
 pub(crate) const JUMP_CONFIRMATION: Duration = Duration::from_hours(1);
-/// The same for a change backwards. Following a clock that is behind would turn its correction into a jump forwards,
-/// which expires records. Waiting costs little, because ages still grow with the monotonic clock.
+/// The same for a change backwards. The wait is longer, because trusting a clock that is wrongly behind is dangerous:
+/// its later correction would be a jump forwards, which expires records. Waiting costs little, because the ages of
+/// records still grow with the monotonic clock.
 const BACKWARD_JUMP_CONFIRMATION: Duration = Duration::from_hours(7 * 24);
 
 /// The range in which the true time lies.
@@ -75,7 +80,7 @@ pub(crate) struct ClockCheckpoint {
     pub(crate) trusted: Timestamp,
     /// The size of the unconfirmed jump, or zero.
     pub(crate) jump_ms: i64,
-    /// The time that the clock showed after that jump.
+    /// When that jump was first seen. If the wall clock has moved again since, this time has moved with it.
     pub(crate) jump_seen_at: Timestamp,
 }
 
@@ -85,7 +90,8 @@ impl JumpDetector {
         Self { trusted_skew: skew(now), latest_skew: skew(now), jump: None }
     }
 
-    /// Creates a detector that continues from `previous`, as if no time had passed between it and `opened_at`.
+    /// Creates a detector that continues from `previous`, as if no time had passed between it and `opened_at`. The
+    /// next reading therefore shows the time between the two runs as a jump forwards.
     pub(crate) fn resume(previous: ClockCheckpoint, opened_at: MonotonicTime, now: ClockReading) -> Self {
         let trusted_skew = skew(ClockReading::new(previous.trusted, opened_at));
         let lasted_ms = now.wall.0.saturating_sub(previous.jump_seen_at.0).max(0);
@@ -131,7 +137,9 @@ impl JumpDetector {
         let Some(UnconfirmedJump { started_at_ms, size_ms }) = self.jump else {
             return ClockCheckpoint { trusted, ..ClockCheckpoint::default() };
         };
-        // Later jumps count towards the time that this one has lasted only if they last themselves.
+        // `resume` subtracts this time from the wall clock to learn how long the jump has lasted. Suppose that the
+        // clock jumps forwards by another day, 10 minutes after the first jump. With the latest skew, the result is
+        // still 10 minutes. With the skew of the first jump, it would include that day, and confirm the jump at once.
         let jump_seen_at = Timestamp(self.latest_skew.saturating_add(started_at_ms));
         ClockCheckpoint { trusted, jump_ms: size_ms, jump_seen_at }
     }

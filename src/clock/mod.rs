@@ -58,11 +58,13 @@ impl ClockReading {
     }
 }
 
-/// Measures *running time*, which excludes pauses of the process. Whoever waits for others uses it, so that they are not
-/// blamed for time in which nobody listened to them. A lease that protects a guarantee must use the real clock instead.
+/// Measures *running time*, which excludes pauses of the process. It is for timeouts that decide whether another party
+/// has failed, such as a session timeout, because a paused process cannot receive heartbeats. A lease must expire even
+/// during a pause, so it uses the monotonic clock instead.
 ///
-/// The owner steps the clock regularly, and a longer gap counts as only one full step. A pause therefore still costs a
-/// little time, so that repeated pauses cannot postpone a deadline for ever.
+/// The owner calls [`step`](Self::step) regularly, and each step adds at most `max_step`. With a maximum of one second,
+/// a pause of a minute counts as one second. It counts as more than zero so that repeated pauses cannot postpone a
+/// deadline for ever.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SteppedClock {
     max_step: Duration,
@@ -81,7 +83,7 @@ impl SteppedClock {
         Self { max_step: interval.saturating_mul(2), ..self }
     }
 
-    /// Adds the time since the last step, up to a full step.
+    /// Adds the time since the last step, up to `max_step`.
     pub(crate) fn step(&mut self, now: MonotonicTime) {
         self.elapsed = self.elapsed_at(now);
         self.last_step = self.last_step.max(now);

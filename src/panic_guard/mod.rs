@@ -23,7 +23,8 @@ pub(crate) const PANICKED: &str = "the application's storage, object store, cloc
 
 type Listener = Box<dyn FnOnce(Error) + Send>;
 
-/// Records whether the application's code has panicked in a call from one log, or from one unmanaged partition.
+/// Records whether the application's code has panicked in a call from one log, or from one partition that is opened
+/// without a log.
 #[derive(Default)]
 pub(crate) struct PanicGuard {
     has_panicked: AtomicBool,

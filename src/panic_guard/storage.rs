@@ -1,8 +1,9 @@
 //! A storage that catches the panics of the application's storage.
 //!
-//! A call that has panicked returns an error. Unlike an ordinary error, that promises nothing about the call's effect:
-//! a rename may have happened, for example. Cleaning up after it could destroy data, so every later change fails too.
-//! The files thus stay as if the process had been killed at that moment, and the next open recovers them.
+//! A call that has panicked returns an error. Unlike an ordinary error, this one promises nothing about the call's
+//! effect: a rename may have happened, for example. If the caller then cleaned up as after a failed rename, it could
+//! destroy data. Every later call that would change a file therefore fails too. The files stay as if the process had
+//! been killed at that moment, and the next open recovers them.
 
 use std::fmt;
 use std::io::{self, IoSlice};
@@ -23,7 +24,7 @@ fn call<T>(guard: &PanicGuard, operation: impl FnOnce() -> io::Result<T>) -> io:
     guard.catch(operation).unwrap_or_else(|_| Err(panic_error()))
 }
 
-/// Like [`call`], but fails without making the call if there has been a panic.
+/// Like [`call`], for an operation that changes files. Fails without making the call if there has been a panic.
 #[inline]
 fn change<T>(guard: &PanicGuard, operation: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     check_no_panic(guard)?;
@@ -35,7 +36,8 @@ fn check_no_panic(guard: &PanicGuard) -> io::Result<()> {
     if guard.has_panicked() { Err(panic_error()) } else { Ok(()) }
 }
 
-/// An error of this kind is not retriable, and does not pass for a bad block or a missing file.
+/// Uses the kind `ReadOnlyFilesystem`, because callers neither retry it nor mistake it for a bad block or a missing
+/// file.
 #[cold]
 fn panic_error() -> io::Error {
     io::Error::new(io::ErrorKind::ReadOnlyFilesystem, PANICKED)
@@ -74,7 +76,8 @@ impl Storage for GuardedStorage {
     }
 
     fn create(&self, path: &Path, capacity: u64) -> io::Result<Arc<dyn StorageFile>> {
-        // A storage that unwraps its errors panics when a sync fails. The next open must learn of that failure.
+        // One file can be created even after a panic: the marker that tells the next recovery that a sync has failed.
+        // The panic may have been that failure, if the application's storage unwraps the result of its syncs.
         if !path.ends_with(SYNC_FAILED_FILE) {
             check_no_panic(&self.guard)?;
         }

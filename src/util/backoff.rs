@@ -36,7 +36,10 @@ impl Backoff {
         Self { initial, max, delay: initial, growth_divisor: 1 }
     }
 
-    /// Creates a backoff for a new leader that is about to be ready. It adds at most 5 ms and a quarter to the pause.
+    /// Creates a backoff for requests to a newly elected leader that is not ready yet.
+    ///
+    /// The delay starts at 5 ms and grows by a quarter, so it is at most 5 ms plus a quarter of the time waited so far.
+    /// If the leader is ready after 100 ms, the next retry follows within 30 ms.
     pub(crate) const fn after_election() -> Self {
         Self { growth_divisor: 4, ..Self::starting_at(INITIAL_ELECTION_DELAY) }
     }

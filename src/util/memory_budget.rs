@@ -16,9 +16,11 @@ impl MemoryBudget {
         Arc::new(Self { max_bytes, used_bytes: AtomicUsize::new(0) })
     }
 
-    /// Returns `None` if the budget is used up. The last reservation may exceed it.
+    /// Returns `None` if the budget is used up. While any of it is left, a reservation of any size succeeds, so the
+    /// last one may exceed the budget.
     pub(crate) fn reserve(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
         let used_before = self.used_bytes.fetch_add(bytes, Ordering::Relaxed);
+        // If the reservation is refused, dropping it subtracts the bytes again.
         let reservation = Reservation { budget: Arc::clone(self), bytes };
         if used_before < self.max_bytes { Some(reservation) } else { None }
     }

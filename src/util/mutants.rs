@@ -108,6 +108,10 @@ pub(crate) const CLUSTER_TRUSTS_STALE_EPOCH: &str = "cluster-trusts-stale-epoch"
 pub(crate) const CLUSTER_ELECTS_FIRST_REPORT: &str = "cluster-elects-first-report";
 /// A follower truncates committed records to match a leader that has lost them.
 pub(crate) const CLUSTER_TRUNCATES_COMMITTED: &str = "cluster-truncates-committed";
+
+// In tiered storage, a partition's *manifest* lists its uploaded objects. A leader *claims* the manifest by
+// incrementing a number in it, after which earlier leaders can no longer replace it.
+
 /// A leader replaces a manifest without checking that it still holds the claim.
 pub(crate) const CLUSTER_TIER_UNCONDITIONAL_COMMIT: &str = "cluster-tier-unconditional-commit";
 /// The keys of objects do not depend on the claim, so a late write can replace the object of a later leader.

@@ -362,17 +362,19 @@ pub(crate) struct Changes<'a, V> {
 }
 
 impl<K: Ord, V> SortedMap<K, Arc<V>> {
-    /// Compares the values by address, which is quick if the two maps share most of them. A value must belong to only
-    /// one key.
+    /// Returns how this map differs from `earlier`. Compares the values by address, which is quick if the two maps
+    /// share most of them. A value must belong to only one key.
     pub(crate) fn changes_since<'a>(&'a self, earlier: &'a Self) -> Changes<'a, V> {
         let mut changes = Changes { inserted: Vec::new(), removed: Vec::new() };
         let mut old_entries = earlier.iter().peekable();
         for (key, value) in self {
             let is_shared = |(_, old): &(&K, &Arc<V>)| Arc::ptr_eq(old, value);
+            // Both maps are in key order. The old entries up to `key` were removed or replaced, unless one has `value`.
             while let Some((_, old)) = old_entries.next_if(|entry| !is_shared(entry) && entry.0 <= key) {
                 changes.removed.push(old);
             }
-            if old_entries.next_if(is_shared).is_none() {
+            let unchanged = old_entries.next_if(is_shared);
+            if unchanged.is_none() {
                 changes.inserted.push(value);
             }
         }

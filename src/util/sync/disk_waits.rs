@@ -15,11 +15,14 @@ use std::time::Duration;
 
 use crate::util::collections::SortedMap;
 
-/// The mutexes that count as one.
+/// A set of mutexes that are treated as one. If any of them is held during a disk call, a wait for any of them counts
+/// as a wait for the disk.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum LockClass {
+    /// The mutexes that guard the type with this name.
     GuardedType(&'static str),
-    /// Used for small types, which unrelated mutexes share.
+    /// The mutexes that this source file locks, among those that guard a small type. Unrelated mutexes often guard the
+    /// same small type, such as `()`.
     LockingFile(&'static str),
 }
 
@@ -29,7 +32,8 @@ enum Cause {
     DiskCall,
 }
 
-/// Without optimization, this is much cheaper to read than a thread-local variable.
+/// The number of threads in [`find_disk_waits`]. It is checked before `IS_RECORDING`, because in an unoptimized build
+/// it is much cheaper to read than a thread-local variable.
 static RECORDING_THREADS: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
@@ -48,6 +52,7 @@ struct Recording {
 /// The thread that would run the current code in production.
 #[derive(Default)]
 struct Thread {
+    /// Whether the thread serves many partitions, and so must not wait for the disk.
     is_shared: bool,
     held: Vec<LockClass>,
 }
@@ -92,12 +97,12 @@ pub fn find_disk_waits(workload: impl Fn()) -> Vec<String> {
     waits.into_iter().map(describe).collect()
 }
 
-/// Runs work of a thread that serves many partitions.
+/// Runs work of a thread that serves many partitions. Its waits for the disk are reported.
 pub(crate) fn forbid<T>(work: impl FnOnce() -> T) -> T {
     if is_recording() { run_as(Thread { is_shared: true, held: Vec::new() }, work) } else { work() }
 }
 
-/// Runs work that has a thread to itself in production.
+/// Runs work that has a thread to itself in production, and so may wait for the disk.
 pub(crate) fn allow<T>(work: impl FnOnce() -> T) -> T {
     if is_recording() { run_as(Thread::default(), work) } else { work() }
 }

@@ -1,4 +1,7 @@
 //! Blocks threads until a condition on atomically published state holds.
+//!
+//! A *waiter* blocks on one [`Event`]. A thread that waits for several events instead blocks on its own [`Signal`], and
+//! registers that signal with each event. Such a registration is a *listener*.
 
 use std::time::Duration;
 

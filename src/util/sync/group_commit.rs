@@ -17,11 +17,14 @@
 //!   records are published.
 //! - After a failure, every wait for a target above the synced offset returns that error until [`GroupCommit::reset`].
 //!   A waiter whose target is already synced still succeeds, even if it led the failed sync.
-//! - A sync that lacks a descriptor has not failed in this sense. Only its leader gets the error.
+//! - If the process lacks the descriptors or memory to start a sync, nothing is lost, so no failure is recorded. Only
+//!   the leader gets that error, and the next waiter tries again.
 //! - The synced offset does not advance after a failure, because a successful sync of one file proves nothing about the
 //!   file that failed.
 //! - A truncation or reopen can happen during a sync. Each is a *reset*, and advances the reset count. Targets and sync
-//!   results with earlier reset counts stay valid only for the offsets that have not been truncated since.
+//!   results with earlier reset counts stay valid only for the offsets that have not been truncated since, which are
+//!   called *retained*. Suppose that the log is truncated to 6 during a sync up to 9. That sync then covers only the
+//!   offsets below 6. A waiter with the target 5 succeeds, and one with the target 8 fails.
 //! - If a reset happens during a sync, the leader still publishes the offsets that remain valid, so repeated
 //!   truncations cannot stall syncing. The owner of the `GroupCommit` holds a lock of its own during every reset. The
 //!   leader takes that lock to publish these offsets.
@@ -112,13 +115,13 @@ impl GroupCommit {
             state.syncing = true;
             let sync_reset_count = self.reset_count();
             drop(state);
-            let guard = PanicGuard { group_commit: self, reset_count: sync_reset_count };
+            let guard = FailOnPanic { group_commit: self, reset_count: sync_reset_count };
             let result = sync();
             // The sync did not panic, so the guard must not fail it.
             std::mem::forget(guard);
             state = self.state.lock();
-            // A reset happened during the sync. Publish only the offsets that it left unchanged.
             if self.reset_count() != sync_reset_count {
+                // A reset happened during the sync, and has cleared `syncing`. Publish only the retained offsets.
                 // A reset takes the caller's lock before `state`, so take them in the same order.
                 drop(state);
                 let reset_guard = lock_resets();
@@ -207,6 +210,7 @@ impl GroupCommit {
         let end = match result {
             Ok(end) => end,
             Err(error) => {
+                // A lack of descriptors or memory says nothing about the disk, so a later sync can still succeed.
                 if !error.is_shortage() {
                     state.record_failure(&error);
                 }
@@ -225,8 +229,8 @@ impl GroupCommit {
         self.synced_offset.fetch_max(end, Ordering::AcqRel);
     }
 
-    /// Records that another operation, such as a segment roll, synced all offsets below `end` in the current reset
-    /// count. Then calls `publish`, unless a failure is recorded.
+    /// Records that another operation, such as a segment roll, synced all offsets below `end`, and then calls
+    /// `publish`. Does nothing if a failure is recorded. There must have been no reset since `end` was read.
     pub(crate) fn mark_synced(&self, end: u64, publish: impl FnOnce()) {
         self.publish_synced(end, self.reset_count(), publish);
     }
@@ -302,12 +306,12 @@ impl State {
 }
 
 /// Fails the sync if its leader panics, so that the other waiters do not block forever.
-struct PanicGuard<'a> {
+struct FailOnPanic<'a> {
     group_commit: &'a GroupCommit,
     reset_count: u64,
 }
 
-impl Drop for PanicGuard<'_> {
+impl Drop for FailOnPanic<'_> {
     fn drop(&mut self) {
         let mut state = self.group_commit.state.lock();
         if self.group_commit.reset_count() == self.reset_count {

@@ -1,7 +1,13 @@
 //! Lets one thread wait for any of several events.
 //!
 //! The thread registers its [`Signal`] with each event, checks the state, and waits on the signal. A registration can
-//! have an id, which is a number that tells the thread which of the events fired.
+//! have an id, which is a number that tells the thread which of the events fired. A registration is called a
+//! *listener*.
+//!
+//! Some publishers check for listeners under a lock of their own, and skip the notification if they see none. They are
+//! certain to see a new listener only after its thread has acquired that lock once, which is called the *handshake*.
+//! The lock may be held during slow I/O, so the thread only tries it. Until that succeeds, the listener can miss a
+//! change, so [`Signal::wait`] returns after at most a millisecond, and the thread checks the state again.
 
 use std::fmt;
 use std::time::Duration;
@@ -40,7 +46,8 @@ impl Signal {
     pub(crate) fn wait(&self, timeout: Duration) -> bool {
         let handshakes = self.retry_handshakes();
         let mut raised = self.raised.lock();
-        // `raise` notifies after it has unlocked, so the previous wait may already have reset the flag that it set.
+        // `raise` sets the flag, unlocks, and then notifies. The previous wait may have reset the flag in between, so
+        // this wait can be notified and find no flag. It must then return `true`, because the timeout has not passed.
         let mut was_notified = false;
         if !*raised && !timeout.is_zero() {
             match handshakes {

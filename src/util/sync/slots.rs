@@ -1,4 +1,7 @@
-//! A fair semaphore for futures.
+//! A fair semaphore for futures. Its permits are called *slots*.
+//!
+//! Each caller takes a numbered ticket, and joins one queue. The first `count` tickets in the queue hold the slots, and
+//! the others wait.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -54,6 +57,8 @@ impl Drop for Slot {
         if let Ok(index) = tickets.binary_search_by_key(&self.ticket.number, |ticket| ticket.number) {
             tickets.remove(index);
         }
+        // If this ticket held a slot, the first waiter has moved up to this position. Otherwise, the ticket at this
+        // position held a slot already, and notifying it is harmless.
         let newest_holder = tickets.get(self.slots.count - 1).cloned();
         drop(tickets);
         if let Some(ticket) = newest_holder {
