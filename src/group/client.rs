@@ -8,6 +8,9 @@
 //! ones never block on another node. The others are for application threads, and give up after `api_timeout`.
 //! Those that can be one step of a longer call take the deadline of that call.
 //!
+//! An open consumer also has the client send periodic *keep-alives*, which keep its group's offsets from expiring while
+//! the group has no members. A keep-alive is an offset fetch for an empty list of partitions.
+//!
 //! Each time the scheduler runs the client, it handles, in order: leave requests from dropped consumers, heartbeats,
 //! keep-alives, and the local coordinator's writes and timers. Requests that have already arrived are therefore
 //! processed before any session or offset expires.
@@ -74,8 +77,9 @@ impl GroupClient {
         route: Box<dyn CoordinatorRoute>,
         coordinator: Arc<GroupCoordinator>,
     ) -> Arc<Self> {
-        // Several keep-alives fit in a grace period. They are sent even without a retention period, because the
-        // coordinator may be on a node with another configuration.
+        // A coordinator that has just loaded waits for a grace period before it expires offsets, so several keep-alives
+        // must fit in that period. They are sent even if this node has no retention period, because the coordinator may
+        // be on a node with another configuration.
         let grace_period = coordinator.offsets_retention().unwrap_or(Duration::MAX).min(MAX_GRACE_PERIOD);
         let interval = (grace_period / KEEP_ALIVES_PER_GRACE_PERIOD).max(MIN_KEEP_ALIVE_INTERVAL);
         Arc::new_cyclic(|this| Self {
@@ -464,8 +468,8 @@ impl ScheduledTask for GroupClient {
         if self.env.check_open().is_err() {
             return;
         }
-        // Check for stale metadata before sending anything. The coordinator has one shard per offsets partition. A
-        // request updates the metadata of only its own shard, but still makes `has_stale_metadata` return `false`.
+        // Check for stale metadata before sending anything. A request gives the new metadata only to its own shard, but
+        // `has_stale_metadata` returns `false` afterwards. The other shards would then miss the change.
         let topics_changed = self.coordinator.has_stale_metadata();
         self.send_pending_leaves();
         self.members().send_heartbeats(now.monotonic);

@@ -1,7 +1,8 @@
-//! Limits how many commits without a consumer a node sends at a time for one group.
+//! Limits how many calls of `Log::commit_offset` and `Log::commit_offset_async` a node runs at a time for one group.
+//! Each group has a fixed number of *slots*, like the permits of a semaphore, and a commit holds one until it ends.
 //!
-//! The requests of all groups share the executor, the links and the partitions of the offsets topic. A caller can start
-//! any number of futures, so the rest of a burst waits here, where it delays no other group.
+//! The requests of all groups share the executor, the connections between nodes and the partitions of the offsets
+//! topic. A caller can start any number of futures, so the rest of a burst waits here, where it delays no other group.
 
 use std::sync::{Arc, Weak};
 
@@ -9,7 +10,7 @@ use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 use crate::util::sync::slots::{Slot, Slots};
 
-/// This many commits share a sync and a round trip, and take a few milliseconds of CPU time.
+/// This many commits can share a sync and a round trip, and take a few milliseconds of CPU time.
 const SLOTS_PER_GROUP: usize = 256;
 
 #[derive(Default)]
@@ -31,8 +32,10 @@ impl CommitSlots {
 }
 
 struct GroupQueue {
-    /// Admits one commit at a time to `slots`. One sync frees many slots, and a new commit would otherwise take one of
-    /// them before the woken commits have run. Their older offsets would then overwrite its offset.
+    /// A single slot that lets only one commit at a time wait for `slots`, which keeps the commits in order.
+    ///
+    /// One sync frees many slots, and wakes the waiting commits. Without `turn`, a new commit of offset 20 could take a
+    /// slot before a woken commit of offset 10 has run. Offset 10 would then overwrite offset 20.
     turn: Arc<Slots>,
     slots: Arc<Slots>,
 }
@@ -40,7 +43,7 @@ struct GroupQueue {
 #[derive(Default)]
 struct Groups {
     queues: SortedMap<String, Weak<GroupQueue>>,
-    /// The idle groups are forgotten when there are this many groups, instead of on every call.
+    /// The length of `queues` at which the entries of groups without commits are next removed.
     cleanup_len: usize,
 }
 

@@ -66,6 +66,7 @@ impl CoordinatorRoute for LocalRoute {
     }
 
     fn local_group_count(&self, client: &GroupClient) -> Result<usize> {
+        // Only the totals are needed, so ask for the changes since the highest offset, which lists the fewest groups.
         let lists = client.list_partitions(Offset::MAX)?;
         Ok(lists.iter().map(|list| list.total).sum())
     }

@@ -58,7 +58,8 @@ impl ClientRequests<'_> {
         Ok(with_client_timeout(self.coordinator.runtime.executor(), reply))
     }
 
-    /// Calls `estimate` with the group's shard, or with an empty one if that is not loaded. It may change only caches.
+    /// Estimates memory use by calling `estimate` with the group's shard, or with an empty one if that is not loaded.
+    /// The shard is mutable only so that `estimate` can fill its caches.
     pub(crate) fn estimate<T>(self, group: &str, estimate: impl FnOnce(&mut GroupCoordinatorShard) -> T) -> T {
         let mut context = self.coordinator.runtime.context_for(group).map(|context| context.lock());
         match context.as_mut().and_then(|context| context.inner.driver.shard_mut()) {

@@ -143,8 +143,8 @@ impl GroupContext {
         self.update_metadata(metadata, now)
     }
 
-    /// Gives a loaded shard the current topics unless it has them, and the configuration if it was just loaded. Returns
-    /// the topics.
+    /// Gives a loaded shard the current topics unless it has them, and the configuration if it was just loaded. After
+    /// the first load in a standalone log, also makes the members of the previous run leave. Returns the topics.
     pub(super) fn update_metadata(&mut self, metadata: &ShardMetadata, now: ClockReading) -> Arc<TopicsSnapshot> {
         // Refresh the topic cache even if the shard failed to load. Otherwise the scheduler would spin, because it runs
         // the coordinator again for as long as the cache is stale.
@@ -195,7 +195,8 @@ impl GroupContext {
         while driver.shard().is_some_and(|shard| shard.needs_tick_before(command, now.monotonic)) {
             driver.submit(now, Command::Tick, Responder::new(Completion::new()));
             if driver.has_waiting_marker() {
-                // The tick is queued behind the marker, and still runs before `command`.
+                // While a transaction marker waits to be written, the driver queues commands instead of running them,
+                // so this loop would never end. The queued tick still runs before `command`.
                 break;
             }
         }
@@ -234,7 +235,8 @@ impl GroupContext {
         }
         self.inner.poll_writes(now);
         if self.inner.driver.has_waiting_marker() {
-            // The timers would stay due, so each call would queue their commands again.
+            // While a transaction marker waits to be written, the driver queues commands instead of running them. The
+            // timers would stay due, and each call would queue their commands again.
             return;
         }
         // Like other commands, timers act on uncommitted state, so they need not wait for writes in flight.

@@ -1,4 +1,5 @@
-//! Logs the progress of rebalances, and the members that groups are waiting for.
+//! Logs the progress of rebalances, and the members that groups are waiting for. The events here are debug messages,
+//! not the events of the state machine.
 
 use std::time::Duration;
 

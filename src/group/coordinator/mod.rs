@@ -172,6 +172,9 @@ impl GroupCoordinator {
     /// elected after this node's leadership was last confirmed, and waits a full session timeout before it removes a
     /// member. The session is therefore limited to end one session timeout after that confirmation.
     ///
+    /// For example, if the session timeout is 45 s and the leadership was confirmed 2 s before the heartbeat arrived,
+    /// the response grants 43 s.
+    ///
     /// Fails if the limited session would already have ended. Also shortens the heartbeat interval to fit the new
     /// timeout. During a rebalance, the interval is at most `FAST_HEARTBEAT_INTERVAL`.
     fn limit_session_timeout(
@@ -218,8 +221,9 @@ impl GroupCoordinator {
         self.runtime.complete(context, &responder).await?.into_group_list()
     }
 
-    /// Makes the members whose process `restart` proves to have ended leave their groups, in one partition of the
-    /// offsets topic. Waits until that is committed.
+    /// Makes the members that ran in an earlier process of a restarted node leave their groups, if `restart` proves
+    /// that this process has ended. Covers one partition of the offsets topic, and waits until the leaves are
+    /// committed.
     pub(crate) async fn release_members(&self, partition: u32, restart: &Restart) -> Result<()> {
         let requests = {
             let context = self.runtime.context_at(partition)?.lock();
@@ -333,8 +337,8 @@ impl GroupCoordinator {
         }
     }
 
-    /// Submits a marker to the group shard that owns the partition. Returns `None` if no group shard owns it. In a
-    /// standalone log, the responder already has its result.
+    /// Submits a transaction marker to the group shard that owns the partition. Returns `None` if no group shard owns
+    /// it. In a standalone log, the responder already has its result.
     pub(crate) fn submit_marker(
         &self,
         name: &TopicPartition,
@@ -415,9 +419,11 @@ pub(crate) struct GroupRequest {
     pub(crate) topic_ids: Vec<TopicId>,
     /// Set if the offsets are part of a transaction.
     pub(crate) transactional_id: Option<String>,
-    /// The leader epoch that the sender expects the group's offsets partition to have. Without this check, a request
-    /// that the sender has abandoned could arrive after this node was elected again, and overwrite what another
-    /// coordinator accepted in between.
+    /// The leader epoch that the sender expects the group's offsets partition to have.
+    ///
+    /// Suppose that a commit is delayed, and the sender gives up on it. Another node becomes the coordinator and
+    /// accepts a newer commit, and then this node is elected again. Without the epoch, the delayed commit could now
+    /// overwrite the newer one.
     pub(crate) coordinator_epoch: Option<LeaderEpoch>,
     /// Set for a Kafka client's transactional commit. The request fails with
     /// [`Error::ConcurrentTransactions`] if a marker may have ended the transaction since its verification.

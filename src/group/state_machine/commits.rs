@@ -38,6 +38,8 @@ pub(super) fn commit(
         },
     }
     check_offsets(group, &offsets)?;
+    // If an administrator has reset the offsets of partitions that this member still owns, its commit must not undo the
+    // reset. Drop the offsets of those partitions, and accept the rest.
     if let Some(reset) = member.and_then(|member| reset_partitions(state, group, member)) {
         let topics = known_topics(state, group)?;
         offsets.retain(|(name, _)| !topics.id(&name.topic).is_some_and(|id| reset.contains(id, name.partition)));
@@ -83,7 +85,8 @@ pub(super) fn create_group(
     Ok((events, Reply::Done))
 }
 
-/// This needs no member identity, because it cannot undo anything that a member has committed.
+/// Stores the offsets of those partitions that have none. This needs no member identity, because it cannot overwrite
+/// anything that a member has committed.
 pub(super) fn initialize_offsets(
     state: &GroupCoordinatorShard,
     now: ClockReading,
@@ -123,6 +126,8 @@ pub(super) fn reset(
     Ok((commit_events(state, now, group, offsets), Reply::Done))
 }
 
+/// Overwrites the offsets of a group that may have members, and makes the members revoke the affected partitions. The
+/// next owner of each partition then starts at the new offset.
 pub(super) fn reset_running(
     state: &GroupCoordinatorShard,
     now: ClockReading,

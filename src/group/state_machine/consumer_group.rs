@@ -172,7 +172,7 @@ impl ConsumerGroup {
     }
 
     /// Returns the member's assignment after one step towards its target, or `None` if nothing changes. `owned` holds
-    /// the partitions that the member has reported as its own, if it sent that list.
+    /// the partitions that the member has reported as its own. If it is `None`, the member releases nothing.
     pub(super) fn next_assignment(
         &self,
         member_id: &str,
@@ -195,9 +195,10 @@ impl ConsumerGroup {
 
     /// Returns the events that give a member the assignment `next`.
     ///
-    /// Each release advances the member's epoch, which cannot pass the group epoch. If the member has caught up and
-    /// still has partitions to release, the group epoch advances far enough for all of them. The other members then
-    /// change their epochs once, instead of once for each partition.
+    /// A member's epoch advances each time that it releases revoked partitions, and must not pass the group epoch. If
+    /// the member has reached the group epoch and still has partitions to release, the group epoch therefore advances
+    /// by one for each of them. For example, if both epochs are 5 and three partitions are left, the group epoch
+    /// becomes 8. The other members then change their epochs once, instead of three times.
     pub(super) fn assignment_events(&self, group: &str, member_id: &str, next: CurrentAssignment) -> Vec<Event> {
         let mut events = Vec::new();
         if let Some(member_epoch) = next.epoch()

@@ -1,7 +1,8 @@
 //! Expires committed offsets, and deletes groups that have neither members nor offsets.
 //!
-//! Nothing expires unless a retention period is configured. A group for which a topic holds records never expires, and
-//! nothing expires while a group is rebalancing or has pending transactional offsets.
+//! Nothing expires unless a retention period is configured. A group that is named in a topic's retention hold never
+//! expires, and nothing expires while a group is rebalancing or has pending transactional offsets. A periodic *check*
+//! (`Command::Expire`) applies the rules below to every offset.
 //!
 //! # The retention period
 //!
@@ -23,10 +24,11 @@
 //! # The grace period
 //!
 //! The retention period can end while the log is down, when no consumer can show that it is alive. An offset whose
-//! period has ended is therefore only *overdue*. It expires once the coordinator has run for the grace period.
+//! period has ended is therefore only *overdue*. It expires once the coordinator has run for the *grace period*, which
+//! is ten minutes, or the retention period if that is shorter.
 //!
-//! A process may never run for that long, so an overdue offset stores how much of the grace period it has had. If each
-//! run stores four minutes, for example, the offset expires in the third run.
+//! A process may never run for that long, so an overdue offset stores how much of the grace period it has had. For
+//! example, if each run of the process stores four minutes, the offset expires in the third run.
 
 use std::time::Duration;
 
@@ -40,13 +42,14 @@ use crate::clock::{ClockReading, MonotonicTime, WallBounds};
 use crate::protocol::round_down_to_millis;
 use crate::types::{Timestamp, TopicPartition};
 
-/// The grace period, unless the retention period is shorter. Kafka's first check comes as long after its start.
+/// The grace period, unless the retention period is shorter. A Kafka broker also runs for ten minutes before it first
+/// checks for expired offsets.
 pub(crate) const MAX_GRACE_PERIOD: Duration = Duration::from_secs(600);
 
 /// The time from a load until the second check. The intervals then double until the grace period has ended.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A smaller part of the grace period is not worth a write.
+/// An overdue offset is written again only if that stores at least this much more of its grace period.
 const MIN_STORED_GRACE: Duration = Duration::from_secs(15);
 const _: () =
     assert!(MIN_STORED_GRACE.as_millis() <= MIN_CHECK_INTERVAL.as_millis(), "the second check would store nothing");
@@ -63,9 +66,11 @@ enum Verdict {
 
 /// Decides which offsets have expired at one point in time.
 struct ExpiryCheck {
-    /// The latest time that it can be. It is stored as the time of a use.
+    /// The upper bound of the true time, which is uncertain after the wall clock has jumped. It is stored as the time
+    /// of a use, so that a retention period never starts too early.
     now: Timestamp,
-    /// How much earlier it can be. A period must have ended by then.
+    /// How much earlier than `now` the true time can be. An offset is overdue only if its period has ended by that
+    /// earlier time.
     uncertainty: Duration,
     /// The time since the coordinator was loaded.
     uptime: Duration,
@@ -92,11 +97,15 @@ impl ExpiryCheck {
         if self.now - self.uncertainty < due_at {
             return Verdict::Keep;
         }
-        // A stored grace does not count if the group was used afterwards, or if the clock was ahead at the time.
+        // Ignore a stored grace from before `due_at`, because the offset has been used since. Also ignore one from
+        // after `now`, because the clock was ahead when it was stored.
         let stored = committed.usage.grace.filter(|grace| (due_at..=self.now).contains(&grace.as_of));
         let stored = stored.unwrap_or(Grace { as_of: due_at, elapsed: Duration::ZERO });
+        // Of the time since `as_of`, count only the part in which this coordinator was running.
         let unstored = Duration::from_millis(self.now.0.abs_diff(stored.as_of.0)).min(self.uptime);
         let elapsed = stored.elapsed.saturating_add(unstored);
+        // The grace period is over once the runs add up to it. A coordinator that has itself run for that long deletes
+        // even an offset that has just become overdue, because the consumers have had time to renew it.
         if elapsed.max(self.uptime) >= grace_period(self.retention) {
             return Verdict::Delete;
         }
@@ -145,6 +154,7 @@ pub(super) fn keep_alive(state: &mut GroupCoordinatorShard, now: ClockReading, g
         }
     }
     if events.len() == MAX_RECORDS_PER_COMMAND {
+        // More offsets may need a renewal. Make `expire` run at once, and continue this keep-alive.
         let schedule = &mut state.transient.expiry;
         schedule.unfinished_keep_alives.insert(group.to_owned(), now.wall);
         schedule.next_check = schedule.next_check.min(now.monotonic);
@@ -152,8 +162,11 @@ pub(super) fn keep_alive(state: &mut GroupCoordinatorShard, now: ClockReading, g
     events
 }
 
-/// Returns the time as of which offsets expire. In a cluster, a late check uses the time at which it was due, because
-/// keep-alives could not arrive while the node was paused. A standalone log sends them before the check.
+/// Returns the time as of which offsets expire.
+///
+/// If the process was paused, the check runs late. In a cluster, the keep-alives of other nodes could not arrive during
+/// the pause, so the check uses the time at which it was due. A standalone log can use the current time, because it
+/// sends its consumers' keep-alives before it runs the check.
 fn check_time(state: &GroupCoordinatorShard, now: ClockReading) -> ClockReading {
     if !state.transient.is_in_cluster {
         return now;
@@ -167,11 +180,15 @@ fn uptime(state: &GroupCoordinatorShard, now: MonotonicTime) -> Duration {
     now.since(state.transient.incarnation.0.monotonic)
 }
 
+/// Returns the time until the next check. During the grace period, that is the uptime so far, so the intervals double.
+/// With the full grace period, the checks run 0, 30, 60, 120, 240, 480 and 600 seconds after the load.
 fn check_interval(uptime: Duration, retention: Duration) -> Duration {
     let remaining_grace = grace_period(retention).saturating_sub(uptime);
     if remaining_grace.is_zero() { EXPIRY_CHECK_INTERVAL } else { uptime.min(remaining_grace).max(MIN_CHECK_INTERVAL) }
 }
 
+/// Continues an unfinished keep-alive if there is one, and otherwise checks the groups. If the check needs more records
+/// than one command may write, the next command is due at once, and continues at the same group.
 pub(super) fn expire(state: &mut GroupCoordinatorShard, now: ClockReading) -> Vec<Event> {
     let Some(retention) = state.transient.config.offsets_retention else {
         state.transient.expiry.next_check = now.monotonic.after(EXPIRY_CHECK_INTERVAL);

@@ -9,6 +9,10 @@
 //!
 //! A handler returns events, and does not apply them. If one step depends on the events of another, they are *staged*:
 //! applied to a copy of the group. Only the session timers, which are not persisted, are changed directly.
+//!
+//! A *static* member has an instance id. It is *replaced* when another member joins with the same instance id. If it
+//! may still be reading, it stays in the group and keeps its partitions until it leaves or expires, but its heartbeats
+//! fail.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -164,7 +168,8 @@ fn handle_duplicate_join(
     if entry.consumer_group.is_replaced(member_id) {
         return Err(fenced_instance_error(group, member));
     }
-    // A retry is valid only if the member has made no progress since its join.
+    // A retry is valid only if the member has made no progress since its join: it is still at the first epoch that it
+    // was given, and owns nothing.
     let is_first_epoch = member
         .current
         .as_ref()
@@ -181,8 +186,11 @@ fn handle_duplicate_join(
     Ok((events, reply))
 }
 
-/// Returns the event that raises the stored session timeout to `session_timeout`, if it is shorter. A heartbeat that
-/// renews a session without storing the member's details needs this, so that the next coordinator honours the lease.
+/// Returns the event that raises the session timeout in the member's record to `session_timeout`, if it is shorter.
+///
+/// In a cluster, the coordinator lowers the stored timeout while a member is silent, and the next coordinator waits
+/// only for the stored time. A response lets the member read for a full session again, so the record must be raised
+/// first. A heartbeat that stores the member's details does that anyway, and the others call this function.
 fn extend_stored_session(
     group: &str,
     member_id: &str,
@@ -215,6 +223,7 @@ fn replace_static_member(
         init_assignment(staged, member_id, assigned);
         JoinOutcome { needs_rebalance, removed_member_id: Some(previous_id.to_owned()) }
     } else {
+        // The previous member may still be reading. It keeps its current assignment, and the new member waits for it.
         let group = staged.group_id();
         staged.push(Event::TargetAssignment { group, member_id: previous_id.to_owned(), partitions: None });
         inherit_target(staged, member_id, target);
@@ -230,7 +239,8 @@ fn inherit_target(staged: &mut StagedGroup, member_id: &str, target: PartitionSe
     }
 }
 
-/// Sets the assignment that a new member's first reconciliation step starts from.
+/// Sets the assignment that a new member's first reconciliation step starts from. This stages no event, because that
+/// step writes the member's current assignment.
 fn init_assignment(staged: &mut StagedGroup, member_id: &str, assigned: PartitionSet) {
     let current = Some(CurrentAssignment::initial(assigned));
     staged.apply_unrecorded(&Event::CurrentAssignment {
@@ -283,7 +293,8 @@ fn keep_alive(
     let owned = if is_report_trusted { Some(&report.owned) } else { None };
 
     let update = if sent_epoch == SentEpoch::Previous {
-        // Skip the reconciliation, so that the member cannot fall two epochs behind.
+        // The member has missed a response, and only its current and previous epochs are accepted. Skip the
+        // reconciliation, because another new epoch would fence the member if it missed this response too.
         let mut update = MemberUpdate::unchanged(member);
         update.events.extend(extend_stored_session(&group, &member_id, member, session_timeout));
         update
@@ -322,12 +333,15 @@ fn keep_alive(
     Ok((update.events, reply))
 }
 
-/// Returns the other members that get the topics which the pattern of `member_id` has just begun to match.
+/// Returns the other members whose subscriptions also get the topics that the pattern of `member_id` has just begun to
+/// match. These are the members that had the same subscription as `member_id`.
 ///
-/// Each Kafka client's pattern is matched at its own heartbeat. Without this, the first member to see a new topic would
-/// get all its partitions, only to give most of them up again. A member that may not describe the topic drops it at its
-/// next heartbeat, before it is assigned any of it. Only additions are passed on to the other members, so two members
-/// with different permissions cannot keep adding and removing the topic for each other.
+/// Each Kafka client's pattern is matched at its own heartbeat. If the matches were not shared, the first member to see
+/// a new topic would get all its partitions, only to give most of them up again.
+///
+/// A member that is not authorized to describe the topic drops it at its next heartbeat, before it is assigned any of
+/// its partitions. Only additions are shared, so two members with different permissions cannot keep adding and removing
+/// the topic for each other.
 pub(super) fn members_sharing_matches<'a>(
     group_id: &str,
     group: &'a ConsumerGroup,
@@ -417,6 +431,7 @@ fn leave(state: &mut GroupCoordinatorShard, now: ClockReading, request: &Heartbe
     let keeps_assignment =
         *intent == HeartbeatIntent::LeaveTemporarily && member.instance_id().is_some() && !is_replaced;
     if keeps_assignment && let Some(current) = &member.current {
+        // Ignore a repeated request.
         let Presence::Active(previous_epoch) = current.presence else { return Vec::new() };
         let reserved = CurrentAssignment {
             presence: Presence::TemporarilyLeft,
@@ -462,10 +477,12 @@ fn finish_heartbeat(
         // deadline must not precede the session deadline.
         let deadline = timers.session_deadline.max(elapsed + rebalance_timeout);
         let is_revoking = member.is_some_and(ConsumerGroupMember::is_revoking);
-        let starts_again = update.assignment_changed || report.revocation == Revocation::Draining;
+        // The member gets a new rebalance timeout if its assignment has changed, or if it is `Draining`: it has polled,
+        // but is still finishing the records of a revoked partition.
+        let restarts_deadline = update.assignment_changed || report.revocation == Revocation::Draining;
         if !is_revoking {
             timers.revocation_deadline = None;
-        } else if starts_again || timers.revocation_deadline.is_none() {
+        } else if restarts_deadline || timers.revocation_deadline.is_none() {
             timers.revocation_deadline = Some(deadline);
         }
     }

@@ -90,11 +90,14 @@ pub(crate) struct PendingRevocation {
     pub(crate) partitions: PartitionSet,
     /// The partitions whose offsets were reset, so that their unfinished records no longer matter.
     pub(crate) reset: PartitionSet,
-    /// The time until the group removes the member, unless a heartbeat gains it more.
+    /// The time until the group removes the member for not revoking. A later heartbeat can extend it.
     pub(crate) time_left: Duration,
 }
 
 /// Whether the coordinator's responses are known to reach a member.
+///
+/// If a member could send but not receive, its heartbeats would keep partitions that it cannot read. Before a cluster
+/// node sends an `Unconfirmed` heartbeat to another node, it therefore checks that responses arrive from there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Contact {
     Confirmed,
@@ -127,7 +130,8 @@ pub(crate) struct MemberStateMachine {
     offered: PartitionSet,
     /// The partitions that the latest response has revoked because their offsets were reset.
     reset: PartitionSet,
-    /// `Draining` if the last poll has kept any revoked partition.
+    /// `Draining` if the last poll has kept a revoked partition because the consumer was not ready to give it up. The
+    /// coordinator then restarts the time allowed for the revocation.
     revocation: Revocation,
     /// Caches `owned != offered`.
     has_pending_changes: bool,
@@ -289,8 +293,9 @@ impl MemberStateMachine {
         }
     }
 
-    /// Returns whether failing heartbeats keep the consumer from reading, and it must be told. A coordinator that is
-    /// moving, loading or unreachable gets `timeout` to recover.
+    /// Returns whether a poll must report failing heartbeats. That is the case if the member has no valid lease, and
+    /// either its heartbeats have failed for `timeout`, or the latest error may never end by itself. A coordinator that
+    /// is moving, loading or unreachable thus gets `timeout` to recover.
     pub(crate) fn has_failure(&self, now: MonotonicTime, timeout: Duration) -> bool {
         let Some(since) = self.unsuccessful_since else { return false };
         if self.has_valid_lease(now) {
@@ -580,7 +585,8 @@ impl MemberStateMachine {
         self.id = generate_member_id(&mut self.random);
         self.has_sent_id = false;
         self.state = State::Joining;
-        // A join can take longer than the heartbeats of the previous session were given.
+        // An unanswered heartbeat is retried after this interval. The previous session may have had a very short one,
+        // and a join can take longer than that.
         self.heartbeat_interval = INITIAL_HEARTBEAT_INTERVAL;
         self.next_heartbeat = now;
     }

@@ -36,10 +36,14 @@
 //! reading by the time it is removed. A disconnected member resumes reading after a successful heartbeat, which shows
 //! that its partitions were not reassigned.
 //!
-//! A member's record has a session timeout, which is never shorter than the rest of its lease. A new coordinator waits
-//! for that long. In a cluster, the coordinator lowers the stored timeout while the member is silent, and raises it
-//! again before it answers a heartbeat. There, the record also names the member's [`process`]. If that process is
-//! proven to have ended, nobody waits.
+//! A new coordinator does not know when the leases began. It therefore gives each member the session timeout in the
+//! member's record, or the configured one if the record has none. That timeout is never shorter than the rest of the
+//! lease.
+//!
+//! In a cluster, the coordinator lowers the stored timeout while the member sends no heartbeats, so that each change of
+//! coordinator does not give a dead member a full session. It raises the timeout again before it answers a heartbeat.
+//! The record also names the [`process`] that the member runs in. If a restarted node proves that this process has
+//! ended, the member leaves at once.
 //!
 //! # Time
 //!
@@ -67,9 +71,9 @@
 //! pending precedes the new offset in the log, and so cannot replace it.
 //!
 //! In a cluster, a coordinator can miss the deletion of a topic. Each offset therefore stores its topic id, and is
-//! ignored and deleted if the topic now has another id. A stored topic id that the coordinator does not know always
-//! belongs to a deleted topic, never to a new one, because a coordinator's metadata is never older than that of the
-//! coordinators before it.
+//! ignored and deleted if the topic now has another id. A coordinator's metadata is never older than that of the
+//! coordinators before it. So if it does not know a stored topic id, the topic was deleted, and cannot be a new one
+//! that it has yet to learn of.
 //!
 //! Unknown records are skipped and stay in the log.
 //!
@@ -183,7 +187,8 @@ pub(crate) enum Command {
     /// Fetches committed offsets. Returns [`Reply::Offsets`], omitting partitions that have none.
     FetchOffsets {
         group: String,
-        /// `None` selects all partitions. An empty list is the keep-alive of an open consumer.
+        /// `None` selects all partitions. An empty list fetches nothing, and is a *keep-alive*: an open consumer sends
+        /// it so that the offsets of a group without members do not expire.
         partitions: Option<Vec<TopicPartition>>,
         /// Whether to fail if a selected partition has a pending transactional offset.
         require_stable: bool,
@@ -322,6 +327,8 @@ impl StateMachine for GroupCoordinatorShard {
 
     fn decide(&mut self, now: ClockReading, command: Command) -> Decision<Event, Result<Reply>> {
         self.transient.clock.step(now.monotonic);
+        // If the wall clock has jumped, the true time is known only within bounds. Use the upper bound, so that a
+        // retention period that starts now cannot end early.
         let wall = self.transient.wall_bounds.map_or(now.wall, |bounds| bounds.latest);
         let now = ClockReading { wall, ..now };
         let producer = match &command {

@@ -61,7 +61,7 @@ impl OffsetCommit {
         Self { value, commit_timestamp, expire_timestamp: None, topic_id, usage: OffsetUsage::default() }
     }
 
-    /// Returns the time of the commit, or of the latest renewal.
+    /// Returns the time from which the offset's retention period counts: its latest renewal, or else its commit.
     pub(super) fn last_use(&self) -> Timestamp {
         self.usage.renewed_at.unwrap_or(self.commit_timestamp)
     }
@@ -72,10 +72,11 @@ impl OffsetCommit {
     }
 }
 
-/// What expiry has stored about an offset since its commit. See [`expire`](super::expire).
+/// The stored facts that decide when an offset expires. [`expire`](super::expire) has the rules.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct OffsetUsage {
-    /// `None` if the offset's uses have not been tracked.
+    /// The time of the latest *renewal*, which restarts the retention period of an offset that is still in use. `None`
+    /// if the offset's uses have not been tracked.
     pub(super) renewed_at: Option<Timestamp>,
     pub(super) grace: Option<Grace>,
 }
@@ -86,7 +87,8 @@ impl OffsetUsage {
     }
 }
 
-/// The part of its grace period that an overdue offset has had.
+/// An offset whose retention period has ended is deleted only after coordinators have run for a further *grace period*.
+/// They had run for `elapsed` of it at the time `as_of`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Grace {
     pub(super) as_of: Timestamp,

@@ -3,7 +3,8 @@
 //! A member that falls silent may still be reading, so the coordinator normally waits until its session expires. It
 //! need not wait if a later process of the same node proves that the member's process has ended.
 //!
-//! A registration alone is no proof, because the new process may run on a copy of the directory. There are two proofs:
+//! The registration of a new process with the controller is no proof. The new process may run on a copy of the log
+//! directory, while the old one still runs on the original. There are two proofs:
 //!
 //! - The new process holds the lock that the old one held.
 //! - The new process has found the file that the old one wrote when it shut down cleanly. A copy of that file is as
@@ -36,7 +37,8 @@ pub(crate) struct Restart {
 
 impl Restart {
     pub(crate) fn proves_end_of(&self, other: &NodeProcess) -> bool {
-        // The next holder of the lock registers only after `self.process` has ended, so it has a higher epoch.
+        // A delayed proof can arrive after a later process with the same lock has added members. That process
+        // registered after `self.process` had ended, so it has a higher epoch, and this comparison excludes it.
         let is_earlier = other.node == self.process.node && other.epoch < self.process.epoch;
         mutants::inject!(CLUSTER_RELEASES_RUNNING_MEMBER, return is_earlier);
         let held_same_lock = other.lock_id.is_some() && other.lock_id == self.process.lock_id;

@@ -98,7 +98,8 @@ pub(crate) struct MemberDetails {
     pub(crate) assignor: Option<Assignor>,
     /// Time allowed for revoking partitions (Kafka's `max.poll.interval.ms`).
     pub(crate) rebalance_timeout: Duration,
-    /// Requests a session timeout shorter than the coordinator's.
+    /// In a heartbeat, requests a session timeout shorter than the coordinator's. In the member's record, this is the
+    /// time that a new coordinator waits for a heartbeat. `None` stands for the coordinator's timeout.
     pub(crate) session_timeout: Option<Duration>,
     /// The process that the member runs in. `None` in a standalone log, and for a Kafka client.
     pub(crate) process: Option<NodeProcess>,
@@ -180,13 +181,13 @@ pub(crate) struct MemberReport {
 /// How a member gives up partitions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Revocation {
-    /// It releases each partition when that one's work has ended.
+    /// The member releases each revoked partition as soon as it has finished that partition's records.
     #[default]
     OneByOne,
-    /// Like `OneByOne`, and its last poll has left some work unfinished. The consumer has a deadline of its own for
-    /// that work, so the time allowed for the revocation starts again.
+    /// Like `OneByOne`, but the member's last poll has kept a revoked partition whose records are unfinished. The
+    /// consumer limits that wait itself, so the coordinator restarts the member's rebalance timeout.
     Draining,
-    /// It is a Kafka client, which releases all revoked partitions together.
+    /// The member is a Kafka client, which releases all revoked partitions together.
     AllAtOnce,
 }
 

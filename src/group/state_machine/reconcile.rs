@@ -4,9 +4,10 @@
 //! - Otherwise it moves to the target epoch and receives the target partitions that are free. It becomes `Unreleased`
 //!   if other members still hold some, and `Stable` if not.
 //!
-//! As in Kafka, an `Unrevoked` Kafka client stays as it is until it has revoked all those partitions. One of this
-//! crate's members can need minutes for a partition with a stuck record. It therefore releases each partition on its
-//! own, and receives new ones meanwhile.
+//! A member *releases* a partition by omitting it from the partitions that its heartbeat reports as owned. As in Kafka,
+//! an `Unrevoked` Kafka client stays as it is until it has released all the revoked partitions
+//! (`Revocation::AllAtOnce`). One of this crate's members can need minutes to finish a record of one partition. It
+//! therefore releases each partition separately, and receives new ones meanwhile.
 //!
 //! Each release advances the member's epoch, so that a delayed commit cannot overwrite the next owner's offsets.
 
@@ -40,7 +41,7 @@ pub(crate) enum Presence {
     TemporarilyLeft,
 }
 
-/// A member that holds up its group, or partitions that other members could read.
+/// A member that its group is waiting for. It delays a rebalance, or keeps partitions that other members could read.
 #[derive(Debug)]
 pub(crate) struct AwaitedMember {
     pub(crate) group: String,
@@ -139,18 +140,23 @@ impl CurrentAssignment {
         if self.is_reconciled_to(target.epoch) && self.assigned == *target.partitions {
             return None;
         }
+        // A Kafka client takes no further step until it has released everything that is pending revocation.
         if revocation == Revocation::AllAtOnce && !revocation.unreleased(&self.revoking, owned).is_empty() {
             return None;
         }
+        // The member must give up `leaving`. Of those partitions, it has yet to release `revoking`.
         let retained = self.assigned.intersection(target.partitions);
         let leaving = self.held().difference(&retained);
         let revoking = revocation.unreleased(&leaving, owned);
 
         let missing = target.partitions.difference(&retained);
         let mut granted = PartitionSet::default();
+        // A Kafka client receives new partitions only once it has nothing left to revoke.
         if revoking.is_empty() || revocation != Revocation::AllAtOnce {
-            // A partition that was reset returns only in a later step. A Kafka client that is just acquiring it would
-            // otherwise never see it go, and keep the old offset.
+            // A partition whose offset was reset is not granted again in the step that releases it. Suppose that a
+            // Kafka client is just acquiring the partition, and does not report it yet. That counts as a release. If
+            // the same response granted the partition again, the client would never see it go, and would keep the old
+            // offset.
             let candidates = missing.difference(&revoking).difference(&self.reset);
             granted = filter_free(&candidates);
             mutants::inject!(ASSIGNED_BEFORE_REVOKED, granted = candidates);
@@ -180,6 +186,7 @@ impl CurrentAssignment {
 
 impl Revocation {
     /// Returns those of the `leaving` partitions that a member has not released, given that it has reported `owned`.
+    /// With `AllAtOnce`, none counts as released until all are.
     fn unreleased(self, leaving: &PartitionSet, owned: Option<&PartitionSet>) -> PartitionSet {
         let Some(owned) = owned else { return leaving.clone() };
         if self == Self::AllAtOnce && leaving.intersects(owned) { leaving.clone() } else { leaving.intersection(owned) }

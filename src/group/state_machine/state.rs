@@ -83,7 +83,8 @@ pub(super) struct TransientState {
     pub(super) config: GroupConfig,
     /// Measures timeouts. It skips time during which the process was suspended or stalled.
     pub(super) clock: SteppedClock,
-    /// The range of the true time, if the runtime has set it. Otherwise, the time of each command is trusted.
+    /// The range in which the true wall-clock time lies, given that the system clock can jump. If `None`, the time that
+    /// comes with each command is trusted.
     pub(super) wall_bounds: Option<WallBounds>,
     /// Identifies this coordinator instance. Each load of the partition starts a new incarnation.
     pub(super) incarnation: Incarnation,
@@ -115,7 +116,9 @@ pub(super) struct ExpirySchedule {
     pub(super) next_check: MonotonicTime,
     /// The group at which an unfinished check continues. Empty if the next check starts at the first group.
     pub(super) next_group: String,
-    /// The time of each keep-alive that had more offsets to renew than one command can write, by group id.
+    /// The time of each keep-alive that is not fully stored yet, by group id. An open consumer sends keep-alives so
+    /// that its group's offsets are written again with the current time. That can take more records than one command
+    /// may write.
     pub(super) unfinished_keep_alives: SortedMap<String, Timestamp>,
 }
 
@@ -190,6 +193,7 @@ impl TransientState {
             self.departed.retain(|_, expires_at| *expires_at > elapsed);
         }
         if self.departed.len() >= MAX_DEPARTED_MEMBERS {
+            // The keys are hashes, so this forgets an arbitrary member.
             self.departed.pop_first();
         }
         self.departed.insert(departed_key(group, member_id), elapsed + 2 * self.config.session_timeout);
@@ -286,8 +290,9 @@ impl GroupCoordinatorShard {
         self.transient.topic_ids = TopicIds::Checked;
     }
 
-    /// Makes the coordinator store the topic id with each new offset. A restore from the object store needs that,
-    /// because it can find a recreated topic, but not the tombstones for the offsets of the deleted one.
+    /// Makes the coordinator store the topic id with each new offset, as tiered storage requires. Suppose that a topic
+    /// is deleted and created again. A restore from the object store can find the new topic, but not yet the tombstones
+    /// for the old topic's offsets. Only the ids then show that these offsets are outdated.
     pub(crate) const fn store_topic_ids(&mut self) {
         if matches!(self.transient.topic_ids, TopicIds::Omitted) {
             self.transient.topic_ids = TopicIds::Stored;
@@ -352,13 +357,15 @@ impl GroupCoordinatorShard {
         }
         let heartbeat_interval = self.transient.config.heartbeat_interval.min(timers.session_timeout / 3);
         let renewed_at = timers.session_deadline.saturating_sub(timers.session_timeout);
+        // A running member sends a heartbeat in every interval, so report one that has been silent for two.
         if self.transient.clock.elapsed() > renewed_at + 2 * heartbeat_interval {
             return Some((AwaitedAction::Heartbeat, timers.session_deadline));
         }
         Some((AwaitedAction::Revoke, timers.revocation_deadline?))
     }
 
-    /// Returns the members whose process `restart` proves to have ended, as `(group id, member id)`.
+    /// Returns the members that ran in an earlier process of a restarted node, if `restart` proves that this process
+    /// has ended. Each is a `(group id, member id)`.
     pub(crate) fn ended_members(&self, restart: &Restart) -> Vec<(&String, &String)> {
         let mut ended = Vec::new();
         for (group_id, group) in &self.groups {
@@ -482,7 +489,9 @@ impl GroupCoordinatorShard {
         self.start_unconfirmed_sessions();
     }
 
-    /// Starts the stored session of each member that has sent no heartbeat since the coordinator was loaded.
+    /// Sets the deadlines of each member that has sent no heartbeat since the coordinator was loaded. Such a member may
+    /// still be reading under the previous coordinator's lease, so it gets the session timeout from its record, or else
+    /// the configured one.
     fn start_unconfirmed_sessions(&mut self) {
         let transient = &mut self.transient;
         let elapsed = transient.clock.elapsed();

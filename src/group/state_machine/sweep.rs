@@ -1,12 +1,15 @@
 //! The group coordinator's background work.
 //!
-//! - A *tick* runs periodically. It removes the members that have missed a deadline, and stores how much of their
-//!   sessions the silent members have left.
+//! - A *tick* runs periodically. It removes the members that have missed a deadline, and fires the timers of classic
+//!   groups. In a cluster, it also stores how much of its session each *silent* member has left. A member is silent if
+//!   its heartbeats have stopped.
 //! - A *sweep* follows a change of the topic metadata. It deletes the offsets of deleted topics, and starts a rebalance
 //!   in the groups whose subscribed partitions have changed.
 //!
-//! Each function returns the events to write. One command writes a limited number of them, so a large sweep continues
-//! in the following ticks.
+//! Both return the events to write. One command writes a limited number of them, so a large sweep continues in the
+//! following ticks.
+//!
+//! This module also decides when the next tick and the next check for expired offsets are due.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,8 +35,8 @@ const MIN_TICK_INTERVAL: Duration = Duration::from_millis(20);
 /// The number of records that removing a member writes.
 const TOMBSTONES_PER_MEMBER: usize = 3;
 
-/// How often the rest of a silent member's session is stored. A running member of a cluster sends two heartbeats in
-/// that time.
+/// How often the rest of a silent member's session is stored. A running member of a cluster sends at least two
+/// heartbeats in this time, so it does not count as silent.
 pub(crate) const SILENCE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Once a tick has this many bytes of silent members' records, the other members wait for the next tick.
@@ -90,7 +93,8 @@ pub(super) fn delete_topic_offsets(state: &mut GroupCoordinatorShard, now: Clock
     sweep(state, now.wall)
 }
 
-/// Removes expired members. If there are none, continues an unfinished sweep, or else shortens the stored sessions.
+/// Removes expired members. If there are none, continues an unfinished sweep. If that writes nothing either, shortens
+/// the stored sessions. In any case, then fires the timers of the classic groups.
 pub(super) fn tick(state: &mut GroupCoordinatorShard, now: ClockReading) -> Vec<Event> {
     let mut events = remove_expired_members(state, now.wall);
     // The sweep must see the groups without the removed members. The removals are not applied yet, so if there are any,
@@ -155,8 +159,11 @@ fn remove_expired_members(state: &mut GroupCoordinatorShard, timestamp: Timestam
 }
 
 /// Returns the events that replace the stored session timeout of each silent member of a cluster with the time that it
-/// has left. Otherwise, every new coordinator would give a dead member a full session, and a rolling restart changes
-/// the coordinator several times.
+/// has left.
+///
+/// A new coordinator gives each member its stored timeout. Suppose that the timeout is 45 s, and that the coordinator
+/// moves 30 s after a member has died. The new coordinator then waits about 15 s instead of another 45 s. This matters
+/// in a rolling restart, which moves the coordinator several times.
 fn shorten_stored_sessions(state: &GroupCoordinatorShard) -> Vec<Event> {
     let elapsed = state.transient.clock.elapsed();
     let mut events = Vec::new();
@@ -165,14 +172,17 @@ fn shorten_stored_sessions(state: &GroupCoordinatorShard) -> Vec<Event> {
         let Some(entry) = state.group(group) else { continue };
         for (member_id, timers) in group_timers {
             let Some(member) = entry.consumer_group.member(member_id) else { continue };
+            // Only this crate's own members in a cluster have a `process`.
             let Some(details) = member.details.as_deref().filter(|details| details.process.is_some()) else { continue };
             let remaining = timers.session_deadline.saturating_sub(elapsed);
             let is_outdated = details.session_timeout.is_some_and(|stored| remaining + SILENCE_INTERVAL <= stored);
-            // A new record would give a replaced member its instance id back.
+            // An instance id belongs to the member with the latest metadata record. If another member has taken over
+            // this member's instance id, a new record would take the id back.
             if !is_outdated || entry.consumer_group.is_replaced(member_id) {
                 continue;
             }
             bytes += member_bytes(group, member_id, details);
+            // Round up, because the member may read until its session ends.
             let rounded_up = round_down_to_millis(remaining) + Duration::from_millis(1);
             let details = Some(Arc::new(MemberDetails { session_timeout: Some(rounded_up), ..details.clone() }));
             events.push(Event::MemberMetadata { group: group.clone(), member_id: member_id.clone(), details });

@@ -22,7 +22,7 @@ impl TopicsSnapshot {
         self.0.get(name).map(|topic| topic.id)
     }
 
-    /// Returns the groups for which any topic holds records.
+    /// Returns the groups that are named in the retention hold of any topic.
     pub(super) fn held_groups(&self) -> SortedSet<String> {
         self.0.values().flat_map(|topic| &topic.held_groups).cloned().collect()
     }

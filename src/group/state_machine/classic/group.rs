@@ -95,7 +95,7 @@ enum Joiner {
     New,
     /// A new member with the id that its first join returned.
     Pending,
-    /// A static member that has restarted, and gets a new id.
+    /// A static member that has restarted, and gets a new id. Holds its previous id.
     Restarted(String),
     Current(String),
 }
@@ -115,8 +115,8 @@ impl Joiner {
 pub(super) struct Effects {
     /// The group's record must be written.
     pub(super) needs_write: bool,
-    /// A static member got a new id during a rebalance, which must be updated in the stored record. Otherwise a new
-    /// coordinator would fence the member.
+    /// A static member got a new id during a rebalance. The stored record is of the previous generation, and must get
+    /// the new id. Otherwise a new coordinator would load the old id, and fence the member.
     pub(super) renamed: Option<MemberName>,
     /// A waiting join or sync may now have its response, so the waiting requests must be woken.
     pub(super) wakes_waiters: bool,
@@ -281,7 +281,8 @@ impl ClassicGroup {
         self.protocol_type = protocol_type;
         match joiner {
             Joiner::New | Joiner::Pending => self.delay_initial_rebalance(config, now),
-            // The member keeps its assignment.
+            // If a static member restarts in a stable group and the protocol stays the same, the member keeps its
+            // assignment, and no rebalance is needed. Only its new id must be stored.
             Joiner::Restarted(old_id) if self.phase == Phase::Stable && self.select_protocol() == self.protocol => {
                 self.effects.needs_write = true;
                 let response = if was_leader {
@@ -293,6 +294,7 @@ impl ClassicGroup {
             }
             Joiner::Restarted(_) => self.effects.renamed = Some(name.clone()),
             Joiner::Current(_) => {
+                // A member that joins again with the same protocols has missed its response, and gets it again.
                 let only_missed_response = match self.phase {
                     Phase::Completing => has_same_protocols,
                     // In a stable group, the leader rejoins in order to start a rebalance.
@@ -429,7 +431,7 @@ impl ClassicGroup {
     /// Handles a sync that may grow the group by at most `free_bytes`.
     pub(super) fn sync(&mut self, request: SyncRequest, free_bytes: usize, now: Duration) -> Result<ClassicReply> {
         let SyncRequest { member, protocol_type, protocol, assignments } = request;
-        let name = self.check_generation(&member, now)?;
+        let name = self.check_and_renew_session(&member, now)?;
         let has_other_type = protocol_type.is_some_and(|other| other != self.protocol_type);
         let has_other_protocol = protocol.is_some() && protocol != self.protocol;
         if has_other_type || has_other_protocol {
@@ -488,12 +490,15 @@ impl ClassicGroup {
     }
 
     pub(super) fn heartbeat(&mut self, member: &MemberIdentity, now: Duration) -> Result<()> {
-        self.check_generation(member, now)?;
+        self.check_and_renew_session(member, now)?;
         if let Phase::Preparing { .. } = self.phase { Err(self.rebalance_error()) } else { Ok(()) }
     }
 
-    /// Checks an offset commit to a group that has members. Members commit their final offsets while the group prepares
-    /// a rebalance. Before KIP-447, transactional commits did not name a member, so these are not fenced.
+    /// Checks an offset commit to a group that has members, and renews the session of the member that sent it.
+    ///
+    /// Commits are accepted in `Preparing`, because members commit their final offsets then. As in Kafka, only
+    /// transactional commits are accepted in `Completing`. Before KIP-447, a transactional commit did not name a
+    /// member, so such a commit is accepted without one.
     pub(crate) fn check_commit(
         &mut self,
         member: Option<&MemberIdentity>,
@@ -501,7 +506,7 @@ impl ClassicGroup {
         now: Duration,
     ) -> Result<()> {
         if let Some(member) = member {
-            self.check_generation(member, now)?;
+            self.check_and_renew_session(member, now)?;
         } else if !is_transactional {
             return Err(Error::UnknownMemberId {
                 group: self.id.clone(),
@@ -630,10 +635,10 @@ impl ClassicGroup {
         // Remove the members that have not joined. A static member stays until its session expires.
         self.members.retain(|_, member| member.is_waiting || member.instance_id.is_some());
         let leader = self.select_leader();
-        let deadline = now + self.rebalance_timeout();
+        let next_deadline = now + self.rebalance_timeout();
         // If only absent static members are left, none can lead, so keep waiting.
         if leader.is_none() && self.has_members() {
-            self.phase = Phase::Preparing { earliest_end: None, deadline };
+            self.phase = Phase::Preparing { earliest_end: None, deadline: next_deadline };
             return;
         }
         self.leader = leader;
@@ -641,7 +646,7 @@ impl ClassicGroup {
         self.protocol = self.select_protocol();
         for member in self.members.values_mut() {
             member.assignment = Bytes::new();
-            member.sync_deadline = Some(deadline);
+            member.sync_deadline = Some(next_deadline);
         }
         if self.has_members() {
             self.enter(Phase::Completing, now);
@@ -721,9 +726,10 @@ impl ClassicGroup {
     }
 
     /// Checks that a member is in the current generation, and renews its session.
-    fn check_generation(&mut self, identity: &MemberIdentity, now: Duration) -> Result<MemberName> {
+    fn check_and_renew_session(&mut self, identity: &MemberIdentity, now: Duration) -> Result<MemberName> {
         let name = MemberName { member_id: identity.member_id.clone(), instance_id: identity.instance_id.clone() };
         self.find(&name).map_err(|problem| self.name_error(&name, problem))?;
+        // `find` also accepts an instance id without a member id, but the sender must know its member id here.
         let Some(member) = self.members.get_mut(&name.member_id) else {
             return Err(self.name_error(&name, NameProblem::Unknown));
         };

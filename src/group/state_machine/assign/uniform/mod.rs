@@ -13,8 +13,9 @@
 //! A member's *load* is its partition count. Topics with the same subscribers form a *class*. A path search visits each
 //! member once, so a group with identical subscriptions costs O(members) per moved partition.
 //!
-//! The assignor runs under the coordinator's lock, and clients choose its input. It therefore gives up first the fewest
-//! moves and then the best balance, if they take too much work. Every partition still goes to one subscriber.
+//! The assignor runs under the coordinator's lock, and clients choose its input, so its work must be bounded. It counts
+//! its *visits* to members and partitions. At a first limit, it stops minimizing moves and matching racks. At a second
+//! limit, it also stops balancing. Every partition still goes to one subscriber.
 
 mod minimize_moves;
 
