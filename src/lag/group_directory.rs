@@ -1,4 +1,8 @@
 //! Finds out which groups have changed since a monitor's previous check, without visiting the others.
+//!
+//! Each partition of the offsets topic has a coordinator. Given an offset of that partition, it lists the groups that
+//! have members or have changed since then, and reports the total number of its groups. It does not list deleted
+//! groups.
 
 use std::sync::Arc;
 
@@ -92,8 +96,11 @@ impl GroupDirectory {
 #[derive(Debug, Default)]
 struct ListedPartition {
     groups: SortedSet<String>,
+    /// Identifies the load of the coordinator that sent the list.
     incarnation: Incarnation,
+    /// The offset from which to ask for the next changes.
     end: Offset,
+    /// Whether the latest update has reached the coordinator.
     is_current: bool,
 }
 
@@ -106,10 +113,13 @@ impl ListedPartition {
         deadline: MonotonicTime,
     ) -> Result<GroupChanges> {
         let mut list = client.list_partition(topic, index, self.end, deadline).await?;
+        // If the coordinator was reloaded, its partition may have been truncated, so changes can lie below `self.end`.
+        // List all groups then, unless this list already has them all.
         if list.incarnation != self.incarnation && list.groups.len() < list.total {
             list = client.list_partition(topic, index, Offset::ZERO, deadline).await?;
         }
-        // Every new group is listed, so the total falls short of the known groups only if one of them was deleted.
+        // Detect deletions by counting. Every new group is in the list. So if 10 groups were known and 2 are new, a
+        // total below 12 means that some were deleted, and a full list shows which.
         let new_count = list.groups.iter().filter(|summary| !self.groups.contains(&summary.group)).count();
         let mut deleted = Vec::new();
         if list.total < self.groups.len() + new_count {

@@ -1,7 +1,11 @@
 //! Finds the few committed offsets of a partition whose alerts can change next.
 //!
-//! Retention reaches the lowest offset first, and a truncation the highest. So if the lowest and the highest of the
-//! offsets that have the same alert keep that alert, then so do the offsets between them.
+//! A lag monitor does not examine the offset of every idle group in every check. It *probes* a few: it asks the leader
+//! for their lag, and updates their alerts.
+//!
+//! Retention reaches the lowest offset first, and a truncation the highest. Among the offsets that have the same alert,
+//! it is therefore enough to probe the lowest and the highest. For example, if three groups without an alert are at
+//! offsets 10, 50 and 90, and neither 10 nor 90 needs an alert, then 50 needs none either.
 
 use std::sync::Arc;
 
@@ -10,7 +14,7 @@ use crate::types::Offset;
 use crate::util::collections::SortedSet;
 
 /// For each alert that has changed, the next check probes this many more offsets at each end. If the alerts of 500
-/// offsets change at once, four checks find them all.
+/// offsets change at once, four checks find them all, because they probe up to 1, 9, 73 and 585 offsets.
 const PROBES_PER_CHANGE: usize = 8;
 
 /// A committed offset and its group.
@@ -32,7 +36,7 @@ impl OffsetRanking {
             None => Some(&mut self.healthy),
             Some(AlertState::NearLimit) => Some(&mut self.near_limit),
             Some(AlertState::InvalidOffset) => Some(&mut self.invalid),
-            // This alert lasts until the group commits another offset.
+            // This alert lasts until the group commits another offset, so there is no need to probe it.
             Some(AlertState::UnreadDeleted) => None,
         }
     }

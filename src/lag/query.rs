@@ -23,7 +23,8 @@ pub(crate) fn group_lag(node: &Node, monitors: &MonitorRegistry, group: &str) ->
     Ok(aggregate_group_lag(group, lags))
 }
 
-/// Locates `group` in each partition in which it has a committed offset or a member.
+/// Collects the inputs for the lag of `group`, in each partition that has a committed offset or is assigned to a
+/// member.
 pub(crate) fn lag_inputs(node: &Node, group: &str) -> Result<Vec<LagInputs>> {
     node.check_open()?;
     let deadline = node.env().api_deadline();
@@ -33,7 +34,8 @@ pub(crate) fn lag_inputs(node: &Node, group: &str) -> Result<Vec<LagInputs>> {
         node.local_topics().get(&partition.topic).is_ok_and(|topic| topic.route(partition.partition).is_ok())
     };
     if !offsets.keys().all(is_known) {
-        // Without the controller, the lag covers the partitions that this node knows.
+        // This node's metadata may be outdated. If the controller does not respond, the lag covers only the partitions
+        // that this node knows.
         node.refresh_metadata(deadline)?;
     }
     let topics = node.local_topics().snapshot();

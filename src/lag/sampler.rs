@@ -43,7 +43,8 @@ pub(crate) struct RateSampler {
     leader_epochs: SortedMap<TopicPartition, LeaderEpoch>,
     /// The samples of committed offsets, by group id.
     consumed: SortedMap<String, SortedMap<TopicPartition, Series>>,
-    /// The groups that are sampled whenever they commit. Such a group consumes nothing while it has no samples.
+    /// The groups that a monitor watches. It samples them whenever they commit, so if one of them has no samples, its
+    /// consume rate is zero rather than unknown.
     watched: SortedSet<String>,
 }
 
@@ -69,7 +70,8 @@ impl RateSampler {
         self.consumed.remove(group);
     }
 
-    /// Returns the times at which to sample a value that was constant from `from` to `until`.
+    /// Returns the times at which to sample a value that was constant from `from` to `until`. They are evenly spaced
+    /// over that period, or over its last `window` if it is longer.
     pub(super) fn sample_times(&self, from: MonotonicTime, until: MonotonicTime) -> Vec<MonotonicTime> {
         let span = until.since(from).min(self.window);
         let start = from.after(until.since(from).saturating_sub(span));

@@ -5,8 +5,10 @@
 //! number:
 //!
 //! - Their offsets are fetched again only when the [`GroupDirectory`] reports a change.
-//! - For their alerts, each check *probes* the few offsets that each partition's [`OffsetRanking`] names.
-//! - For their gauges, they are *refreshed* in turn, and less often the older their last commit is.
+//! - To keep their alerts current, each check *probes* a few of their offsets in each partition: those that retention
+//!   or a truncation would reach first ([`OffsetRanking`]).
+//! - To keep their gauges current, the groups are *refreshed* in turn: a check examines all offsets of a group. The
+//!   older a group's last commit is, the less often it is refreshed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,8 +27,9 @@ use crate::node::Node;
 use crate::types::{LeaderEpoch, Offset, Timestamp, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 
-/// The time between two refreshes is the age of the group's last commit divided by this. The lag of an idle group grows
-/// with that age, so its gauges are off by about a thousandth.
+/// The time between two refreshes is the age of the group's last commit divided by this. For example, a group that
+/// committed a day ago is refreshed every 86 seconds. The lag of an idle group grows with that age, so its gauges are
+/// off by about a thousandth.
 const REFRESHES_PER_AGE: u32 = 1000;
 const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
 /// A check starts no further refresh once it has this many offsets for each second of the monitor's interval.
@@ -58,7 +61,9 @@ pub(super) enum Purpose {
     Refresh,
     /// Updates the alert.
     Probe,
-    /// The group has become active. Its consume rate starts at this offset, which it had while it was idle.
+    /// The group has become active, and this is the offset that it had while it was idle. Idle groups are not sampled,
+    /// so the check adds samples of this offset for the period from `from` to `until`. The consume rate starts from
+    /// them.
     Baseline { from: MonotonicTime, until: MonotonicTime },
 }
 
@@ -126,8 +131,8 @@ impl WatchedGroups {
         selection.deleted_groups.push(name);
     }
 
-    /// Selects all offsets of the groups that are active, new, or due for a refresh. Returns the number of available
-    /// groups that are left.
+    /// Selects all offsets of the groups that are active, new, or due for a refresh. Returns the number of groups that
+    /// are left `Unselected`, whose alerts depend on probes.
     fn select_groups(&mut self, now: ClockReading, settings: &MonitorSettings, selection: &mut Selection) -> usize {
         let mut due = Vec::new();
         let mut unselected_count = 0;
@@ -170,7 +175,8 @@ impl WatchedGroups {
         }
     }
 
-    /// Notes that the leader has not located `offset`, so that its gauges need not wait for the group's next turn.
+    /// Handles an offset for which the partition's leader returned no lag. If the offset was part of a refresh, makes
+    /// the group due again in the next check, so that its gauges need not wait for its next turn.
     pub(super) fn refresh_again(&mut self, offset: &SelectedOffset) {
         if offset.purpose == Purpose::Refresh
             && let Some(group) = self.groups.get_mut(&offset.group)
@@ -209,6 +215,7 @@ struct WatchedGroup {
     /// The group's partition of the offsets topic.
     offsets_partition: u32,
     offsets: GroupOffsets,
+    /// The time of the first check that selected the group, or `None` if the group is new.
     first_check: Option<MonotonicTime>,
     active_until: Option<MonotonicTime>,
     next_refresh: MonotonicTime,
@@ -241,7 +248,8 @@ impl WatchedGroup {
         self.active_until.is_some_and(|until| now <= until)
     }
 
-    /// Must be called before the offsets are replaced.
+    /// Makes the group active. Call this before `replace_offsets`, because a group that was idle needs its old offsets
+    /// as the baseline of its consume rate.
     fn activate(
         &mut self,
         now: MonotonicTime,
@@ -254,7 +262,7 @@ impl WatchedGroup {
         {
             self.add_offsets(Purpose::Baseline { from: first_check, until: previous_check }, selection);
         }
-        // That is long enough for the sampled consume rate to reach zero.
+        // Two windows are long enough for the sampled consume rate to reach zero.
         self.active_until = Some(now.after(window.saturating_mul(2)));
     }
 
