@@ -535,6 +535,8 @@ impl Log {
         let admin = self.node().admin();
         let ensure = || admin.execute(name, Command::EnsureTopic { name: name.to_owned(), id, config: config.clone() });
         let mut reply = ensure()?;
+        // Restore the values that an earlier release did not store (the exception above). After each update, ask again,
+        // so that the reply describes the updated topic.
         let former_configs = self.node().former_configs();
         while let Some(update) = former_configs.next_update(&self.node().metadata().image(), name, &config)? {
             admin.execute(name, update)?;

@@ -86,8 +86,9 @@ impl LogBuilder {
 
 impl Log {
     /// Uploads now instead of at the next interval, and waits until the object store has the topics' settings and all
-    /// records below the current last stable offsets. This includes the committed offsets of groups. New ones first
-    /// wait for the earlier records of all tiered topics on all nodes, and so for the transactions that are open there.
+    /// records below the current last stable offsets. This includes the committed offsets of groups. Newly committed
+    /// offsets are uploaded only after the earlier records of all tiered topics on all nodes, so they also wait for the
+    /// transactions that are open in those topics.
     ///
     /// In a cluster, this covers the partitions that this node leads. Closing a log uploads nothing, so call this first
     /// if its disk will be discarded. The records of topics with `remote.log.copy.disable=true` are not uploaded.
@@ -130,7 +131,7 @@ impl Log {
     }
 }
 
-/// Fails if the node is closed or has no store. `action` completes "cannot".
+/// Fails if the node is closed or has no store. The error says "cannot {action}", as in "cannot upload".
 pub(crate) fn require_store<'a>(node: &'a Node, action: &str) -> Result<&'a UploadManager> {
     node.check_open()?;
     let Some(uploads) = node.uploads() else {
