@@ -1,4 +1,4 @@
-//! Appends a batch as the leader.
+//! Appends a batch or a transaction marker as the leader, and rolls the active segment on request.
 //!
 //! The batch is validated and sealed (encoded, compressed and checksummed) before the writer lock is taken.
 //! [`Partition::append_locked`] has all steps under that lock. The fsync happens after it (see `flusher.rs`).
@@ -343,7 +343,9 @@ impl Partition {
         if let Some(original) = original {
             return Ok(AppendOutcome::Duplicate(original));
         }
-        // An unknown producer has either written nothing, or has expired since it wrote this very batch.
+        // A retry from an unknown producer is ambiguous. Either its first attempt wrote nothing, or that attempt wrote
+        // the batch and the producer's state has expired since. If the retry is old enough for the second case, reject
+        // it, because it could be a duplicate.
         if let Some(age) = expected.retry_age
             && age >= writer.producers.remembered_time(writer.config().producer_id_expiration)
             && let Some(producer_id) = header.producer_id()
@@ -400,7 +402,9 @@ impl Partition {
         Ok(AppendOutcome::Written(start..end))
     }
 
-    /// Appends a batch that has the offsets and sequence numbers of `header` but no records, as if it were compacted.
+    /// Appends a batch that has the offsets and sequence numbers of `header` but no records, as if it were compacted. A
+    /// new `Appender` takes over a partition in this way: the log end offset moves, so the next batch of any earlier
+    /// appender fails its condition.
     #[cold]
     fn append_without_records(
         &self,

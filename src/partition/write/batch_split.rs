@@ -47,6 +47,7 @@ impl BatchSplit {
             Ok(header) => Ok(header.is_some_and(|header| header.base_offset() < offset && !header.is_gap_filler())),
             Err(Error::Corrupt { path, position, offsets, reason }) => {
                 let valid_end = segment.truncation_point_at(position, offset)?.max(view.local_log_start);
+                // If the valid batches reach `offset`, the truncation removes only the damage, and splits nothing.
                 if valid_end < offset {
                     // The damage hides where to cut. Cutting where it starts would remove records that must stay.
                     return Err(Error::Corrupt { path, position, offsets: valid_end..offsets.end, reason });

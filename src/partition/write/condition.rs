@@ -94,7 +94,8 @@ fn is_unchanged_since(partition: &Partition, writer: &Writer, epoch: LeaderEpoch
         // An epoch has one leader, which writes each offset once.
         return last_epoch == Some(epoch);
     }
-    // The record is older, or its epoch was deleted with it. Only a loss can have replaced it.
+    // The record is from an earlier epoch, or its epoch was deleted with it. Since the log had it in `epoch`, it can
+    // have been replaced only if the partition has lost records in a later epoch.
     let loss_epoch = match &partition.inner.role {
         Some(role) => role.accepted_loss_epoch(),
         // Without replication, each epoch starts because records may have been lost.

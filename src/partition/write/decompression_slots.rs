@@ -9,8 +9,9 @@ pub(crate) const LARGE_SLOTS: usize = 4;
 
 /// Limits the number of batches that are decompressed at once.
 ///
-/// A batch starts in a slot for small batches. If it turns out to be larger, it leaves that slot and starts again in
-/// one for large batches. Decompression bombs therefore queue among themselves, and not ahead of ordinary batches.
+/// A *slot* is a permit to decompress one batch. A batch starts in a small slot, which allows [`SMALL_BATCH_BYTES`] of
+/// output. If it turns out to be larger, it leaves that slot and starts again in a large one. Decompression bombs
+/// therefore queue among themselves, and not ahead of ordinary batches.
 #[derive(Default)]
 pub(crate) struct DecompressionSlots {
     small: [Mutex<()>; SMALL_SLOTS],

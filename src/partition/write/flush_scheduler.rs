@@ -70,7 +70,7 @@ impl FlushScheduler {
         }
     }
 
-    /// Returns the size class of the partition's syncs and jobs.
+    /// Returns whether the partition's latest write was small or bulk. Its syncs and jobs are scheduled by that class.
     pub(crate) const fn size_class(&self) -> &Arc<AtomicSizeClass> {
         &self.size_class
     }

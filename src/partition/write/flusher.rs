@@ -111,7 +111,7 @@ impl Flusher {
         &self.state
     }
 
-    /// Returns the size class of the partition's syncs and jobs.
+    /// Returns whether the partition's latest write was small or bulk. Its syncs and jobs are scheduled by that class.
     #[cfg(feature = "log")]
     pub(crate) fn size_class(&self) -> &Arc<AtomicSizeClass> {
         self.state.scheduler.size_class()
@@ -229,8 +229,8 @@ impl Flusher {
         }
     }
 
-    /// Writes pending changes to the `PartitionFlags`. This happens before the sync, so that a full disk only causes an
-    /// error. During the sync, it would poison the partition.
+    /// Writes pending changes to the `PartitionFlags`. This happens before the sync, so that a full disk, or a shortage
+    /// of file descriptors or memory, only causes an error. During the sync, a full disk would poison the partition.
     fn flush_flags_before_sync(&self) -> Result<()> {
         if !self.state.has_dirty_flags() {
             return Ok(());
@@ -314,6 +314,7 @@ impl Flusher {
     /// Returns a target that covers the whole log.
     fn flush_target(&self) -> FlushTarget {
         loop {
+            // No lock is held, so repeat the reads if a truncation or reopen has come between them.
             let reopen_count = self.state.reopens.published_count();
             let reset_count = self.state.reset_count();
             let end = self.published.log_end();
@@ -363,8 +364,8 @@ impl Flusher {
         self.state.reopens.recovered_end(ticket.reset_count).is_some_and(|end| ticket.end <= end)
     }
 
-    /// Durably records the synced offset, so that recovery takes no damage below it for a torn write. The partition
-    /// must never be truncated.
+    /// Durably records the synced offset, so that recovery does not mistake damage below it for a torn write. The
+    /// partition must never be truncated.
     pub(crate) fn persist_synced_offset(&self) -> Result<()> {
         synced_marker::write(&self.dir, self.state.synced_offset())
     }
@@ -400,13 +401,17 @@ impl JournalClient for Flusher {
             return None;
         }
         if !self.state.running_syncs.have_all_succeeded() && self.deadline().is_some() {
-            // Wait for the next commit. Otherwise, each sync of a checkpoint would cause a second sync of the segment.
+            // A sync of the segment is running or has failed, so the journal cannot take the new appends yet. Offer
+            // them to its next commit. Otherwise, whenever the journal syncs this segment to free its own space, the
+            // appends during that sync would need a second sync of the segment.
             self.state.scheduler.offer_to_journal();
             return None;
         }
         writer.take_journal_tail()
     }
 
+    /// Makes the *stamp* durable: an empty file in the partition's directory, without which recovery ignores the
+    /// partition's entries in the journal.
     fn sync_stamp(&self) -> bool {
         let Err(error) = self.dir.sync_directory() else { return true };
         let mut writer = self.writer.lock();
@@ -425,7 +430,8 @@ impl JournalClient for Flusher {
     }
 
     fn abort_commit(&self) {
-        // The next entry starts at the beginning of the segment, so that it leaves no gap.
+        // The journal may lack the entry of this commit. Start the next entry at the beginning of the segment, so that
+        // it covers the same bytes again.
         self.writer.lock().journal.set_tail_start(0);
         self.reschedule();
     }

@@ -1,10 +1,12 @@
 //! Bounds the part of the active segment that recovery must read and write again.
 //!
 //! Recovery can skip the start of a segment if three things hold for an offset in it: an *index checkpoint* confirms
-//! the indexes up to that offset, a producer snapshot has the state there, and the recovery point has reached it. This
-//! module provides all three from time to time. That takes five syncs, and up to two more after a transaction has
-//! aborted. None of them holds the writer lock. A partition that is closing shares three of the five
-//! with its shutdown, and skips the other two unless they save a long scan.
+//! the indexes up to that offset, a producer snapshot has the state there, and the recovery point has reached it. An
+//! index checkpoint is an empty file, whose name has the offset, the sizes of the segment's files, and a checksum.
+//!
+//! This module provides all three from time to time. That takes five syncs, and up to two more after a transaction has
+//! aborted. None of them holds the writer lock. A partition that is closing shares three of the five with its shutdown,
+//! and skips the other two unless they save a long scan.
 //!
 //! The amount of new data is measured in index intervals, because recovery can start only at an index entry.
 //!
@@ -29,9 +31,10 @@ use crate::util::trace;
 
 /// A log saves its recovery points this often, even if a partition's checkpoint interval is shorter.
 pub(crate) const MIN_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
-/// The number of checkpoint intervals from one turn of a partition to the next.
+/// The number of checkpoint intervals from one *turn* of a partition to the next. In its turn, a partition checks
+/// whether it has grown enough for an index checkpoint.
 const INTERVALS_PER_TURN: u32 = 2;
-/// One in this many turns accepts [`Growth::Small`].
+/// The first turn of each *cycle* of this many turns accepts [`Growth::Small`]. The others need [`Growth::Large`].
 const TURNS_PER_CYCLE: u32 = 6;
 
 /// The amount of data since the last index checkpoint that justifies another one.
@@ -107,9 +110,9 @@ pub(crate) struct IndexCheckpointer<'a> {
 }
 
 impl IndexCheckpointer<'_> {
-    /// Stores a checkpoint if the active segment has had `growth`, and syncs the log up to it.
+    /// Stores a checkpoint if the active segment has grown by `growth` since the last one, and syncs the log up to it.
     ///
-    /// Returns whether the segment has had that growth. The caller must then checkpoint the recovery point.
+    /// Returns whether the segment has grown that much. The caller must then checkpoint the recovery point.
     pub(crate) fn store_and_sync(&self, growth: Growth) -> Result<bool> {
         let inner = self.inner;
         let removal = inner.lock_removals()?;
@@ -123,7 +126,7 @@ impl IndexCheckpointer<'_> {
         Ok(true)
     }
 
-    /// Stores a checkpoint if the active segment has had `growth`, for a caller that syncs the log by itself. The
+    /// Stores a checkpoint if the active segment has grown by `growth`, for a caller that syncs the log by itself. The
     /// caller must hold the removal lock. A failure is only logged.
     pub(crate) fn try_store(&self, growth: Growth, occasion: Occasion) {
         if !self.inner.health.is_writable() {
@@ -137,7 +140,7 @@ impl IndexCheckpointer<'_> {
         }
     }
 
-    /// Returns the result of [`Self::store`], or `None` if the active segment has not had `growth`.
+    /// Returns the result of [`Self::store`], or `None` if the active segment has grown by less than `growth`.
     fn store_if_grown(&self, growth: Growth, occasion: Occasion) -> Result<Option<Offset>> {
         if !self.has_grown(growth)? {
             return Ok(None);
@@ -229,7 +232,8 @@ impl IndexCheckpointer<'_> {
         Ok(())
     }
 
-    /// Removing a file can wait for the disk, so this removes the old files before the writer looks for them.
+    /// Removes the obsolete checkpoints and snapshots. Removing a file can wait for the disk, so this does it outside
+    /// the writer lock. `prune_snapshots`, which needs that lock, then finds the files already gone.
     fn prune(&self) -> Result<()> {
         let inner = self.inner;
         let mut writer = inner.writer.lock();

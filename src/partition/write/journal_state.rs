@@ -1,6 +1,8 @@
 //! Tracks a partition's entries in the log's journal, which makes the appends of many partitions durable with one
-//! fsync. Each entry is a copy of the unsynced end of the active segment. Entries are replayed after a crash only if
-//! the partition's stamp file exists. See [`crate::partition::journal`] for the invariants.
+//! fsync. Each entry is a copy of the *tail*, the unsynced end of the active segment. It carries the id of the
+//! partition's *stamp*, an empty file in the partition's directory. After a crash, an entry is replayed only if its
+//! stamp still exists, so removing the stamp invalidates all entries. See [`crate::partition::journal`] for the
+//! invariants.
 
 use std::ops::Range;
 
@@ -57,8 +59,8 @@ impl JournalState {
         active: &SegmentReader,
         unsynced: Range<Offset>,
     ) -> Option<Entry> {
-        // The first tail can include old batches, and no checksum covers their base offsets. A replay must not damage
-        // such a batch again after it has been restored.
+        // The first tail can include old batches. In a corrupt segment, one of them may have a damaged base offset,
+        // which no checksum would reveal. If the batch were then repaired, a replay of the entry would damage it again.
         if active.is_corrupt() {
             return None;
         }

@@ -1,6 +1,6 @@
 //! Creates, syncs, truncates, replaces and deletes segment files, like Kafka's `LocalLog`.
 //!
-//! - The *preallocation* is a run of zeros after the last batch of the active segment, which later appends overwrite.
+//! The *preallocation* is a run of zeros after the last batch of the active segment, which later appends overwrite.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -214,7 +214,7 @@ impl LocalLog {
         Ok(())
     }
 
-    /// Gives the pending segment its final name. A failure counts as one of the sync.
+    /// Gives the pending segment its final name. A failure is handled like a failed sync.
     pub(crate) fn install_pending_segment(&mut self) -> Result<()> {
         self.files.active.files().install_pending().map_err(|error| self.health.fail_sync(error))?;
         self.mark_directory_changed();
@@ -449,7 +449,8 @@ impl LocalLog {
             self.rename_count += 1;
             let base = segment.base_offset();
             trace::debug!(self.dir, "deleting segment at offset {base}");
-            // The tails of quarantined segments precede the whole log.
+            // Also remove the files in which recovery saved the bytes that it cut from this segment. The files of
+            // segments that recovery set aside go too, and are recognized by a base offset below the whole log.
             self.files.saved_tails.expire(&self.dir, |other| other == base || Some(other) < first_base);
             if let Err(error) = segment.mark_deleted(self.rename_count, deletion) {
                 self.may_have_stray_segments = true;
@@ -481,7 +482,8 @@ impl LocalLog {
                 segment.truncation_point_at(batch.position, base.min(offset))
             }
             Ok(None) => segment.truncation_point_at(segment.size(), offset),
-            // Only a replica can get back the unreadable records below `offset`.
+            // Cutting at the start of the unreadable range would also remove records below `offset`. Only a replica can
+            // fetch those again, so any other partition fails instead.
             Err(error @ Error::Corrupt { reason: Corruption::Unreadable, .. })
                 if self.dir.kind != PartitionKind::Replica =>
             {
@@ -606,7 +608,7 @@ impl LocalLog {
 
     /// Replaces `old`, which must be consecutive in the view, with `new`. See [`segment_swap`] for the steps.
     pub(crate) fn swap_segments(&mut self, old: &[Arc<SegmentReader>], new: &[Segment]) -> Result<()> {
-        // Segments that replace none come first.
+        // If `old` is empty, the new segments go before all others.
         let index = old.first().map_or(Some(0), |first| self.published.view().segments.index_of(first));
         let index = index.ok_or(Error::Internal { reason: "the segments to replace are not in the log" })?;
         segment_swap::remove_stale_files(&self.dir, new)?;

@@ -33,8 +33,8 @@ pub(super) struct PendingSync {
     pub(super) scope: SyncScope,
     /// Set if the directory needs a sync.
     pub(super) directory_version: Option<DirectoryVersion>,
-    /// Whether the partition has a stamp file, which shows that it may have entries in the journal. If so, the
-    /// journal's checkpoint may sync the same segment concurrently.
+    /// Whether the partition may have entries in the journal. If so, the journal may sync the same segment
+    /// concurrently, before it overwrites those entries.
     uses_journal: bool,
 }
 

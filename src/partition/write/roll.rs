@@ -63,8 +63,8 @@ impl<'w> Roll<'w> {
 
     /// Rolls, unless the active segment must be synced first.
     pub(crate) fn run(self) -> Result<RollOutcome> {
-        // Reading the modification time fails if the segment's file was removed. Appends notice a removal only after a
-        // delay, and never once the segment is sealed.
+        // Check that nobody has removed the segment's file, in which case reading its modification time fails. This is
+        // the last chance, because appends notice a removal only after a delay, and never once the segment is sealed.
         self.writer.log.active().modified()?;
         self.run_unchecked()
     }
@@ -129,6 +129,7 @@ impl<'w> Roll<'w> {
             return Ok(());
         }
         if is_empty {
+            // Recovery must not report the empty segment as lost once it is deleted.
             writer.retract_from(writer.log.active().base_offset())?;
             writer.log.delete_empty_active()?;
         } else {

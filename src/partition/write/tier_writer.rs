@@ -1,4 +1,5 @@
-//! Changes a partition's log to match the manifest of its tier.
+//! Changes a partition's log to match its *manifest*, the object in the bucket that lists the uploaded records and
+//! their leader epochs.
 
 use super::roll::Roll;
 use super::truncate::Truncation;
@@ -25,12 +26,13 @@ impl Writer {
 }
 
 impl TierWriter<'_> {
-    /// Implements `TierRestore::restart_from_tier`. The caller must poison the
-    /// partition if this fails.
+    /// Durably replaces the log with an empty one at the end of `manifest`, where it has the state `producers`. The
+    /// caller must poison the partition if this fails.
     pub(crate) fn restart(&mut self, manifest: &Manifest, producers: ProducerState) -> Result<()> {
         let start = manifest.end;
         if start < self.writer.published.view().local_log_start {
-            // After a crash, recovery would otherwise apply the new snapshot to the old log.
+            // The new producer snapshot will be below the old log's start. Empty that log and move it to offset 0
+            // first. Otherwise, after a crash, recovery would apply the new snapshot to the old log.
             Truncation::new(self.writer).restart(Offset::ZERO, ProducerState::default())?;
         }
         let local_start = self.writer.published.view().local_log_start;
@@ -48,6 +50,8 @@ impl TierWriter<'_> {
         writer.metadata.set_truncated_epochs(epochs_of(manifest))?;
         writer.dir.tier.with_state(|state| state.tiered_offset = start);
         writer.dir.tier.save(manifest.log_start)?;
+        // On a full disk, `save` succeeds without creating the tier file. Only that file records that the log starts
+        // below its first local offset, so the restart cannot do without it.
         if !writer.dir.tier.requires_file() {
             return Err(Error::io("create a file in", &writer.dir.path, std::io::ErrorKind::StorageFull.into()));
         }
@@ -76,6 +80,8 @@ impl TierWriter<'_> {
     pub(crate) fn extend_to(&mut self, manifest: &Manifest) -> Result<RecoveryReport> {
         self.writer.sync_for_reload()?;
         self.adopt_epochs(manifest, manifest.end)?;
+        // Recovery reports the offsets between the log's end and the recovery point as lost. If the log already ends
+        // where the manifest does, one more offset stands for an unknown number of records that were never uploaded.
         let end = manifest.end.max(self.writer.published.log_end().plus(1));
         self.writer.dir.checkpoints.write(CheckpointKind::RecoveryPoint, end)?;
         self.writer.dir.corruption.advance_version();

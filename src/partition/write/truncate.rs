@@ -180,7 +180,7 @@ pub(crate) struct Truncation<'w> {
     pub(super) writer: &'w mut Writer,
     /// The log as it was before.
     view: sync::Arc<LogSegments>,
-    /// A request to advance the high watermark could refer to removed records.
+    /// Suspends the requests to advance the high watermark, which could refer to removed records.
     _suspended: SuspendedRequests,
 }
 
@@ -222,10 +222,13 @@ impl<'w> Truncation<'w> {
     fn remove_batches(mut self, offset: Offset, mode: TruncateMode, log_start: LogStart) -> Result<()> {
         let end = self.writer.published.log_end();
         let mut new_end = self.writer.log.truncation_point(&self.view, offset)?;
+        // The first removed batch starts below the local log start offset, and that offset must not move back with it.
+        // No local record would remain, so restart the log empty instead of cutting it.
         if new_end < self.view.local_log_start && log_start == LogStart::Keep {
             new_end = new_end.max(self.view.local_log_start.min(offset));
             self.check_allowed(new_end, mode)?;
-            // A restart loses the leader epochs and producers of any remote records, so it must precede those too.
+            // A restart forgets the leader epochs and producers of the records that are only in the object store, so
+            // the empty log must start before those records too.
             new_end = new_end.min(self.view.log_start());
             self.restart(new_end, ProducerState::default()).map_err(|error| self.writer.health.poison(error))?;
         } else {
@@ -283,6 +286,8 @@ impl<'w> Truncation<'w> {
         debug_invariant!(writer.check_follower().is_ok(), "a leader's log is never truncated");
         debug_invariant!(!writer.journal.has_stamp(), "bytes that the journal describes never change");
         let bounds = view.truncation_bounds(new_end, writer.published.log_end());
+        // The batches below `unchanged_end` stay as they are, and those from `boundary` on are removed whole. To
+        // truncate at 27 inside the batch 20..30, these are 20 and 30.
         let (unchanged_end, boundary) = match &split {
             Some(split) => (split.original.start, split.original.end),
             None => (new_end, new_end),

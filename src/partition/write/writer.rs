@@ -68,7 +68,8 @@ pub(crate) struct Writer {
     /// The value of `rewind_count` at the last append.
     rewind_count_at_append: u64,
     append_times: Arc<AppendTimes>,
-    /// Where the hold on tombstones starts, or `None` until maintenance has looked at the groups of the current hold.
+    /// The offset from which compaction must keep tombstones, because a group with a hold has yet to read them. `None`
+    /// until maintenance has looked up the positions of the groups in the current configuration.
     first_held_offset: Option<Offset>,
     /// The base offsets of the segments whose files were replaced during a reopen that then failed. The next attempt
     /// must not reuse their file handles.
@@ -394,7 +395,7 @@ impl Writer {
         }
     }
 
-    /// Implements `PartitionReplication::probe_write`.
+    /// Fails if an append of `bytes` would not fit in the quota or on the disk. Writes a temporary file to find out.
     pub(crate) fn probe_write(&mut self, bytes: u64) -> Result<()> {
         /// Covers the other files that an append may write, for example when it rolls.
         const MARGIN_BYTES: u64 = 16 << 10;
@@ -540,7 +541,7 @@ impl Writer {
     }
 
     // The journal. Each entry is a copy of the unsynced end of the active segment. Recovery replays the entries only if
-    // the partition's stamp file exists.
+    // the partition's *stamp*, an empty file in its directory, exists.
 
     /// Returns whether some records have been copied to the journal, but are not yet synced in their segment.
     pub(crate) fn has_journal_only_records(&self) -> bool {
@@ -729,7 +730,8 @@ impl Writer {
         self.log.swap_segments(old, new)?;
         self.record_segments();
         self.producers.complete_swap(new);
-        // A power loss must not bring back the retracted inventory, which accepts any size for these segments.
+        // During the swap, the inventory (the list of expected segments) accepted any size for these segments. A power
+        // loss must not bring that version back.
         self.dir.sync_directory().map_err(|error| self.health.poison(error))
     }
 
@@ -737,7 +739,7 @@ impl Writer {
     /// happens when a repair restores the batch in which the log starts.
     fn preserve_log_start(&mut self, old: &[Arc<SegmentReader>], new: &[Segment]) -> Result<()> {
         let Some(new_base) = new.first().map(Segment::base_offset) else { return Ok(()) };
-        // Segments that replace none come first.
+        // If `old` is empty, the new segments go before all others.
         let old_base = old.first().map_or(Offset::MAX, |segment| segment.base_offset());
         if new_base >= old_base {
             return Ok(());
@@ -857,6 +859,7 @@ impl Writer {
         let has_outdated_epochs = self.dir.epoch_checkpoint.is_outdated() || self.metadata.has_forgotten_epochs();
         // A log can have thousands of idle partitions, so skip the fsyncs if nothing changed.
         let has_changed = was_trimmed || !is_synced || has_outdated_epochs;
+        // An unmanaged partition is one outside a `Log`, and always syncs.
         if has_changed || self.dir.kind == PartitionKind::Unmanaged {
             self.log.sync_segments()?;
             // The journal's entries are still needed if a concurrent sync has failed.
@@ -989,7 +992,7 @@ impl Writer {
         result
     }
 
-    /// Publishes the start of the tier if it has changed.
+    /// Publishes the first retained offset in the object store, if it has changed.
     pub(crate) fn publish_tier_start(&mut self) {
         let start = self.dir.tier.log_start();
         let view = self.published.view();
