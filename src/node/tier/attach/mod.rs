@@ -1,11 +1,11 @@
 //! Makes a damaged or empty bucket fit the log again, at an operator's request.
 //!
-//! 1. The *catalog*, the bucket's list of topics, is checked. Each partition that this node leads is *surveyed*, to find
-//!    out which of its uploaded records the bucket still has. Nothing is written unless all objects belong to this log's
-//!    history.
+//! 1. The *catalog*, the bucket's list of topics, is checked. Each partition that this node leads is *surveyed*, to
+//!    find out which of its uploaded records the bucket still has. Nothing is written unless all objects belong to this
+//!    log's history.
 //! 2. The catalog is written from the metadata.
-//! 3. Each damaged partition gets a new *manifest*, the list of its objects, in one conditional write. When its uploader
-//!    starts again, it deletes the objects that the new manifest does not list.
+//! 3. Each damaged partition gets a new *manifest*, the list of its objects, in one conditional write. When its
+//!    uploader starts again, it deletes the objects that the new manifest does not list.
 
 mod rebuild;
 mod survey;

@@ -45,7 +45,7 @@ pub(crate) struct CopyDownloader<'a> {
 enum LogEnd {
     /// The log reaches the end of the manifest.
     CoversManifest,
-    /// The log has lost its last records. Either recovery has noticed that, or the log wrote the longer manifest itself.
+    /// The log has lost its last records. Either recovery has noticed that, or this log wrote the longer manifest.
     Lost,
     /// The manifest is longer, but nothing shows that this log ever had those records.
     Unexplained,
@@ -275,8 +275,8 @@ impl CopyDownloader<'_> {
     fn compare_ends(&self, log_end: Offset, manifest_end: Offset, author: Author) -> LogEnd {
         let has_lost_end = self.partition.dir().has_lost_end(log_end);
         // After a crash, recovery cannot tell how many records are lost, so it reports one extra offset that stands for
-        // all later ones. Suppose that this is offset 150, so that the log ends at 151. If the manifest ends at 151 too,
-        // the download fills offset 150. The log must then be extended again, or the loss would go unreported.
+        // all later ones. Suppose that this is offset 150, so that the log ends at 151. If the manifest ends at 151
+        // too, the download fills offset 150. The log must then be extended again, or the loss would go unreported.
         let is_end_unknown = has_lost_end && self.partition.recovery().possible_loss == PossibleLoss::Synced;
         if log_end > manifest_end || (log_end == manifest_end && !is_end_unknown) {
             LogEnd::CoversManifest
