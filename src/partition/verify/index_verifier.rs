@@ -3,6 +3,9 @@
 //! The verifier loads all entries with [`IndexVerifier::read`], and passes each batch of the segment to
 //! [`IndexVerifier::check_batch`], which checks and removes the entries up to that batch. [`IndexVerifier::finish`]
 //! then reports the entries that are left.
+//!
+//! A transaction index entry normally ends at its abort marker. Corruption can destroy the marker, and a repair then
+//! keeps the entry. An entry with such a *lost marker* ends in an offset gap, or at a later batch.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -47,13 +50,40 @@ impl IndexKind {
     }
 }
 
+/// How a transaction index entry relates to the first batch that reaches the entry's last offset.
+enum TxnEntryMatch {
+    /// The entry ends in the offset gap before the batch. Its marker may have been there, so it cannot be checked.
+    InGap,
+    /// The entry ends in the batch, but the earlier batches rule out an aborted transaction with its offsets.
+    Contradicted,
+    /// The batch is a control batch of the entry's producer, and the entry ends at it.
+    AtMarker,
+    /// The entry ends in any other batch. Only a lost marker explains that.
+    WithoutMarker,
+}
+
+impl TxnEntryMatch {
+    fn of(entry: &AbortedTransaction, batch: &BatchHeader, expected: &ExpectedAbort) -> Self {
+        let is_producers_marker = batch.is_control() && batch.producer_id() == Some(entry.producer_id);
+        if entry.last_offset < batch.base_offset() {
+            Self::InGap
+        } else if !expected.may_start_at(entry.first_offset) {
+            Self::Contradicted
+        } else if is_producers_marker && entry.last_offset == batch.last_offset() {
+            Self::AtMarker
+        } else {
+            Self::WithoutMarker
+        }
+    }
+}
+
 /// The index entries of one segment that no batch has matched yet.
 #[derive(Default)]
 pub(crate) struct IndexVerifier {
     offsets: VecDeque<IndexEntry>,
     times: VecDeque<TimeIndexEntry>,
     aborted: VecDeque<AbortedTransaction>,
-    /// Whether a transaction index entry may lack its abort marker. A repair can drop a marker and keep its entry.
+    /// Whether a transaction index entry may have a lost marker.
     accepts_lost_markers: bool,
     last_offset_entry: Option<IndexEntry>,
     max_timestamp: Option<Timestamp>,
@@ -68,7 +98,7 @@ impl IndexVerifier {
     /// A power loss can damage the files that need no sync: the offset index, the time index, and the checksums of
     /// the transaction indexes. Such damage is not reported, because the log validates these files before it uses them.
     pub(crate) fn read(storage: &dyn Storage, log: &Path, base: Offset, state: &StoredState) -> Result<Self> {
-        let may_be_torn = base < state.boot_start;
+        let may_be_torn = state.may_have_seen_power_loss(base);
         let mut verifier = Self::default();
         if !may_be_torn {
             verifier.read_index(storage, log, base, IndexKind::Offset)?;
@@ -87,7 +117,7 @@ impl IndexVerifier {
             // The log wrote exactly these entries, so a missing marker is not the index's fault.
             ChecksumStatus::Match => true,
             ChecksumStatus::Mismatch => false,
-            // Without a checksum, the only trace of such a repair is the gap that it leaves.
+            // Without a checksum, the only trace of a repair that has dropped a marker is an offset gap.
             ChecksumStatus::NotRecorded => may_have_lost_checksum && state.expected.has_had_gaps,
         };
         Ok(verifier)
@@ -132,7 +162,8 @@ impl IndexVerifier {
     }
 
     fn check_offset_entries(&mut self, position: u64, header: &BatchHeader) {
-        // One entry can cover several batches that were appended together, so its offset may lie after this batch.
+        // An entry at a lower position points between two batch headers. One entry can cover several batches that were
+        // appended together, so its offset may lie after this batch.
         while let Some(entry) = self.offsets.pop_front_if(|entry| entry.position <= position) {
             if entry.position != position || entry.offset < header.base_offset() {
                 self.report_offset_entry(entry);
@@ -141,7 +172,8 @@ impl IndexVerifier {
     }
 
     fn check_time_entries(&mut self, header: &BatchHeader) {
-        // A broker's time index entry may point to any offset within the batch, so only the timestamp is compared.
+        // An entry holds the segment's largest timestamp up to its offset. A broker's entry may point to any offset
+        // within the batch, so only the timestamp is compared.
         self.max_timestamp = self.max_timestamp.max(header.max_timestamp());
         while let Some(entry) = self.times.pop_front_if(|entry| entry.offset <= header.last_offset()) {
             if Some(entry.timestamp) != self.max_timestamp {
@@ -152,28 +184,28 @@ impl IndexVerifier {
 
     fn check_txn_entries(&mut self, header: &BatchHeader, expected: &ExpectedAbort) {
         let last = header.last_offset();
-        // Stays set if the batch is an abort marker that no transaction index entry covers.
-        let mut unindexed = expected.required;
+        let mut needs_entry = expected.requires_entry();
         while let Some(entry) = self.aborted.pop_front_if(|entry| entry.last_offset <= last) {
-            let refers_to_batch =
-                header.is_control() && entry.last_offset == last && header.producer_id() == Some(entry.producer_id);
-            if entry.last_offset >= header.base_offset() && !expected.allows(&entry) {
-                let offsets = entry.first_offset..entry.last_offset;
-                let description = format!("offsets {}..{} are not an aborted transaction", offsets.start, offsets.end);
-                self.report(IndexKind::Transaction, description);
-            } else if refers_to_batch {
-                if let Some(seen) = unindexed
-                    && entry.first_offset <= seen.first_offset
-                    && entry.last_stable_offset <= seen.last_stable_offset
-                {
-                    unindexed = None;
+            match TxnEntryMatch::of(&entry, header, expected) {
+                TxnEntryMatch::InGap => {}
+                TxnEntryMatch::Contradicted => {
+                    let AbortedTransaction { first_offset, last_offset, .. } = entry;
+                    let description = format!("offsets {first_offset}..{last_offset} are not an aborted transaction");
+                    self.report(IndexKind::Transaction, description);
                 }
-            } else if entry.last_offset >= header.base_offset() && !self.accepts_lost_markers {
-                // Only an entry within this batch is wrong. An earlier one is in a gap, where its marker may have been.
-                self.report_txn_entry(entry);
+                TxnEntryMatch::AtMarker => {
+                    if expected.is_covered_by(&entry) {
+                        needs_entry = false;
+                    }
+                }
+                TxnEntryMatch::WithoutMarker => {
+                    if !self.accepts_lost_markers {
+                        self.report_txn_entry(entry);
+                    }
+                }
             }
         }
-        if unindexed.is_some() {
+        if needs_entry {
             self.report(IndexKind::Transaction, format!("no entry matches the abort marker at offset {last}"));
         }
     }
@@ -190,6 +222,7 @@ impl IndexVerifier {
         if let Some(entry) = self.times.pop_front() {
             self.report_time_entry(entry);
         }
+        // A remaining entry below `end` is in an offset gap after the last batch, where its marker may have been.
         if let Some(entry) = self.aborted.pop_back()
             && entry.last_offset >= end
             && !self.accepts_lost_markers

@@ -95,7 +95,8 @@ pub(crate) fn repair_partition(
 
 /// Adds the corrupt records of a replica to its findings, so that its node restores them when it starts.
 pub(crate) fn schedule_replica_repair(storage: &dyn Storage, verified: &VerifiedPartition) -> Result<()> {
-    // Recovery finds missing files by itself. It also scans unsynced records, which may never have been committed.
+    // Leave out the missing files and the unsynced records, because recovery checks both by itself. Unsynced records
+    // may also never have been committed, so that no other replica has them.
     let mut ranges = corrupt_ranges(verified);
     ranges.retain(|range| verified.segments.contains(&range.path));
     if !ranges.is_empty() && !verified.is_clean {
@@ -106,7 +107,7 @@ pub(crate) fn schedule_replica_repair(storage: &dyn Storage, verified: &Verified
         return Ok(());
     }
     let mut findings = match read_findings(storage, &verified.path) {
-        // Recovery then scans the whole log.
+        // If the findings file is corrupt, recovery scans the whole log, and finds the ranges by itself.
         Err(Error::CorruptFile { .. }) => return Ok(()),
         result => result?,
     };

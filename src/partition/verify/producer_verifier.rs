@@ -36,9 +36,9 @@ struct LatestBatches {
 /// What a batch proves about the transaction index entry that ends at it.
 #[derive(Clone, Copy)]
 pub(super) struct ExpectedAbort {
-    /// Set if the batch is the abort marker of a transaction that the scan has seen. The index must then have an entry
-    /// whose first offset and last stable offset are no higher.
-    pub(super) required: Option<AbortedTransaction>,
+    /// The transaction that the batch aborts, if the batch is an abort marker and the scan has seen records of that
+    /// transaction.
+    required: Option<AbortedTransaction>,
     /// The producer's previous marker. An entry that starts before it hides the records of another transaction.
     previous_marker: Option<Offset>,
     /// The batch aborts no transaction that has started at or after this offset.
@@ -46,8 +46,26 @@ pub(super) struct ExpectedAbort {
 }
 
 impl ExpectedAbort {
-    pub(super) fn allows(&self, entry: &AbortedTransaction) -> bool {
-        self.previous_marker < Some(entry.first_offset) && entry.first_offset < self.first_offset_limit
+    /// Returns whether the index must have an entry that ends at the batch.
+    pub(super) const fn requires_entry(&self) -> bool {
+        self.required.is_some()
+    }
+
+    /// Returns whether the batch can abort a transaction that has started at `first_offset`.
+    pub(super) fn may_start_at(&self, first_offset: Offset) -> bool {
+        self.previous_marker < Some(first_offset) && first_offset < self.first_offset_limit
+    }
+
+    /// Returns whether `entry`, which ends at the batch, is the required entry.
+    ///
+    /// The entry's offsets may be lower than those that the scan has derived. Suppose that a transaction has records at
+    /// offsets 10 and 20, and that retention deletes the first. The scan sees the transaction start at 20, while the
+    /// entry still says 10. In the same way, the scan can miss another open transaction that has held back the last
+    /// stable offset. A higher offset is wrong, because reads could then return aborted records.
+    pub(super) fn is_covered_by(&self, entry: &AbortedTransaction) -> bool {
+        self.required.is_some_and(|seen| {
+            entry.first_offset <= seen.first_offset && entry.last_stable_offset <= seen.last_stable_offset
+        })
     }
 }
 
@@ -59,7 +77,7 @@ impl ProducerVerifier {
     /// Processes the next valid batch.
     pub(super) fn add_batch(&mut self, header: &BatchHeader, bytes: &[u8]) -> ExpectedAbort {
         let mut expected = ExpectedAbort { required: None, previous_marker: None, first_offset_limit: Offset::MAX };
-        // Damage to deleted batches is never repaired, so the derived state may lack them.
+        // Damage to deleted batches is never repaired, so the snapshots and the indexes may not reflect them.
         if header.last_offset() < self.log_start {
             return expected;
         }
@@ -78,11 +96,13 @@ impl ProducerVerifier {
             expected.required = aborted;
         }
         if aborted.is_none() {
+            // The batch can still abort a transaction whose records the scan has missed, but no later one.
             expected.first_offset_limit = self.complete_from;
         }
         expected
     }
 
+    /// Moves past the offsets of a batch. Forgets the open transactions after a gap, or at [`MAX_PRODUCERS`].
     fn advance(&mut self, header: &BatchHeader) {
         let is_full = self.latest.len() >= MAX_PRODUCERS;
         if is_full {
@@ -110,7 +130,7 @@ impl ProducerVerifier {
         if header.record_count() > 0 {
             return self.open.track_transactions(header, control);
         }
-        // Compaction has emptied the batch. The derived state may or may not still have its transaction.
+        // Compaction has emptied the batch. A snapshot or an index may or may not still have its transaction.
         self.complete_from = self.end;
         if header.is_control() {
             self.open.forget_transaction(id);
@@ -134,9 +154,11 @@ impl ProducerVerifier {
         let seen = self.open.get(id).and_then(|entry| entry.txn_first_offset);
         let Some(stored) = stored else { return seen.is_some() };
         let has_ended = self.latest.get(&id).is_some_and(|latest| latest.marker > Some(stored));
-        has_ended || (stored >= self.complete_from && seen != Some(stored))
+        let scan_would_have_seen_start = stored >= self.complete_from;
+        has_ended || (scan_would_have_seen_start && seen != Some(stored))
     }
 
+    /// Returns whether a snapshot's `entry` lacks the producer's latest batch, or has another sequence number for it.
     fn contradicts_sequence(&self, id: ProducerId, entry: &ProducerStateEntry) -> bool {
         let Some(stored) = entry.recent_batches.last() else { return false };
         let Some((offset, sequence)) = self.latest.get(&id).and_then(|latest| latest.data) else { return false };

@@ -1,7 +1,8 @@
 //! Reads everything in a partition directory except its segments, without locking or changing it.
 //!
 //! The verifier calls [`StoredState::read`] to learn what the segments should contain, and then scans them. Besides
-//! Kafka's checkpoints, that information comes from the inventory, the flags and the findings.
+//! Kafka's checkpoints, that information comes from the flags, the findings and the *inventory*: the file that lists
+//! the segments, their sizes, and the offset below which the log is synced.
 
 use std::path::Path;
 
@@ -108,8 +109,8 @@ pub(crate) struct StoredState {
     /// The segments that a broker's interrupted compaction has left beside the ones that they replace. `segments` does
     /// not list the replaced ones.
     pub(crate) merges: Vec<Merge>,
-    /// The segments below this offset may have been through a power loss, which can damage files that are never synced.
-    pub(crate) boot_start: Offset,
+    /// The files that are named after a lower offset may have been written before the machine last rebooted.
+    pre_reboot_end: Offset,
     pub(crate) log_start: Offset,
     pub(crate) recovery_point: Offset,
     pub(crate) expected: ExpectedLog,
@@ -154,8 +155,9 @@ impl StoredState {
         // Read the other metadata files.
         let flags = files.read_flags()?;
         files.check_user_metadata(flags.unwrap_or(PartitionFlags::UNKNOWN))?;
-        let boot_start = inventory.boot_start(storage);
-        let may_have_rebooted = boot_start.is_none();
+        // `None` unless the inventory was written after the last reboot. Any file may then be older than that reboot.
+        let pre_reboot_end = inventory.boot_start(storage);
+        let may_have_rebooted = pre_reboot_end.is_none();
         if may_have_rebooted {
             files.check_journal()?;
         }
@@ -192,7 +194,7 @@ impl StoredState {
             segments: SortedMap::new(),
             merges: Vec::new(),
             // A Kafka broker syncs its indexes, so a power loss does not explain damage to any of them.
-            boot_start: if is_imported { Offset::ZERO } else { boot_start.unwrap_or(Offset::MAX) },
+            pre_reboot_end: if is_imported { Offset::ZERO } else { pre_reboot_end.unwrap_or(Offset::MAX) },
             log_start: evidence.stored_log_start(),
             recovery_point: checkpoints.recovery_point.unwrap_or_default(),
             expected: ExpectedLog::new(&evidence),
@@ -217,6 +219,7 @@ impl StoredState {
             state.expected.allow_all_gaps();
         }
         state.list_segments(&entries, &inventory);
+        // Recovery ends the log in the first sealed segment that has lost unsynced writes.
         if let Some(torn) = find_torn_segment(storage, path, &logs, &state.expected, state.epochs.entries(), None)? {
             state.segments.retain(|base, _| *base <= torn);
         }
@@ -224,6 +227,7 @@ impl StoredState {
         for (base, _) in files_with_suffix(&entries, ".log.swap") {
             files.problems.extend(check_swap_file(storage, path, base)?);
         }
+        // After a crash, recovery deletes the snapshots above the recovery point.
         state.snapshots.retain(|offset| is_clean || *offset <= state.recovery_point);
         files.check_snapshots(&state)?;
         state.tier.local_log_start = state.log_start;
@@ -231,6 +235,12 @@ impl StoredState {
         files.report_if_corrupt(ProblemKind::Directory, tier_result)?;
         state.problems = files.problems;
         Ok(state)
+    }
+
+    /// Returns whether the files that are named after `offset` may predate the last reboot. That reboot may have
+    /// followed a power loss, which can damage the files that are never synced.
+    pub(super) fn may_have_seen_power_loss(&self, offset: Offset) -> bool {
+        offset < self.pre_reboot_end
     }
 
     pub(crate) fn merge_at(&self, base: Offset) -> Option<&Merge> {
@@ -252,7 +262,8 @@ impl StoredState {
                 self.expect_segment(base);
             }
         }
-        // If later segments follow, recovery attributes the loss to the previous one.
+        // The inventory's active segment is missing if all files start below it. If a later file exists, the missing
+        // segment is not listed, because recovery attributes its loss to the segment before it.
         if let Some(base) = inventory.active_base_offset()
             && logs.last() < Some(&(base, 0))
         {
@@ -339,11 +350,13 @@ impl FileChecker<'_> {
         Ok(())
     }
 
-    /// Reports the invalid producer snapshots, except those that a crash may have torn. Recovery writes snapshots at
-    /// any offset, and the writer from the recovery point onwards.
+    /// Reports the invalid producer snapshots, except those that a crash may have torn.
+    ///
+    /// The writer's unfinished snapshots are at or above the recovery point. Recovery also writes snapshots at lower
+    /// offsets, so a power loss can tear one at any offset.
     fn check_snapshots(&mut self, state: &StoredState) -> Result<()> {
         for (offset, _) in files_with_suffix(self.entries, ".snapshot") {
-            if offset < state.boot_start || (!state.is_clean && offset >= state.recovery_point) {
+            if state.may_have_seen_power_loss(offset) || (!state.is_clean && offset >= state.recovery_point) {
                 continue;
             }
             let path = SegmentFileName::new(offset, ".snapshot").path_in(self.path);

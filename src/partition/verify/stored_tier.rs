@@ -1,4 +1,8 @@
-//! Reads the tier of a partition that another process may have open.
+//! Reads the tier file of a partition that another process may have open.
+//!
+//! The *tier* is the part of a partition that is in the object store. The name of the *tier file*, `tier-*.taffrail`,
+//! holds the tier's id, the log start offset, and the offset below which the records are uploaded. The writer renames
+//! the file to change them.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -63,7 +67,8 @@ impl StoredTier {
 
 /// Returns the current tier file, or `None` if the partition is not tiered. `earlier` is an earlier listing.
 ///
-/// Call this after reading the local log start offset, because a deletion renames the file before it raises that.
+/// Call this after reading the local log start offset, because a deletion first renames the file and then raises that
+/// offset.
 pub(crate) fn read_tier_file(
     storage: &dyn Storage,
     directory: &Path,

@@ -90,7 +90,7 @@ impl PartitionVerifier<'_> {
 /// A segment that should exist.
 struct ExpectedSegment<'a> {
     path: PathBuf,
-    /// These end at the next segment, or at the expected end of the log.
+    /// The range ends at the next segment, or at the expected end of the log.
     offsets: Range<Offset>,
     kind: SegmentKind,
     bounds: ReadBounds<'a>,
@@ -103,8 +103,8 @@ enum SegmentKind {
     Active,
     /// It must reach the next segment.
     Sealed,
-    /// It must reach the next segment, because the inventory does not confirm a gap. A gap may be the loss of a later
-    /// file, so its own indexes still apply.
+    /// The log has had gaps, but the stored list of segments does not confirm one here, so the segment must reach the
+    /// next one. If it does not, a whole file in between may be lost. The segment's indexes are then still checked.
     Unrecorded,
     /// Compaction may have left a gap before the next segment.
     MayEndInGap,
@@ -242,6 +242,7 @@ impl<'a> Scan<'a> {
             let lost_end = if is_in_unsynced_tail { self.next_offset.plus(1) } else { end };
             self.report_unreadable(kind, path, bytes.start, resume_offset.unwrap_or(lost_end), description);
         }
+        // If the segment has lost its end, the remaining index entries are not the fault of the indexes.
         let is_truncated = self.next_offset < end && matches!(segment.kind, SegmentKind::Active | SegmentKind::Sealed);
         if !is_truncated && let Some(indexes) = indexes {
             for (extension, description) in indexes.finish(end.max(self.next_offset)) {
