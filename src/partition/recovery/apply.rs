@@ -31,9 +31,9 @@ pub(super) struct Applier<'a> {
     pub(super) log: RecoveringLog<'a>,
     dir: &'a PartitionDir,
     opener: SegmentOpener<'a>,
-    /// The inventory as the survey found it.
+    /// The stored list of segments, as it was before the first action.
     inventory: &'a Inventory,
-    /// The stamps that the replay of the journal has left.
+    /// The files that tie journal entries to this partition. They remain only if the journal's replay was incomplete.
     journal_stamps: Vec<JournalStamp>,
     /// The file that has the first of the bytes that were cut.
     saved_tail: Option<PathBuf>,
@@ -283,8 +283,8 @@ impl<'a> Applier<'a> {
         !is_replica_with_gap && !tracker.needs_repair()
     }
 
-    /// Even a partition that requires no syncs needs this. The previous process may have truncated a segment without
-    /// syncing it, which leaves no trace. A power loss would then bring the removed records back.
+    /// Makes the whole log durable, even if the partition requires no syncs. The previous process may have truncated a
+    /// segment without syncing it, which leaves no trace. A power loss would then bring the removed records back.
     fn sync_log(&mut self, synced_end: Offset) -> Result<()> {
         let had_failed_sync = sync_failed_marker::exists(self.dir)?;
         self.rewrite_and_sync(synced_end)?;
@@ -312,10 +312,11 @@ impl<'a> Applier<'a> {
         Ok(())
     }
 
-    /// The segments must be synced.
+    /// The caller must have synced the segments.
     fn move_recovery_point_to_end(&mut self) -> Result<()> {
         let log = &mut self.log;
-        // No later recovery would replace a snapshot below the recovery point that a power loss has torn.
+        // Sync the snapshots first. Once they are below the recovery point, no later recovery writes them again, so one
+        // that a power loss has torn would stay torn.
         for offset in log.snapshots.unsynced() {
             match snapshot_files::sync(self.dir, offset) {
                 Ok(_) => log.snapshots.mark_synced(&[offset]),

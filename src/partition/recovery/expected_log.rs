@@ -2,6 +2,10 @@
 //!
 //! Recovery, the verifier and the read-only tools each collect the [`Evidence`] in the order that is safe for them,
 //! and pass it to [`ExpectedLog::new`]. This module does no I/O.
+//!
+//! The main evidence is the *inventory*: the file that lists the segments, their sizes, and the offset below which the
+//! log is synced. Most of its updates are not synced, so it can be outdated. Before the writer removes data on purpose,
+//! it *retracts* the inventory: it durably rewrites the file so that the data is no longer expected.
 
 use std::ops::Range;
 
@@ -43,7 +47,8 @@ pub(crate) struct Evidence<'a> {
     pub(crate) files: &'a [(Offset, u64)],
     pub(crate) inventory: &'a Inventory,
     pub(crate) checkpoints: CheckpointedOffsets,
-    /// The offset in the name of the metadata log's `synced-<offset>.taffrail`, or of the tier file.
+    /// An offset below which the log is synced, from the name of the metadata log's `synced-<offset>.taffrail` or of a
+    /// tiered partition's `tier-*.taffrail`.
     pub(crate) synced_marker: Option<Offset>,
     /// `None` if the file is missing.
     pub(crate) flags: Option<PartitionFlags>,
@@ -151,7 +156,8 @@ impl Evidence<'_> {
         self.files.last().map(|(base, _)| *base)
     }
 
-    /// Either file can be outdated. The inventory is retracted before the log start offset is lowered.
+    /// Returns the higher of the log start offsets in the checkpoint and in the inventory, because either file can be
+    /// outdated. The inventory's offset is never too high: a retraction clears it before the log start is lowered.
     pub(crate) fn stored_log_start(&self) -> Offset {
         self.checkpoints.log_start.unwrap_or_default().max(self.inventory.log_start)
     }
@@ -159,6 +165,7 @@ impl Evidence<'_> {
     fn synced_end(&self) -> Offset {
         let mut end = self.checkpoints.recovery_point.max(self.synced_marker);
         if !self.flags().has_unsynced_rolls {
+            // Each segment was synced before the next one was created.
             end = end.max(self.last_file());
         }
         self.inventory.synced_offset().max(end.unwrap_or_default())
@@ -168,6 +175,7 @@ impl Evidence<'_> {
         if self.writes != UnsyncedWrites::Survived {
             return self.synced_end();
         }
+        // All completed writes have survived, so the log must also have the records that were written but not synced.
         let mut written_end = self.inventory.active_base_offset();
         if self.is_replica {
             written_end = written_end.max(self.checkpoints.high_watermark);
@@ -175,7 +183,8 @@ impl Evidence<'_> {
         self.synced_end().max(written_end.unwrap_or_default())
     }
 
-    /// Returns the first offset of a missing directory or active segment, unless a clean shutdown recorded its end.
+    /// If the directory or the active segment is missing, and with it an unknown number of records, returns the offset
+    /// at which the loss starts. After a clean shutdown the number is known, because the shutdown has recorded the end.
     fn start_of_unknown_loss(&self) -> Option<Offset> {
         if let Some(lost) = &self.findings.lost_offsets
             && self.files.iter().all(|(_, len)| *len == 0)
@@ -195,7 +204,7 @@ impl Evidence<'_> {
 
     fn incomplete_segments(&self, end: Offset) -> Vec<Range<Offset>> {
         let mut incomplete = self.inventory.incomplete_segments(self.files, self.stored_log_start()..end);
-        incomplete = self.join_merged_segments(incomplete);
+        incomplete = self.join_compacted_segments(incomplete);
         if let Some(lost) = self.loss_before_first_file()
             && !incomplete.iter().any(|offsets| offsets.start < lost.end)
         {
@@ -204,9 +213,13 @@ impl Evidence<'_> {
         incomplete
     }
 
-    /// If the inventory predates a compaction, the records of a missing segment may be in the file before it. Replaces
-    /// such segments with that file, which must then reach the next one.
-    fn join_merged_segments(&self, incomplete: Vec<Range<Offset>>) -> Vec<Range<Offset>> {
+    /// Allows for an inventory that predates a compaction, which may have moved the records of a missing segment into
+    /// the file before it.
+    ///
+    /// Suppose that the inventory lists the segments 0, 50 and 100. File 50 is missing, and file 0 has another size
+    /// than listed. The incomplete range `50..100` then becomes `0..100`, so no record is lost if file 0 reaches offset
+    /// 100.
+    fn join_compacted_segments(&self, incomplete: Vec<Range<Offset>>) -> Vec<Range<Offset>> {
         let mut joined = Vec::new();
         for mut offsets in incomplete {
             if self.has_had_gaps()
@@ -223,7 +236,7 @@ impl Evidence<'_> {
     }
 
     fn has_changed_size(&self, base: Offset, len: u64) -> bool {
-        // The inventory lists an empty segment like one that may have any size.
+        // `has_other_size` ignores a listed size of 0, which can also stand for any size.
         let was_filled = len > 0 && self.inventory.is_sealed_with_size(base, 0);
         was_filled || self.inventory.has_other_size(base, len)
     }
@@ -244,7 +257,8 @@ impl Evidence<'_> {
 
     fn unrecorded_segments(&self, incomplete: &[Range<Offset>]) -> Vec<Offset> {
         let mut segments = self.inventory.unrecorded_segments(self.files, self.findings);
-        // A missing segment that may have been unsynced must not pass for a gap after the previous one.
+        // `incomplete` omits a missing segment that may have been unsynced. The file before that segment must reach the
+        // next file, or the missing offsets would look like a gap that compaction has left.
         for offsets in self.inventory.incomplete_segments(self.files, self.stored_log_start()..Offset::MAX) {
             if let Some((base, _)) = self.file_at(offsets.start)
                 && !incomplete.contains(&offsets)
@@ -252,7 +266,7 @@ impl Evidence<'_> {
                 segments.push(base);
             }
         }
-        // Nor must the segment that was active when the inventory was written.
+        // The same applies if the inventory's active segment is missing.
         if let Some(active) = self.inventory.active_base_offset()
             && let Some((base, _)) = self.file_at(active)
             && base < active

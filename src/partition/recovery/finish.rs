@@ -3,6 +3,10 @@
 //! Every recovery removes leftover files, completes swaps and replays the journal. A first open also undoes what other
 //! programs can have left while the partition was closed: the remains of an older copy, and a Kafka broker's merged or
 //! overflowed segments. Afterwards, the `.log` files are the segments of one log. Nothing here judges a loss.
+//!
+//! A file is *stale* if it remains of an older copy of the directory, over which the current one was copied. A segment
+//! has *overflowed* if its offsets are too far apart for an index. A journal *stamp* is an empty file whose name says
+//! which entries of the journal apply to this partition.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -45,7 +49,11 @@ pub(super) fn finish_interrupted_operations(opener: &mut SegmentOpener<'_>) -> R
     }
     let mut stale = StaleFiles::default();
     if !opener.is_reopen() {
-        while repair_foreign_files(opener, &mut contents, &mut stale)? {
+        loop {
+            let has_changed = repair_foreign_files(opener, &mut contents, &mut stale)?;
+            if !has_changed {
+                break;
+            }
             contents = clean_up_and_list(opener)?;
         }
     }

@@ -1,7 +1,7 @@
 //! Reads the journal, and writes its entries back into the segments or compares them with the segments.
 //!
-//! Each entry of the journal is a copy of bytes that were appended to a segment. It carries the id of a stamp, and
-//! applies only while that file exists.
+//! Each entry of the journal is a copy of bytes that were appended to a segment. It carries the id of a *stamp*: an
+//! empty file in the partition's directory, with that id in its name. The entry applies only while the stamp exists.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -73,7 +73,8 @@ impl LogLoader<'_> {
     pub(crate) fn load(self) -> Result<LoadedLog> {
         let dir = self.dir;
         let result = self.recover();
-        // The failed operation may have been an fsync, so tell the next recovery that unsynced data may be lost.
+        // The failed operation may have been an fsync, so tell the next recovery that unsynced data may be lost. A
+        // shortage of descriptors or memory says nothing about the disk.
         if matches!(&result, Err(error @ (Error::Io { .. } | Error::Poisoned { .. })) if !error.is_shortage()) {
             sync_failed_marker::create(dir);
         }
@@ -190,7 +191,8 @@ impl LoadedLog {
         let active = segments.pop().ok_or(Error::Internal { reason: "recovery left no active segment" })?;
         let high_watermark = log.high_watermark.min(log_end);
         let last_stable = producers.update_last_stable(high_watermark).max(log_start);
-        // The cleaner checkpoint is no bound: it follows the swaps, and does not cover what a follower has copied.
+        // Compaction may have reached any offset. The cleaner checkpoint is no upper bound, because it is written only
+        // after the segments are replaced, and a follower may have copied records that its leader had compacted.
         let may_be_compacted = config.cleanup_policy.compacts() || log.cleaned_offset.is_some();
         let view = LogSegments {
             segments: readers,

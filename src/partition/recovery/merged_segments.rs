@@ -108,6 +108,7 @@ fn find_merge(
     merged.skip_below(next_base)?;
     let mut merge = Merge { base_offset, len: file_len, file_len, sources: Vec::new() };
     let mut overlapping_batches = 0;
+    // Whether the overlap is known to come from a merge, and not from a corrupt base offset.
     let mut is_proven = false;
     for (index, &(source_base, _)) in later.iter().enumerate() {
         let Some(first_batch) = &merged.current else { break };
@@ -168,12 +169,14 @@ fn compare(merged: &mut BatchReader<'_>, source: &ScannedFile<'_>, end: Offset) 
                 copied_records += u64::from(header.record_count());
                 originals.advance()?;
             }
+            // The source has no valid batch at these offsets.
             _ => unmatched_batches += 1,
         }
         merged.advance()?;
     }
     let source_may_continue = originals.current.is_some() || originals.follows_corruption;
-    let action = if source_may_continue && merged.current.is_none() {
+    let source_ends_later = source_may_continue && merged.current.is_none();
+    let action = if source_ends_later {
         if unmatched_batches > 0 {
             // Each file has batches that the other lacks, so neither can replace the other.
             return Ok(None);
@@ -367,7 +370,8 @@ impl<'a> ScannedFile<'a> {
         let read_error = |error| Error::io("read", &self.path, error);
         let is_confirmed = scan.seek(entry).map_err(read_error)?;
         if !is_confirmed {
-            // An entry that a power loss has torn can still be in order.
+            // No batch matches the entry. A power loss can tear an entry without breaking the order of the index, so
+            // try the entry before it.
             let previous = index.lookup(Offset(entry.offset.0.saturating_sub(1)));
             scan.seek(previous).map_err(read_error)?;
         }

@@ -11,7 +11,8 @@ use crate::segment::Segment;
 use crate::types::LeaderEpoch;
 use crate::util::trace;
 
-/// One batch with a newer epoch may just as well be corrupt.
+/// The checkpoint counts as outdated only if the log ends in this many batches with newer epochs. A single such batch
+/// may just as well be corrupt.
 const MIN_NEWER_BATCHES: u64 = 2;
 
 /// If the log ends in batches whose epochs are newer than all of `epochs`, returns `epochs` with those added.

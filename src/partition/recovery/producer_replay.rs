@@ -185,13 +185,15 @@ impl<'a> ProducerReplay<'a> {
         if range.is_empty() {
             return Ok(false);
         }
-        // A snapshot stands in for the deleted segments, and is provisional if one of them was corrupt.
+        // The batches of deleted segments are known only through a snapshot. If one of those segments was corrupt, the
+        // snapshot may lack some of them.
         let first_base = self.segments.first().map_or(range.end, |first| first.base_offset());
         let findings = self.dir.corruption.findings();
         let mut suspects = findings.ranges.iter().filter_map(CorruptRange::segment).chain(findings.replay_from);
         if range.start < first_base && suspects.any(|base| base < first_base) {
             return Ok(true);
         }
+        // Otherwise, the state lacks a batch only if the valid batches leave a gap in `range`.
         let mut complete_end = range.start.max(first_base);
         self.for_each_batch(range.clone(), &mut |header, _| {
             if header.base_offset() <= complete_end {
@@ -236,7 +238,8 @@ pub(super) fn report_corruption(
     skipped: &[SegmentCorruption],
     log_start: Offset,
 ) {
-    // A replica also repairs a segment whose corrupt records are deleted. It would take such a range for its lost end.
+    // A range below the log start offset normally gets `was_durable: false`. On a replica, that value marks the lost
+    // end of the log, where the replica would truncate. A replica therefore repairs even deleted records.
     let needed_from = if dir.kind == PartitionKind::Replica { Offset::ZERO } else { log_start };
     for corruption in skipped {
         dir.corruption.add(&corrupt_range(reader, corruption.clone(), needed_from));

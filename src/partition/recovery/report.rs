@@ -146,8 +146,8 @@ impl CorruptRange {
         self.reason == Corruption::Missing
     }
 
-    /// Returns whether the missing records may have been in a later segment that started at `base`. That can be below
-    /// `offsets`, which leave out the records before the log start offset.
+    /// Returns whether the missing records may have been in a later segment that started at `base`. `base` can be below
+    /// `offsets`, because that range leaves out the records before the log start offset.
     pub(crate) fn may_lack_segment(&self, base: Offset) -> bool {
         self.is_missing() && self.segment() < Some(base) && base < self.offsets.end
     }

@@ -3,7 +3,8 @@
 //! There are two kinds of scan:
 //!
 //! - *Verifying* a segment also rebuilds its indexes, and finds where the log ends. This covers the segments that may
-//!   have unsynced data, except for the start of the first one if an index checkpoint confirms it.
+//!   have unsynced data, except for the start of the first one if an *index checkpoint* confirms it. Such a checkpoint
+//!   records that the segment's indexes are valid up to an offset.
 //! - *Replaying* only applies batches to the producer state. This covers the data between the newest producer snapshot
 //!   and the first of those segments. See [`ProducerReplay`].
 //!
@@ -55,7 +56,7 @@ pub(super) struct RecoveringLog<'a> {
     /// Records below this offset are committed. It can be beyond the end of the log.
     pub(super) high_watermark: Offset,
     pub(super) cleaned_offset: Option<Offset>,
-    /// The survey's expectation. Only the planner knows which further offsets count as lost.
+    /// What the metadata files say that the log must contain. The planner may raise the end in its own copy.
     pub(super) expected: ExpectedLog,
     /// If set, the producer state and the transaction indexes from this offset on may have been derived from corrupt
     /// data.
@@ -269,7 +270,7 @@ impl<'a> RecoveringLog<'a> {
     /// Verifies the segment that contains `offset`, and all later ones. Returns the invalid tail of the last segment.
     pub(super) fn scan_from(&mut self, offset: Offset) -> Result<Option<InvalidTail>> {
         let first = self.segment_index(offset);
-        // Any checkpoint there describes the indexes that are about to be replaced.
+        // An index checkpoint in these segments describes the indexes that are about to be replaced.
         self.snapshots.remove_checkpoints_above(self.dir, self.segments[first].base_offset())?;
         let apply_from = self.first_offset_to_apply(first)?;
         self.scan_segments(first, apply_from, None)
@@ -341,7 +342,8 @@ impl<'a> RecoveringLog<'a> {
         if snapshot <= base || self.replay_from.is_some() || self.epochs.entries().is_empty() {
             return Ok(base);
         }
-        // A torn entry of the transaction index can look like an earlier abort, so no entry proves that it was synced.
+        // If the segment may have aborts, apply all its batches, which rebuilds its transaction index. The entries
+        // below the snapshot cannot be kept, because a later entry that a crash has torn can look like one of them.
         let may_have_aborts = self.txn_checksums.needs_rebuild(reader)? || !reader.txn_index()?.is_empty();
         Ok(if may_have_aborts { base } else { snapshot })
     }
@@ -538,8 +540,10 @@ impl<'a> RecoveringLog<'a> {
             if !self.flags.has_transactions {
                 continue;
             }
-            // A replay cannot confirm an entry whose marker is lost. Such an entry stays, unless the index is damaged.
-            // Without a checksum, only a corrupt batch shows that a marker may be lost.
+            // The index must have every abort that the replay has found. It may normally have further entries, because
+            // a replay cannot find an abort whose marker is lost. If the whole segment was replayed, further entries
+            // are rejected in two cases: the index is damaged, or it has no checksum and no corrupt batch can have held
+            // their markers.
             let is_replayed = (snapshot_offset..end).contains(&reader.base_offset());
             let is_unconfirmed = !self.txn_checksums.contains(reader.base_offset()) && !reader.is_corrupt();
             let is_correct = if is_replayed && (is_unconfirmed || self.txn_checksums.needs_rebuild(reader)?) {

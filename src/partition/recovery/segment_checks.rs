@@ -1,7 +1,8 @@
 //! Compares the segments with the expected log and with the earlier findings, and updates the findings in memory.
 //!
 //! These checks find what a scan of the batches cannot: a sealed segment that is short or overlaps the next one, and a
-//! corrupt range that has been restored.
+//! corrupt range that has been restored. They use the *inventory*, the file that lists the segments and their sizes. A
+//! sealed segment is *unrecorded* if it is newer than the inventory, or has another size than the inventory says.
 
 use std::cmp::Ordering;
 
@@ -58,7 +59,8 @@ pub(super) fn mark_incomplete_segments(log: &RecoveringLog<'_>) {
     for range in log.dir.corruption.findings().ranges {
         let Some(base) = range.segment() else { continue };
         let Some(segment) = sealed.iter().find(|segment| segment.base_offset() == base) else { continue };
-        // Retention and searches by timestamp do not notice a short file. Reads do only while the log has no gaps.
+        // Without the mark, retention and searches by timestamp would not notice a short file. Reads would notice it
+        // only while the log has no offset gaps.
         let ends_early = range.position >= segment.size() && !range.offsets.is_empty();
         if range.is_missing() || ends_early {
             segment.reader().mark_incomplete();
@@ -69,11 +71,13 @@ pub(super) fn mark_incomplete_segments(log: &RecoveringLog<'_>) {
 /// Returns whether only its offsets can reveal that the sealed segment at `base` has lost its last records.
 fn must_check_end(log: &RecoveringLog<'_>, inventory: &Inventory, base: Offset) -> bool {
     let is_unrecorded = log.expected.unrecorded_segments.contains(&base);
-    // A read comes too late to notice the gap, because retention and searches by timestamp skip unread segments.
-    // The metadata log, which never has an inventory, uses neither.
+    // In a log that has never had gaps, a read would notice the missing offsets. But retention and searches by
+    // timestamp can pass over a segment without reading it, so its end is checked now. The metadata log, which never
+    // has an inventory, uses neither of the two.
     let is_any_gap_a_loss = !log.expected.has_had_gaps && log.dir.inventory.is_some();
     match inventory.newer_segments {
         NewerSegments::Contiguous => is_unrecorded,
+        // The inventory is missing, or was rewritten before a deliberate change, so it may not list every segment.
         NewerSegments::MayHaveGaps => is_unrecorded || is_any_gap_a_loss,
     }
 }
@@ -117,7 +121,8 @@ fn is_restored(log: &RecoveringLog<'_>, range: &CorruptRange) -> Result<bool> {
             contiguous: !log.expected.has_had_gaps,
             ..ReadBounds::default()
         };
-        // Compaction may have removed all of the segment's batches above the log start offset.
+        // Compaction may have removed all of the segment's batches above the log start offset, so that the reads below
+        // find none. A file that has grown beyond the position of the missing data then counts as a returned batch.
         if range.segment() == Some(segment.base_offset()) && range.offsets.start <= log.log_start {
             has_batches |= range.is_missing() && segment.size() > range.position;
         }

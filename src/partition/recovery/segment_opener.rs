@@ -13,9 +13,9 @@ pub(super) struct SegmentOpener<'a> {
     pub(super) dir: &'a PartitionDir,
     pub(super) config: &'a SegmentConfig,
     pub(super) clock: &'a dyn Clock,
-    /// See `LogLoader::open_segments`.
+    /// On a reopen, the segments that are already open. Their handles are reused so that existing readers stay valid.
     pub(super) open_segments: &'a [Arc<SegmentReader>],
-    /// See `LogLoader::replaced`.
+    /// The base offsets of the segments whose files recovery has replaced or moved. Their handles must not be reused.
     pub(super) replaced: &'a mut SortedSet<Offset>,
 }
 
@@ -25,7 +25,8 @@ impl SegmentOpener<'_> {
         !self.open_segments.is_empty()
     }
 
-    /// Opens a segment, reusing an existing reader unless its file was replaced, or it knows the file by another name.
+    /// Opens a segment, reusing an existing reader unless its file was replaced or truncated, or the reader knows the
+    /// file by another name.
     pub(super) fn open(&self, base: Offset, len: u64) -> Result<Segment> {
         if let Ok(index) = self.open_segments.binary_search_by_key(&base, |reader| reader.base_offset()) {
             let reader = &self.open_segments[index];

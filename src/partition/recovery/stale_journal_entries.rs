@@ -1,7 +1,8 @@
-//! Recognizes the entries that remain when a log is copied over an older copy that has a journal.
+//! Recognizes the journal entries that remain when a log directory is copied over an older copy of itself.
 //!
-//! Their stamp remains too, although the segment may have been compacted or truncated since. The clean-shutdown file
-//! does not show that, because it could itself be the older file. Only a segment that contradicts the entries does.
+//! The file that ties those *stale* entries to their partition remains too, so they would be replayed, although the
+//! segment may have been compacted or truncated since. A clean-shutdown file does not prove that the entries are stale,
+//! because that file could itself remain of the older copy. Only a segment that contradicts the entries proves it.
 
 use std::io;
 use std::path::Path;
@@ -25,6 +26,7 @@ pub(super) fn are_stale(storage: &dyn Storage, path: &Path, file: &dyn StorageFi
     let directory = parent_directory(path);
     let read_error = |error| Error::io("read", path, error);
     let len = file.len().map_err(read_error)?;
+    // The entries reach beyond the end of a segment that is known to be sealed and complete.
     if end_of(last) > len && Inventory::read(storage, directory)?.is_sealed_with_size(last.base_offset, len) {
         return Ok(true);
     }
@@ -32,7 +34,8 @@ pub(super) fn are_stale(storage: &dyn Storage, path: &Path, file: &dyn StorageFi
         return Ok(false);
     }
     match first_contradicting_batch(file, last.base_offset, entries).map_err(read_error)? {
-        // Above the recovery point, a power loss can bring back the batch of a failed write.
+        // A contradiction above the recovery point proves nothing. There, a power loss can bring back the batch of a
+        // failed write, which the entry must then overwrite.
         Some(offset) => Ok(offset < recovery_point(storage, directory)?),
         None => Ok(false),
     }
@@ -42,7 +45,8 @@ fn end_of(entry: &Entry) -> u64 {
     u64::from(entry.position) + entry.data.len() as u64
 }
 
-/// Lost writes usually leave zeros or a short file, so this check spares most replays a scan.
+/// Returns whether an entry would change a byte that is not zero. Lost writes usually leave zeros or a short file, so
+/// this check spares most replays a scan.
 fn would_overwrite_data(file: &dyn StorageFile, entries: &[Entry]) -> io::Result<bool> {
     let len = file.len()?;
     for entry in entries.iter().filter(|entry| u64::from(entry.position) < len) {

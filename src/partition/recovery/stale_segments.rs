@@ -2,6 +2,10 @@
 //!
 //! Compaction or a truncation has removed such a *stale* segment from the log. If it counted, its records would return,
 //! and would hide those that the previous segment has at the same offsets.
+//!
+//! The evidence is the *inventory*, the file that lists the segments and their sizes. Suppose that it lists the
+//! segments 0 and 100, and that the directory also has a file 50. That file is stale if segment 0 has a batch at or
+//! after offset 50, or if the offsets from 50 on are a gap that was made on purpose.
 
 use std::path::Path;
 
@@ -35,7 +39,7 @@ pub(crate) fn find_stale_segments(
             break;
         }
         let Some(listed) = inventory.sealed_segment_around(base) else { continue };
-        // Otherwise it may be the inventory that is outdated.
+        // Unless the listed segment exists with its listed size, it may be the inventory that is outdated.
         if files.binary_search(&listed).is_err() {
             continue;
         }
@@ -64,7 +68,8 @@ pub(crate) fn hide_stale_segments(
 /// Returns the unlisted segment with data that starts just where a cleanly closed log ended. Either that segment or
 /// the record of the shutdown is from another copy. Nothing shows which, so the segment stays in the log.
 ///
-/// A Kafka broker leaves the inventory outdated, but moves the recovery point when it shuts down.
+/// The recovery point must be at that end too. This excludes a segment that a Kafka broker has added: a broker leaves
+/// the inventory outdated, but moves the recovery point when it shuts down.
 pub(crate) fn segment_after_clean_end(
     files: &[(Offset, u64)],
     inventory: &Inventory,
@@ -76,7 +81,8 @@ pub(crate) fn segment_after_clean_end(
     (len > 0 && base == end && recovery_point == Some(end)).then_some(base)
 }
 
-/// Returns `false` if the records from `offset` on may have been lost, so that a file with them restores them.
+/// Returns whether the log may lack the records from `offset` on by design, as after compaction. Returns `false` if
+/// they may have been lost, because a file that has them is then a restored one.
 fn is_deliberate_gap(storage: &dyn Storage, directory: &Path, offset: Offset) -> Result<bool> {
     let covers_offset =
         |range: &CorruptRange| range.is_stand_in() || range.offsets.contains(&offset) || range.may_lack_segment(offset);

@@ -83,11 +83,14 @@ fn compare(dir: &PartitionDir, base: Offset, end: Offset, entries: &[AbortedTran
     for entry in entries {
         batches.skip_below(entry.last_offset)?;
         let may_be_valid = match &batches.current {
+            // The entry ends in an offset gap.
             Some(batch) if batch.header.base_offset() > entry.last_offset => true,
             Some(batch) if is_abort_marker(batch) => return Ok(Verdict::Confirmed),
+            // The transaction has started in an earlier segment, and this may be its producer's next batch.
             Some(batch) => entry.first_offset < base && batch.header.producer_id() == Some(entry.producer_id),
             // Recovery itself drops the entries beyond the end of the log.
             None if end == Offset::MAX => break,
+            // The entry may end in a gap between the last batch and the next segment.
             None => entry.last_offset < end,
         };
         if may_be_valid {

@@ -3,6 +3,10 @@
 //! The survey reads the metadata files and the last batch of the log. After a crash, it also compares an index
 //! checkpoint with its segment. It scans a sealed segment only if a crash may have torn it. It writes nothing, although
 //! any read of a segment rebuilds an invalid index.
+//!
+//! An *index checkpoint* records that a segment's indexes are valid up to an offset. The *inventory* is the file that
+//! lists the segments, their sizes and the synced offset. A *stamp* is a file that ties journal entries to the
+//! partition, and is removed once they have been replayed.
 
 use std::path::PathBuf;
 
@@ -310,7 +314,8 @@ fn read_inventory(dir: &PartitionDir, contents: &DirectoryContents, cause: Recov
     let storage = &*dir.storage;
     let inventory = Inventory::read(storage, &dir.path)?;
     if cause != RecoveryCause::Reopen {
-        // After a reboot, every segment that has data may have been through a power loss.
+        // The segments whose base offset is below `boot_start` predate the last reboot, and so may have been through a
+        // power loss. If the inventory predates that reboot too, those are all segments that have data.
         let boot_start = inventory.boot_start(storage).unwrap_or(first_unwritten_base(&contents.segment_files));
         writer.set_boot_start(boot_start);
     }

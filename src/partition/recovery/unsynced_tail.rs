@@ -2,6 +2,9 @@
 //!
 //! The log ends at its first invalid batch that the crash explains. Recovery cuts the rest, and the verifier and the
 //! read-only tools ignore it.
+//!
+//! A power loss or a failed sync can lose any unsynced write, even if a later write survives. It thus explains any
+//! damage from the offset `ExpectedLog::holes_possible_from` on. A sealed segment with such damage is *torn*.
 
 use std::io;
 use std::ops::Range;
@@ -16,7 +19,8 @@ use crate::types::{LeaderEpoch, Offset};
 /// Returns the base offset of the first sealed segment that has lost unsynced writes. That segment is the last one of
 /// the log. Reads only the sealed segments that can have lost some.
 ///
-/// `files` holds the base offset and size of each segment, in ascending order. `synced_prefix` is not read.
+/// `files` holds the base offset and size of each segment, in ascending order. `synced_prefix` is the start of a
+/// segment that is known to be intact, and is not read.
 pub(crate) fn find_torn_segment(
     storage: &dyn Storage,
     directory: &Path,
@@ -86,7 +90,8 @@ fn is_torn(
         return Ok(false);
     }
     match corrupt_tail {
-        // A synced batch ends at the synced offset at the latest. If nothing follows it, the unsynced ones are lost.
+        // The corrupt batch was synced, so the crash does not explain it. But it ends at the synced offset at the
+        // latest, so unsynced batches must have followed it in this segment. If nothing follows it, those are lost.
         Some(position) if valid_end.max(expected.log_start) < expected.synced_end => {
             scan.is_last_batch(position, valid_end)
         }
@@ -109,7 +114,8 @@ pub(crate) fn is_end_of_log(scan: &mut FileScan<'_>, expected: &ExpectedLog) -> 
 }
 
 fn was_being_written(scan: &mut FileScan<'_>) -> io::Result<bool> {
-    // A writer can mislead one attempt by starting the batch between two reads, and another by completing it.
+    // Try twice, because a running writer can change the bytes between two reads: once when it starts to write the
+    // batch, and once when it completes the batch.
     for _ in 0..2 {
         if scan.is_interrupted_write()? {
             return Ok(true);

@@ -18,6 +18,11 @@
 //!    advances.
 //!
 //! The clean-shutdown file is removed before recovery begins, so an interrupted recovery always counts as a crash.
+//!
+//! # Terms
+//!
+//! The *inventory* is the file that lists the segments, their sizes and the synced offset. A journal *stamp* is a file
+//! that ties journal entries to this partition. A sealed segment is *torn* if it has lost unsynced writes.
 
 use std::ops::Range;
 
@@ -105,6 +110,7 @@ pub(crate) enum EndAction {
     ClearFailedSync,
     /// Lowers a checkpoint that is beyond the log end to this offset.
     LowerCheckpoint(CheckpointKind, Offset),
+    /// Adjusts a tiered partition's record of its uploads to the log, so that new records do not count as uploaded.
     FitTierToLog,
     /// Trims the leader epochs to the log, starts the given epoch at its end, and stores the epochs.
     UpdateEpochs {

@@ -20,6 +20,9 @@
 //!   it. Both are saved as *findings*, and their offsets are not reused.
 //! - A *pending* segment was started before its predecessor had been synced, and still has a temporary name.
 //! - A log *needs a sync* unless it is new, or its end is as a clean shutdown left it.
+//! - An *index checkpoint* records that a segment's indexes are valid up to an offset, so that a scan can start there.
+//! - To *retract* the inventory is to rewrite and sync it, so that it no longer lists data that is gone.
+//! - To *set aside* data is to keep it in a file that is not part of the log.
 //!
 //! ## What was interrupted? See `finish`.
 //!
@@ -118,8 +121,8 @@
 //! ## Do the sealed segments fit together? See `segment_checks`.
 //!
 //! These checks need no scan, so they also follow a clean shutdown. A segment is *unrecorded* if it is newer than the
-//! inventory, or has another size than the inventory says. If the inventory is missing or was retracted, and the log has
-//! never had gaps, all sealed segments count as unrecorded.
+//! inventory, or has another size than the inventory says. If the inventory is missing or was retracted, and the log
+//! has never had gaps, all sealed segments count as unrecorded.
 //!
 //! | Evidence | Verdict | Action |
 //! |---|---|---|
@@ -239,7 +242,7 @@ impl<'a> Planner<'a> {
             planner.suspect(PossibleLoss::Unsynced);
         }
         if planner.is_replica() {
-            // See `expect_unknown_loss`.
+            // A replica counts no offset as lost for such a file, because no other replica may ever have that offset.
             planner.expected.end = survey.expected.known_end;
         }
         planner
@@ -265,6 +268,7 @@ impl<'a> Planner<'a> {
         SegmentFileName::log(base).path_in(&self.survey.path)
     }
 
+    /// Notes for the report that acknowledged records may be missing. The most serious suspicion is kept.
     fn suspect(&mut self, loss: PossibleLoss) {
         self.possible_loss = self.possible_loss.max(loss);
     }
