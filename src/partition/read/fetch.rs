@@ -409,7 +409,7 @@ impl FetchSplitter {
         if count > 0 || self.rest.records().next().is_none() {
             return self.split(count.max(1));
         }
-        // All offsets below `end` are invisible.
+        // No visible record is below `end`, so return an empty part that only advances the position to `end`.
         let end = end.max(self.rest.fetch_offset);
         let mut headers = self.rest.batches.iter().map(|batch| *batch.header());
         let previous = headers.find(|header| header.base_offset() < end && end <= header.next_offset());
@@ -665,8 +665,8 @@ impl PartitionHandle {
         self.with_view(|view, offsets| read_view_raw(self, view, offsets, offset, epoch, options))
     }
 
-    /// Makes the checks of [`Self::read_local_raw`], and returns the offsets of a read of all visible records. The caller
-    /// supplies those records, their epoch and their aborted transactions.
+    /// Makes the checks of [`Self::read_local_raw`], and returns the offsets of a read of all visible records. The
+    /// caller supplies those records, their epoch and their aborted transactions.
     pub(crate) fn plan_raw_read(
         &self,
         offset: Offset,
@@ -790,6 +790,8 @@ impl PartitionHandle {
                 let timeout = wake_at.since(now);
                 if timeout.is_zero() || flush_is_due { None } else { Some(timeout) }
             };
+            // An append that already holds the writer lock may not notify this waiter, so the wait can rely on
+            // notifications only once it has seen that lock free.
             let try_handshake = || self.inner.writer.try_lock().is_some();
             let is_ready = self.inner.published.changed().wait_until(try_handshake, ready, remaining);
             if is_ready || !flush_is_due {
@@ -808,7 +810,9 @@ impl PartitionHandle {
     }
 }
 
-/// If a read of the segments has failed only because it needs a remote offset, returns that offset.
+/// If a read of the segments has failed only because its offset is in the object store, returns that offset.
+///
+/// The error then reports an offset as out of range although it lies between the log's start and end offsets.
 pub(in crate::partition) fn remote_offset<T>(local_result: &Result<T>) -> Option<Offset> {
     let Err(Error::OffsetOutOfRange { requested, log_start_offset, log_end_offset, .. }) = local_result else {
         return None;
@@ -879,6 +883,7 @@ fn read_with_aborts(
         if undecided.offsets.start <= offset {
             return Err(undecided.to_error());
         }
+        // Read again, with a last stable offset that makes the read stop before that batch.
         let offsets = LogOffsets { last_stable: undecided.offsets.start, ..offsets };
         fetched = read_segments(view, offsets, offset, options, decoding)?;
     }

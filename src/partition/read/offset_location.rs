@@ -81,6 +81,7 @@ impl OffsetLocation {
                 None => segment.modified()?,
             };
             let is_remote = offset < view.local_log_start;
+            // A local offset takes the age of its segment's last record, and a remote one its own age.
             let end = if is_remote { offset.plus(1) } else { view.next_base(index).unwrap_or(offsets.log_end) };
             let now = partition.inner.clock.now();
             let location = Self {

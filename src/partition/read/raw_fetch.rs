@@ -23,7 +23,7 @@ pub(crate) struct RawFetch {
     pub(crate) high_watermark: Offset,
     pub(crate) last_stable_offset: Offset,
     pub(crate) log_start_offset: Offset,
-    /// See `FetchData::compacted_end`.
+    /// An offset below which the log has a newer record for every key that compaction has removed from `records`.
     pub(crate) compacted_end: Offset,
     /// The aborted transactions that overlap the batches. Empty under `ReadUncommitted`.
     pub(crate) aborted: Vec<AbortedRange>,

@@ -55,7 +55,9 @@ impl Lookahead {
             Ok(if last_stable < end { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
         })?;
         let Some(log_end) = log_end else { return Ok(next) };
-        // Every transaction below the last stable offset had a marker, so a truncation or a repair has removed one.
+        // The scan has reached the end of the log, and a transaction is still open. Every transaction below the last
+        // stable offset had a marker, so a truncation or a repair has removed one. A repair leaves an offset gap, and
+        // does not shorten the log.
         if !files.expected.has_had_gaps || log_end < files.expected.end {
             return Err(Error::LogChanged { offset: log_end });
         }

@@ -293,7 +293,7 @@ impl ReadOnlyPartition {
         })
     }
 
-    /// See [`PartitionFiles::check_no_loss`].
+    /// Fails if the writer has recorded a loss that is neither repaired nor acknowledged.
     pub(crate) fn check_no_loss(&self) -> Result<()> {
         self.source.with_files(PartitionFiles::check_no_loss)
     }
@@ -403,6 +403,8 @@ impl ReadOnlyPartition {
         }
         let read_end = end.min(limit);
         let last_read_epoch = files.epochs.iter().rfind(|(_, start)| *start < read_end);
+        // `from_raw` rejects batches beyond the high watermark or the last stable offset, depending on the isolation
+        // level. A read up to the log end therefore passes the log end offset for both.
         let raw = RawFetch {
             records: records.into(),
             next_offset: end,

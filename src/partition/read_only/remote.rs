@@ -1,5 +1,8 @@
 //! Reads the records that a tiered partition has only in the object store.
 //!
+//! A partition's *manifest* lists its uploaded *objects*, the older ones through *pages*. An object consists of
+//! *chunks*: runs of batches that are downloaded and verified as a whole.
+//!
 //! The writer deletes a local segment only after a manifest lists its records, and an object only after the manifest
 //! has stopped listing it. If a cached manifest lacks an offset or lists a missing object, the current one therefore
 //! shows what happened.
@@ -71,7 +74,7 @@ pub(crate) struct RemoteRecords {
     prefix: PartitionPrefix,
     /// From the log start offset to the local one.
     pub(crate) offsets: Range<Offset>,
-    /// The tiered offset in the files, which can be behind that of the manifest.
+    /// The offset below which the records are uploaded, according to the files. The manifest can be further.
     pub(super) tiered_offset: Offset,
 }
 
@@ -121,6 +124,7 @@ impl RemoteRecords {
             return Ok(());
         }
         match self.with_reader(self.offsets.start, |_| Ok(())) {
+            // The manifest was read, and only starts later than the listing says.
             Err(Error::LogChanged { .. }) => Ok(()),
             result => result,
         }

@@ -3,6 +3,9 @@
 //! The read-only tools call [`PartitionSource::with_files`], which lists the files before and after an operation. It
 //! repeats the operation if the *writer*, the process that has the log open, has interfered. A listing shows the
 //! directory as it would be after recovery, but changes nothing.
+//!
+//! The *inventory* is the file that lists the segments, their sizes and the synced offset. A sealed segment is *torn*
+//! if it has lost unsynced writes in a crash. The log then ends in that segment.
 
 use std::io;
 use std::ops::Range;
@@ -230,7 +233,7 @@ impl PartitionSource {
         // A lock file shows that the partition was last opened without its log.
         let closed_directory = if exists(LOCK_FILE_NAME) { &directory } else { &self.log.directory };
         let was_clean = file_exists(storage, &closed_directory.join(clean_shutdown_file::NAME))?;
-        let mut expected = self.expect(&Evidence {
+        let mut expected = self.expected_log(&Evidence {
             files: &sizes,
             inventory: &inventory,
             checkpoints,
@@ -325,11 +328,12 @@ impl PartitionSource {
     }
 
     /// Returns what the listed files must contain.
-    fn expect(&self, evidence: &Evidence<'_>) -> Result<ExpectedLog> {
+    fn expected_log(&self, evidence: &Evidence<'_>) -> Result<ExpectedLog> {
         let mut expected = ExpectedLog::new(evidence);
         if !expected.unrecorded_segments.is_empty() {
-            // The writer may have compacted these segments since the inventory was read. The writer updates the
-            // inventory before it replaces a segment, so reading the inventory again reveals that.
+            // These segments are newer than the inventory or differ from it, so a gap after them would count as a loss.
+            // But the writer may have compacted them since the inventory was read. The writer updates the inventory
+            // before it replaces a segment, so reading the inventory again reveals that.
             let inventory = Inventory::read(&*self.log.storage, &self.directory())?;
             let latest = ExpectedLog::new(&Evidence { inventory: &inventory, ..*evidence });
             expected.unrecorded_segments.retain(|base| latest.unrecorded_segments.contains(base));
@@ -345,6 +349,7 @@ impl PartitionSource {
         epochs: &[(LeaderEpoch, Offset)],
     ) -> Result<Option<Offset>> {
         let Some((active_base, active_size)) = files.last_mut() else { return Ok(None) };
+        // No sealed segment reaches the offsets at which a crash can have lost writes.
         if *active_base <= expected.holes_possible_from {
             return Ok(None);
         }

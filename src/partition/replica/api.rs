@@ -2,6 +2,9 @@
 //!
 //! A replicated partition makes no replication decisions itself. The node supplies its leader epochs and high
 //! watermark.
+//!
+//! The *tombstone horizon* is the offset below which compaction may have removed tombstones and transaction markers
+//! from some replica. A replica whose log ends below it may have missed some, and must copy the whole log again.
 
 use std::io;
 
@@ -28,7 +31,7 @@ pub(crate) struct LogState {
     /// The first offset on this node's disk. It is above `log_start` only in a tiered partition.
     pub(crate) local_log_start: Offset,
     pub(crate) log_end: Offset,
-    /// See [`FlushState::durable_offset`].
+    /// The end of the synced records if the partition requires syncs, and otherwise the log end offset.
     pub(crate) durable: Offset,
     pub(crate) high_watermark: Offset,
     pub(crate) last_stable: Offset,
@@ -176,7 +179,8 @@ impl PartitionReplication<'_> {
         self.inner.settings.set_horizon_limit(offset);
     }
 
-    /// Sets the offset below which every replica that keeps its log, in sync or not, has synced it. It starts at zero.
+    /// Sets the offset below which every replica, in sync or not, has synced the log. A replica that must copy the
+    /// whole log again does not count. The offset starts at zero.
     ///
     /// Compaction keeps all tombstones and transaction markers at or after this offset. Otherwise a lagging replica
     /// could miss one, and would keep the deleted key, or never end the transaction.

@@ -144,7 +144,8 @@ impl FollowerAppend<'_> {
         // Checkpoint the log start offset, because the new first segment will start below it.
         self.partition.dir.checkpoints.write(CheckpointKind::LogStart, end)?;
         if writer.metadata.flags().has_producers {
-            // The state that came with the restart precedes `first`. Only a snapshot at the start of a segment is kept.
+            // The producer state that came with the restart at the leader's log start offset precedes `first`. Store it
+            // at the base offset of the new segment, because only a snapshot at the start of a segment is kept.
             let producers = self.partition.producers.lock().clone();
             writer.producers.install(first.base_offset(), producers)?;
         }
@@ -183,8 +184,9 @@ impl FollowerAppend<'_> {
     }
 }
 
-/// If the log ends inside the first batch, and that batch is a gap filler, makes it start at `log_end`. Updates
-/// `headers` and returns the new bytes. An object store or the previous release can supply such a batch.
+/// A *gap filler* is a batch without records that covers offsets which compaction has removed. If the first batch is a
+/// filler and the log ends inside it, makes it start at `log_end`. Updates `headers` and returns the new bytes. An
+/// object store or the previous release can supply such a batch.
 fn trim_leading_filler(bytes: &[u8], headers: &mut [BatchHeader], log_end: Offset) -> Option<Vec<u8>> {
     let first = headers.first_mut()?;
     if !first.is_gap_filler() || log_end <= first.base_offset() || log_end >= first.next_offset() {

@@ -1,9 +1,10 @@
 //! Remembers when a partition's records were appended, which is where their age counts from.
 //!
 //! A record's timestamp does not show that: it belongs to the producer, and a record from last year may have been
-//! appended a second ago. The partition therefore keeps *samples*, each of which states that the records below an offset
-//! had been appended by a certain time. It takes them around each roll, and every ten minutes. Whatever is unknown
-//! makes a record younger, never older.
+//! appended a second ago. The partition therefore keeps *samples*, each of which states that the records below an
+//! offset had been appended by a certain time. It takes them around each roll, and every ten minutes. Whatever is
+//! unknown makes a record younger, never older. With the samples (offset 100, 9:00) and (offset 250, 9:10), for
+//! example, the record at offset 120 counts from 9:10.
 //!
 //! The monotonic clock measures the age of a sample while the process runs. The wall clock adds the time in which the
 //! process was stopped or suspended, as far as the [`ClockMonitor`] trusts it.
@@ -76,7 +77,8 @@ struct Sample {
     end: Offset,
     /// For a sample from an earlier run, this is the time at which the partition was opened.
     monotonic: MonotonicTime,
-    /// `None` for the first hour, and while the clock is behind. The sample then follows a correction of the clock.
+    /// The wall-clock time. It is `None` for the first hour, and while the wall clock is behind. The time is then
+    /// derived from `monotonic` and the current wall clock, so that a correction of the clock corrects the sample too.
     wall: Option<Timestamp>,
 }
 
@@ -133,7 +135,8 @@ impl RecordAges<'_> {
         old_samples.last().map(|sample| sample.end)
     }
 
-    /// Returns the ages that the records have if a jump of the clock turns out to last. Nothing may expire by them.
+    /// Returns the ages that the records have if a recent jump of the wall clock turns out to be correct. These ages
+    /// may be too high, so they must not be used to delete records.
     pub(crate) const fn unconfirmed(mut self) -> Self {
         self.now.wall.earliest = self.now.wall.latest;
         self
@@ -200,8 +203,8 @@ impl AppendTimes {
         state.push(end, self.latest_append());
     }
 
-    /// Notes that the records up to the log end offset are complete, and that any later ones arrive from now on. The
-    /// caller must hold the writer lock.
+    /// Takes a sample at the log end offset, so that later appends do not make the existing records younger. Forgets
+    /// any samples beyond that offset. The caller must hold the writer lock.
     pub(crate) fn record_break(&self) {
         let end = self.published.log_end();
         let now = self.observe(self.clock.now());
@@ -239,6 +242,7 @@ impl AppendTimes {
 
     /// Stores the times of the records that this run has appended. The caller must hold the writer lock.
     pub(crate) fn store_before_close(&self) {
+        // Skip the write if this run has appended nothing, and has only the sample that it took at the opening.
         if self.latest_append() == self.opened_at && self.state.lock().samples.len() <= 1 {
             return;
         }
@@ -282,7 +286,8 @@ impl AppendTimes {
         let stored = self.read(&view, offsets.log_end);
         let behind = self.clock_monitor.period_behind();
         let corrected: Vec<_> = stored.iter().map(|&(end, time)| (end, behind.correct_append_time(time))).collect();
-        // Corrected times must be stored again, because the monitor remembers only its latest period.
+        // Corrected times must be stored again, because the monitor remembers only the latest period in which the
+        // clock was behind.
         let stored_end = stored.last().filter(|_| corrected == stored).map_or(Offset::ZERO, |(end, _)| *end);
         let times = add_modification_times(corrected, &view, behind);
 
@@ -314,6 +319,7 @@ impl AppendTimes {
         };
         let mut times = Vec::new();
         for sample in decode(&content) {
+            // The records after the end of the sample's epoch may have replaced those that the sample described.
             let epoch_end = match end_offset_for(&view.epochs, sample.epoch, log_end) {
                 Some((_, epoch_end)) => epoch_end,
                 None if view.epochs.is_empty() => log_end,
@@ -344,7 +350,8 @@ impl State {
         self.stored_end = self.stored_end.min(end);
     }
 
-    /// Removes the samples of deleted records. The last of them stays, and shows that the others are complete.
+    /// Removes the samples of deleted records, except the last. Without that one, the next run would fall back on the
+    /// modification time for each segment that ends before the first remaining sample.
     fn forget_below(&mut self, log_start: Offset) {
         let count = self.samples.partition_point(|sample| sample.end <= log_start);
         self.samples.drain(..count.saturating_sub(1));
@@ -359,7 +366,8 @@ impl State {
         }
     }
 
-    /// Replaces the times that a clock has given which was ahead, and has since been corrected.
+    /// Replaces the times that lie more than an hour in the future, and makes the file due for a write. Such times come
+    /// from a clock that was ahead, and has since been corrected.
     fn correct_future_times(&mut self, now: Now) {
         let limit = now.wall.latest + JUMP_CONFIRMATION;
         for sample in self.samples.iter_mut().filter(|sample| sample.wall > Some(limit)) {
@@ -369,7 +377,8 @@ impl State {
         }
     }
 
-    /// Returns whether the clock has jumped since the file received times that still follow it.
+    /// Returns whether the file has outdated times: the wall clock has jumped since the last write, and the newest
+    /// sample still derives its time from that clock.
     fn has_outdated_times(&self, now: Now) -> bool {
         let has_jumped = self.stored_origin.is_some_and(|stored| stored.0.abs_diff(origin(now).0) > MAX_DRIFT_MS);
         has_jumped && self.samples.last().is_some_and(|last| last.wall.is_none())
@@ -380,6 +389,7 @@ impl State {
         while self.samples.len() > MAX_SAMPLES {
             let mut best = (f64::INFINITY, 1);
             for (index, [previous, _, next]) in self.samples.array_windows().enumerate() {
+                // Without the middle sample, records as old as `previous` would count from `next`.
                 let next_age = next.age(now);
                 let error = previous.age(now).saturating_sub(next_age).div_duration_f64(next_age + SAMPLE_INTERVAL);
                 if error < best.0 {

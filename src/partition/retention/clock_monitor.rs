@@ -1,8 +1,9 @@
-//! Decides how much time has passed, so that one reading of one clock expires nothing.
+//! Decides how much time has passed, so that a wrong wall clock does not make records expire early.
 //!
-//! - A jump of the wall clock counts only once it has lasted. See [`JumpDetector`].
-//! - The time between two runs is such a jump. It has lasted once this run has gone on for an hour, or once a run that
-//!   starts an hour later reads a time that is no earlier.
+//! - A *jump* is a change of the wall clock that the monotonic clock does not share. It is *confirmed* once it has
+//!   lasted for an hour, or for a week if it goes backwards. Until then, the *trusted time* leaves it out.
+//! - The time between two runs of the process is such a jump. It is confirmed once this run has gone on for an hour, or
+//!   once a run that starts an hour later reads a time that is no earlier.
 //! - A node of a cluster reads its own wall clock only while that agrees with the median of all nodes.
 //!
 //! `clock.taffrail` carries this from one run to the next. It is one checksummed frame (see
@@ -13,10 +14,10 @@
 //!  | trusted time | unconfirmed jump in ms, or zero | time when that jump was seen | start | end |
 //! ```
 //!
-//! The last two fields are the [`PeriodBehind`].
+//! The last two fields are the [`PeriodBehind`]: the latest period in which the wall clock was behind.
 //!
-//! Without the file, nothing is known about the time that has passed before this run, until its own clock has lasted.
-//! Only a clock that is behind shows at once, in the modification times of the directory's files.
+//! Without the file, nothing is known about the time that has passed before this run, until this run's clock is
+//! confirmed. Only a clock that is behind shows at once, because the directory's files have later modification times.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -119,7 +120,7 @@ impl ClockMonitor {
         self.state.lock().behind
     }
 
-    /// Returns whether this run's clock has lasted, or has continued from that of the previous run.
+    /// Returns whether no jump is waiting for confirmation, or this run has already confirmed a forward jump.
     pub(super) fn is_confirmed(&self, now: MonotonicTime) -> bool {
         let state = self.state.lock();
         let Some(current) = state.checkpoint(now) else { return false };
@@ -141,7 +142,8 @@ impl ClockMonitor {
         let after = state.detector.as_ref().map_or(0, JumpDetector::unconfirmed_ms);
         self.latest.store(bounds.latest.0, Ordering::Relaxed);
         drop(state);
-        // The first reading is normally later than the previous run's last, and a confirmation moves towards zero.
+        // Warn only about a new jump. At the first reading, a forward jump is just the time since the previous run. A
+        // confirmation also changes the unconfirmed amount, but moves it towards zero.
         let jump_ms = before.map_or(after.min(0), |before| after.saturating_sub(before));
         if jump_ms.unsigned_abs() > MAX_DRIFT_MS && after.unsigned_abs() > before.unwrap_or(0).unsigned_abs() {
             trace::warn!(
@@ -173,7 +175,8 @@ impl ClockMonitor {
         self.write(storage, now, /* is_durable */ false)
     }
 
-    /// Like [`Self::store`], for a log whose runs may all end in a power loss. No time would pass for it otherwise.
+    /// Like [`Self::store`], but syncs the file. If every run of a log ends in a power loss, unsynced writes could all
+    /// be lost, and the time between the runs would never be confirmed.
     pub(crate) fn store_durably(&self, storage: &dyn Storage, now: ClockReading) -> Result<()> {
         self.write(storage, now, /* is_durable */ true)
     }
@@ -185,7 +188,8 @@ impl ClockMonitor {
         let behind = state.behind;
         state.stored = Some((checkpoint, behind, now.monotonic));
         drop(state);
-        // Otherwise, a power loss that restores the previous file only makes records younger.
+        // A sync is normally unnecessary, because a power loss that restores the previous file only makes records
+        // younger. But if the next run did not learn that the clock was behind, records would become too old.
         let write = if is_durable || behind.is_ongoing() { write_atomically } else { write_and_rename };
         skip_if_disk_full(write(storage, &self.directory.join(FILE_NAME), &encode(checkpoint, behind)))?;
         Ok(())
@@ -224,7 +228,8 @@ impl State {
         WallBounds { latest: bounds.latest.max(reading.latest), ..bounds }
     }
 
-    /// Begins a period at `start` if the clock has fallen behind `expected`, and ends it once the clock has caught up.
+    /// Begins a [`PeriodBehind`] at `start` if `own_time` has fallen behind `expected`, and ends it once it has caught
+    /// up.
     fn track_period_behind(&mut self, own_time: Timestamp, expected: Timestamp, start: Timestamp) {
         match (self.behind.is_ongoing(), is_behind(own_time, expected)) {
             (false, true) => self.behind = PeriodBehind { start, end: UNKNOWN },

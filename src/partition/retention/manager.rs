@@ -200,7 +200,7 @@ impl PartitionRetention {
                 break;
             }
             bytes += summary.bytes;
-            // A later segment is never deleted first.
+            // Segments are deleted in order, so none may count as older than the one before it.
             age = age.min(ages.below(summary.end_offset));
             candidates.push((age, summary));
         }

@@ -65,7 +65,8 @@ impl PinRegistry {
         RetentionPin { id, offset, registry: ProcessLocal::new(Arc::clone(self)) }
     }
 
-    /// Returns a pin that replaces those that were dropped since [`Self::forget_released`].
+    /// Returns a pin that replaces those that were dropped since [`Self::forget_released`]. An application drops its
+    /// pins when it exits, even if its next run needs the records, so the cleanup at that time must still respect them.
     pub(crate) fn renew_released(self: &Arc<Self>) -> Option<RetentionPin> {
         let offset = self.table.lock().min_released?;
         Some(self.add(offset))

@@ -1,5 +1,9 @@
 //! Applies retention to both tiers of a partition, and *evicts* segments: removes them from the disk, while their
 //! records stay readable from the object store.
+//!
+//! The *manifest* is the object that lists a partition's uploaded objects. Retention treats each of its entries below
+//! the local log start offset as one more segment, called a *remote span*. The *tier file* is the local file that
+//! records where the log starts, and how far it is uploaded.
 
 use std::time::Duration;
 
@@ -97,7 +101,8 @@ impl<'a> TieredRetention<'a> {
         let total_bytes = summaries.iter().map(|summary| summary.bytes).sum();
         let plan = rules::plan(summaries.into_iter(), total_bytes, policy, limits, |end| ages.below(end));
         if is_estimated && plan.len() <= remote.len() {
-            // This would free no disk space, so it can wait for the manifest.
+            // Without the manifest, the remote span is only an estimate. The plan deletes no local segment, and so
+            // frees no disk space. It can therefore wait for the manifest.
             return Ok((remote, DeletionPlan::new()));
         }
         Ok((remote, plan))
@@ -114,7 +119,7 @@ impl<'a> TieredRetention<'a> {
         let count = rules::plan(summaries.iter().copied(), total_bytes, policy, limits, |end| ages.below(end)).len();
         drop(view); // lets each eviction free its space at once
 
-        // The active segment does not hasten the upload, which would make every object small.
+        // Request an early upload only for sealed segments. Including the active one would make every object small.
         let sealed_count = count.min(summaries.len().saturating_sub(1));
         let wanted = end_of(&summaries[..sealed_count]);
         self.local.dir.tier.with_state(|state| state.requests.upload_for_space = wanted);
@@ -129,6 +134,7 @@ impl<'a> TieredRetention<'a> {
         Ok(DeletionLimits {
             log_start: Offset::ZERO,
             high_watermark: end.min(self.local.published.last_stable()),
+            // A compacted partition evicts nothing, which a pin at offset 0 expresses.
             pinned: if is_compacted { Some(Offset::ZERO) } else { None },
             group_hold: None,
         })
@@ -151,7 +157,8 @@ impl<'a> TieredRetention<'a> {
             return Ok(());
         }
         self.save_tier()?;
-        // Until the flags require the tier file, its loss would make the remaining segments pass for the whole log.
+        // Evict only once the flags record that the tier file must exist. Otherwise, a loss of that file would go
+        // unnoticed, and the remaining segments would look like the whole log.
         if !local.dir.tier.requires_file() {
             return Ok(());
         }
@@ -161,8 +168,11 @@ impl<'a> TieredRetention<'a> {
         local.dir.sync_directory()
     }
 
-    /// Stores the state of the tier. An unfinished deletion leaves the tier's start above the local one. This lowers
-    /// it, or the log start offset would follow the next eviction.
+    /// Stores the state of the tier, with the current log start offset as the tier's start.
+    ///
+    /// This undoes an unfinished deletion. Suppose that one has raised the tier's start to 500, and has failed while
+    /// the segments still start at 300. The log starts at the lower of the two. If the tier's start stayed at 500, an
+    /// eviction up to 400 would raise the log start offset to 400, and so delete records.
     fn save_tier(&self) -> Result<()> {
         let tiered_offset = self.local.dir.tier.with_state(|state| state.tiered_offset).unwrap_or_default();
         self.local.lock_writer()?.tier().record_sync(tiered_offset);
