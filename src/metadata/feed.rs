@@ -118,12 +118,13 @@ impl MetadataFeed {
         Ok(())
     }
 
-    /// Returns the leading `entries` that take the image to exactly `position`, or none if they lead elsewhere. The
-    /// entries must start at [`Self::end`].
+    /// Returns the prefix of `entries` that would take the image to exactly `position`, without applying it. The prefix
+    /// is empty if the image has reached that version already, or if the entries end too early or belong to another
+    /// history of the log. The entries must start at [`Self::end`].
     pub(crate) fn entries_leading_to<'a>(&self, entries: &'a [Entry], position: MetadataPosition) -> &'a [Entry] {
         let mut image = MetadataImage::clone(&self.image());
         for (index, entry) in entries.iter().enumerate() {
-            // An invalid entry is reported if the quorum commits it.
+            // An invalid entry is not an error yet. `append` reports it if the quorum commits it.
             if image.version() >= position.version || replay_entry(&mut image, entry).is_err() {
                 break;
             }

@@ -12,8 +12,9 @@
 //! A snapshot is made durable first. The remaining Raft log is then rewritten to a new segment with a *snapshot
 //! marker*, a record that names the last entry in the snapshot. Finally, the older segments are deleted.
 //!
-//! The synced offset is made durable before an entry or a vote is acknowledged. Recovery cuts an invalid tail above that
-//! offset. If there is corruption below it, opening the partition fails, because truncating it would lose topics.
+//! The partition's *synced offset*, the end of its synced records, is itself stored durably before an entry or a vote
+//! is acknowledged. Recovery can therefore truncate invalid data above that offset, which was never acknowledged. If
+//! there is corruption below that offset, opening the partition fails, because a truncation would lose topics.
 //!
 //! A snapshot from another voter is ahead of the local log, so it cannot replace the current snapshot until its
 //! snapshot marker has been appended to the log. Until then it is kept in `received-snapshot.taffrail`, in the same
@@ -42,7 +43,8 @@ pub(crate) const RECEIVED_SNAPSHOT_FILE: &str = formats::RECEIVED_SNAPSHOT.name;
 pub(crate) const SNAPSHOT_VERSION: u16 = formats::SNAPSHOT.version;
 /// The topic id of the metadata log. It ends in 1, like the id of Kafka's metadata topic.
 pub(crate) const METADATA_TOPIC_ID: TopicId = TopicId(*b"taffrail\0\0\0\0\0\0\0\x01");
-/// Also limits a batch. One entry can change every topic and partition, so it can be almost as large as a snapshot.
+/// The size limit of a segment, and also that of a batch. One entry can change every topic and partition, so it can be
+/// almost as large as a snapshot.
 pub(crate) const SEGMENT_BYTES: u32 = 256 << 20;
 /// The approximate batch size for rewriting the Raft log after a snapshot.
 const REWRITE_BATCH_BYTES: usize = 512 << 10;
@@ -128,7 +130,8 @@ impl MetadataLog {
             result.map_err(|reason| self.corruption_error(last_included.index, reason))?;
         }
         if !self.partition.recovery().clean_shutdown {
-            // Recovery may have kept entries that were never acknowledged. From now on, they count as stored.
+            // Recovery may have kept entries that were never acknowledged. The quorum treats all loaded entries as
+            // durable and may acknowledge them, so the stored synced offset must cover them first.
             self.partition.flusher().persist_synced_offset()?;
         }
         Ok((raft_log, snapshot))
@@ -142,7 +145,7 @@ impl MetadataLog {
         if stored_id < raft_log.snapshot()
             && let Some((last_included, bytes)) = self.read_snapshot_file(RECEIVED_SNAPSHOT_FILE, raft_log)?
         {
-            // Finish an interrupted installation.
+            // The log has the marker of a newer snapshot, so `install_snapshot` was interrupted. Finish its work.
             self.write_snapshot_file(SNAPSHOT_FILE, last_included, &bytes)?;
             snapshot = Some((last_included, bytes));
         }
@@ -212,7 +215,8 @@ impl MetadataLog {
             let bytes = record.encode();
             let became_private = self.protect_credentials(&bytes);
             if became_private {
-                // Another user may still have the active segment open.
+                // Another user may have opened the active segment before the directory became private, and could still
+                // read it. Write the credentials to a new segment.
                 self.partition.roll()?;
             }
             self.builder.push(&Record::new(&bytes))?;

@@ -263,6 +263,7 @@ impl RaftLog {
             return Err(format!("snapshot moves backwards from {current} to {last_included}"));
         }
         let next = last_included.index.plus(1);
+        // If neither branch applies, the entries already start after the snapshot, and all of them are kept.
         if self.entry(last_included.index).is_some_and(|entry| entry.epoch == last_included.epoch) {
             let covered = usize::try_from(next.0 - self.start_index.0).unwrap_or(usize::MAX);
             self.entries.drain(..covered.min(self.entries.len()));

@@ -85,7 +85,9 @@ pub(crate) struct QuorumController {
     committed_end: Offset,
     /// The commands that each new leader executes first.
     bootstrap_commands: Vec<Command>,
-    /// The random number from which this node derives the ids of its elections. `None` outside a running cluster.
+    /// The random number from which this node derives an id for each election that it wins. The ids are recorded in the
+    /// metadata, so that two copies of the log that have continued separately can be told apart. `None` outside a
+    /// running cluster.
     election_seed: Option<u128>,
     /// The last leader other than this node.
     previous_leader: Option<PreviousLeader>,
@@ -175,8 +177,12 @@ impl QuorumController {
         self.publish(self.raft_log.entries())
     }
 
-    /// Publishes the entries that led to `applied`, the node's position before it restarted. The quorum does not store
-    /// which entries are committed, so it would let a leader from another history replace them.
+    /// Publishes the entries that the node had applied before it restarted, up to the position `applied`, and counts
+    /// them as committed.
+    ///
+    /// The quorum does not store which entries are committed. Suppose that copies of the other voters' directories have
+    /// continued the log on their own. The quorum would let their leader replace these entries. Once the entries are
+    /// below `committed_end`, [`Self::persist`] rejects that write.
     pub(crate) fn publish_applied_entries(&mut self, applied: MetadataPosition) -> Result<()> {
         let entries = self.feed.entries_leading_to(self.raft_log.entries(), applied);
         self.publish(entries)?;
@@ -295,7 +301,8 @@ impl QuorumController {
         if self.partition().health().is_poisoned() {
             self.partition().reopen()?;
         } else {
-            // The quorum takes the loaded entries to be durable, but a shortage may have prevented their sync.
+            // The quorum assumes that the loaded entries are durable. However, a lack of file descriptors or memory can
+            // make a sync fail without poisoning the partition, so repeat the sync.
             self.metadata_log.wait_durable(self.partition().log_end_ticket())?;
         }
         let (raft_log, quorum) = load(&self.metadata_log, &self.feed, self.committed_end, &self.factory)?;
@@ -478,6 +485,7 @@ impl QuorumController {
     }
 
     fn persist(&mut self, persist: &Persist) -> Result<()> {
+        // A write replaces all entries from its first index onwards, and a committed entry must never be replaced.
         if persist.entries.first().is_some_and(|entry| entry.index < self.committed_end) {
             let reason = "the leader lacks committed entries; it may run on a copy of a voter's directory".to_owned();
             return Err(Error::Other(OtherError::QuorumStopped { reason }));
@@ -503,6 +511,7 @@ impl QuorumController {
 
     /// Publishes the entries that the quorum has reported as committed.
     fn commit(&mut self, range: Range<Offset>) -> Result<()> {
+        // After a restart or a reload, the quorum reports entries again that are published already. Skip those.
         let entries = self.entries(range.start.max(self.committed_end)..range.end)?;
         // An entry from a later epoch comes from a successor, and may have replaced one of this node's proposals.
         // Resign first, so that no such proposal is reported as committed.

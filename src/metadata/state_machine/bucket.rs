@@ -1,4 +1,8 @@
-//! The bucket of a tiered log, and the events that change it or the tiers.
+//! What the metadata stores about tiered storage, and the events that change it.
+//!
+//! The *bucket* is the location in an object store to which the log uploads. A *tier* is the uploaded records of one
+//! topic, which are stored under a random tier id. The *catalog* is the object in the bucket that lists the topics and
+//! their tiers.
 
 use crate::config::BucketAccess;
 use crate::ids::TieredLogId;
@@ -9,12 +13,13 @@ stored_struct! {
     /// Ties a log to its bucket.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub(crate) struct BucketIdentity {
-        /// The random id that the catalog must have.
+        /// The random id of the log. A catalog with another id belongs to another log.
         pub(crate) log_id: TieredLogId,
-        /// The number of restores that had taken over the bucket when this log got it.
+        /// Increases whenever a restored log or a recovered cluster takes over the bucket. This is its value when this
+        /// log got the bucket.
         pub(crate) owner_epoch: u64,
         pub(crate) access: BucketAccess,
-        /// Whether the catalog has been written. From then on, an empty bucket is the wrong one.
+        /// Whether the catalog has been written. If so, a bucket without a catalog cannot be this log's bucket.
         pub(crate) is_published: bool,
     }
 }
@@ -27,7 +32,7 @@ stored_struct! {
         /// Counts the changes to topics and their tiers. Unlike the image's version, it ignores nodes, ISRs and
         /// producers.
         pub(crate) catalog_version: u64,
-        /// The tiers that the catalog has yet to list as deleted.
+        /// The tiers whose topics were deleted or had remote storage disabled, until the catalog lists them as deleted.
         pub(crate) retired: Vec<TierId>,
     }
 }

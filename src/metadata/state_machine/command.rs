@@ -1,4 +1,11 @@
 //! Requests to the controller, and their results.
+//!
+//! The commands about elections use these terms. A replica is *trusted* to have all committed records if it is in the
+//! ISR or among the eligible leader replicas (ELR, KIP-966). It becomes *untrusted* if it may have lost data, as in a
+//! crash, and also *suspect* if there is a sign of an actual loss.
+//!
+//! In the commands about tiered storage, a *tier* is the uploaded records of one topic, and the *catalog* is the object
+//! in the bucket that lists the topics and their tiers.
 
 use std::fmt;
 use std::num::NonZeroU64;
@@ -35,9 +42,10 @@ pub(crate) enum Command {
         min_producer_id: ProducerId,
     },
     /// Creates a topic. In a cluster, a retry with the same name and id succeeds, and `assignments` has the replicas of
-    /// each partition. If it is empty, they are chosen.
+    /// each partition. If `assignments` is empty, the controller chooses the replicas.
     CreateTopic { name: String, id: TopicId, config: TopicConfig, assignments: Vec<Vec<NodeId>> },
-    /// Creates a topic, or checks that the existing one has no fewer partitions and keeps no less.
+    /// Creates a topic unless it exists. Fails if the existing topic has fewer partitions than `config`, or retains or
+    /// protects records less than `config` asks for.
     EnsureTopic { name: String, id: TopicId, config: TopicConfig },
     /// Creates an internal topic unless it already exists.
     EnsureInternalTopic { name: String, id: TopicId, config: TopicConfig },
@@ -69,7 +77,7 @@ pub(crate) enum Command {
     /// epoch.
     ///
     /// Unless `previous_run` shows that the node's latest registration ended in a clean shutdown, its replicas become
-    /// *untrusted*: they may have lost data, so they are neither in the ISR nor among the eligible leader replicas.
+    /// untrusted.
     RegisterNode { registration: Registration, previous_run: PreviousRun },
     /// Extends a node's session.
     Heartbeat(Heartbeat),
@@ -105,9 +113,10 @@ pub(crate) enum Command {
     /// Creates or changes a topic of a standalone log, so that it has the settings and the tier id from the catalog.
     #[cfg(feature = "tiering")]
     RestoreTopic(Box<crate::tiering::format::CatalogTopic>),
-    /// Deletes a topic of a read replica, because the catalog no longer has its records.
+    /// Deletes a topic of a read replica, a log that follows another log's uploads, because the catalog no longer has
+    /// the topic's records.
     UnfollowTopic { id: TopicId },
-    /// Generates a tier id for each topic that needs one, and the identity of the bucket along with the first.
+    /// Generates a tier id for each topic that needs one, and the identity of the bucket if the log has none yet.
     AssignMissingTiers { seed: u64 },
     /// Confirms that the catalog exists, and has listed these tiers as deleted.
     ConfirmCatalog { deleted: Vec<crate::types::TierId> },
@@ -131,7 +140,7 @@ pub(crate) enum Reply {
     /// The node is registered. Images whose version is at least `node_epoch` reflect the registration.
     Registered { node_epoch: NodeEpoch },
     /// The heartbeat was accepted. Images whose version is at least `metadata_version` include any changes that the
-    /// heartbeat caused. `slow_node` is the node that the controller routes around.
+    /// heartbeat caused. `slow_node` is the node whose disk the controller has declared slow, if any.
     Heartbeat { is_fenced: bool, metadata_version: u64, disk: DiskVerdict, slow_node: Option<NodeId> },
     /// The new state of each partition, in request order.
     PartitionsAltered { results: Vec<Result<PartitionState, IsrRejection>> },
@@ -293,8 +302,8 @@ pub(crate) enum ReplicaCondition {
     Offline,
     /// The replica may lack records at the end of its log.
     Incomplete,
-    /// The replica was trusted until a shortage took it offline, and has every record that it had then. It stays
-    /// untrusted, as after a crash, but is no longer suspect.
+    /// The replica went offline without losing anything, for example because the process ran out of file descriptors or
+    /// memory, and is usable again. It stays untrusted, as after a crash, but is no longer suspect.
     Intact,
     /// The replica is repairing a corrupt range of its log. If it is the leader, another replica takes over if
     /// possible.
@@ -302,7 +311,8 @@ pub(crate) enum ReplicaCondition {
     /// The replica has lost nothing, but cannot store more records. It leaves the ISR, unless the ISR would then be
     /// below its minimum size.
     Unwritable,
-    /// The replica leads, and confirms the removal that is pending in this partition epoch.
+    /// The replica is the leader, and confirms that the partition no longer needs the replicas whose removal is pending
+    /// in this partition epoch. Those are former members of the ISR, or the old replicas of a reassignment.
     ConfirmsRemoval { partition_epoch: u32 },
 }
 
@@ -322,7 +332,7 @@ pub(crate) struct Heartbeat {
     pub(crate) disk: DiskSpeed,
     /// The nodes that refuse this node's connections.
     pub(crate) refusing_nodes: Vec<NodeId>,
-    /// The current voters, according to the controller. Only their `refusing_nodes` count.
+    /// The current voters, according to the controller. `refusing_nodes` is ignored unless the sender is a voter.
     pub(crate) voters: Vec<NodeId>,
     /// The voters and the learners, or `None` if the controller has only just been elected, and does not know them yet.
     pub(crate) quorum_members: Option<Vec<NodeId>>,
@@ -346,7 +356,9 @@ pub(crate) enum DiskSpeed {
 pub(crate) enum DiskVerdict {
     #[default]
     Normal = 0,
+    /// Another node's disk is stalling. The node must make test writes, so that the disks can be compared.
     NeedsTest = 1,
+    /// The node's disk is slow, so its replicas leave each ISR that is large enough without them.
     Slow = 2,
 }
 

@@ -1,4 +1,6 @@
 //! Validates controller commands and turns them into events and a reply, without changing persistent state.
+//!
+//! The image is mutable only because some commands update the nodes' heartbeat sessions, which are not stored.
 
 use super::names::{
     check_allowed_topic_name, check_cluster_id, check_portable_topic_name, check_topic_id, is_internal, names_collide,
@@ -217,8 +219,8 @@ fn check_single_replica(config: &TopicConfig) -> Result<()> {
 /// Adds a topic that was found on disk but is missing from the metadata. Unlike `create_topic`, this accepts colliding
 /// names such as `a.b` and `a_b`, because Kafka also tolerates them for existing topics.
 ///
-/// If the metadata has the topic with fewer partitions, adds the others. They have records already, so this also
-/// applies to a compacted topic.
+/// If the metadata has the topic with fewer partitions, adds the missing ones. A compacted topic normally cannot grow,
+/// but it can here, because those partitions already exist on disk.
 fn import_topic(image: &MetadataImage, name: String, id: TopicId, partitions: u32) -> ControllerResult {
     if image.is_cluster() {
         // A cluster does not add topics that it finds on disk, because such a topic may have been deleted while the
@@ -237,13 +239,16 @@ fn import_topic(image: &MetadataImage, name: String, id: TopicId, partitions: u3
     Ok((vec![Event::TopicCreated { name, id, config, imported: true }], Reply::Created { id }))
 }
 
-/// Requires the topic to have at least the partitions of `config`, and to be no weaker. Reports the differences.
+/// Fails if the topic has fewer partitions than `config`, or retains or protects records less than `config` asks for.
+/// Otherwise replies with the settings that differ.
 fn compare_with_existing(image: &MetadataImage, topic: &TopicImage, config: TopicConfig) -> ControllerResult {
     config.validate()?;
     if topic.config.partitions < config.partitions {
         return Err(invalid_partitions(topic, config.partitions));
     }
-    // The application of a restored cluster must be able to start, or the topic would never get its replicas.
+    // A topic that was restored from a backup has one replica until enough nodes have joined. Compare with the replica
+    // counts that it will have then. Otherwise an application that asks for three replicas would fail to start, and its
+    // nodes would never join.
     let current = match image.awaited_replicas(topic) {
         Some(original) => original.applied_to(&topic.config),
         None => topic.config.clone(),

@@ -1,6 +1,7 @@
 //! Elects a leader by comparing logs, for a partition whose ISR and eligible leaders (KIP-966) are all gone or down.
 //!
-//! The *candidates* are the eligible leaders and the untrusted replicas. Each of them once had all committed records.
+//! The *candidates* are the eligible leaders and the *untrusted* replicas, which were in the ISR or eligible until they
+//! may have lost data, as in a crash. Each candidate once had all committed records.
 //!
 //! 1. The running replicas report their logs to the controller, which collects them in a [`LogComparison`].
 //! 2. The durability guarantee assumes that fewer than `min.insync.replicas` replicas lose data. Once that many
@@ -14,8 +15,11 @@
 //! in which the replica caught up, and then by their end offset. A log that ranks at least as high as an intact one has
 //! all committed records too.
 //!
-//! Ranking by the epoch of the last record would be wrong. An old copy of a replica with one uncommitted record of
-//! epoch 2 would beat a log whose records of epoch 1 were committed in epoch 3.
+//! A replica has *caught up* in an epoch once it has every record that was committed before that epoch. Ranking by the
+//! epoch of the last record instead would be wrong. Suppose that the leader of epoch 2 appends one record, which is
+//! never committed. The leader of epoch 3 appends nothing, but commits records of epoch 1 that the previous leader
+//! lacked. An old copy of the previous leader's log ends in epoch 2, so it would beat the complete log, which ends in
+//! epoch 1.
 //!
 //! `src/guide/design/replica_trust.md` explains the design.
 
@@ -49,12 +53,14 @@ pub(super) fn elect_by_logs(image: &MetadataImage, comparisons: &[LogComparison]
 
         let mut change = PartitionChange::new(partition, topic.min_insync_replicas(), &active_nodes);
         match best {
+            // This makes the winner an eligible leader, which `finish` then elects.
             BestLog::Complete(winner) => change.trust(winner.node),
             BestLog::SoFar(_) if waits_for_reports => continue,
             BestLog::SoFar(winner) | BestLog::Final(winner) => {
                 change.elect_unclean(winner.node);
                 let mut report = topic.loss_report(index);
-                // The tier may have records that the winner lacks. The winner finds out, and reports the offset itself.
+                // The loss normally starts at the winner's end offset. With tiered storage, however, the bucket may
+                // have later records. The winner then finds out where the loss starts, and reports that offset itself.
                 if topic.owned_tier().is_none() {
                     report = report.including(winner.end_offset, None);
                 }

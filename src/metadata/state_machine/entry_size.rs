@@ -11,7 +11,8 @@ const MAX_PARTITION_STATE_BYTES: u64 = 14 << 20;
 const EVENT_HEADER_BYTES: u64 = 25;
 /// The size of a partition in that event, without its replicas and its reassignment.
 const PARTITION_HEADER_BYTES: u64 = 33;
-/// A node's id is in at most four lists: it can be a replica that is untrusted, suspect and offline.
+/// A node's id takes four bytes, and is in at most four of a partition's lists at once: the replicas, and the
+/// untrusted, suspect and offline replicas.
 const MAX_REPLICA_BYTES: u64 = 16;
 
 /// Checks that the encoded state of all partitions can grow by `added_bytes` without exceeding its limit.

@@ -1,13 +1,22 @@
 //! Keeps two histories of a log apart, after a rollback of its metadata log or a restore.
 //!
+//! A metadata log can be *rolled back* to an older state, for example by restoring an old copy of its directory. It
+//! then continues with other events than before, and has two *histories*. A node that has applied one history must not
+//! mistake the other for it.
+//!
 //! The version of a metadata image is the number of events applied to it. Comparing versions is not enough, because new
 //! events soon bring a rolled-back log to its former version. Nor is comparing quorum epochs, which two copies of a log
-//! count up independently. However, the first event of every controller records its election with a random incarnation
-//! id. Two histories can part only at an election, so they have different ids at every later version. The image
-//! remembers the most recent elections for this comparison.
+//! count up independently. However, every new controller records its election with a random incarnation id. Two
+//! histories can part only at an election, so their latest elections differ at every later version. The image remembers
+//! the most recent elections for this comparison.
 //!
-//! A restored log instead skips leader epochs and producer ids. The original may have continued after its last backup
-//! or upload, and clients may still have the epochs and ids of that time.
+//! For example, a node has applied version 120, whose latest election has the id A. The log is rolled back to version
+//! 100, and a controller is elected with the id B. When the log reaches version 120 again, its latest election is B, so
+//! it does not include the node's position (120, A).
+//!
+//! A log that is restored from a backup or a bucket protects its clients in another way: it skips leader epochs and
+//! producer ids. The original may have continued after its last backup or upload, and clients may still have the epochs
+//! and ids of that *lost history*.
 
 use std::collections::VecDeque;
 
@@ -48,8 +57,8 @@ stored_struct! {
 }
 
 stored_struct! {
-    /// The positions of the most recent elections, oldest first. A version can have two entries, which
-    /// [`format_1`](super::image::format_1) explains.
+    /// The positions of the most recent elections, oldest first. For compatibility with [format
+    /// 1](super::image::format_1), this can also list registrations of nodes, and a version can have two entries.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub(super) struct History {
         entries: VecDeque<MetadataPosition>,
@@ -61,6 +70,7 @@ impl History {
         if self.entries.len() >= MAX_ELECTIONS
             && let Some(oldest) = self.entries.pop_front()
         {
+            // If the oldest version has two entries, forget both.
             self.entries.retain(|other| other.version != oldest.version);
         }
         self.entries.push_back(entry);
@@ -76,6 +86,7 @@ impl History {
     pub(super) fn agrees_with(&self, position: MetadataPosition) -> bool {
         // Without an election to compare, a rollback cannot be detected.
         let Some(latest) = self.latest_entry(position.version) else { return true };
+        // That version may have two entries, and the id of either is valid.
         self.entries.contains(&MetadataPosition { version: latest.version, ..position })
     }
 

@@ -78,9 +78,11 @@ fn alter_isr(changes: &mut Changes<'_>, sender: NodeId, request: &IsrChange) -> 
     check_isr_change(changes.image, sender, partition, request)?;
     let state = changes.change(request.topic_id, request.partition, &|change| {
         change.set_isr(&|replica| is_proposed(request, *replica));
-        // The request shows that the leader is running. A leader that is left alone may also have to sync first.
+        // A replica that leaves the ISR stays a candidate for elections until the leader confirms that it is no longer
+        // needed. This request shows that the leader is running, so it counts as that confirmation. However, a leader
+        // that is left alone in the ISR may have to sync the committed records first, so it confirms separately.
         if request.isr.len() > 1 {
-            change.remove_candidates();
+            change.remove_candidates_outside_isr();
         }
         // Bump the partition epoch even if the ISR is unchanged, so that delayed requests with the old partition epoch
         // are rejected.

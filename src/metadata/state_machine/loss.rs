@@ -53,13 +53,14 @@ pub(super) fn report_divergence(
     let mut report = previous_report.including(offsets.start, Some(offsets.end));
     let active_nodes = image.active_nodes();
     let mut change = PartitionChange::new(current, topic.min_insync_replicas(), &active_nodes);
-    // Remove the follower from the ISR.
+    // Remove the follower from the ISR. If the ISR is still large enough, the follower cannot be elected either.
     change.set_isr(&|node| *node != follower && current.state.isr.contains(node));
-    change.remove_candidates();
+    change.remove_candidates_outside_isr();
 
     // `None` is less than any epoch.
     let has_unacknowledged_divergence = report.detected_epoch > report.acknowledged_epoch;
     let adds_offsets = report != previous_report;
+    // A report that only repeats an unacknowledged divergence is not a new loss.
     let is_new_loss = adds_offsets || !has_unacknowledged_divergence;
     // A new loss starts a new leader epoch, in which the follower cannot have caught up. Once the operator acknowledges
     // that epoch, the follower may truncate its log.

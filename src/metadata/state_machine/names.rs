@@ -54,7 +54,8 @@ pub(super) fn check_portable_topic_name(name: &str) -> std::result::Result<(), &
             return Err("the name collides with that of an internal topic");
         }
     }
-    // Windows ignores everything from the first dot on. Without a dot, the partition number makes the name differ.
+    // A partition's directory is named `<topic>-<partition>`. Windows compares the part before the first dot with its
+    // device names, so `con.x-0` is a device, but `con-0` is not.
     if let Some((stem, _)) = lowercase.split_once('.')
         && is_device_name(stem)
     {

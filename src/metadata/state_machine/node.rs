@@ -1,4 +1,8 @@
 //! Registered nodes and their heartbeat sessions.
+//!
+//! Each heartbeat renews a node's session, and the controller fences the node when the session expires. If a majority
+//! of the voters report that the node refuses their connections, its process has probably died. The controller then
+//! fences it early, after a third of the session timeout.
 
 use std::time::Duration;
 
@@ -28,7 +32,8 @@ impl NodeImage {
         self.status == NodeStatus::Active
     }
 
-    /// Returns `false` until the node has completed its first start.
+    /// Returns `true` if the node is active, or has ever stored a registration in its directory. This is `false` for a
+    /// node that has not completed its first start.
     pub(crate) fn has_joined(&self) -> bool {
         self.is_active() || self.stored_epoch > NodeEpoch(0)
     }
@@ -102,7 +107,8 @@ impl Sessions {
         session.early_deadline = now.after(until_early_deadline);
     }
 
-    /// Replaces the refused connections that the sender of `heartbeat` has reported before.
+    /// Records which nodes refuse the connections of the heartbeat's sender, in place of its earlier report, and
+    /// updates their [`Liveness`]. Only the reports of voters count.
     pub(super) fn record_refusals(&mut self, heartbeat: &Heartbeat) {
         let Heartbeat { node: sender, refusing_nodes, voters, .. } = heartbeat;
         if !voters.contains(sender) {
@@ -141,7 +147,8 @@ impl Sessions {
         self.0.remove(&node);
     }
 
-    /// Clears the deadlines that have passed. The caller fences their nodes.
+    /// Removes the expired sessions, and marks the refusing nodes whose early deadline has passed, so that neither
+    /// deadline fires again. The caller fences those nodes.
     pub(super) fn end_expired(&mut self, now: MonotonicTime) {
         self.0.retain(|_, session| now < session.deadline);
         for session in self.0.values_mut() {

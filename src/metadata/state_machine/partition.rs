@@ -4,14 +4,19 @@
 //! leaves the ISR enters the ELR, and no record is committed without it while it is there: the leader waits for the
 //! replica until it learns of the ISR change, and from then on does not advance the high watermark.
 //!
-//! The controller notices failures late and one at a time, so the replicas that it still counts on may be gone too. It
-//! therefore keeps a replica electable until the leader has confirmed its removal (see [`PendingRemoval`]). The
-//! exceptions are a controlled shutdown, a follower's report of divergence, and an unclean election. An ISR change
-//! that the leader requests counts as its confirmation, if the new ISR includes a follower.
+//! The *candidates* are the replicas that may be elected: the ISR, the ELR and the untrusted replicas (see below). The
+//! controller notices failures late and one at a time. Suppose that all three replicas are killed together. When the
+//! controller fences the first, it still counts on the other two, but the next election may need the first. A replica
+//! that has left the ISR therefore stays a candidate until the leader has confirmed its removal (see
+//! [`PendingRemoval`]).
 //!
-//! A member of the ISR or the ELR that may have lost data, as in a crash, becomes an *untrusted* replica. It is
-//! also *suspect* if there are signs of an actual loss, such as a new directory. If no member of the ISR or the ELR is
-//! running, the untrusted replicas' logs are compared (see the `election` module).
+//! No confirmation is needed after a controlled shutdown, an unclean election, or a follower's report that the leader
+//! lacks committed records. An ISR change that the leader requests counts as its confirmation, if the new ISR includes
+//! a follower.
+//!
+//! The members of the ISR and the ELR are *trusted*. One that may have lost data, as in a crash, becomes an *untrusted*
+//! replica. It is also *suspect* if there are signs of an actual loss, such as a new directory. If no member of the ISR
+//! or the ELR is running, the untrusted replicas' logs are compared (see the `election` module).
 //!
 //! Invariants:
 //!
@@ -73,7 +78,8 @@ pub(crate) struct ReassignmentId(pub(crate) u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PendingRemoval {
     /// The ISR has its minimum size without the eligible and untrusted replicas. The leader confirms once the committed
-    /// records are durable in its own log, and commits no others until those replicas have stopped being candidates.
+    /// records are durable in its own log. It commits no further records until those replicas have stopped being
+    /// candidates.
     Candidates,
     /// A reassignment is ready to delete the replicas outside its target. This starts a leader epoch, in which the
     /// target replicas sync every record. The leader confirms once those in the ISR have synced the earlier epochs, and
@@ -81,7 +87,8 @@ pub(crate) enum PendingRemoval {
     Replicas,
 }
 
-/// How a partition came to be in a recovered cluster. This is stored only as the range of its leader epoch.
+/// How a partition came to be in a *recovered* cluster, which was built from one surviving voter's metadata after the
+/// majority of the voters was lost. The origin is not stored, but derived from the partition's leader epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PartitionOrigin {
     /// It was created after the recovery, so its leader epochs started at zero.
@@ -91,7 +98,8 @@ pub(crate) enum PartitionOrigin {
 }
 
 impl PartitionOrigin {
-    /// The recovery of a cluster allows for this many elections per partition that the survivor has not seen.
+    /// The number of leader epochs that a recovery skips in each partition. The former cluster may have held elections
+    /// that the surviving voter has not seen, and their epochs must not be used again.
     pub(super) const SKIPPED_LEADER_EPOCHS: i32 = 1_000_000;
 
     pub(crate) const fn of(partition: &PartitionImage) -> Self {
@@ -144,7 +152,7 @@ impl PartitionImage {
     }
 
     /// Returns `true` if `node` is in the ISR or the ELR, or is an untrusted replica.
-    fn is_electable(&self, node: NodeId) -> bool {
+    fn is_candidate(&self, node: NodeId) -> bool {
         self.state.is_trusted(node) || self.untrusted_replicas.contains(&node)
     }
 
@@ -154,7 +162,7 @@ impl PartitionImage {
 
     /// Returns the replicas that may be elected: the ISR, the ELR and the untrusted replicas.
     pub(crate) fn candidates(&self) -> Vec<NodeId> {
-        self.filter_replicas(&|node| self.is_electable(*node))
+        self.filter_replicas(&|node| self.is_candidate(*node))
     }
 
     /// Returns `true` if the ISR is smaller than the replica count, not counting replicas that are being added.
@@ -193,13 +201,13 @@ impl PartitionImage {
     }
 
     /// Returns `true` if it is safe to remove the replicas outside `kept`: either `min_isr` in-sync replicas remain, or
-    /// none of the removed replicas is electable.
+    /// none of the removed replicas is a candidate.
     fn can_keep_only(&self, kept: &[NodeId], min_isr: usize) -> bool {
         if self.count_in_sync(kept) >= min_isr {
             return true;
         }
         let mut removed = self.state.replicas.iter().filter(|node| !kept.contains(node));
-        !removed.any(|node| self.is_electable(*node))
+        !removed.any(|node| self.is_candidate(*node))
     }
 
     /// Returns the replicas that satisfy `predicate`, in assignment order.
@@ -259,8 +267,8 @@ impl<'a> PartitionChange<'a> {
         self.next.state.isr = isr;
     }
 
-    /// Stops treating the replicas outside the ISR as candidates, if records can be committed without them.
-    pub(super) fn remove_candidates(&mut self) {
+    /// Stops treating the replicas outside the ISR as candidates. Does nothing while the ISR is below its minimum size.
+    pub(super) fn remove_candidates_outside_isr(&mut self) {
         if self.next.state.isr.len() >= self.min_isr {
             self.next.state.eligible_leaders.clear();
             self.next.untrusted_replicas.clear();
@@ -268,12 +276,16 @@ impl<'a> PartitionChange<'a> {
         }
     }
 
-    /// Lets the ISR continue without a node that is shutting down. The leader need not confirm this, because the node
-    /// may take the quorum with it. A reassignment is the exception, since it can delete former candidates.
+    /// Removes a node that is shutting down from the ISR, and then removes the candidates outside the ISR. `node` must
+    /// not be in `active_nodes`.
+    ///
+    /// This does not wait for the leader's confirmation, because the metadata quorum may lose its majority when the
+    /// node stops, and could then not record one. During a reassignment, the confirmation is still required, because a
+    /// reassignment can delete a replica once it is no longer a candidate.
     pub(super) fn shut_down(&mut self, node: NodeId) {
         if self.current.state.isr.contains(&node) && self.current.reassignment.is_none() {
             self.update_leader();
-            self.remove_candidates();
+            self.remove_candidates_outside_isr();
         }
     }
 
@@ -284,7 +296,7 @@ impl<'a> PartitionChange<'a> {
             return;
         }
         match self.current.pending_removal(self.min_isr) {
-            Some(PendingRemoval::Candidates) => self.remove_candidates(),
+            Some(PendingRemoval::Candidates) => self.remove_candidates_outside_isr(),
             Some(PendingRemoval::Replicas) => self.complete_reassignment(),
             None => {}
         }
@@ -296,9 +308,9 @@ impl<'a> PartitionChange<'a> {
             Some(running) => running.added.clone(),
             None => SortedMap::new(),
         };
-        // Drop the added replicas that only the previous target needed. As an exception, electable replicas stay until
-        // the reassignment is complete, because they may have to become the leader.
-        added.retain(|node, _| target.contains(node) || self.current.is_electable(*node));
+        // Drop the added replicas that only the previous target needed. As an exception, candidates stay until the
+        // reassignment is complete, because they may have to become the leader.
+        added.retain(|node, _| target.contains(node) || self.current.is_candidate(*node));
         for &node in target {
             if !self.current.state.replicas.contains(&node) {
                 added.insert(node, version);
@@ -324,13 +336,15 @@ impl<'a> PartitionChange<'a> {
             self.next.reassignment = None;
             self.set_replicas(original.to_vec());
         } else {
-            // An added replica may have the only intact copy, so this is a move like any other.
+            // An added replica is a candidate, and may have the only intact copy of the log. Instead of deleting it at
+            // once, start an ordinary reassignment back to the original replicas.
             self.reassign(original, /* throttle */ None, version);
         }
         true
     }
 
-    /// Completes a reassignment that is ready and deletes no replica.
+    /// Completes a reassignment that is ready and deletes no replica. One that deletes replicas must wait for
+    /// [`Self::confirm_removal`].
     fn try_complete_reassignment(&mut self) {
         let keeps_all = self.next.target_replicas().len() == self.next.state.replicas.len();
         let mut is_ready = keeps_all && self.next.is_reassignment_ready(self.min_isr);
@@ -390,8 +404,9 @@ impl<'a> PartitionChange<'a> {
         }
     }
 
-    /// Applies a node's report that its replica has reopened without a loss. This withdraws the suspicion that going
-    /// offline has caused. A suspect replica that is online stays suspect, because the report may predate the reason.
+    /// Applies a node's report that its replica has reopened without a loss. A replica that is marked as offline became
+    /// suspect when it went offline, and the report withdraws that suspicion. A suspect replica that is not marked as
+    /// offline stays suspect, because the sign of a loss may be newer than the report.
     pub(super) fn mark_intact(&mut self, node: NodeId) {
         self.distrust(node);
         if self.next.offline_replicas.contains(&node) {
@@ -523,6 +538,7 @@ impl<'a> PartitionChange<'a> {
     }
 
     /// Makes an untrusted replica eligible again if it is the only replica, because there is no log to compare it with.
+    /// If it is suspect, its election counts as unclean.
     fn restore_sole_replica(&mut self) {
         let [node] = self.next.state.replicas[..] else { return };
         if self.next.state.is_trusted(node) || !self.is_available(node) {

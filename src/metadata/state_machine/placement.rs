@@ -11,7 +11,7 @@ use crate::util::collections::SortedMap;
 
 /// A node that can hold replicas, with its current load.
 #[derive(Default)]
-struct Candidate {
+struct AssignableNode {
     id: NodeId,
     /// Identifies the rack by its lowest node id. A node without a rack counts as a rack of its own.
     rack: NodeId,
@@ -26,15 +26,15 @@ struct Candidate {
 
 /// The replicas that have been chosen for one partition.
 struct Assignment {
-    /// Indexes of candidates, starting with the preferred leader.
+    /// Indexes into the list of assignable nodes, starting with the preferred leader.
     replicas: Vec<usize>,
-    /// The candidate at which the search for followers starts. It differs among the partitions of one leader, so that
-    /// they get different followers. If that leader fails, its partitions then move to several nodes instead of one.
+    /// The index at which the search for followers starts. It differs among the partitions of one leader, so that they
+    /// get different followers. If that leader fails, its partitions then move to several nodes instead of one.
     search_start: usize,
 }
 
 impl Assignment {
-    fn node_ids(&self, nodes: &[Candidate]) -> Vec<NodeId> {
+    fn node_ids(&self, nodes: &[AssignableNode]) -> Vec<NodeId> {
         self.replicas.iter().map(|index| nodes[*index].id).collect()
     }
 }
@@ -49,7 +49,7 @@ struct Rack {
 ///
 /// `replication_factor` must not exceed the number of *assignable* nodes, which are neither client-only nor cordoned.
 pub(super) fn place(image: &MetadataImage, topic: TopicId, count: u32, replication_factor: u32) -> Vec<Vec<NodeId>> {
-    let mut nodes = candidates(image, topic);
+    let mut nodes = assignable_nodes(image, topic);
     let mut assignments = Vec::new();
     for _ in 0..count {
         let Some(assignment) = place_leader(&mut nodes) else { break };
@@ -64,19 +64,19 @@ pub(super) fn place(image: &MetadataImage, topic: TopicId, count: u32, replicati
 }
 
 /// Returns the assignable nodes in an order that alternates between racks.
-fn candidates(image: &MetadataImage, topic_id: TopicId) -> Vec<Candidate> {
+fn assignable_nodes(image: &MetadataImage, topic_id: TopicId) -> Vec<AssignableNode> {
     let mut nodes = SortedMap::new();
     let mut racks = SortedMap::new();
     for node in image.assignable_nodes() {
         let id = node.registration.id;
-        let mut candidate = Candidate { id, rack: id, is_fenced: !node.is_active(), ..Candidate::default() };
+        let mut assignable = AssignableNode { id, rack: id, is_fenced: !node.is_active(), ..AssignableNode::default() };
         if let Some(name) = &node.registration.rack {
             let rack = racks.entry(name).or_insert(Rack { lowest_node_id: id, node_count: 0 });
-            candidate.rack = rack.lowest_node_id;
-            candidate.index_in_rack = rack.node_count;
+            assignable.rack = rack.lowest_node_id;
+            assignable.index_in_rack = rack.node_count;
             rack.node_count += 1;
         }
-        nodes.insert(id, candidate);
+        nodes.insert(id, assignable);
     }
 
     for topic in image.topics() {
@@ -101,9 +101,10 @@ fn candidates(image: &MetadataImage, topic_id: TopicId) -> Vec<Candidate> {
 }
 
 /// Starts the assignment of one partition with the node that leads the fewest partitions, preferring active nodes.
-fn place_leader(nodes: &mut [Candidate]) -> Option<Assignment> {
+fn place_leader(nodes: &mut [AssignableNode]) -> Option<Assignment> {
     let other_node_count = nodes.len().saturating_sub(1).max(1);
-    let rank = |node: &Candidate| (node.is_fenced, node.leader_count_in_topic, node.leader_count, node.replica_count);
+    let rank =
+        |node: &AssignableNode| (node.is_fenced, node.leader_count_in_topic, node.leader_count, node.replica_count);
     let (index, leader) = nodes.iter_mut().enumerate().min_by_key(|(_, node)| rank(node))?;
     // Start right after the leader, and one node further for each partition that it already leads.
     let search_start = index + 1 + leader.leader_count % other_node_count;
@@ -114,7 +115,7 @@ fn place_leader(nodes: &mut [Candidate]) -> Option<Assignment> {
 }
 
 /// Adds the unused node with the lowest rank to `assignment`. On a tie, the first one from `search_start` wins.
-fn place_follower(nodes: &mut [Candidate], assignment: &mut Assignment) {
+fn place_follower(nodes: &mut [AssignableNode], assignment: &mut Assignment) {
     let rank = |index: &usize| {
         let node = &nodes[*index];
         let replicas_in_rack = assignment.replicas.iter().filter(|other| nodes[**other].rack == node.rack).count();

@@ -195,6 +195,7 @@ fn wanted_min_isr(topic: &TopicImage, factor: u32) -> u32 {
     if let Some(requested) = topic.config.requested_min_insync_replicas() {
         return requested.min(factor);
     }
+    // Follow the default only if it rises, as it does from 1 to 2 when the factor grows from 2 to 3.
     let default = default_min_isr(factor);
     if default > default_min_isr(topic.replication_factor()) { default } else { topic.min_insync_replicas() }
 }

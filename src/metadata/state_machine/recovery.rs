@@ -1,7 +1,9 @@
 //! Turns a surviving voter's metadata into that of a new cluster, after the majority of the voters was lost.
 //!
-//! The survivor cannot know what the majority did without it. Every remaining replica therefore becomes *suspect*, so
-//! that the usual unclean election picks the best log and reports the possible loss. Counters skip ahead.
+//! The survivor cannot know what the majority did without it. Every remaining replica therefore becomes *suspect*,
+//! which means that it is assumed to have lost data. The usual unclean election then picks the best log, and reports
+//! the possible loss. Leader epochs and producer ids skip far ahead, so that those which the majority has assigned are
+//! not used again.
 //!
 //! `src/guide/design/replica_trust.md` explains the design.
 
@@ -48,7 +50,8 @@ impl MetadataImage {
             let min_isr = topic.min_insync_replicas().min(factor);
             let mut config = topic.config.clone().with_replica_counts(factor, min_isr);
             if partitions.iter().any(|(_, partition)| partition.state.replicas.len() > 1) {
-                // The first survivor to start would otherwise win, even if another one has more records.
+                // If the topic allowed unclean elections, the controller would not wait for the other survivors' logs.
+                // The first survivor to start would win, even if another one has more records.
                 config = config.unclean_leader_election(false);
             }
             image.apply_event(&Event::ConfigChanged { id: topic.id, config });
@@ -57,8 +60,12 @@ impl MetadataImage {
         Ok(image)
     }
 
-    /// Makes this log the bucket's owner in the owner epoch of `catalog`. If the catalog is at least as recent as this
-    /// image, adopts its topics too. New partitions have no state until [`Self::recovered`] is called.
+    /// Takes over the bucket of tiered storage, in the owner epoch of `catalog`. The *catalog* is the object in the
+    /// bucket that lists the topics and their *tiers*, the ids under which their records are uploaded.
+    ///
+    /// The lost majority may have changed topics without this voter. If the catalog is at least as recent as this
+    /// image, the image therefore adopts its topics too. New partitions have no state until [`Self::recovered`] is
+    /// called.
     #[cfg(feature = "tiering")]
     pub(crate) fn adopt_catalog(&mut self, catalog: &crate::tiering::format::Catalog) {
         let Some(mut bucket) = self.bucket.clone() else { return };
@@ -78,7 +85,8 @@ impl MetadataImage {
                     self.apply_event(&Event::TopicCreated { name: listed.name.clone(), id, config, imported: false });
                 }
             }
-            // The events above may have retired tiers. Only the catalog knows which ones were really deleted.
+            // The events above may have marked tiers for deletion. Only the catalog knows which ones were really
+            // deleted.
             for listed in &catalog.topics {
                 self.update(listed.id, |topic| topic.tier = listed.tier);
             }

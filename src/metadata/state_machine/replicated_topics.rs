@@ -50,10 +50,12 @@ pub(super) fn resolve_new_config(image: &MetadataImage, name: &str, config: Topi
         None if is_internal(name) => internal_replication_factor(image).max(1),
         None => choose_replication_factor(image, config.min_insync_replicas.unwrap_or(1))?,
     };
-    let is_lasting_default = config.replication_factor.is_none() && !is_internal(name);
+    // An application's topic keeps its default factor when more nodes join. If that factor is below three, flag the
+    // topic for `check_default_factor`.
+    let keeps_default_factor = config.replication_factor.is_none() && !is_internal(name);
     let min_isr = config.min_insync_replicas.unwrap_or(default_min_isr(replication_factor));
     let mut config = config.with_replica_counts(replication_factor, min_isr);
-    config.has_reduced_default_factor = is_lasting_default && replication_factor < DEFAULT_REPLICATION_FACTOR;
+    config.has_reduced_default_factor = keeps_default_factor && replication_factor < DEFAULT_REPLICATION_FACTOR;
     check_config(&config)?;
     Ok(config)
 }
@@ -173,8 +175,9 @@ pub(crate) fn check_assignments(
 
 /// Returns the replication factor to which the controller grows `topic` now, if it grows by itself.
 ///
-/// A restored topic waits until the cluster can hold all its replicas, because it stops waiting when its factor
-/// changes.
+/// Internal topics grow by themselves, and so do topics that were restored from a cluster's backup with one replica. A
+/// restored topic grows in one step, once the cluster can hold all its original replicas. It cannot grow gradually,
+/// because the first change of its factor would end its automatic growth.
 pub(super) fn automatic_factor(image: &MetadataImage, topic: &TopicImage) -> Option<u32> {
     match image.awaited_replicas(topic) {
         Some(original) => Some(original.factor).filter(|factor| *factor <= assignable_node_count(image)),

@@ -1,4 +1,8 @@
 //! Validates the commands that concern tiered storage, and turns them into events.
+//!
+//! The *bucket* is the location in an object store to which the log uploads. A *tier* is the uploaded records of one
+//! topic, which are stored under a random tier id. The *catalog* is the object in the bucket that lists the topics and
+//! their tiers.
 
 use super::names::is_internal;
 use super::{BucketIdentity, BucketImage, Event, MetadataImage, TierEvent, TopicImage};
@@ -18,6 +22,8 @@ pub(super) fn attach_bucket(image: &MetadataImage, identity: BucketIdentity) -> 
     vec![Event::Tier(TierEvent::BucketChanged(bucket))]
 }
 
+/// Returns the events that make a standalone log's topic match its entry in the catalog. For a new topic, the original
+/// replica counts are kept in a setting, in case the log becomes a cluster again.
 #[cfg(feature = "tiering")]
 pub(super) fn restore_topic(image: &MetadataImage, topic: CatalogTopic) -> Vec<Event> {
     let CatalogTopic { name, id, tier, mut config } = topic;
@@ -64,6 +70,7 @@ pub(super) fn assign_missing_tiers(image: &MetadataImage, seed: u64) -> Vec<Even
     events
 }
 
+/// Records that the catalog has been written, and forgets the tiers that it now lists as `deleted`.
 pub(super) fn confirm_catalog(image: &MetadataImage, deleted: &[TierId]) -> Vec<Event> {
     let Some(mut bucket) = image.bucket.clone() else { return Vec::new() };
     bucket.identity.is_published = true;
@@ -80,7 +87,7 @@ pub(super) fn check_config_change(image: &MetadataImage, topic: &TopicImage, con
     let stays_enabled = topic.config.tiering.is_enabled && config.tiering.is_enabled;
     let changes_compaction =
         config.partition.cleanup_policy.compacts() != topic.config.partition.cleanup_policy.compacts();
-    // After a repair, the policy of an imported topic is only a placeholder.
+    // An imported topic was found on disk without its configuration, so its current policy is only a placeholder.
     if stays_enabled && changes_compaction && !topic.imported {
         return reject("cleanup.policy", "compaction cannot be turned on or off while remote storage is enabled");
     }

@@ -1,13 +1,18 @@
 //! The part of the metadata that concerns tiered storage: the log's bucket, and the tier id of each topic.
 //!
+//! The *bucket* is the location in an object store to which the log uploads. A *tier* is the uploaded records of one
+//! topic, which are stored under a random tier id. The *catalog* is the object in the bucket that lists the topics and
+//! their tiers. A tier id has this life cycle:
+//!
 //! ```text
 //!          AssignMissingTiers              topic deleted, or                 ConfirmCatalog
 //!  (none) ───────────────────► assigned ──────────────────────► retired ─────────────────────► (none)
 //!          RestoreTopic                  remote storage disabled
 //! ```
 //!
-//! A tier is retired by the very event that deletes or reconfigures its topic. The id stays in the image until the
-//! catalog lists it as deleted. Objects are deleted only on this evidence, never because a topic is absent.
+//! The event that deletes a topic or disables its remote storage also *retires* its tier: it moves the tier id from the
+//! topic to a list in the image. The id stays in that list until the catalog lists it as deleted. A whole tier is
+//! deleted from the bucket only after it was retired, never merely because its topic is absent from the metadata.
 
 use super::names::{OFFSETS_TOPIC, is_internal};
 use super::{BucketIdentity, Event, MetadataImage, TierEvent, TopicImage};
@@ -56,7 +61,7 @@ impl MetadataImage {
         }
     }
 
-    /// Returns `false` for a read replica or a rehearsed restore.
+    /// Returns `false` if this log only reads the bucket of another log, as a read replica or to rehearse a restore.
     pub(crate) fn may_write_to_bucket(&self) -> bool {
         self.bucket().is_none_or(|identity| identity.access == BucketAccess::Owner)
     }
@@ -66,7 +71,8 @@ impl MetadataImage {
         self.topics().filter(|topic| topic.config.tiering.is_enabled)
     }
 
-    /// Returns the topics that wait for a tier id. The committed offsets need one as long as any topic does.
+    /// Returns the topics that wait for a tier id. `__consumer_offsets` is uploaded too, as long as any topic has
+    /// remote storage enabled.
     pub(crate) fn topics_without_tier(&self) -> Vec<&TopicImage> {
         if !self.may_write_to_bucket() {
             return Vec::new();
@@ -104,6 +110,7 @@ impl MetadataImage {
             | Event::PartitionsAdded { .. }
             | Event::ClusterEnabled { .. }
             | Event::Tier(TierEvent::TiersAssigned(_)) => {}
+            // The other events change nothing that the catalog lists.
             _ => return,
         }
         if let Some(bucket) = &mut self.bucket {
@@ -112,7 +119,7 @@ impl MetadataImage {
         self.derive_partition_tiering();
     }
 
-    /// Takes a topic's tier id away, if it has one.
+    /// Takes a topic's tier id away, if it has one. Only the bucket's owner lists the tier for deletion.
     pub(super) fn retire_tier(&mut self, id: TopicId) {
         let Some(tier) = self.topic_by_id(id).and_then(|topic| topic.tier) else { return };
         self.update(id, |topic| topic.tier = None);
@@ -153,7 +160,8 @@ impl MetadataImage {
         }
     }
 
-    /// The committed offsets are uploaded as often as the records of any topic.
+    /// Returns the tiering settings of `__consumer_offsets`. That topic is uploaded if any other topic is, at the
+    /// shortest upload interval among them.
     fn offsets_settings(&self) -> TopicTiering {
         match self.remote_topics().map(|topic| topic.config.tiering.upload_interval).min() {
             Some(upload_interval) => TopicTiering { is_enabled: true, upload_interval, ..TopicTiering::DEFAULT },

@@ -1,8 +1,9 @@
-//! Rejects new topics, partitions and topic settings well before a file would become too large to read.
+//! Rejects new topics, partitions and topic settings well before a file would become too large to read. The files are
+//! the metadata snapshot, which lists every topic, and the offset checkpoints, which have a line for every partition.
 //!
-//! The rest of each file is left for changes that must not fail, such as elections, registrations, deletions and the
-//! creation of internal topics. The nodes, the state of the replicas and the settings of users have limits of their
-//! own, which fit in that rest.
+//! The application's topics may take only a share of each file's size limit. The rest is left for changes that must not
+//! fail, such as elections, registrations, deletions and the creation of internal topics. The nodes, the state of the
+//! replicas and the settings of users have limits of their own, which fit in that rest.
 
 use std::cell::LazyCell;
 

@@ -1,4 +1,4 @@
-//! Reads the metadata of format 1, which commit 89bd558e and its predecessors wrote.
+//! Reads the metadata of format 1, which release `89bd558e` and its predecessors wrote.
 //!
 //! Format 2 changed two things without changing a version number, so nothing around the data says which format it has.
 //! This module tells the formats apart from the data itself. Stored data is never converted: a log can hold entries of
@@ -11,15 +11,21 @@
 //!
 //! # Positions
 //!
-//! A [`MetadataPosition`] of format 1 names the latest *registration* of a node, and one of format 2 names the latest
-//! *election*. The [`History`] must therefore list the registrations that precede the first election, and no others.
+//! A [`MetadataPosition`] is a metadata version and a random id, by which nodes check that they have applied the same
+//! events. In format 1, the id is that of the latest *registration* of a node. In format 2, it is that of the latest
+//! *election* of a controller. The [`History`] lists these ids with the versions at which they began. It must therefore
+//! list the registrations that precede the first election, and no later ones.
 //!
-//! Both kinds of id are random, so a snapshot's history does not show whether an election has happened. If its last id
-//! is that of a registered node, none has. Otherwise the history keeps both possible ids for each registration, and
-//! accepts either, until it sees an election.
+//! Both kinds of id are random, so a history that was loaded from a snapshot does not show whether an election has
+//! happened. If its last id is that of a registered node, no election has. Otherwise the history keeps both possible
+//! ids for each new registration, and accepts either, until it sees an election.
 //!
-//! Commit c2674e2a must be able to read the result, and it uses only the last entry of each version. The history
-//! therefore stores what it has learned as pairs of entries with the same version:
+//! For example, the last entry is (version 10, id A), and no registered node has the id A. A node then registers with
+//! the id B at version 15. If A was an election, the position is now (15, A). If A was a registration, it is (15, B).
+//! The history stores (15, B), followed by (15, A).
+//!
+//! Release `c2674e2a` must be able to read the history, and that release uses only the last entry of each version. The
+//! history therefore stores what it has learned as pairs of entries with the same version:
 //!
 //! | Pair | Meaning |
 //! |---|---|
@@ -49,12 +55,13 @@ pub(super) fn add_registration(
     if has_seen_election(history) {
         return;
     }
-    let unchanged = history.position_at(registration.version);
+    let with_previous_id = history.position_at(registration.version);
     history.push(registration);
-    let may_follow_election = !is_registered(unchanged.incarnation_id);
-    // A process that was forgotten registers again with the same id. Two equal entries would pass for an election.
-    if may_follow_election && unchanged != registration {
-        history.push(unchanged);
+    let may_follow_election = !is_registered(with_previous_id.incarnation_id);
+    // The two ids can be equal: a client-only node that the cluster has forgotten registers again with the same id.
+    // Store only one entry then, because two equal entries mean an election.
+    if may_follow_election && with_previous_id != registration {
+        history.push(with_previous_id);
     }
 }
 
@@ -66,10 +73,12 @@ pub(super) fn add_election(history: &mut History, election: MetadataPosition) {
     }
 }
 
-/// Returns the latest version that has only one id, if a later one has two and no election has followed.
+/// Returns the version before the first registration that has two possible ids. Returns `None` if there is no such
+/// registration, or if an election has removed the doubt.
 ///
-/// A node whose snapshot of format 1 already lists a registration accepts only that registration's id. Another node,
-/// which replays the same registration, does not know which of its two ids that is.
+/// Another node may reject either of those ids. For example, if its snapshot of format 1 already lists the
+/// registration, it accepts only the registration's own id. This node cannot know which id the other node accepts, so
+/// it sends a position from before the registration.
 pub(super) fn last_unambiguous_version(history: &History) -> Option<u64> {
     if has_seen_election(history) {
         return None;

@@ -1,5 +1,8 @@
 //! The cluster metadata image, and how events change it.
 //!
+//! A topic's *tier* is its records in the *bucket*, the object store of tiered storage. A *loss report* is the range of
+//! committed offsets that a partition may have lost, for example in an unclean election.
+//!
 //! Invariants: `topic_ids` indexes exactly the entries of `topics`, and no id is in both `topics` and
 //! `pending_deletions`.
 
@@ -94,12 +97,18 @@ stored_struct! {
 }
 
 stored_enum! {
-    /// The weakest rule by which a topic's replicas have ever synced records before committing them.
+    /// Whether a topic's replicas have always synced records before committing them. If so, a replica that loses its
+    /// unsynced writes in a power failure has lost no committed record.
+    ///
+    /// The variants are ordered from weakest to strongest. A topic keeps the weakest that any of its configurations has
+    /// had, because the records from that time may still be unsynced.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
     pub(super) enum SyncHistory {
         /// Any committed record may be unsynced. This is also the value in a standalone log.
         Unsynced = 0,
-        /// A partition's only replica has synced them all, because it does so before the others are deleted.
+        /// The topic has used `Durability::Auto` with several replicas, which commits without syncing. A partition that
+        /// now has only one replica has nevertheless synced every committed record, because a reassignment makes that
+        /// replica sync before it deletes the others.
         SyncedIfSole = 1,
         AlwaysSynced = 2,
     }
@@ -221,7 +230,8 @@ impl MetadataImage {
     }
 
     /// Returns the latest position that every other node with the same events accepts. This is [`Self::position`],
-    /// unless the image may have [format 1](format_1).
+    /// unless the log was upgraded from [format 1](format_1), and it is still unknown which of two ids the other nodes
+    /// use. It is then an earlier position.
     pub(crate) fn portable_position(&self) -> MetadataPosition {
         let version = format_1::last_unambiguous_version(&self.history).unwrap_or(self.version);
         self.history.position_at(version)
@@ -403,6 +413,7 @@ impl MetadataImage {
 
     /// Returns whether [`Self::recently_deleted`] may lack a topic that was deleted after the metadata had `version`.
     pub(crate) fn may_have_forgotten_deletions(&self, version: u64) -> bool {
+        // Each deletion is one event, so there were at most this many deletions since `version`.
         let later_events = self.version.saturating_sub(version);
         !self.remembers_all_deletions() && later_events > MAX_RECENTLY_DELETED as u64
     }

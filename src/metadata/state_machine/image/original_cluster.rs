@@ -2,8 +2,9 @@
 //!
 //! A backup is a standalone log, whose topics have one replica. The original replica counts are kept as
 //! [settings](super::settings), which every release stores without interpreting them. When the log becomes a cluster
-//! again, each topic that had more replicas is marked as having a reduced factor. The controller grows such a topic as
-//! soon as enough nodes have joined. Any change of the factor clears the mark, and the setting then has no effect.
+//! again, each topic that had more replicas gets the flag `has_reduced_default_factor` in its configuration. The
+//! controller adds replicas to such a topic as soon as enough nodes have joined. Any change of the replication factor
+//! clears the flag, and the setting then has no effect.
 
 use std::sync::Arc;
 
@@ -30,11 +31,12 @@ impl ReplicaCounts {
     /// Returns `None` for a topic of a standalone log.
     pub(in crate::metadata::state_machine) fn of(config: &TopicConfig) -> Option<Self> {
         let factor = config.replication_factor?;
-        let unusual = config.min_insync_replicas.filter(|min_isr| *min_isr != default_min_isr(factor));
-        Some(Self { factor, min_isr: config.requested_min_insync_replicas().or(unusual) })
+        let non_default = config.min_insync_replicas.filter(|min_isr| *min_isr != default_min_isr(factor));
+        Some(Self { factor, min_isr: config.requested_min_insync_replicas().or(non_default) })
     }
 
-    /// Returns the change that stores these counts for the topic `id`, or `None` if a conversion yields them anyway.
+    /// Returns the change that stores these counts for the topic `id`, or `None` for a topic with one replica, which is
+    /// what every topic gets when a standalone log becomes a cluster.
     pub(in crate::metadata::state_machine) fn to_setting(self, id: TopicId) -> Option<SettingChange> {
         let value = match self.min_isr {
             _ if self.factor <= 1 => return None,

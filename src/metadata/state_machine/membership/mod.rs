@@ -67,9 +67,10 @@ pub(super) fn register(
     if start == StartKind::OtherDirectory {
         check_previous_process_stopped(image, node, now)?;
     }
-    check_no_address_in_doubt(image, &registration, now)?;
+    check_new_address_may_join(image, &registration, now)?;
     image.sessions.renew(&registration, now);
 
+    // The node epoch is the version that the image has after the first event below.
     let node_epoch = NodeEpoch(image.version().saturating_add(1));
     let mut active_nodes = image.active_nodes();
     active_nodes.retain(|other| *other != node);
@@ -78,8 +79,8 @@ pub(super) fn register(
         change.mark_online(node);
         let may_have_lost_records =
             previous_run.may_have_lost_unsynced_writes && !topic.sync_history.covers(change.current());
-        // Both calls remove the replica from the ISR and the eligible leaders. `mark_suspect` also records that there
-        // is a concrete sign of data loss, which matters if an election has to compare logs.
+        // Either call below removes the replica from the ISR and the eligible leaders. `mark_suspect` also records that
+        // there is a concrete sign of data loss, which matters if an election has to compare logs.
         if start == StartKind::OtherDirectory || may_have_lost_records {
             change.mark_suspect(node);
         } else if start == StartKind::Unclean {
@@ -112,7 +113,8 @@ impl StartKind {
         if stopped_cleanly {
             return Self::Trusted;
         }
-        // The node has reported that its disk has the metadata up to the version `stored_epoch`.
+        // The node has earlier reported that its directory has the metadata up to the version `stored_epoch`. A
+        // directory with older metadata must therefore be an old copy.
         let is_old_copy = previous_run.metadata_version < previous.stored_epoch.metadata_version();
         if is_old_copy { Self::OtherDirectory } else { Self::Unclean }
     }
@@ -129,11 +131,13 @@ fn check_previous_process_stopped(image: &MetadataImage, node: NodeId, now: Mono
     }
 }
 
-/// Makes a node at a new address wait until every active node has contacted this controller, or has been fenced.
+/// Rejects a node at a new address, with an error that it retries, until every other active node that has registered an
+/// address has contacted this controller or has been fenced.
 ///
-/// The cluster may have started from copies of another one's directories. The nodes that are only presumed to be
-/// running are then those of the original, and the registering node would send itself and its Kafka clients to them.
-fn check_no_address_in_doubt(image: &MetadataImage, registration: &Registration, now: MonotonicTime) -> Result<()> {
+/// Suppose that this cluster has started from copies of another cluster's directories. Its metadata then still lists
+/// the original's nodes as active, at the original's addresses, and a new controller presumes that they are running. A
+/// node that registered now would connect to those addresses, and would direct its Kafka clients to them.
+fn check_new_address_may_join(image: &MetadataImage, registration: &Registration, now: MonotonicTime) -> Result<()> {
     let Registration { id, peer_address, client_address, .. } = registration;
     let previous = image.node(*id).map(|node| &node.registration);
     let keeps_peer_address = peer_address.is_some() && previous.is_some_and(|old| old.peer_address == *peer_address);
@@ -200,6 +204,8 @@ pub(super) fn heartbeat(image: &mut MetadataImage, now: MonotonicTime, heartbeat
         if node.registration.client_only { DiskVerdict::Normal } else { slow_disks::judge(image, id, heartbeat.disk) };
     let speed = match (disk, heartbeat.disk) {
         (DiskVerdict::Slow, _) => DiskSpeed::Slow,
+        // The node repeats an earlier verdict that this controller has not upheld. Storing `Slow` would make it count
+        // as the cluster's slow node.
         (_, DiskSpeed::Slow) => DiskSpeed::Unknown,
         (_, reported) => reported,
     };

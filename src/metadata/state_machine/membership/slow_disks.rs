@@ -3,8 +3,8 @@
 //! 1. A node reports in its heartbeats that its disk is stalling.
 //! 2. The controller asks all nodes for test writes. Without them, a disk that is just as slow could look healthy,
 //!    because it has nothing to write while it waits for the stalling node.
-//! 3. If all other disks are responsive, the controller declares the disk *slow*. Its replicas are then treated like
-//!    unwritable ones: they leave each ISR that is large enough without them, and do not ask to rejoin it.
+//! 3. If all other disks are responsive, the controller declares the disk *slow*. The node's replicas then leave each
+//!    ISR that is large enough without them, and do not ask to rejoin it.
 //! 4. The node reports its disk as slow until the stalls have ended, so a new controller needs no stored state.
 
 use crate::metadata::state_machine::leadership::change_partitions;
@@ -20,6 +20,7 @@ pub(super) fn judge(image: &MetadataImage, node: NodeId, speed: DiskSpeed) -> Di
         }
     }
     let is_slow = match speed {
+        // The node repeats an earlier verdict. Uphold it unless another node is slow, so that at most one is.
         DiskSpeed::Slow => !others.contains(&DiskSpeed::Slow),
         DiskSpeed::Stalling => {
             others.iter().all(|other| *other == DiskSpeed::Responsive) && has_dispensable_replica(image, node)
@@ -39,7 +40,9 @@ pub(super) fn judge(image: &MetadataImage, node: NodeId, speed: DiskSpeed) -> Di
 pub(super) fn route_around(image: &MetadataImage, node: NodeId, reported: DiskSpeed) -> Vec<Event> {
     change_partitions(image, &image.active_nodes(), &|_, change| {
         let state = &change.current().state;
-        // Until the node knows the verdict, its fetches can make a leader wait even for a replica outside the ISR.
+        // The node knows the verdict once it reports `Slow` itself. Until then, its fetches can make a leader propose a
+        // replica for the ISR, and wait for that replica. `remove_unwritable` ends that wait too, so it is also called
+        // for the replicas outside the ISR.
         let awaited = if reported == DiskSpeed::Slow { &state.isr } else { &state.replicas };
         if awaited.contains(&node) {
             change.remove_unwritable(node);
@@ -47,6 +50,7 @@ pub(super) fn route_around(image: &MetadataImage, node: NodeId, reported: DiskSp
     })
 }
 
+/// Returns `true` if `node` has a replica of a partition whose ISR has its minimum size without that replica.
 fn has_dispensable_replica(image: &MetadataImage, node: NodeId) -> bool {
     let is_dispensable = |topic: &TopicImage, partition: &PartitionImage| {
         let other_members = partition.state.isr.iter().filter(|member| **member != node).count();
