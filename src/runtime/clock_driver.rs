@@ -1,18 +1,24 @@
-//! Advances a manual clock for a blocked call, which would otherwise wait for ever.
+//! Advances a [`ManualClock`] for a blocked call in a log without background threads. Otherwise a call such as a `poll`
+//! with a timeout would wait for ever in a test that has only one thread.
 //!
-//! A call cannot know whether another thread is about to end its wait, so it first sleeps in real time. That affects
-//! only how long it takes: without other threads, the clock takes the same steps in every run.
+//! The call cannot know whether another thread is about to wake it, or to advance the clock. It therefore sleeps in
+//! real time before each step, for as long as the step. After [`MAX_SLEEP`] in total, it stops sleeping, and the clock
+//! *skips ahead*. For example, a `poll` with a timeout of one minute returns after about two seconds of real time.
+//!
+//! The sleeps affect only how long the call takes: without other threads, the clock takes the same steps in every run.
 
 use std::time::Duration;
 
 use crate::clock::{Clock, ManualClock, MonotonicTime};
 
-/// How long a call leaves the clock to the thread that last advanced it.
+/// If another thread was the last to advance the clock, a call sleeps this long before it advances the clock itself.
+/// This is also the longest step in a standalone log.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(1);
 /// How long a call with a timeout sleeps before it skips ahead.
 const MAX_SLEEP: Duration = Duration::from_secs(2);
 const _: () = assert!(MAX_SLEEP.as_millis() >= TAKEOVER_DELAY.as_millis(), "a call would never take over the clock");
-/// The longest step in a cluster, and thus the time that a frame takes.
+/// The longest step in a cluster. All nodes are ticked after each step, so this is also the time that a message between
+/// two nodes takes.
 const CLUSTER_STEP: Duration = Duration::from_millis(5);
 
 /// The state of one blocked call.
@@ -28,8 +34,8 @@ impl ClockDriver {
         Self { max_sleep: MAX_SLEEP, slept: Duration::ZERO }
     }
 
-    /// Creates the driver of a call that ends at `deadline`. If that is never, the clock does not skip ahead, because
-    /// everything in the log would expire.
+    /// Creates the driver of a call that ends at `deadline`. Without a deadline, the clock never advances faster than
+    /// real time, because it would otherwise race ahead until everything in the log had expired.
     pub(crate) const fn until(deadline: MonotonicTime) -> Self {
         let max_sleep = if deadline.0 == u64::MAX { Duration::MAX } else { MAX_SLEEP };
         Self { max_sleep, slept: Duration::ZERO }

@@ -44,7 +44,7 @@ impl<T> Completion<T> {
         while !self.is_complete() {
             self.waiter.signal.wait(Duration::MAX);
         }
-        // The signal wakes only one thread.
+        // The signal wakes only one thread, so raise it again for the next waiter.
         self.waiter.signal.raise();
     }
 

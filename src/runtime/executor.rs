@@ -36,7 +36,7 @@ use crate::clock::{Clock, MonotonicTime, SteppedClock};
 use crate::util::collections::SortedMap;
 use crate::util::sync::{Mutex, Notify, disk_waits};
 
-/// The number of polls after which a thread returns to its other work, such as receiving frames.
+/// The number of polls after which a thread returns to its other work, such as receiving messages from other nodes.
 const MAX_POLLS_PER_RUN: usize = 128;
 /// The number of threads of the blocking pool that [`Executor::run_scan`] may occupy.
 pub(crate) const MAX_SCANS: usize = 2;
@@ -126,8 +126,9 @@ impl Executor {
         self.clock.monotonic()
     }
 
-    /// Returns the node's [running time](SteppedClock), by which it judges other nodes. It falls behind [`Self::now`]
-    /// with every pause after [`Self::discount_pauses`], so the two must not be compared.
+    /// Returns the node's [running time](SteppedClock), which excludes pauses of the process, and is used for the
+    /// timeouts of other parties. Once [`Self::discount_pauses`] has been called, it falls further behind [`Self::now`]
+    /// with every pause, so the two must not be compared.
     pub(crate) fn running_time(&self) -> MonotonicTime {
         let now = self.now();
         let mut clock = self.running_clock.lock();
@@ -149,7 +150,8 @@ impl Executor {
         self.now().after(remaining)
     }
 
-    /// Steps the running time at every `interval` from now on, so that a longer gap shows a pause.
+    /// Excludes pauses of the process from the running time from now on. A task updates the running time at every
+    /// `interval`, so a much longer gap between two updates means that the process was paused.
     pub(crate) fn discount_pauses(self: &Arc<Self>, interval: Duration) {
         let mut clock = self.running_clock.lock();
         clock.step(self.now());
@@ -299,7 +301,8 @@ impl Executor {
     }
 
     /// Like [`Self::call_then_poll_tasks`], for an application's thread. Polls only the tasks that `wake_tasks` wakes,
-    /// so the caller does not serve the requests of other nodes. If earlier tasks are waiting, it leaves all to the driver.
+    /// so the caller does not serve the requests of other nodes. If other tasks are already waiting, it polls none and
+    /// leaves them all to the driver, which keeps their order.
     pub(crate) fn call_then_poll_own_tasks<T>(&self, wake_tasks: impl FnOnce() -> T) -> T {
         let Some(_runner) = self.queue.try_acquire_runner() else { return disk_waits::forbid(wake_tasks) };
         let mut state = self.queue.state.lock();
@@ -703,7 +706,8 @@ thread_local! {
     static POLLING: Cell<Polling> = const { Cell::new(Polling::ByDriver) };
 }
 
-/// Runs `work` without waking the driver for the tasks that it wakes. Returns whether the caller must poll them.
+/// Runs `work` without waking the driver for the tasks that it wakes. A worker uses this to poll those tasks itself
+/// after its job, which saves waking another thread. Returns `true` if the caller must poll them.
 pub(super) fn defer_polling(work: impl FnOnce()) -> bool {
     POLLING.set(Polling::Deferred { needs_poll: false });
     work();
@@ -749,6 +753,7 @@ impl RunQueue {
             return;
         }
         state.ready.push_back(task);
+        // The thread with the runner polls the task, or wakes the driver when it releases the runner.
         if state.has_runner {
             return;
         }
@@ -787,7 +792,7 @@ impl Runner<'_> {
 impl Drop for Runner<'_> {
     fn drop(&mut self) {
         let mut state = self.0.state.lock();
-        // The caller remains only after a panic.
+        // `call_then_poll_own_tasks` clears `caller` itself unless it panics. Queue the tasks that it has left.
         if let Some(caller) = state.caller.take() {
             state.ready.extend(caller.woken);
         }

@@ -7,8 +7,9 @@
 //! producer would cause constant syncs. That is costly on virtual disks, which allow a limited number of operations per
 //! period, and stall every sync for the rest of the period once that limit is reached.
 //!
-//! A round and the expired flushes can each be a long series of syncs. The requests of small writes run between
-//! those syncs.
+//! A round can be a long series of syncs, and so can the flushes whose deadlines have passed. Before each sync of a
+//! series, the thread therefore serves one waiting request to sync a partition whose latest write was small
+//! ([`SizeClass::Small`]). An offset commit thus does not wait for the whole series.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,8 +33,8 @@ const MAX_ROUND_PAUSE: Duration = Duration::from_millis(1);
 /// each partition would wake the thread twice per flush interval, which costs more than an append.
 const COALESCE_DELAY: Duration = Duration::from_millis(1);
 
-/// The queue of partitions with unsynced data. A thread takes one sync at a time, so one that hangs keeps no other
-/// work from the thread that replaces it.
+/// The queue of partitions with unsynced data. A thread takes only one sync at a time from the shared state. If that
+/// sync hangs, the remaining work is thus still available to the thread that replaces it.
 #[derive(Debug)]
 pub(crate) struct FlushQueue {
     channel: Arc<FlushChannel>,
@@ -51,7 +52,8 @@ struct Round {
     flushers: Vec<Weak<PartitionFlusher>>,
     /// Whether a [`FlushMessage::Round`] is queued or being handled.
     is_requested: bool,
-    /// Counts the rounds. If one overtakes another that has hung, only the later one queues the next.
+    /// The number of the latest round that has started. If a round hangs, a replacement thread starts a later one. Only
+    /// the latest round may queue the next, or two series of rounds would run side by side.
     number: u64,
 }
 
@@ -110,7 +112,8 @@ impl FlushQueue {
         number
     }
 
-    /// Calls `sync_next` once for each of the partitions whose `classes` are given.
+    /// Runs a series of syncs. `classes` has the size class of each partition to sync, and `sync_next` is called once
+    /// for each. One waiting small request is served before each call.
     fn run_series(&self, parallelism: Parallelism, classes: &[SizeClass], sync_next: &(dyn Fn() + Sync)) {
         let size_class = classes.iter().copied().max().unwrap_or_default();
         parallelism.sync_each_in(size_class, classes.len(), &|_| {
@@ -185,7 +188,8 @@ impl FlushQueue {
         true
     }
 
-    /// Makes another thread wait for the deadlines of the scheduled flushes.
+    /// Makes another thread wait for the deadlines of the scheduled flushes, before this thread exits or starts long
+    /// work. The earliest flush is sent through the channel again, and the thread that receives it schedules it anew.
     fn hand_over_deadlines(&self) {
         let earliest = self.pending.lock().by_deadline.pop_first();
         if let Some((_, flusher)) = earliest {
@@ -209,10 +213,11 @@ impl FlushQueue {
 
     /// Runs a flush thread until it is stopped, or no longer needed.
     pub(crate) fn run(&self, clock: &dyn Clock) {
-        // The thread that this one replaces may hang in a round.
+        // This thread may replace one that hangs in a round, and that would therefore never queue the next round.
         if self.next_round.lock().is_requested {
             self.channel.send(FlushMessage::Round);
         }
+        // Whether this thread has scheduled or run flushes since its last wait. See `COALESCE_DELAY`.
         let mut has_handled_deadlines = false;
         loop {
             let now = clock.monotonic();
@@ -385,9 +390,12 @@ impl FlushChannel {
 pub(crate) struct PartitionFlusher {
     weak_self: Weak<Self>,
     partition: OnceLock<WeakPartition>,
-    /// Can be read under a lock, unlike `partition`, whose last reference closes it.
+    /// Shared with the partition, so that it can be read under a lock without upgrading `partition`. The upgraded
+    /// reference could become the last one, and dropping it would close the partition under that lock.
     size_class: OnceLock<Arc<AtomicSizeClass>>,
+    /// Whether the partition waits for its flush deadline, in the channel or in [`PendingFlushes`].
     is_queued: AtomicBool,
+    /// Whether a [`FlushMessage::Request`] for the partition has yet to be served.
     is_requested: AtomicBool,
     is_in_next_round: AtomicBool,
     sync_state: Mutex<SyncState>,
@@ -479,6 +487,7 @@ impl PartitionFlusher {
             // A concurrent append has queued the partition already.
             return None;
         }
+        // The deadline may be in the past, for example because the sync was deferred. Do not retry in a busy loop.
         let earliest = now.after(Duration::from_millis(1));
         Some(deadline.max(earliest))
     }

@@ -1,4 +1,11 @@
 //! The reads and writes that tasks pass to the [`PartitionWorkers`].
+//!
+//! A task must not wait for the disk, so it submits a *job* to one of a replica's [`JobQueue`]s, and awaits the
+//! [`Job`]. There is a pool of workers for each [`Speed`]. A queue whose latest job was slow moves to a slower pool, so
+//! that it does not hold up the queues that the page cache serves.
+//!
+//! One fetch request or response covers many partitions, and so depends on many jobs. [`wait_for_fast_jobs`] waits
+//! briefly for them. The *stragglers*, which have not finished by then, are left to a later message.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -15,9 +22,11 @@ use super::worker_pool::{SerialJobs, Speed};
 use crate::util::size_class::{AtomicSizeClass, SizeClass};
 use crate::util::sync::{Mutex, disk_waits};
 
-/// The longest that a message for many partitions waits for the last of them. The rest follow in a later message.
+/// The longest that a message for many partitions waits for their jobs.
 pub(crate) const MAX_STRAGGLER_WAIT: Duration = Duration::from_millis(5);
-/// The same for bulk jobs, which are worth a message of their own. Small work may be waiting for this one.
+/// The longest that a message waits for the jobs of partitions with large writes ([`SizeClass::Bulk`]). This is
+/// shorter, because their results are worth a message of their own, and the results of small jobs may be waiting to be
+/// sent.
 const MAX_BULK_STRAGGLER_WAIT: Duration = Duration::from_millis(1);
 const _: () = assert!(
     MAX_BULK_STRAGGLER_WAIT.as_millis() <= MAX_STRAGGLER_WAIT.as_millis(),
@@ -81,7 +90,8 @@ impl JobQueue {
         job
     }
 
-    /// Like [`Self::submit`], for work that may skip its I/O, and then says nothing about speed.
+    /// Like [`Self::submit`], for work that may skip its I/O. `has_done_io` tells that from the output. A job without
+    /// I/O leaves the queue's speed unchanged, because its duration says nothing about the disk.
     pub(crate) fn submit_with<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce() -> T + Send + 'static,
@@ -204,7 +214,8 @@ impl<T: Send> Job<T> {
     }
 }
 
-/// Waits up to [`MAX_STRAGGLER_WAIT`] for the jobs that are expected to be fast. No job is waited for twice.
+/// Waits up to [`MAX_STRAGGLER_WAIT`] for the jobs that are expected to be fast. A job that misses its limit is no
+/// longer expected to be fast, so it cannot delay the next message too.
 pub(crate) async fn wait_for_fast_jobs<T: Send>(executor: &Executor, mut jobs: Vec<&mut Job<T>>) {
     jobs.retain(|job| job.is_expected_soon);
     if jobs.is_empty() {

@@ -16,11 +16,13 @@ const MAX_SERIAL_OPERATIONS: usize = 4;
 const BASE_THREADS: usize = 16;
 /// The real time from which an operation has probably waited for the disk, and costs far more than a thread.
 const SLOW_OPERATION: Duration = Duration::from_millis(1);
-/// Partitions that share the journal wait twice at most: for the commit in progress, and for their own.
+/// If the partitions share the journal, at most this many of their syncs are slow: one waits for the journal's sync
+/// that is in progress, and one for the next, which covers all the partitions. A further slow sync shows that each
+/// partition needs its own.
 const MAX_SHARED_WAITS: usize = 2;
 
-/// Bulk syncs get enough threads for one of them to end this often. More would only fill the disk's queue, in which
-/// the small syncs wait too.
+/// Syncs of large writes get just enough threads for one sync to end at this interval. For example, syncs of 5 ms get
+/// 10 threads. More threads would only fill the disk's queue, in which the small syncs wait too.
 const BULK_SYNC_INTERVAL: Duration = Duration::from_micros(500);
 
 /// Whether a call may start helper threads.
@@ -67,7 +69,7 @@ impl Parallelism {
         });
     }
 
-    /// Like [`Self::for_each`], for operations that each make one partition durable. One commit of the journal usually
+    /// Like [`Self::for_each`], for operations that each make one partition durable. One sync of the journal usually
     /// covers all of them, so threads start only once several operations have been slow.
     pub(crate) fn sync_each(self, count: usize, operation: &(dyn Fn(usize) + Sync)) {
         self.sync_each_in(SizeClass::Small, count, operation);
@@ -75,6 +77,8 @@ impl Parallelism {
 
     /// Like [`Self::sync_each`]. Bulk syncs overlap only as far as the disk's latency requires.
     pub(crate) fn sync_each_in(self, size_class: SizeClass, count: usize, operation: &(dyn Fn(usize) + Sync)) {
+        // Run the operations on this thread until too many have been slow, or too few are left to be worth threads.
+        // `latency` is the duration of the quickest slow operation.
         let mut finished = 0;
         let mut slow_operations = 0;
         let mut latency = Duration::MAX;

@@ -102,7 +102,7 @@ impl PartitionWorkers {
         self.pools.get().is_some() || self.delays.lock().is_some()
     }
 
-    /// Has the next job of `queue` run.
+    /// Passes `queue` to the pool for `speed`, which runs its next job. Without threads, a task runs the job.
     pub(super) fn schedule(&self, queue: Arc<dyn SerialJobs>, speed: Speed) {
         match (self.pools.get(), speed) {
             (Some(pools), Speed::Fast) => pools.fast.push(queue),

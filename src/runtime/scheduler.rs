@@ -16,9 +16,11 @@
 //! | io, slow, cold (in a cluster) | a job | the appends and reads of the [`PartitionWorkers`], then the [`Executor`] |
 //!
 //! *Control tasks* handle heartbeats and the metadata quorum, so they must keep running while the disk stalls.
-//! *Reconciliation* updates the local partitions to match the metadata.
+//! *Reconciliation* updates the local partitions to match the metadata. A *frame* is a message from another node. The
+//! workers of the io pool take turns as the *network thread*, which receives the frames.
 //!
-//! Without background threads, [`Scheduler::tick`] does all of this work.
+//! Without background threads, [`Scheduler::tick`] does all of this work. Blocking calls therefore wait through
+//! [`Scheduler::wait`] or [`Scheduler::block_on`], which then tick while they wait.
 //!
 //! A panic in a task or a background thread fails the node, and releases everything that waits for it. In a cluster,
 //! other nodes then take over its partitions. A panic that the [`PanicGuard`] sees has the same effect, on any thread.
@@ -67,7 +69,7 @@ const STANDBY_NETWORK_WAIT: Duration = Duration::from_millis(2);
 /// The longest that a blocking call waits for a frame if there is no network thread. The limit is short because raising
 /// the caller's `Signal` does not interrupt this wait.
 const CALLER_NETWORK_WAIT: Duration = Duration::from_millis(20);
-/// The interval at which a standalone log checks that it is running.
+/// The interval at which a standalone log updates its running time, in order to detect pauses of the process.
 const STANDALONE_PAUSE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Bounds the duration of [`Scheduler::tick`] under continuous traffic.
 const MAX_FRAMES_PER_TICK: usize = 1024;
@@ -218,6 +220,8 @@ impl Scheduler {
             }
         }));
         if !self.background_threads {
+            // The nodes of a test's cluster can share a manual clock. A blocked call that advances the clock must tick
+            // all of them, or its requests would get no response.
             if tasks.network.is_some()
                 && let Some(clock) = self.env.clock().as_manual()
             {
@@ -225,7 +229,9 @@ impl Scheduler {
             }
             return Ok(());
         }
-        // A node of a cluster has its own interval. Whoever advances a manual clock wants transactions to time out.
+        // Exclude pauses of the process from timeouts. A node of a cluster does that elsewhere, with its own interval.
+        // With a manual clock, a large step must not count as a pause, because a test takes that step in order to make
+        // transactions time out.
         if self.env.cluster().is_none() && self.env.clock().as_manual().is_none() {
             self.executor.discount_pauses(STANDALONE_PAUSE_CHECK_INTERVAL);
         }
@@ -449,7 +455,8 @@ impl Scheduler {
             let sleep = |timeout| self.wait_or_receive(signal, timeout);
             let was_raised = match self.env.clock().as_manual() {
                 Some(clock) => driver.step(clock, now, wake_at, &sleep),
-                // A simulated clock advances only while its node receives frames, which a closed node does not do.
+                // A simulator's clock advances only while its node receives frames. A closed node receives none, so
+                // that clock would never reach the deadline, and this loop would not end. Sleep once instead.
                 None if self.env.check_open().is_err() => return sleep(deadline.since(now)),
                 None => sleep(wake_at.since(now)),
             };
@@ -560,14 +567,14 @@ impl Scheduler {
 
     /// The body of [`Self::parallel_map`]. It takes a trait object, so that it is not compiled again for each closure.
     fn map_indexes<R: Send>(&self, count: usize, operation: &(dyn Fn(usize) -> R + Sync)) -> Vec<R> {
-        let mut slots = Vec::with_capacity(count);
+        let mut outputs = Vec::with_capacity(count);
         for _ in 0..count {
-            slots.push(Completion::new());
+            outputs.push(Completion::new());
         }
-        self.parallelism().for_each(count, &|index| slots[index].complete(operation(index)));
+        self.parallelism().for_each(count, &|index| outputs[index].complete(operation(index)));
         let mut results = Vec::with_capacity(count);
-        for slot in &slots {
-            results.push(slot.wait());
+        for output in &outputs {
+            results.push(output.wait());
         }
         results
     }
@@ -678,6 +685,7 @@ impl Scheduler {
             self.spawn("taffrail-standby", move |scheduler| scheduler.standby_loop(&*network, &stop))?;
         }
         for worker in tasks.workers.iter().filter_map(Weak::upgrade) {
+            // `fill_thread_groups` has already started the workers that have a thread group.
             if worker.threads().is_none() {
                 self.start_worker(worker)?;
             }
@@ -712,7 +720,8 @@ impl Scheduler {
         tasks.flush_queue.threads().fill(&|| {
             let queue = Arc::clone(&tasks.flush_queue);
             self.spawn("taffrail-flush", move |scheduler| {
-                // A thread that starts during the shutdown may not be joined.
+                // A thread that starts during the shutdown may be too late for `stop_threads` to join it, so it must
+                // not start any work.
                 if !scheduler.stopping.load(Ordering::Acquire) {
                     queue.run(&**scheduler.env.clock());
                 }

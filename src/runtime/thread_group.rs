@@ -1,7 +1,9 @@
 //! Keeps a few hung partitions from occupying all flush threads, or the maintenance thread.
 //!
-//! These threads record their jobs. The threads that wake at intervals anyway look for blocked jobs, and start a spare
-//! thread for each. This is slower to react than a `WorkerPool`, but needs no idle thread to watch.
+//! The threads of a [`ThreadGroup`] record when each of their jobs starts. The scheduler's threads that wake at
+//! intervals call [`ThreadGroup::fill`], which starts a spare thread for each job that has run for [`BLOCKED_AFTER`].
+//! Once that job has ended, one thread of the group exits. This is slower to react than a `WorkerPool`, but needs no
+//! idle thread to watch the jobs.
 
 use std::time::Duration;
 

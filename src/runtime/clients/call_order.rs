@@ -1,4 +1,9 @@
-//! The unfinished calls of a log that later calls must wait for. See `turn`.
+//! Makes a client's call wait for earlier calls that could otherwise take effect after it.
+//!
+//! Dropping a future does not stop the call behind it. For example, a cancelled open of a transactional producer could
+//! finish after the next open, and fence the new producer. Each call therefore gets a number and a [`Subject`]. An
+//! unfinished call can be marked as *blocking*, usually because it was cancelled. Later calls on the same subject then
+//! wait until it has finished. Clients use this through a `Turn`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -25,6 +30,7 @@ pub(crate) struct CallOrder(Mutex<State>);
 #[derive(Default)]
 struct State {
     next_number: u64,
+    /// The unfinished calls that later ones must wait for, by subject and number.
     blocking: SortedMap<(Subject, u64), Arc<Call>>,
 }
 
@@ -77,6 +83,7 @@ impl CallOrder {
     }
 
     /// Returns the newest call that blocks `call`. It usually finishes last, so a waiter need not wake for the others.
+    /// Skips a call that ends only when the current thread exits, because waiting for it would deadlock.
     fn blocker_of(&self, call: &Call) -> Option<Arc<Call>> {
         let state = self.0.lock();
         let mut earlier = state.blocking.range((call.subject.clone(), 0)..call.key());

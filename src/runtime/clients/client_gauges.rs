@@ -12,7 +12,8 @@ pub(crate) trait GaugeSource: Send + Sync {
     fn reset(&self);
 }
 
-/// The lock is held during a report, so that none can follow the reset at a close.
+/// The gauge sources of a log's clients. The lock is held during a report, so that a report cannot set a gauge again
+/// after [`Self::close`] has reset it.
 #[derive(Default)]
 pub(crate) struct ClientGauges(Mutex<Vec<Weak<dyn GaugeSource>>>);
 

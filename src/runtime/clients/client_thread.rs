@@ -31,7 +31,8 @@ pub(crate) struct ClientThread<T> {
     env: Arc<Environment>,
     jobs: ProcessLocal<Sender<Job<T>>>,
     id: ThreadId,
-    /// The thread shares this, and drops it after the `T`.
+    /// The turn from `block_later_calls`, which makes later calls wait until it is dropped. The thread holds a clone of
+    /// this `Arc`, and drops it only after the `T`.
     last_turn: Arc<OnceLock<Turn>>,
 }
 
@@ -244,7 +245,7 @@ mod futures {
                 }
                 Err(error) => Err(error),
             };
-            // Yield only now, so that the calls start in the order of their first polls.
+            // Yield after the call, not before it. Otherwise a call that was first polled later could start earlier.
             yield_if_due().await;
             result
         }

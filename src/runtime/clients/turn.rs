@@ -5,8 +5,9 @@
 //!
 //! Each such call therefore takes a [`Turn`] when it is made, and first waits for the earlier calls on the same
 //! [`Subject`] that *block* it. A call blocks the later ones from the time when it is cancelled. A cancelled call that
-//! has not begun does nothing. One that has begun gets [`GRACE_PERIOD`] to finish, and then stops its retries, because
-//! a later call on another node cannot wait for it.
+//! has not begun does nothing. A cancelled call that has begun gets [`GRACE_PERIOD`] to finish, and is then dropped. It
+//! must not keep retrying, because turns order only the calls of one node, and the application may make its next call
+//! on another.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -25,7 +26,8 @@ const _: () = assert!(
     "a lost request would delay the next call until it times out"
 );
 
-/// Replaces `api_timeout` in a standalone log. An earlier call can run the application's code, which may hang.
+/// The longest wait for earlier calls in a standalone log, which has no `api_timeout`. The wait needs a limit, because
+/// an earlier call can run the application's code, which may hang.
 const STANDALONE_TIMEOUT: Duration = ClusterConfig::DEFAULT_API_TIMEOUT;
 
 /// A call's place among those on its subject. The call has finished when this is dropped.

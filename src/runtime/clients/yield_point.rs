@@ -71,10 +71,12 @@ fn spend_budget() -> bool {
     true
 }
 
-/// The yield point of operations that can be joined, and should then stay in order.
+/// The yield point of operations that should stay in order if the application awaits several at once, such as the sends
+/// of one producer in a `join!`.
 ///
-/// While one operation has yielded, each new one yields too, and so goes behind it in the executor's queue. None ever
-/// waits for another, because the application may have stopped polling that one.
+/// If the first send yielded and the second did not, the second would overtake it. While one operation has yielded,
+/// each new one therefore yields too, and so goes behind it in the executor's queue. An operation never waits for an
+/// earlier one to resume, because the application may have stopped polling the earlier one.
 #[derive(Debug, Default)]
 pub(crate) struct SharedYieldPoint {
     yielded_operations: AtomicUsize,

@@ -1,14 +1,15 @@
 //! Threads that start on demand, and run the jobs of one [`Speed`]. [`state`] decides what each thread does next.
 //!
 //! Waking a thread costs more than a small append. One worker therefore takes all jobs for as long as it keeps up, and
-//! then polls the tasks that they have woken. Meanwhile an idle thread *watches*, and joins in if work has to wait. A
-//! job can also block without warning. If all running jobs have blocked, or one has for long, a spare thread joins the
-//! pool.
+//! then polls the tasks that they have woken. Meanwhile one idle thread *watches*: it wakes every millisecond, and
+//! starts to take jobs too if work has waited too long. A job can also block without warning. The pool grows beyond its
+//! size if all running jobs have blocked, or to replace a job that has run for 100 ms.
 //!
-//! For the same reason, the workers of the fast pool take turns as the *network thread*, which receives the frames of
-//! other nodes (the leader/followers pattern). It may give up that role to run the jobs that the frames have caused,
-//! but only while another thread watches. That one takes over unless the first is back in time. A fixed network thread
-//! is simpler, but wakes another thread at every hop of a batch, which costs latency and processor time.
+//! Also to save wake-ups, the workers of the fast pool take turns as the *network thread*, which receives the frames of
+//! other nodes (the leader/followers pattern). The network thread may give up that role to run the jobs that the frames
+//! have caused, but only while another thread watches. If the role stays vacant for 0.5 ms, the watching thread takes
+//! it over. A fixed network thread is simpler, but wakes another thread at every hop of a batch, which costs latency
+//! and processor time.
 //!
 //! `src/guide/design/replication_and_threads.md` explains the design.
 
@@ -33,13 +34,15 @@ const MAX_IDLE_TIME: Duration = Duration::from_secs(2);
 pub(super) type WorkerLoop = Box<dyn FnOnce(&dyn WorkerHost) + Send>;
 type Queue = Arc<dyn SerialJobs>;
 
-/// Whether jobs wait for the disk.
+/// Whether jobs wait for the disk, from slowest to fastest. Each speed has its own pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Speed {
-    /// Reads of old records, and opening and closing replicas. Clients decide how many there are, so no write may
-    /// queue behind them.
+    /// Reads of old records, and opening and closing replicas. Clients can cause any number of these jobs, so they have
+    /// their own pool, in which they cannot delay a write.
     Cold,
+    /// Jobs that are expected to wait for the disk, because of their kind or because their queue's last job did.
     Slow,
+    /// Appends, and reads of recent records, which the page cache normally serves.
     Fast,
 }
 
@@ -142,8 +145,8 @@ impl WorkerPool {
         Ok(())
     }
 
-    /// The lock is held from the end of one step until the next is chosen, so that this thread can take the work that
-    /// follows from its own without another being woken.
+    /// The loop of one thread. The lock is held from the end of one step until the next is chosen. If a job causes
+    /// further work, this thread can thus take that work before another thread is woken for it.
     fn run_thread(self: &Arc<Self>, host: &dyn WorkerHost) {
         let signal = Arc::new(Signal::default());
         let mut state = self.state.lock();

@@ -1,10 +1,17 @@
 //! Decides what the threads of a pool do. It starts and wakes none itself, and receives the time as an argument.
 //!
-//! Invariant: while work waits, some thread is arriving or watching, unless no more threads can be started.
-//! A thread is *arriving* from when it is started or woken until it looks for work.
+//! Invariant: while work waits, some thread is arriving or watching, unless no more threads can be started. A thread is
+//! *arriving* from when it is started or woken until it looks for work. An idle thread is *watching* if it wakes within
+//! [`WATCH_INTERVAL`] to check whether it is needed.
 //!
-//! A running job is *active* at first, and then *blocked*, which lets another job start. After [`STALLED_AFTER`] it is
-//! also *stalled*, and no longer counts towards the pool's size. Only its age decides this.
+//! In the fast pool, one thread at a time is the *network thread*, which receives *frames*, the messages of other
+//! nodes. A vacancy in that role counts as waiting work. The work of partitions with small writes and of those with
+//! large writes waits in separate queues, one for each [`SizeClass`], and the two take turns.
+//!
+//! The pool cannot see whether a job waits for the disk, so it goes by the job's age. A job is *active* for its first
+//! millisecond in the fast pool, or its first 100 ms in the others. After that it is *blocked*, and another job may
+//! start if no job is active. After [`STALLED_AFTER`] it is also *stalled*, and no longer counts towards the pool's
+//! size.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -215,8 +222,8 @@ impl<J> PoolState<J> {
         }
     }
 
-    /// Queues the work that follows from a job. Its tasks are polled after the waiting jobs of its size class, so
-    /// that one message carries the results of all of them. After a long job, the tasks come first.
+    /// Queues the work that follows from a job. Its tasks are polled after the waiting jobs of its size class, so that
+    /// one message carries the results of all of them. After a long job, the tasks come first.
     pub(super) fn end_job(&mut self, start: MonotonicTime, result: JobResult<J>) {
         self.end_work(start);
         if self.is_closed {
@@ -260,8 +267,10 @@ impl<J> PoolState<J> {
         self.running.iter().filter(|start| now.since(**start) < self.blocked_after).count()
     }
 
-    /// A job that seems blocked may only have been preempted. More threads would make that worse, so it keeps its place
-    /// for [`STALLED_AFTER`], as long as another job is active.
+    /// Returns `true` if fewer than `size` jobs are running, not counting the stalled ones.
+    ///
+    /// A blocked job still counts until it has stalled, because its thread may only have been preempted, and more
+    /// threads would make that worse. The callers ignore this limit if no job is active.
     fn has_room(&self, now: MonotonicTime) -> bool {
         self.running.iter().filter(|start| now.since(**start) < STALLED_AFTER).count() < self.size
     }
