@@ -4,8 +4,9 @@
 //! continue, but writers and waiters get an error until a reopen has recovered it. If the process exits first, the file
 //! `sync-failed.taffrail` makes the next open perform the same recovery.
 //!
-//! A lack of descriptors or memory is not such a failure. A sync that it prevents is simply repeated. If it interrupts
-//! a change of several files, the partition is poisoned only until the shortage ends, and then reopens itself.
+//! A *shortage*, which is a lack of file descriptors or memory, says nothing about the disk. A sync that a shortage
+//! prevents is simply repeated. If a shortage interrupts a change of several files, the partition is poisoned only
+//! until the shortage ends, and then reopens itself.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -31,7 +32,8 @@ pub(crate) struct Health {
     /// Whether the partition is poisoned by a panic, or because the `Log` that owns it has failed. It cannot be
     /// reopened, so readers stop waiting.
     has_failed: AtomicBool,
-    /// That of the storage, if it has real files. Asking the storage would add dynamic calls to every read and append.
+    /// The storage's fork detector, if the storage has real files. It is kept here, because asking the storage would
+    /// add dynamic calls to every read and append.
     fork_detector: Option<Arc<ForkDetector>>,
     dir: Arc<PartitionDir>,
     published: Arc<PublishedState>,
@@ -138,10 +140,12 @@ impl Health {
         self.published.notify();
     }
 
-    /// Like [`Self::mark_log_failed`], after a panic in the storage or clock of an unmanaged partition. The caller may
-    /// hold the lock of the group commit, whose waiters instead learn of the failure from their next sync.
+    /// Like [`Self::mark_log_failed`], after a panic in the storage or clock of an unmanaged partition.
+    ///
+    /// This does not fail the group commit, because the panicking thread may hold its lock. The threads that wait for
+    /// it learn of the failure from their next sync.
     pub(super) fn mark_panicked(&self, cause: Error) {
-        // An earlier cause would suggest a reopen.
+        // Replace any earlier cause. Its error would suggest reopening the partition, which cannot help after a panic.
         *self.poison_cause.lock() = None;
         self.record_poison_cause(cause);
         self.has_failed.store(true, Ordering::Release);
@@ -176,12 +180,12 @@ impl Health {
             Error::Poisoned { cause, .. } => cause,
             other => Arc::new(other),
         };
-        // Only the first cause is kept and reported, but a shortage must not hide a lasting one.
+        // Only the first cause is kept and reported. A shortage is replaced, so that it cannot hide a lasting failure.
         let mut first_cause = self.poison_cause.lock();
         first_cause.take_if(|first| first.is_shortage());
         let cause = Arc::clone(first_cause.get_or_insert(cause));
         drop(first_cause);
-        // Every attempt to reopen the partition fails for as long as a shortage lasts.
+        // While a shortage lasts, every attempt to reopen the partition fails and ends up here. Log only the first.
         if self.status() == Status::Open || !cause.is_shortage() {
             trace::error!(self.dir, error = &cause, "partition poisoned, rejecting writes until it is reopened");
         }

@@ -28,6 +28,8 @@ impl Partition {
     /// dropped. Earlier changes are not signalled, so check the partition after this call.
     pub(crate) fn listen(&self, signal: &Arc<Signal>, listener_id: usize) -> ListenerGuard {
         let inner = std::sync::Arc::downgrade(&self.inner);
+        // The writer checks for listeners under its lock, so an append that is running now may not signal this one.
+        // Once the lock has been seen free, that append is visible, and every later one sees the listener.
         let is_writer_idle = move || match inner.upgrade() {
             Some(inner) => inner.writer.try_lock().is_some(),
             None => true,
@@ -53,7 +55,7 @@ impl PartitionHandle {
         &self.inner.dir.path
     }
 
-    /// Returns a ticket that covers everything appended so far.
+    /// Returns a ticket with which the caller can later check whether everything appended so far is durable.
     pub(crate) fn log_end_ticket(&self) -> AppendTicket {
         let reset_count = self.inner.flusher.state().reset_count();
         let (leadership, end) = match &self.inner.role {
@@ -107,7 +109,8 @@ impl PartitionHandle {
         Ok(())
     }
 
-    /// Returns whether the log reaches `offset`, with a record of `last_epoch` before it if that is given.
+    /// Returns whether a reader's position is still valid: the log reaches `offset`, and has not diverged below it.
+    /// `last_epoch` is the leader epoch of the last record that the reader saw. Without it, only the offset is checked.
     pub(crate) fn has_position(&self, offset: Offset, last_epoch: Option<LeaderEpoch>) -> bool {
         let (view, offsets) = self.inner.published.load();
         let truncated_at = last_epoch.and_then(|epoch| divergent_offset(&view.epochs, offsets.log_end, offset, epoch));

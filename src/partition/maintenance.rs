@@ -94,7 +94,8 @@ impl PartitionHandle {
     pub fn maintain(&self) -> Result<MaintenanceReport> {
         let report = self.maintenance().run_at(self.inner.clock.now())?;
         let evicted = self.downloader().evict_requested();
-        // Deletions must be reported, so the error then waits for the next attempt.
+        // An error would replace the report, and the caller would never learn of the deleted segments. If there are
+        // any, leave the error to the next attempt.
         if report.deleted_segments.is_empty() {
             evicted?;
         }
@@ -180,7 +181,8 @@ impl Partition {
         self.inner.retention.delete_records(before)
     }
 
-    /// Returns the range of the true time at `now`, which is a reading of the partition's clock.
+    /// Returns the earliest and the latest wall-clock time that `now`, a reading of the partition's clock, may stand
+    /// for. They differ while a jump of the wall clock is not trusted yet.
     pub(crate) fn wall_bounds(&self, now: ClockReading) -> WallBounds {
         self.inner.clock_monitor.observe(now)
     }
@@ -352,8 +354,10 @@ impl PartitionMaintenance<'_> {
         }
 
         report.deleted_segments = inner.retention.apply_retention(ages, progress, age_limit)?;
+        // A roll deletes nothing, so it may go by a jump of the wall clock that is not trusted yet.
         let rolled = skip_if_disk_full(self.roll_if_old(ages.unconfirmed()));
-        // Deletions must be reported, so an error then waits for the next call.
+        // An error would replace the report, and the caller would never learn of the deleted segments. If there are
+        // any, leave the error to the next call, which tries the roll again.
         if report.deleted_segments.is_empty() {
             rolled?;
         }
@@ -361,15 +365,16 @@ impl PartitionMaintenance<'_> {
         Ok(report)
     }
 
-    /// Returns the ages of the records at `now`, and stores the times that the next run needs for them.
+    /// Returns the ages of the records at `now`, which count from their append. When due, also stores the append times
+    /// and the current time, from which the next process computes the ages.
     fn update_ages(&self, now: ClockReading) -> Result<RecordAges<'_>> {
         let inner = self.inner;
         inner.append_times.load(now);
         let writer = inner.lock_writer()?;
-        let is_sampled = inner.append_times.sample_if_due(now);
+        let is_store_due = inner.append_times.sample_if_due(now);
         let uses_ages = writer.uses_ages();
         drop(writer);
-        if uses_ages && is_sampled {
+        if uses_ages && is_store_due {
             let _removal = inner.lock_removals()?;
             inner.health.check_writable()?;
             inner.append_times.store(now);
@@ -391,7 +396,8 @@ impl PartitionMaintenance<'_> {
         if is_old { self.inner.roll() } else { Ok(()) }
     }
 
-    /// Stores an index checkpoint if one is due, and syncs the active segment. Returns whether it did.
+    /// Stores an index checkpoint if one is due, and syncs the active segment. Returns whether it did. An *index
+    /// checkpoint* is a checksum of the indexes up to an offset, which lets recovery skip the batches below it.
     fn checkpoint_active_segment(&self, now: MonotonicTime) -> Result<bool> {
         let inner = self.inner;
         let interval = inner.lock_writer()?.config().checkpoint_interval;
@@ -424,8 +430,8 @@ impl PartitionMaintenance<'_> {
         Ok(())
     }
 
-    /// Checkpoints the recovery point and the high watermark, without blocking appends. If that fails, the inventory
-    /// stands in for the recovery point.
+    /// Checkpoints the recovery point and the high watermark, without blocking appends. If that fails, syncs the
+    /// inventory (the stored list of segments) instead, because that file also shows how far the log is synced.
     fn write_checkpoints(&self, now: MonotonicTime) -> Result<()> {
         let inner = self.inner;
         // This lock prevents a truncation between reading the offsets and checkpointing them.

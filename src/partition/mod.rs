@@ -472,7 +472,7 @@ impl Partition {
 ///
 /// ```text
 /// Cleaner                  compaction rounds and failures
-/// PartitionRetention         how far the log start offset advances
+/// PartitionRetention       how far the log start offset advances
 /// Flusher                  syncs outside the writer lock
 /// Writer                   every change to the log; the writer lock guards it and its five parts:
 ///   LocalLog                 segment files
@@ -567,8 +567,8 @@ impl Components {
         }
     }
 
-    /// Fails if the partition is not writable. If a shortage has poisoned it, first tries to reopen it, so the caller
-    /// must hold none of its locks.
+    /// Fails if the partition is not writable. If a *shortage* (a lack of file descriptors or memory) has poisoned the
+    /// partition, first tries to reopen it. The caller must therefore hold none of the partition's locks.
     #[inline]
     fn ensure_writable(&self) -> Result<()> {
         match self.health.check_writable() {
@@ -645,7 +645,8 @@ impl Components {
         Ok(())
     }
 
-    /// Stores the time that an unmanaged partition trusts. A log stores it once for all of its partitions.
+    /// Stores the wall-clock time in an unmanaged partition, so that the next process can tell how much time has
+    /// passed. A log stores the time once for all of its partitions.
     fn store_own_clock(&self, now: ClockReading) {
         if self.dir.kind == PartitionKind::Unmanaged
             && let Err(error) = self.clock_monitor.store(&*self.dir.storage, now)
@@ -659,16 +660,16 @@ impl Components {
         if self.dir.storage.is_forked() {
             return Err(Error::Forked);
         }
-        // If this fails, so does the check below.
+        // Reopen the partition if a shortage has poisoned it. If it stays poisoned, `check_open` below reports that.
         let _ = self.ensure_writable();
         let mut cleaner = self.cleaner.pause();
-        // A log has one budget for all of its partitions, and has spent it by now.
+        // Give a round of compaction some time to finish. A log has already done that for all of its partitions.
         if self.dir.kind == PartitionKind::Unmanaged {
             self.cleaner.finish_round(&mut cleaner, &CloseBudget::start(&*self.clock));
         }
         let _removal = self.removal_lock.lock();
         if reason != CloseReason::TopicDeleted {
-            // The next process may crash before its first checkpoint.
+            // Checkpoint the indexes now, in case the next process crashes before its own first checkpoint.
             self.index_checkpointer().try_store(Growth::Small, Occasion::Closing);
         }
         let mut writer = self.writer.lock();

@@ -153,7 +153,7 @@ impl PartitionBuilder {
     /// Fails like [`Partition::open`].
     pub fn open(mut self) -> Result<Partition> {
         if self.log.is_some() {
-            // The log has wrapped the storage and the clock.
+            // The log already catches the panics of its storage and its clock.
             return self.load();
         }
         let panics = Arc::new(PanicGuard::default());
@@ -228,7 +228,8 @@ impl PartitionBuilder {
         handles.high_watermark.refresh_last_stable();
         let inner = Components::new(handles, writer, self.cleaner, loaded.report);
         if !clean_shutdown {
-            // A process that crashes again and again may never reach its periodic checkpoint.
+            // Checkpoint the indexes, so that the next recovery can skip the batches that this one has checked. A
+            // process that crashes again and again may never reach its periodic checkpoint.
             let _removal = inner.lock_removals()?;
             inner.index_checkpointer().try_store(Growth::Large, Occasion::Running);
         }

@@ -87,6 +87,11 @@ impl LogSegments {
         Some(*epoch)
     }
 
+    /// Returns the leader epoch of the record at `offset`, if known.
+    pub(super) fn epoch_at(&self, offset: Offset) -> Option<LeaderEpoch> {
+        self.epoch_before(offset.plus(1))
+    }
+
     /// Returns the start of the first leader epoch after `offset`, or [`Offset::MAX`] if there is none.
     pub(super) fn epoch_end(&self, offset: Offset) -> Offset {
         let next_index = self.epochs.partition_point(|(_, start)| *start <= offset);

@@ -47,7 +47,7 @@ impl Partition {
             return Err(invalid_setting("high_watermark_mode", "cannot be changed while the partition is open"));
         }
         inner.health.check_readable()?;
-        // The tier must not change during an eviction.
+        // The tier (where the partition uploads to) must not change while uploaded segments are removed from the disk.
         let changes_tier = config.tier.map(|tier| tier.id) != inner.dir.tier.id();
         let _removal = if changes_tier { Some(inner.removal_lock.lock()) } else { None };
         let mut writer = inner.writer.lock();
@@ -59,7 +59,8 @@ impl Partition {
         inner.published.notify();
         if outcome? == ConfigOutcome::NeedsFlush {
             inner.flusher.flush()?;
-            // Until the next roll, the flags still say that the sealed segments may be unsynced.
+            // Until the next roll, the flags still say that the sealed segments may be unsynced. Recovery then needs
+            // the synced offset in the inventory (the stored list of segments) to tell damage from a lost write.
             inner.dir.sync_inventory();
         }
         tier_result?;

@@ -32,7 +32,8 @@ pub(super) struct AtomicSettings {
     are_syncs_forced: AtomicBool,
     /// The offset below which every replica has synced the log.
     fully_replicated_offset: AtomicU64,
-    /// Lets the tombstone horizon exceed `fully_replicated_offset`.
+    /// How far compaction may raise the *tombstone horizon*, the offset below which a replica may have missed removed
+    /// tombstones. It exceeds `fully_replicated_offset` if the leader stops waiting for an absent replica.
     horizon_limit: AtomicU64,
     flags: AtomicU32,
     max_batch_bytes: AtomicU64,
