@@ -5,6 +5,8 @@
 //! - Outside a cluster, the application *acknowledges* the loss, and the segments are rewritten without the unreadable
 //!   batches.
 //! - In a cluster, the node *repairs* a replica with batches from other replicas, through [`Repair`].
+//!
+//! Either way can end with a *replay*, which rebuilds the producer state and the transaction indexes from the batches.
 
 use std::sync::Arc;
 
@@ -124,11 +126,13 @@ impl Partition {
         if range.reason != Corruption::Unreadable {
             return result;
         }
+        // If the range was the unreadable end of the log, recovery has reserved one offset for each of its bytes,
+        // because it could not count the records. The offsets that have no record must now become a gap.
         if let Err(error) = result {
             let Some(tail) = ReservedTail::of(self, range) else { return Err(error) };
             tail.resolve_read_error(error)?;
         } else if ReservedTail::of(self, range).is_some() {
-            // The read has skipped the tail's unused offsets, as it would skip a gap that compaction has left.
+            // The read has skipped the offsets without a record, as it would skip a gap that compaction has left.
             self.inner.lock_writer()?.record_gaps()?;
         }
         self.corruption().with_state(|state| state.findings.remove_restored(range));
@@ -177,6 +181,7 @@ impl Repair<'_> {
                 Ok(read) if read.next_offset > offset => offset = read.next_offset,
                 Ok(_) => break,
                 Err(Error::Corrupt { path, position, offsets, reason }) => {
+                    // Advance by at least one offset, so that the loop ends even if the range is empty.
                     offset = offsets.end.max(offset.plus(1));
                     found.add(CorruptRange { path, position, offsets, reason, was_durable: true });
                 }
@@ -186,6 +191,7 @@ impl Repair<'_> {
         Ok(found)
     }
 
+    /// Reads the offsets of `range` that are still in the log, and fails at the first one that is unreadable.
     fn read_range(&self, range: &CorruptRange) -> Result<()> {
         let mut offset = range.offsets.start.max(self.partition.log_state().local_log_start);
         let end = self.partition.log_end_offset();
@@ -335,6 +341,7 @@ impl Repair<'_> {
     pub(crate) fn on_read_error(&self, error: Error) -> Error {
         let tracker = &self.partition.dir().corruption;
         let Some(range) = tracker.repairable_range(&error) else {
+            // A tiered partition may be able to download the damaged records instead.
             self.partition.dir().suspect_cause_of(&error);
             return error;
         };
@@ -351,11 +358,11 @@ impl Repair<'_> {
 
 /// Returns the offset up to which this replica can serve `wanted`. Two replicas are known to have the same record at an
 /// offset if it is in the same leader epoch on both. If the requester does not know the epoch, only committed records
-/// qualify.
+/// qualify. If the epochs differ, returns the log start offset, so that nothing qualifies.
 fn matching_end_offset(view: &LogSegments, offsets: LogOffsets, wanted: &WantedRange) -> Offset {
     let Some(wanted_epoch) = wanted.leader_epoch else { return offsets.high_watermark };
     let requested = wanted.offsets.start;
-    let local_epoch = view.epoch_before(requested.min(offsets.log_end).plus(1));
+    let local_epoch = view.epoch_at(requested.min(offsets.log_end));
     if local_epoch == Some(wanted_epoch) { view.epoch_end(requested) } else { view.local_log_start }
 }
 

@@ -97,6 +97,7 @@ impl Findings {
 
     /// Adds `range`. Returns `false` if it was already known.
     pub(crate) fn add(&mut self, range: CorruptRange) -> bool {
+        // The known ranges of the same file that could be widened to cover `range`.
         let mut comparable = Vec::new();
         for known in &mut self.ranges {
             if known.path != range.path {
@@ -123,7 +124,8 @@ impl Findings {
         true
     }
 
-    /// Removes a range whose records are readable again.
+    /// Removes a range whose records are readable again. The producer state and the transaction indexes were derived
+    /// without those records, so this also requires them to be rebuilt.
     pub(crate) fn remove_restored(&mut self, range: &CorruptRange) {
         self.ranges.retain(|other| other != range);
         if self.lost_offsets.as_ref() == Some(&range.offsets) {

@@ -1,9 +1,12 @@
 //! Replaces the transaction markers that were in a range whose loss has been accepted.
 //!
-//! The log still knows the outcome of such a transaction from its producer state and its transaction indexes. But a
-//! backup, a new replica, an export and the log's own recovery derive the outcome from the batches, and would abort the
-//! transaction or give it the outcome of the producer's next one. A repair therefore stores the outcome that the log
-//! serves as a new marker, at one of the lost offsets.
+//! Suppose that a transaction has records at the offsets 10..20, and that its commit marker at offset 20 is destroyed.
+//! Readers still see the transaction as committed, because the log answers them from its producer state and its
+//! transaction indexes. But a backup, a new replica, an export and the log's own recovery derive the outcome from the
+//! batches. They would abort the transaction, or give it the outcome of the producer's next one.
+//!
+//! A repair writes a *copy* of the damaged segment without the lost offsets. At one of those offsets, it therefore adds
+//! a new marker with the outcome that readers see.
 
 use std::io;
 use std::ops::Range;
@@ -35,7 +38,7 @@ struct UnendedTransaction {
     epoch: ProducerEpoch,
     /// The offset of any of its records.
     offset: Offset,
-    /// The timestamp of its last batch. A later one for the marker would delay retention.
+    /// The timestamp of its last batch. The new marker gets it too, because a later timestamp would delay retention.
     timestamp: Option<Timestamp>,
 }
 
@@ -69,11 +72,11 @@ impl LostMarkers {
         let mut markers = Vec::new();
         for transaction in unended {
             let UnendedTransaction { producer_id, epoch, offset, timestamp } = transaction;
-            // The coordinator ends a transaction that is still open.
+            // A transaction that is still open needs no replacement, because its coordinator will write a marker.
             let Some(result) = log.outcome(producer_id, offset)? else { continue };
             let next = log.next_batch(producer_id, lost.end)?;
             if let Some(next) = &next
-                && log.is_continued_by(transaction, result, next)?
+                && log.keeps_outcome_without_marker(transaction, result, next)?
             {
                 continue;
             }
@@ -88,12 +91,17 @@ impl LostMarkers {
             let needed_before = next.map_or(Offset::MAX, |next| next.header.base_offset());
             markers.push((needed_before, marker));
         }
-        // Each marker had an offset. If these offsets are too few, the markers that can wait were in a later range.
+        // Each marker takes one offset. If there are more markers than lost offsets, some of the originals must have
+        // been in a later lost range. A marker has to precede its producer's next batch, so return the markers whose
+        // producers write again first, and leave the others to that later range.
         markers.sort_by_key(|(needed_before, _)| *needed_before);
-        let offsets = lost.start.0..lost.end.0;
-        Ok(offsets.zip(markers).map(|(_, (_, marker))| marker).collect())
+        let lost_count = lost.end.0.saturating_sub(lost.start.0);
+        markers.truncate(usize::try_from(lost_count).unwrap_or(usize::MAX));
+        Ok(markers.into_iter().map(|(_, marker)| marker).collect())
     }
 
+    /// Returns the transactions that are open at the end of the copy: first those that have batches only in earlier
+    /// segments, and then those with a batch in the copy.
     fn unended_transactions(&self, partition: &PartitionHandle) -> Result<Vec<UnendedTransaction>> {
         let mut unended = Vec::new();
         for (producer_id, entry) in self.producers_before_segment(partition)?.iter() {
@@ -149,7 +157,8 @@ impl<'a> ServedLog<'a> {
         }
         let is_aborted = match aborted_between(&self.view, offset, offset.plus(1)) {
             Ok(ranges) => ranges.iter().any(|range| range.producer_id == producer_id && offset < range.last_offset),
-            // Only an intact transaction index shows that a transaction has committed.
+            // A transaction is known to be committed only if an intact index does not list it. Without the index,
+            // it counts as aborted.
             Err(Error::CorruptFile { .. }) => true,
             Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => true,
             Err(error) => return Err(error),
@@ -174,8 +183,9 @@ impl<'a> ServedLog<'a> {
         Ok(next)
     }
 
-    /// Returns whether `transaction` still gets `result` if `next` is taken for its own marker or its next records.
-    fn is_continued_by(
+    /// Returns whether `transaction` can do without a new marker. That is so if a scan of the batches would take `next`
+    /// for the transaction's own marker or for more of its records, and would thus arrive at `result` anyway.
+    fn keeps_outcome_without_marker(
         &self,
         transaction: UnendedTransaction,
         result: TransactionResult,
@@ -190,7 +200,8 @@ impl<'a> ServedLog<'a> {
         if !header.is_transactional() || header.producer_epoch() != Some(transaction.epoch) {
             return Ok(false);
         }
-        // Before transaction version 2, a producer's transactions share an epoch.
+        // Before transaction version 2, a producer's transactions share an epoch, so `next` may belong to a later one.
+        // A scan would then merge the two, which is harmless only if they have the same outcome.
         Ok(self.outcome(transaction.producer_id, header.base_offset())? == Some(result))
     }
 }

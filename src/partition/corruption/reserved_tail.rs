@@ -47,7 +47,8 @@ impl<'a> ReservedTail<'a> {
     fn first_unused_offset(&self, error: &Error) -> Result<Option<Offset>> {
         let Self { range, segment, .. } = self;
         let Error::Corrupt { path, position, offsets, reason } = error else { return Ok(None) };
-        // Without any batch, the disk may have replaced the unreadable blocks with zeros.
+        // The zeros count as preallocated space only if they follow a batch of the tail. If the whole tail is zeros,
+        // the disk may have replaced the unreadable blocks with them.
         let follows_batch = *path == range.path && *position > range.position;
         if !follows_batch || *reason == Corruption::Unreadable {
             return Ok(None);

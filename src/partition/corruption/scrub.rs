@@ -1,4 +1,4 @@
-//! Verifies the batches of an open partition in small steps.
+//! *Scrubs* an open partition: verifies its batches in small steps, to find damage before a reader does.
 //!
 //! A step opens the segment's file again and needs no index for valid batches. It thus sees what the disk holds, loads
 //! nothing into memory, and cannot raise `SIGBUS`. It takes the partition's locks only to confirm a problem.
@@ -20,7 +20,8 @@ const READ_BYTES: u64 = 256 << 10;
 /// The part of a partition that remains to be verified. It stays usable however the partition changes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ScrubCursor {
-    /// The next batch. If its position is 0, the offset only identifies a segment.
+    /// The last offset and the byte position of the next batch. If the position is 0, the next step starts at the
+    /// beginning of the segment that contains the offset.
     pub(crate) next: IndexEntry,
     /// The lowest log end offset since the first step. Later appends are left out, so that the scrub ends.
     pub(crate) end: Offset,
@@ -53,7 +54,8 @@ impl ScrubCursor {
             Ok(Progress::Finished) => (next_segment, None),
             Ok(Progress::Paused(entry)) => (entry, None),
             Err(problem) => {
-                // A concurrent truncation or deletion can look like damage. The locks wait for it to be published.
+                // A concurrent truncation or deletion can look like damage. Taking the locks waits until such a change
+                // is published, so that the checks below see it. If the log has changed, the step is repeated.
                 let _removal = partition.inner.lock_removals().ok()?;
                 let mut writer = partition.inner.lock_writer().ok()?;
                 if !partition.is_view_current(&view, offsets) {
@@ -85,9 +87,9 @@ fn handle_problem(partition: &Partition, writer: &mut Writer, segment: &SegmentR
     match problem {
         Problem::Io(error) => Err(Error::io("read", segment.path(), error)),
         Problem::Shortened(range) if partition.is_replicated() => {
-            // A repair would read the segment's memory map beyond the end of the file. Poisoning makes the node
-            // reopen the replica first, and recovery then finds the missing range. Without the sync, it could take
-            // the damage for a lost write, and truncate the segments after it.
+            // A repair must not start yet, because it would read the segment's memory map beyond the end of the file.
+            // Poison the replica instead: the node then reopens it, and recovery finds the missing range. Sync first,
+            // or recovery could take the damage for a lost write, and truncate the segments after it.
             writer.sync_for_reload()?;
             inner.health.poison(range.to_error());
             Ok(())
@@ -105,7 +107,10 @@ fn handle_problem(partition: &Partition, writer: &mut Writer, segment: &SegmentR
     }
 }
 
-/// Leaves the findings unchanged, or damage to records that nobody reads would take a working partition offline.
+/// Returns `range` as an error, unless the findings already list its segment.
+///
+/// This does not add the range to the findings. That would take a working partition offline, even if nobody reads the
+/// damaged records.
 fn fail_unless_known(partition: &Partition, range: &CorruptRange) -> Result<()> {
     let known = partition.inner.dir.corruption.findings().ranges;
     if known.iter().any(|known| known.path == range.path) { Ok(()) } else { Err(range.to_error()) }
@@ -156,13 +161,15 @@ impl SegmentScan<'_> {
         if from.position > 0 && from.offset >= base {
             let is_unchanged = scan.seek(from).map_err(Problem::Io)?;
             if !is_unchanged {
-                // The segment was just rewritten. Starting again might never end, if it is compacted often.
+                // The batch is no longer at its position, so the segment was rewritten since the last step. Skip the
+                // segment. If the scrub started it again, frequent compaction could keep it from ever finishing.
                 return Ok(Progress::Finished);
             }
         }
         while scan.next_offset() < self.bounds.up_to {
             let expected = scan.next_offset();
             let Some((positions, region)) = scan.next_region().map_err(Problem::Io)? else {
+                // The file has ended. In a log without gaps, a sealed segment must reach the next one's base offset.
                 if self.bounds.contiguous && self.bounds.next_base_offset.is_some() && expected < end {
                     return Err(Problem::Corrupt(self.range(size, expected..end, Corruption::Missing)));
                 }
@@ -178,6 +185,7 @@ impl SegmentScan<'_> {
                 Region::Zeros if expected >= end => break,
                 Region::Zeros => Some((Corruption::Missing, end)),
             };
+            // Damage does not matter if it affects only deleted records.
             if let Some((reason, resume_offset)) = damage
                 && resume_offset > self.log_start
             {

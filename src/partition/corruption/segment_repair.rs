@@ -6,6 +6,9 @@
 //! The caller starts a [`SegmentRepair`] and calls `advance` until the copy is complete, and then `install`. Whenever
 //! `advance` reports an unreadable range, the caller either supplies its batches with `fill`, or gives them up with
 //! `discard`.
+//!
+//! The producer state and the transaction indexes were derived from the corrupt segment. If they may not match the
+//! copy, `install` records in the findings that a *replay* is needed, which rebuilds them from the batches.
 
 use std::io;
 use std::ops::Range;
@@ -39,14 +42,14 @@ pub(crate) struct SegmentRepair {
     lost_markers: LostMarkers,
     /// The offsets that have not been copied yet.
     remaining: Range<Offset>,
-    /// The end of the latest unreadable range.
+    /// The end of the latest unreadable range. While `remaining` starts below it, `advance` does not read the original.
     unreadable_end: Offset,
     /// Whether the copy so far has an offset gap before any of its batches.
     has_gaps: bool,
     /// Whether the copy has batches from another replica.
     is_patched: bool,
-    /// Whether the state that was derived from the original must be rebuilt after the repair, because its transaction
-    /// index is missing or corrupt, a corrupt batch has become readable again, or a marker was replaced.
+    /// Whether the repair needs a replay. It does if the original's transaction index is missing, is corrupt or lists
+    /// other abort markers than the copy has, or if a batch that was found corrupt has become readable again.
     needs_replay: bool,
     /// The number of truncations and reopens when the repair started. A later truncation or reopen invalidates the
     /// copy.
@@ -55,7 +58,8 @@ pub(crate) struct SegmentRepair {
 
 /// The result of [`SegmentRepair::advance`].
 pub(crate) enum RepairStep {
-    /// The repair made progress. Call `advance` again.
+    /// The caller has nothing to do but to call `advance` again. The step need not have copied a batch. It may instead
+    /// have skipped deleted offsets, or have found an unreadable range that a later step reports.
     Copied,
     /// The original cannot be read in this range. To continue, the caller must cover at least the start of the range
     /// with `fill` or `discard`.
@@ -77,8 +81,7 @@ impl WantedRange {
     pub(crate) fn is_still_wanted(&self, partition: &PartitionHandle) -> bool {
         let (view, offsets) = partition.inner.published.load();
         let start = self.offsets.start;
-        (view.local_log_start..offsets.log_end).contains(&start)
-            && view.epoch_before(start.plus(1)) == self.leader_epoch
+        (view.local_log_start..offsets.log_end).contains(&start) && view.epoch_at(start) == self.leader_epoch
     }
 }
 
@@ -131,7 +134,7 @@ impl SegmentRepair {
         }))
     }
 
-    /// Copies the next valid batches of the original.
+    /// Copies the next valid batches of the original, or reports the unreadable range at which the copy has stopped.
     pub(crate) fn advance(&mut self) -> Result<RepairStep> {
         self.partition.inner.health.check_writable()?;
         let view = self.partition.inner.published.view();
@@ -148,22 +151,31 @@ impl SegmentRepair {
         }
         if start < self.unreadable_end {
             let offsets = start..self.unreadable_end.min(view.epoch_end(start));
-            let leader_epoch = view.epoch_before(start.plus(1));
+            let leader_epoch = view.epoch_at(start);
             return Ok(RepairStep::Unreadable(WantedRange { offsets, leader_epoch }));
         }
+        self.copy_chunk(&view, index)?;
+        Ok(RepairStep::Copied)
+    }
+
+    /// Copies the first batches of `remaining`. If they are unreadable, copies nothing and sets `unreadable_end`.
+    /// `index` is the position of the original in `view`.
+    fn copy_chunk(&mut self, view: &LogSegments, index: usize) -> Result<()> {
+        let Range { start, end } = self.remaining;
         match self.original.read_with(start, CHUNK_BYTES, &view.read_bounds(index, end), Decoding::ChecksumOnly) {
             Ok(read) if read.next_offset > start => {
                 let headers: Vec<_> = read.batches.iter().map(|batch| *batch.header()).collect();
-                self.needs_replay |= self.is_any_reported(&headers);
+                self.needs_replay |= self.is_any_in_findings(&headers);
                 self.write(&headers, &read.batches.into_bytes())?;
                 self.skip_to(read.next_offset);
             }
             Ok(_) => return Err(Error::LogChanged { offset: start }),
+            // The range must cover at least one offset, or the next step would repeat this read.
             Err(Error::Corrupt { offsets, .. }) => self.unreadable_end = offsets.end.clamp(start.plus(1), end),
             Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => self.unreadable_end = end,
             Err(error) => return Err(error),
         }
-        Ok(RepairStep::Copied)
+        Ok(())
     }
 
     /// Continues the copy with batches from another replica.
@@ -209,7 +221,7 @@ impl SegmentRepair {
             let offset = self.remaining.start;
             let mut bytes = marker_batch(&marker);
             set_base_offset(&mut bytes, offset);
-            if let Some(epoch) = view.epoch_before(offset.plus(1)) {
+            if let Some(epoch) = view.epoch_at(offset) {
                 set_leader_epoch(&mut bytes, epoch);
             }
             let header = BatchHeader::parse(&bytes).map_err(|reason| Error::InvalidBatch { position: 0, reason })?;
@@ -274,7 +286,7 @@ impl SegmentRepair {
     }
 
     /// Returns whether the findings list one of these batches as corrupt.
-    fn is_any_reported(&self, headers: &[BatchHeader]) -> bool {
+    fn is_any_in_findings(&self, headers: &[BatchHeader]) -> bool {
         let ranges = self.partition.corruption().findings().ranges;
         ranges.iter().any(|range| headers.iter().any(|header| range.offsets.contains(&header.last_offset())))
     }
@@ -295,8 +307,9 @@ pub(crate) struct Patch {
 impl Patch {
     /// Validates the result of `Repair::read_for_repair` on another node. Returns `None` if it is unusable.
     pub(crate) fn new(wanted: &WantedRange, records: Bytes, next_offset: Offset) -> Option<Self> {
+        // Accept any leader epoch here, because the loop below compares it with the wanted one.
         let headers = parse_fetched_batches(&records, LeaderEpoch(i32::MAX)).ok()?;
-        if next_offset < wanted.offsets.start.plus(1) || next_offset > wanted.offsets.end {
+        if next_offset <= wanted.offsets.start || next_offset > wanted.offsets.end {
             return None;
         }
         let covered = wanted.offsets.start..next_offset;

@@ -1,4 +1,7 @@
 //! Tracks the known corruption of a partition, and decides whether the partition can serve clients.
+//!
+//! The producer state and the transaction indexes are derived from the batches. They are *suspect* if some of those
+//! batches were corrupt at the time. A *replay* rebuilds them once the corruption has been repaired or acknowledged.
 
 use std::io;
 use std::ops::Range;
@@ -37,7 +40,8 @@ pub(crate) struct CorruptionState {
     pub(crate) stored: FindingsFile,
     /// The segments that no replica can repair, by base offset.
     pub(crate) unrepairable: SortedMap<Offset, Loss>,
-    /// Set until records that the disk has lost are downloaded from the object store. Reads may take them for a gap.
+    /// Whether the disk lacks records that must be downloaded from the object store. Clients are rejected meanwhile,
+    /// because a read could take the missing records for an offset gap.
     pub(crate) is_incomplete: bool,
 }
 
@@ -92,11 +96,13 @@ impl CorruptionState {
                 CorruptionPolicy::Offline => self.needs_repair(),
                 CorruptionPolicy::Tolerate => has_suspect_producer_state,
             },
-            // A replica rebuilds its producer state after the repair. It must not wait for one that cannot happen.
+            // A replica with suspect state rejects clients until the replay that follows its repair. If no replica has
+            // the missing records, that repair cannot happen, so the replica serves clients with the state that it has.
             PartitionKind::Replica => has_suspect_producer_state && !self.is_beyond_repair(),
         }
     }
 
+    /// Returns whether durable data is corrupt, and no replica can repair any of the corrupt ranges.
     fn is_beyond_repair(&self) -> bool {
         self.has_corrupt_durable_data() && self.findings.ranges.iter().all(|range| self.is_unrepairable(range))
     }
@@ -155,16 +161,16 @@ impl CorruptionTracker {
         result
     }
 
-    /// Derives the flags from the state, and frees the state if it is empty.
-    fn finish_update(&self, slot: &mut Option<Box<CorruptionState>>) {
-        let Some(state) = slot.as_deref_mut() else { return };
+    /// Derives `needs_repair` and `rejects_clients` from the state, and frees the state if it is empty.
+    fn finish_update(&self, allocation: &mut Option<Box<CorruptionState>>) {
+        let Some(state) = allocation.as_deref_mut() else { return };
         state.prune_unrepairable();
 
         self.needs_repair.store(state.needs_repair(), Ordering::Release);
         self.rejects_clients.store(state.rejects_clients(self.kind, self.policy), Ordering::Release);
 
         if *state == CorruptionState::default() {
-            *slot = None;
+            *allocation = None;
         }
     }
 
@@ -193,7 +199,8 @@ impl CorruptionTracker {
         damaged_range(error)
     }
 
-    /// Returns a number that changes when earlier reads turn out to have missed records, or when those are downloaded.
+    /// Returns a counter that advances when the disk turns out to lack records that the object store has, and again
+    /// when they are downloaded. State that was built by reading the log at an earlier count may lack those records.
     pub(crate) fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
