@@ -7,7 +7,9 @@
 //! Two kinds of batch keep their header even if all their records are removed. One is the last batch of the pass, which
 //! preserves the next offset. The other is the last batch of a group, if the output would otherwise contain nothing
 //! from the group's last segment. The output must reach into that segment, because recovery from an interrupted swap
-//! deletes only the old segments that overlap the output's offset range.
+//! deletes only the old segments that overlap the output's offset range. Suppose that a group has segments at the
+//! offsets 0 and 100, and that no record from offset 80 onwards survives. If the output ended at 80, that recovery
+//! would leave the old segment at 100 in place.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -271,7 +273,7 @@ fn record_filter<'a>(
         live_counts,
         map_end,
         now: plan.now,
-        marker_horizon: plan.marker_horizon,
+        marker_expiry: plan.marker_expiry,
         tombstone_expiry: plan.tombstone_expiry,
         removable_tombstones_end: plan.removable_tombstones_end,
         early_removal: plan.early_removal,
@@ -376,7 +378,8 @@ impl SegmentGroup {
         plan.sources[self.sources.start].base_offset()
     }
 
-    /// Closes the gap between the output so far and `end`.
+    /// Fills the offset gap between the output so far and `end` with batches that have no records. A checksum does not
+    /// cover a batch's base offset, so next to an open gap, a flipped bit could move a batch unnoticed.
     fn close_gap(&mut self, plan: &CompactionPlan, end: Offset) {
         let base = self.base_offset(plan);
         gap_fillers::close_gap(&mut self.output, plan, base, end);
@@ -385,7 +388,8 @@ impl SegmentGroup {
     /// Seals and syncs the output.
     fn finish(mut self, plan: &CompactionPlan) -> Result<CleanedGroup<'_>> {
         let end = plan.end_offsets[self.sources.end - 1];
-        // An empty output has no batch to protect, and must stay empty so that any later group can absorb it.
+        // An empty output gets no fillers. It has no batch that could move, and as an empty segment it can join any
+        // group in a later round.
         if self.output.next_offset() > self.base_offset(plan) {
             self.close_gap(plan, end);
         }

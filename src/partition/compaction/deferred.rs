@@ -80,7 +80,11 @@ impl DeferredBytes {
         self.tombstones.expires_at.is_some_and(|time| time <= now) && self.tombstones.end_offset <= removable_end
     }
 
-    /// Returns the bytes that have expired for a round that starts at `now`.
+    /// Returns the bytes that have expired for a round that starts at `now`. A hold keeps the tombstones from
+    /// `first_held` onwards.
+    ///
+    /// Only totals are known, so each kind counts either entirely or not at all. For example, no tombstone counts until
+    /// the last one has expired, and none counts while the hold keeps any of them.
     pub(super) fn expired(
         &self,
         now: Timestamp,

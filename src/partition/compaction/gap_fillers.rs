@@ -9,8 +9,9 @@
 //!
 //! A gap stays open in these cases:
 //!
-//! - It ends above the tombstone horizon. A replica's log may end inside it, and neither Kafka nor the previous release
-//!   can append a batch that starts below the log end offset. A later round closes the gap.
+//! - It ends above the *tombstone horizon*, the offset that a replica's log must reach if the replica is to keep that
+//!   log. A replica's log may then end inside the gap, so that the filler would start below that replica's log end
+//!   offset. Neither Kafka nor the previous release can append such a batch. A later round closes the gap.
 //! - It ends too far above the segment's base offset for an index entry.
 
 use std::ops::Range;
@@ -25,7 +26,7 @@ const MAX_SEGMENT_OFFSETS: u64 = 1 << 31;
 
 /// Adds fillers from the end of `output` to `end`, unless that gap must stay open. The output starts at `base`.
 pub(super) fn close_gap(output: &mut CleanedSegmentWriter, plan: &CompactionPlan, base: Offset, end: Offset) {
-    if end > plan.replica_horizon || end.0 - base.0 > MAX_SEGMENT_OFFSETS {
+    if end > plan.tombstone_horizon || end.0 - base.0 > MAX_SEGMENT_OFFSETS {
         return;
     }
     while output.next_offset() < end {

@@ -52,7 +52,7 @@ pub(super) enum MapStatus {
     },
     Complete,
     /// The map filled up, or the pass was told to stop, before the end of the dirty range.
-    Full,
+    EndedEarly,
 }
 
 impl MapPass {
@@ -86,8 +86,8 @@ impl MapPass {
         (std::mem::take(&mut self.map), std::mem::take(&mut self.live_counts))
     }
 
-    /// Returns whether the pass should end early. Each round rewrites the clean segments, so a pass that has mapped
-    /// less than their size is not worth a round of its own.
+    /// Returns whether the pass should end early. Every further round rewrites all clean segments again. The pass
+    /// therefore continues, however long it takes, until it has mapped more bytes than those segments have.
     pub(super) fn is_long_enough(&self, plan: &CompactionPlan, now: MonotonicTime) -> bool {
         now.since(self.started_at) >= LONG_PASS && self.mapped_bytes > plan.selection.clean_bytes
     }
@@ -112,7 +112,7 @@ impl MapPass {
             self.position = 0;
             self.next_offset = *next_base;
             if self.stops_after_segment && self.source_index < plan.sources.len() {
-                return Ok(MapStatus::Full);
+                return Ok(MapStatus::EndedEarly);
             }
             return Ok(MapStatus::InProgress { bytes: 0 });
         }
@@ -121,7 +121,7 @@ impl MapPass {
             self.next_offset = batch.header().next_offset();
             self.end = self.end.max(first_unmapped.unwrap_or(self.next_offset));
             if first_unmapped.is_some() {
-                return Ok(MapStatus::Full);
+                return Ok(MapStatus::EndedEarly);
             }
         }
         self.position += batches.size_bytes() as u64;

@@ -147,7 +147,7 @@ struct CleanerFailure {
 enum RoundTrigger {
     /// Start if the dirty ratio or the maximum compaction lag requires it.
     IfNeeded,
-    /// Start regardless of the dirty ratio. The value is a round id: once a later round has completed, start no more.
+    /// Start regardless of the dirty ratio, unless a round with a higher id than this one has already completed.
     ForceAfter(u64),
     /// Start regardless of the dirty ratio, to free space.
     Force(EarlyRemoval),
@@ -351,7 +351,9 @@ impl Cleaner {
     /// Continues or starts a round regardless of the dirty ratio, and finishes it if `budget` allows. Errors are
     /// recorded rather than returned.
     pub(crate) fn compact_before_close(&self, budget: &CloseBudget<'_>, early_removal: EarlyRemoval) {
-        if self.compact_with(budget.now(), /* budget_bytes */ 1, RoundTrigger::Force(early_removal)).is_ok() {
+        // A budget of one byte runs a single step, which starts the round if none is in progress.
+        let first_step = self.compact_with(budget.now(), /* budget_bytes */ 1, RoundTrigger::Force(early_removal));
+        if first_step.is_ok() {
             self.finish_round(&mut self.pause(), budget);
         }
     }
@@ -621,7 +623,7 @@ impl Cleaner {
             // old copy of its directory learns from that offset that it may have missed some.
             let mut writer = self.writer.lock();
             self.health.check_writable()?;
-            writer.raise_tombstone_horizon(plan.replica_horizon)?;
+            writer.raise_tombstone_horizon(plan.tombstone_horizon)?;
         }
         let phase = Phase::Map(Box::new(MapPass::new(&plan, &state.config, &mut state.random, now.monotonic)?));
         state.last_started_round += 1;
@@ -650,7 +652,7 @@ impl Cleaner {
         match phase {
             Phase::Map(map_pass) => match map_pass.step(plan, io_buffer_size)? {
                 MapStatus::InProgress { bytes } => Ok(StepResult::InProgress { bytes }),
-                MapStatus::Complete | MapStatus::Full => {
+                MapStatus::Complete | MapStatus::EndedEarly => {
                     // The mapped records must be durable before the records they supersede are removed. The markers
                     // that commit the mapped records must be durable too, and may be in the active segment.
                     self.flusher.sync_sealed()?;
@@ -723,9 +725,11 @@ impl Cleaner {
         if !plan.is_valid(&writer, &self.pins, Offset::ZERO) {
             return Ok(StepResult::Finished(CompactionStopReason::Interrupted));
         }
+        // A retention pin can end a round inside the clean range. That must not move the checkpoint back.
         let cleaned = end.max(plan.selection.first_dirty);
         writer.metadata.set_cleaned_offset(cleaned)?;
         report.cleaned_offset = cleaned;
+        // `MapFull` also stands for a map pass that ended early because it was taking long.
         let is_complete = end >= plan.selection.first_uncleanable;
         let stop_reason = if is_complete { CompactionStopReason::Complete } else { CompactionStopReason::MapFull };
         Ok(StepResult::Finished(stop_reason))
@@ -768,9 +772,11 @@ impl Cleaner {
             self.published.notify();
             return;
         }
+        // A tiered partition may be able to download the damaged records.
         self.dir.suspect_cause_of(error);
         let mut failure = self.failure.lock();
         let earlier_attempts = failure.as_ref().map_or(0, |failure| failure.attempts);
+        // A lack of descriptors or memory says nothing about the partition, so repeating it does not raise the count.
         let attempts = if error.is_shortage() { earlier_attempts.max(1) } else { earlier_attempts + 1 };
         let is_permanent = !error.is_transient() || attempts >= MAX_CONSECUTIVE_FAILURES;
         if is_permanent {

@@ -3,6 +3,10 @@
 //! A round of compaction takes many steps, between which the partition can change. The cleaner creates a [`Planner`]
 //! under the writer lock, uses it to select the cleanable range, and turns it into a [`CompactionPlan`]. Before each
 //! step, the cleaner checks [`CompactionPlan::is_valid`].
+//!
+//! Two kinds of horizon occur here. A batch's *delete horizon* is the time at which its tombstones or its transaction
+//! marker expire (KIP-534). A partition's *tombstone horizon* is an offset, below which compaction on some replica may
+//! have removed tombstones and markers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +45,7 @@ pub(super) struct CompactionPlan {
     pub(super) segment_config: SegmentConfig,
     pub(super) now: Timestamp,
     /// The delete horizon for markers that get one in this round: the time at which they expire.
-    pub(super) marker_horizon: Timestamp,
+    pub(super) marker_expiry: Timestamp,
     /// The same for tombstones, or `None` if they do not expire.
     pub(super) tombstone_expiry: Option<Timestamp>,
     /// The offset below which tombstones may expire.
@@ -52,8 +56,9 @@ pub(super) struct CompactionPlan {
     pub(super) producer_expiry: Timestamp,
     /// The offset below which every replica has synced the log. Tombstones and markers expire only below it.
     pub(super) fully_replicated_offset: Offset,
-    /// The round's `ReplicaHistory::tombstone_horizon`. A replica whose log ends below it copies the whole log again.
-    pub(super) replica_horizon: Offset,
+    /// The tombstone horizon for this round. A replica whose log ends below it may have missed tombstones, and copies
+    /// the whole log again.
+    pub(super) tombstone_horizon: Offset,
     pub(super) is_replicated: bool,
     pub(super) aborted: AbortedTransactions,
     /// The last record of each active producer.
@@ -66,9 +71,12 @@ pub(super) struct Planner {
     offsets: LogOffsets,
     state: CleanerOffsets,
     config: PartitionConfig,
+    /// The offset from which a hold keeps the tombstones, because its groups have not read them.
     first_held_offset: Offset,
     fully_replicated_offset: Offset,
+    /// The tombstone horizon before this round.
     stored_horizon: Offset,
+    /// The highest offset to which this round may raise the tombstone horizon.
     horizon_limit: Offset,
     is_replicated: bool,
     rewind_count: u64,
@@ -102,8 +110,8 @@ impl Planner {
         }
     }
 
-    /// Returns the cleanable range, or `None` if the cleanup policy does not compact. `deferred` is what the last round
-    /// has left, if there was one since the partition was opened.
+    /// Returns the cleanable range, or `None` if the cleanup policy does not compact. `deferred` counts the bytes that
+    /// the last round had to keep but a later one can remove. It is `None` if no round has counted them yet.
     pub(super) fn select(&self, ages: RecordAges<'_>, deferred: Option<&DeferredBytes>) -> Option<CleanableRange> {
         if !self.config.cleanup_policy.compacts() {
             return None;
@@ -132,8 +140,10 @@ impl Planner {
         if let Some(deferred) = deferred {
             return deferred.has_expired_tombstones(ages.wall().earliest, self.removable_tombstones_end());
         }
-        // An earlier run has compacted these records, at the latest when they reached the maximum lag. Only if their
-        // tombstones have expired since, or are about to, is a round worth the cost.
+        // No round has counted the tombstones, so estimate from the age of the newest compacted record. It was
+        // compacted at the latest when it reached the maximum lag, and a tombstone expires `retention` after that. A
+        // round is worth its cost only around the time of that expiry. With a retention of 1 day and a maximum lag of
+        // 7 days, the expiry falls at an age of 1 to 8 days, and a round is due at an age of 1 to 16 days.
         let age = ages.below(selection.first_dirty);
         let latest_expiry = retention.saturating_add(self.config.effective_max_compaction_lag());
         age > retention && age < latest_expiry.saturating_mul(2)
@@ -169,6 +179,7 @@ impl Planner {
         early_removal: EarlyRemoval,
     ) -> Result<Option<CompactionPlan>> {
         let count = self.view.segments.count_starting_before(selection.first_uncleanable);
+        // The active segment is never a source.
         let count = count.min(self.view.segments.len().saturating_sub(1));
         let sources: Vec<_> = self.view.segments.range(0..count).cloned().collect();
         if sources.iter().all(|segment| segment.size() == 0) {
@@ -190,13 +201,13 @@ impl Planner {
             segment_config: SegmentConfig::from(&self.config),
             // After a jump of the clock, the time is uncertain. Use whichever bound keeps records longer.
             now: now.earliest,
-            marker_horizon: now.latest + self.config.marker_retention(),
+            marker_expiry: now.latest + self.config.marker_retention(),
             tombstone_expiry: self.config.tombstone_retention().map(|retention| now.latest + retention),
             removable_tombstones_end: self.removable_tombstones_end(),
             early_removal,
             producer_expiry: producer_expiry(now.latest, self.config.producer_id_expiration),
             fully_replicated_offset: self.fully_replicated_offset,
-            replica_horizon: self.horizon_limit.min(selection.first_uncleanable).max(self.stored_horizon),
+            tombstone_horizon: self.horizon_limit.min(selection.first_uncleanable).max(self.stored_horizon),
             is_replicated: self.is_replicated,
             aborted,
             producers: producers.lock().last_records(),
@@ -212,8 +223,9 @@ fn is_pinned_below(pins: &PinRegistry, end: Offset) -> bool {
 impl CompactionPlan {
     /// Returns whether the plan still applies to the offsets below `end`. Check this before acting on the plan.
     ///
-    /// A plan is invalidated by a truncation or reopen, a retention pin below `end`, a replica that has to fetch those
-    /// offsets again, or a config change that disables compaction or retains more data.
+    /// A plan is invalidated by a truncation, a reopen, or a config change that disables compaction or retains more
+    /// data. It is also invalidated if records below `end` turn out to be needed after all: by an upload to the object
+    /// store, by a replica that has to fetch them again, by the groups of a hold, or by a retention pin.
     pub(super) fn is_valid(&self, writer: &Writer, pins: &PinRegistry, end: Offset) -> bool {
         if writer.cleanable_end() < end {
             return false;

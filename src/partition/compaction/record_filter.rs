@@ -179,7 +179,7 @@ pub(super) struct RecordFilter<'a> {
     pub(super) map_end: Offset,
     pub(super) now: Timestamp,
     /// The delete horizon for markers that get one in this pass.
-    pub(super) marker_horizon: Timestamp,
+    pub(super) marker_expiry: Timestamp,
     /// The same for tombstones, or `None` if they do not expire.
     pub(super) tombstone_expiry: Option<Timestamp>,
     /// The offset below which tombstones may expire.
@@ -273,7 +273,7 @@ impl RecordFilter<'_> {
         if self.is_last_of_producer(header) {
             deferred.add_producer_state(header.size(), self.producer_expiry);
         } else {
-            deferred.add_marker(header, kept_horizon(header, self.marker_horizon).unwrap_or(self.marker_horizon));
+            deferred.add_marker(header, kept_horizon(header, self.marker_expiry).unwrap_or(self.marker_expiry));
         }
     }
 
@@ -281,10 +281,10 @@ impl RecordFilter<'_> {
         if self.can_remove_marker(header) {
             return BatchRetention::Delete;
         }
-        if kept_horizon(header, self.marker_horizon).is_some() {
+        if kept_horizon(header, self.marker_expiry).is_some() {
             return BatchRetention::Retain;
         }
-        BatchRetention::Rewrite { retained: retain_all(header), delete_horizon: Some(self.marker_horizon) }
+        BatchRetention::Rewrite { retained: retain_all(header), delete_horizon: Some(self.marker_expiry) }
     }
 
     /// Returns whether a batch can be deleted unread, because all its records are superseded and its header is not
@@ -323,18 +323,21 @@ impl RecordFilter<'_> {
         }
         // A batch that extends past `map_end` is still partly dirty, so its tombstones must not start to expire yet.
         let has_clean_tombstones = tombstone_count > 0 && header.last_offset() < self.map_end;
-        let horizon = self.tombstone_expiry.filter(|_| has_clean_tombstones);
-        if let Some(horizon) = horizon {
-            deferred.add_tombstones(header, tombstone_count, kept_horizon(header, horizon).unwrap_or(horizon));
+        let mut new_horizon = None;
+        if has_clean_tombstones && let Some(expiry) = self.tombstone_expiry {
+            let existing_horizon = kept_horizon(header, expiry);
+            deferred.add_tombstones(header, tombstone_count, existing_horizon.unwrap_or(expiry));
+            if existing_horizon.is_none() {
+                new_horizon = Some(expiry);
+            }
         }
-        let delete_horizon = horizon.filter(|horizon| kept_horizon(header, *horizon).is_none());
         if retained_count == 0 {
             return BatchRetention::Delete;
         }
-        if retained_count == header.record_count() && delete_horizon.is_none() {
+        if retained_count == header.record_count() && new_horizon.is_none() {
             return BatchRetention::Retain;
         }
-        BatchRetention::Rewrite { retained, delete_horizon }
+        BatchRetention::Rewrite { retained, delete_horizon: new_horizon }
     }
 
     /// Returns whether no record at a later offset has the same key. Nothing supersedes a record without a key.
@@ -345,7 +348,8 @@ impl RecordFilter<'_> {
 
     /// Returns whether a marker whose transaction had no data in this pass can be removed.
     fn can_remove_marker(&self, header: &BatchHeader) -> bool {
-        // A replica that replays the log learns the epoch of a producer without data batches from its marker.
+        // If a producer has no data batches, a replica that replays the log learns its epoch only from its marker. That
+        // marker is therefore not removed early.
         let is_removed_early = self.early_removal.includes_markers() && !self.is_last_of_producer(header);
         (is_removed_early || self.has_expired(header)) && self.is_fully_replicated(header)
     }
@@ -383,8 +387,10 @@ impl RecordFilter<'_> {
     }
 }
 
-/// Returns the batch's delete horizon, unless it must be replaced because it is later than the one that the batch would
-/// get now. Such a horizon comes from a clock that was ahead, or from a longer limit.
+/// Returns the batch's delete horizon if it has one that can stay.
+///
+/// A horizon must be replaced if it is later than `new_horizon`, which the batch would get now, by more than the clock
+/// may drift. It was then set while the clock was ahead, or while `delete.retention.ms` was longer.
 fn kept_horizon(header: &BatchHeader, new_horizon: Timestamp) -> Option<Timestamp> {
     let latest = new_horizon + Duration::from_millis(MAX_DRIFT_MS);
     header.limited_delete_horizon().filter(|horizon| *horizon <= latest)

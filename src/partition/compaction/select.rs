@@ -117,9 +117,10 @@ pub(super) fn select(
         // Only a round whose offset map filled up leaves the checkpoint inside a segment.
         let is_partly_compacted =
             first_dirty > state.log_start && dirty.first().is_some_and(|segment| segment.base < first_dirty);
+        let age_of_first_dirty = || age_below(first_dirty.plus(1));
         selection.needs_compaction = is_partly_compacted
             || policy.min_dirty_ratio.is_exceeded_by(dirty_bytes, total_bytes)
-            || age_below(first_dirty.plus(1)) >= policy.max_lag;
+            || age_of_first_dirty() >= policy.max_lag;
     }
     selection
 }
