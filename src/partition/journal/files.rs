@@ -1,5 +1,6 @@
 //! Finds the journal's files and the stamps that refer to them.
 //!
+//! A *stamp* is an empty file in a partition's directory. It shows that the journal may have entries for the partition.
 //! Both journal files are created before any stamp, so a stamp without them shows that entries may have been lost.
 
 use std::io;

@@ -14,9 +14,11 @@
 //!        32    ..  data
 //! ```
 //!
-//! Each entry can be decoded by itself, so a reader skips invalid bytes by searching for the next magic. That search
-//! cannot end inside a record's value, whether its entry is torn or partly overwritten, because data that contains the
-//! magic is never journaled. Its partition syncs its own segment instead.
+//! A *stamp* is an empty file in a partition's directory, whose id ties entries to that partition ([`JournalStamp`]).
+//!
+//! Each entry can be decoded by itself, so a reader skips invalid bytes by searching for the next magic. If an entry is
+//! torn or partly overwritten, that search runs through its data, where a record's value could pass for an entry. Data
+//! that contains the magic is therefore never journaled. Its partition syncs its own segment instead.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -125,8 +125,8 @@ pub(crate) struct UnsyncedTail {
     pub(crate) entry: Entry,
     /// The offset after the entry's last record.
     pub(crate) end: Offset,
-    /// The partition's reset count when `end` was read. Truncating or reopening the partition advances the reset count,
-    /// in which `end` may refer to different records.
+    /// The partition's reset count when `end` was read. Truncating or reopening the partition advances the count, and
+    /// `end` may then refer to different records.
     pub(crate) reset_count: u64,
     /// Whether the entry's stamp was just created, and needs [`JournalClient::sync_stamp`].
     pub(crate) has_new_stamp: bool,
@@ -217,7 +217,7 @@ struct State {
     failed: Dependents,
     /// The length of `unsynced` when the checkpoint began.
     checkpoint_len: u64,
-    /// The number of segments in `unsynced` that can wait until the current file is fuller.
+    /// The number of segments in `unsynced` that can wait until the current file is fuller. The others are due.
     postponed: u64,
     checkpointer: Checkpointer,
     /// Whether the files may have entries that no erasure in progress will remove.
@@ -288,7 +288,7 @@ struct FileWriter {
 }
 
 impl FileWriter {
-    /// Returns the size to which the current file may grow for its present dependents.
+    /// Returns the size above which the current file counts as full. It grows with each partition that has entries.
     fn allowed_bytes(&self) -> u64 {
         FILE_BYTES_PER_PARTITION * self.dependents.len() as u64
     }
@@ -436,11 +436,14 @@ impl Journal {
     }
 
     /// Requests the steps of the checkpoint that are due. All are due once the current file is three quarters full.
+    ///
+    /// Suppose that the checkpoint began with 60 segments, and that the current file may grow to 8 MiB. At 2 MiB, the
+    /// file is a third of the way to 6 MiB, so 20 segments should have been synced, and 40 are postponed.
     fn advance_checkpoint(&self, writer: &FileWriter) {
-        let end = writer.allowed_bytes().min(self.file_bytes()) / 4 * 3;
-        let remaining_bytes = if self.is_full(writer) { 0 } else { end.saturating_sub(writer.position) };
+        let all_due_at = writer.allowed_bytes().min(self.file_bytes()) / 4 * 3;
+        let remaining_bytes = if self.is_full(writer) { 0 } else { all_due_at.saturating_sub(writer.position) };
         let mut state = self.state.lock();
-        state.postponed = state.checkpoint_len * remaining_bytes / end.max(1);
+        state.postponed = state.checkpoint_len * remaining_bytes / all_due_at.max(1);
         self.request_due_steps(state);
     }
 
@@ -558,9 +561,10 @@ impl Journal {
         Ok(())
     }
 
-    /// Continues in the other file and starts the checkpoint of the current one. Returns `false` without switching
-    /// during an erasure, or if the other file is still needed, because its checkpoint is running or has failed. In the
-    /// last case, also begins a retry for the partitions that failed.
+    /// Continues in the other file and starts the checkpoint of the current one. Returns whether it did.
+    ///
+    /// It does not switch during an erasure, or while the other file is still needed because its checkpoint is running
+    /// or has failed. If that checkpoint has failed, this begins it again for the partitions that failed.
     fn switch_files(&self, writer: &mut FileWriter) -> bool {
         let mut state = self.state.lock();
         if !state.unsynced.is_empty() || state.erasure.is_some() {
@@ -595,7 +599,8 @@ impl Journal {
         while state.is_committing {
             self.commit_finished.wait(&mut state);
         }
-        // Closing the journal forgets which entries are still needed.
+        // A partition whose sync has failed still needs its entries. `close` clears the list of those partitions, so
+        // nothing may be erased once the journal is disabled either.
         if !state.is_enabled || !state.failed.is_empty() {
             state.abandon_erasure();
             return;
