@@ -23,6 +23,9 @@
 //! files are durable, and bit 4 is cleared before its file is removed, so that a crash cannot make a file look lost.
 //! Bit 6 is synced before the first such roll.
 //!
+//! The fields at positions 5 and 9 state one fact about a replica: if its log reaches that offset, it has every record
+//! that was committed before that epoch.
+//!
 //! As in Kafka, truncation drops epochs without records from the epoch checkpoint. The highest epoch is saved in this
 //! file first, so that it is never reused.
 
@@ -44,9 +47,10 @@ const HAS_GAPS_BIT: u8 = 1 << 0;
 const HAS_TRANSACTIONS_BIT: u8 = 1 << 1;
 const HAS_PRODUCERS_BIT: u8 = 1 << 2;
 const HAS_USER_METADATA_BIT: u8 = 1 << 3;
-/// Bit 4 of the flags. It is not part of [`PartitionFlags`], because it describes one directory and not its copies.
+/// Bit 4 of the flags. It is not part of [`PartitionFlags`], because a copy of the partition gets the flags, but not
+/// the findings of this directory.
 const REQUIRES_FINDINGS_BIT: u8 = 1 << 4;
-/// Bit 5 of the flags. Like bit 4, it does not apply to copies.
+/// Bit 5 of the flags. Like bit 4, it describes only this directory.
 const REQUIRES_TIER_FILE_BIT: u8 = 1 << 5;
 const HAS_UNSYNCED_ROLLS_BIT: u8 = 1 << 6;
 

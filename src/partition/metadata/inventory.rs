@@ -70,7 +70,8 @@ pub(crate) struct Inventory {
     segments: Vec<ListedSegment>,
     /// The log start offset, or zero if it is unknown.
     pub(crate) log_start: Offset,
-    /// The segments below this offset existed before the last reboot.
+    /// The offset from which the segments were written entirely in the boot `boot_id`. The earlier segments existed
+    /// before that boot, and so may have gone through a power loss.
     boot_start: Offset,
     pub(crate) newer_segments: NewerSegments,
 }
@@ -164,6 +165,11 @@ impl Inventory {
         if self.is_from_current_boot(storage) { Some(self.boot_start) } else { None }
     }
 
+    /// Returns whether the list of segments is missing, or was written by a retraction and so may be out of date.
+    pub(super) fn is_retracted_or_missing(&self) -> bool {
+        self.newer_segments == NewerSegments::MayHaveGaps
+    }
+
     /// Returns whether the inventory has a size for the segment at `base`, and that size is below `len` bytes.
     pub(crate) fn has_grown(&self, base: Offset, len: u64) -> bool {
         match self.listed_size(base) {
@@ -183,8 +189,10 @@ impl Inventory {
     /// Returns the base offset and size of the sealed segment that starts below `offset` and ends above it. A retracted
     /// inventory has no answer, because the segments may be changing.
     pub(crate) fn sealed_segment_around(&self, offset: Offset) -> Option<(Offset, u64)> {
+        // If a segment starts exactly at `offset`, none is around it.
         let next_index = self.segments.binary_search_by_key(&offset, |segment| segment.base).err()?;
-        if next_index == self.segments.len() || self.newer_segments == NewerSegments::MayHaveGaps {
+        let is_in_active_segment = next_index == self.segments.len();
+        if is_in_active_segment || self.is_retracted_or_missing() {
             return None;
         }
         self.segments[..next_index].last().map(|segment| (segment.base, segment.size))
@@ -193,7 +201,7 @@ impl Inventory {
     /// Returns whether the segment at `base` is known to be sealed, and complete with `len` bytes.
     pub(crate) fn is_sealed_with_size(&self, base: Offset, len: u64) -> bool {
         let Some((_active, sealed)) = self.segments.split_last() else { return false };
-        self.newer_segments == NewerSegments::Contiguous && sealed.contains(&ListedSegment { base, size: len })
+        !self.is_retracted_or_missing() && sealed.contains(&ListedSegment { base, size: len })
     }
 
     fn listed_size(&self, base: Offset) -> u64 {
@@ -212,7 +220,7 @@ impl Inventory {
 
     /// Returns the base offset of the active segment if that segment starts below `offset`, and is synced beyond it.
     pub(crate) fn active_segment_around(&self, offset: Offset) -> Option<Offset> {
-        let is_synced = self.newer_segments == NewerSegments::Contiguous && offset < self.synced_offset();
+        let is_synced = !self.is_retracted_or_missing() && offset < self.synced_offset();
         self.active_base_offset().filter(|base| is_synced && *base < offset)
     }
 
@@ -400,8 +408,10 @@ impl InventoryWriter {
         self.replace_durably(&inventory)
     }
 
-    /// Like [`Self::retract`], for a recovery that has found the log to end at `end`. The file keeps the boot id of
-    /// `stored`, because its synced offset stays outdated until the recovery is complete.
+    /// Like [`Self::retract`], for a recovery that has found the log to end at `end`.
+    ///
+    /// The file keeps the boot id of `stored`. The current boot id would claim that the synced offset is the latest
+    /// one, but after a reboot that offset stays outdated until the recovery is complete.
     pub(crate) fn retract_lost(&self, stored: &Inventory, segments: Vec<(Offset, u64)>, end: Offset) -> Result<()> {
         let inventory = self.retracted(segments, stored.synced_offset().min(end));
         self.replace_durably(&Inventory { boot_id: stored.boot_id.clone(), ..inventory })

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use super::inventory::{Inventory, NewerSegments};
+use super::inventory::Inventory;
 use crate::error::{Error, Result};
 use crate::segment::SegmentFileName;
 use crate::storage::Storage;
@@ -94,12 +94,16 @@ impl CheckpointKind {
     }
 }
 
-/// Returns whether `directory` is a partition whose inventory and segments show no deletion up to `log_start`.
+/// Returns whether `directory` is a partition that has evidently not deleted its records up to `log_start`: its
+/// inventory (the stored list of segments) has a lower log start offset, and the first listed segment still exists.
+///
+/// Without a checksum, one flipped digit could turn a log start offset of 100 into 900, and make recovery delete the
+/// records in between. A log's shared checkpoint never counts as contradicted, because a log has no inventory.
 fn contradicts_inventory(storage: &dyn Storage, directory: &Path, log_start: Offset) -> Result<bool> {
     let inventory = Inventory::read(storage, directory)?;
     let Some(first) = inventory.first_base_offset() else { return Ok(false) };
-    let is_retracted = inventory.newer_segments == NewerSegments::MayHaveGaps;
-    if is_retracted || log_start <= inventory.log_start {
+    // An inventory that was retracted (rewritten before a truncation or a swap) has no log start offset to compare.
+    if inventory.is_retracted_or_missing() || log_start <= inventory.log_start {
         return Ok(false);
     }
     file_exists(storage, &SegmentFileName::log(first).path_in(directory))
@@ -300,6 +304,8 @@ impl OffsetCheckpoints {
             entries.insert(write.partition.clone(), write.offset);
         }
         let result = self.write_file(kind, entries);
+        // A log start offset that stayed in memory would reach the disk with the next write of this file. It would then
+        // delete records, although the caller was told that the deletion had failed.
         let must_restore = kind == CheckpointKind::LogStart && result.as_ref().is_err_and(left_unchanged);
         for (write, previous) in changes {
             if must_restore {

@@ -120,8 +120,10 @@ impl PartitionCheckpoints {
         corrupt
     }
 
-    /// Returns the path of a standalone log's shared log start checkpoint if it was corrupt, so that deleted records
-    /// may have returned. A replica does not report this, because its node would take the report for a loss of records.
+    /// Returns the path of a standalone log's shared log start checkpoint if it was corrupt. Without that checkpoint,
+    /// records that were deleted may be readable again.
+    ///
+    /// Returns `None` for a replica, because its node would take the report for a loss of records.
     pub(crate) fn corrupt_shared_file(&self) -> Option<PathBuf> {
         match (&self.owner, self.kind) {
             (CheckpointOwner::Log(checkpoints), PartitionKind::Standalone) => {
@@ -220,7 +222,7 @@ impl PartitionCheckpoints {
         }
     }
 
-    /// Keeps the log from marking its shutdown as clean until the partition is deleted.
+    /// Keeps the log from marking its shutdown as clean, until the partition is deleted or is closed cleanly.
     pub(crate) fn record_unclean_close(&self) {
         if let CheckpointOwner::Log(checkpoints) = &self.owner {
             checkpoints.record_close(&self.files.name, /* needs_recovery */ true);

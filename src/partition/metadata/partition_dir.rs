@@ -18,9 +18,9 @@
 //!     aborted.taffrail            transaction index checksums
 //!     inventory.taffrail          segment sizes and the synced offset
 //!     timestamps.taffrail         largest timestamp of each sealed segment
-//!     indexed-<offset>-*.taffrail   checksum of the indexes up to that offset
+//!     indexed-<offset>-*.taffrail checksum of the indexes up to that offset
 //!     append-times.taffrail         when the records were appended
-//!     verification.taffrail         how far a replica was verified for a reassignment
+//!     verification.taffrail       how far a replica was verified for a reassignment
 //!     findings.taffrail           present until corruption is repaired or acknowledged
 //!     user-metadata.taffrail      the application's own value
 //!     journaled-<id>.taffrail     present while entries in the log's journal apply
@@ -69,9 +69,9 @@ pub(crate) struct PartitionDir {
     pub(crate) epoch_checkpoint: EpochCheckpoint,
     /// Released on close or drop.
     locks: Mutex<Vec<Box<dyn StorageLock>>>,
-    /// The number of `.cleaned` segments created since the last successful swap (see `segment_swap.rs`). A swap looks
-    /// for leftover files if this differs from its own number of segments. The initial value is one, so that the first
-    /// swap always looks.
+    /// The number of `.cleaned` segments created since the last successful swap. If a swap installs a different number,
+    /// an abandoned rewrite may have left files behind, so the swap looks for them. The initial value is one, so that
+    /// the first swap always looks.
     pub(crate) cleaned_segments: AtomicUsize,
     /// The latest failure to write or sync a producer snapshot, until maintenance retries it.
     pub(crate) snapshot_error: Mutex<Option<Box<Error>>>,
@@ -246,8 +246,8 @@ impl PartitionDir {
         inventory.invalidate()
     }
 
-    /// Makes the inventory's synced offset durable. Call this when no other file shows how far the log is synced, or
-    /// recovery could take damage to synced records for a torn tail. A failure only weakens that check.
+    /// Makes the inventory's synced offset durable. Call this when no other file shows how far the log is synced.
+    /// Recovery needs that offset to tell damage to synced records from a torn tail. A failure only weakens that check.
     pub(crate) fn sync_inventory(&self) {
         let Some(inventory) = &self.inventory else { return };
         if let Err(error) = inventory.sync() {

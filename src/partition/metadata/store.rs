@@ -189,7 +189,8 @@ impl MetadataStore {
         }
         let mut epochs = self.current.epochs.clone();
         let first = chunk.iter().find_map(BatchHeader::leader_epoch);
-        // A failed append may have left an epoch that starts after the log end offset.
+        // A failed append may have left an epoch that starts after the log end offset. Drop it, but keep an epoch that
+        // starts exactly there.
         epochs.truncate_from_end(self.published.log_end().plus(1));
         if let Some(first) = first
             && let Some(latest) = epochs.latest()
@@ -353,7 +354,8 @@ impl MetadataStore {
         self.has_forgotten_epochs
     }
 
-    /// Writes a cleaner checkpoint before the first compaction, so that the flags are not the only evidence of its gaps.
+    /// Writes a cleaner checkpoint before the first compaction creates offset gaps. The `has_gaps` flag is then not the
+    /// only evidence that the gaps are deliberate.
     pub(crate) fn ensure_cleaner_checkpoint(&mut self) -> Result<()> {
         if self.current.flags.has_gaps {
             return Ok(());

@@ -1,11 +1,14 @@
 //! The empty file `sync-failed.taffrail`, which makes the next recovery distrust unsynced data.
 //!
 //! After a failed fsync, later fsyncs do not cover earlier writes (assumption 4 in [`crate::storage`]), even in another
-//! process. This empty file records such a failure. It is created when a partition is poisoned or fails to recover,
-//! unless a shortage was the cause. It is removed once recovery has rewritten everything above the recovery point.
-//! Creating the file needs no fsync, because a power loss also discards the cached writes that may not have reached the
-//! disk. The file must not outlast a successful recovery: a replica that starts with this file reports that it may have
-//! lost records.
+//! process. Those writes can still be read from the page cache, although they may never reach the disk.
+//!
+//! The file is created when a partition is poisoned or fails to recover, unless the cause was a lack of file
+//! descriptors or memory. Creating it needs no fsync: a power loss that removes the file also empties the page cache,
+//! so recovery then reads what the disk really has.
+//!
+//! The file is removed once recovery has rewritten everything above the recovery point. It must not outlast a
+//! successful recovery, because a replica that starts with this file reports that it may have lost records.
 
 use std::io;
 

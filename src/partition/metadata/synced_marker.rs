@@ -11,7 +11,7 @@ use crate::storage::directory::store_in_name;
 use crate::types::Offset;
 
 /// Returns the recorded offset, given the entries of a partition's directory. There are several files if one version
-/// of the directory was copied over another, and only the lowest offset holds for both.
+/// of the directory was copied over another. The lowest offset then counts, because both versions had synced that far.
 pub(crate) fn find(entries: &[DirEntry]) -> Option<Offset> {
     let offsets = entries.iter().filter_map(|entry| parse(&entry.name));
     #[cfg(feature = "tiering")]

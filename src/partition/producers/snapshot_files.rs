@@ -4,8 +4,9 @@
 //!   the first batch with a producer id arrives, an empty snapshot is written so that those records are never replayed.
 //!   Recovery and retention write missing snapshots at segment boundaries. If a snapshot cannot be written or synced,
 //!   the partition's periodic maintenance writes one at the log end offset instead.
-//! - A snapshot is also written with each [`IndexCheckpoint`], because recovery needs both in order to skip batches.
-//!   The checkpoints are therefore tracked and deleted here too.
+//! - A snapshot is also written with each [`IndexCheckpoint`], which is a checksum of a segment's indexes up to an
+//!   offset. Recovery needs both to skip the batches below that offset, so the checkpoints are tracked and deleted
+//!   here too.
 //! - To rebuild the producer state at an offset, the newest valid snapshot at or below that offset is **read**, and the
 //!   log is replayed from there.
 //! - A snapshot that lists a transaction as open is **rewritten** before compaction removes that transaction's marker.
@@ -62,7 +63,8 @@ pub(crate) struct RemovedMarker {
 }
 
 impl RemovedMarker {
-    /// Returns whether this marker ends a transaction that its producer had open at `offset`.
+    /// Returns whether this marker ends the transaction, if any, that its producer had open at `offset`. That is so if
+    /// no retained marker of the producer lies between `offset` and this one.
     fn ends_txn_open_at(&self, offset: Offset) -> bool {
         match self.previous_marker {
             Some(previous) => previous < offset && offset <= self.offset,
@@ -129,8 +131,10 @@ impl SnapshotFiles {
 
     /// Like [`Self::read_newest`], for the replay of a log whose first segment starts at `first_base`.
     ///
-    /// If the batches that followed the snapshot are gone, its open transactions are left out. Their markers may be
-    /// gone too, and nothing else would end them. The replay opens a transaction again if the log has its records.
+    /// Suppose that the snapshot is at offset 100, and that the first segment starts at 150. A transaction that the
+    /// snapshot lists as open may have had its marker in between, and would then stay open for ever. The open
+    /// transactions of such a snapshot are therefore left out. The replay opens a transaction again if the log has its
+    /// records.
     pub(crate) fn read_for_replay(
         &mut self,
         dir: &PartitionDir,

@@ -40,7 +40,7 @@ pub(crate) const PRODUCER_EXPIRATION_CHECK_INTERVAL: Duration = Duration::from_s
 enum ExpirationCheck {
     /// The interval has passed.
     Regular,
-    /// The previous process may have stopped before its own check.
+    /// This process has made its first append, and the previous process may have stopped before its own check.
     CatchUp,
 }
 
@@ -97,6 +97,7 @@ impl ProducerStateManager {
 
     /// Replaces the state with the result of recovery, whose local log starts at `log_start`.
     pub(crate) fn reload(&mut self, mut producers: ProducerState, files: ProducerFiles, log_start: Offset) {
+        // Recovery cannot replay deleted batches, so keep what the old state knows about them.
         producers.restore_producers_below(&self.producers.lock(), log_start.min(self.published.high_watermark()));
         *self.producers.lock() = producers;
         self.files = files;
@@ -117,8 +118,10 @@ impl ProducerStateManager {
         Ok(())
     }
 
-    /// Prepares for the first segment to start at `new_base` instead of `base`, which is in the middle of a batch. Only
-    /// a snapshot at the start of a segment is kept.
+    /// Prepares for the first segment to start at `new_base` instead of `base`, which is in the middle of a batch.
+    ///
+    /// Suppose that a repair restores the batch 153..160 in a log that starts at offset 155. The snapshot at 155 is
+    /// then no longer at the start of a segment, and will be pruned. This copies it to offset 153.
     pub(crate) fn copy_first_snapshot(&mut self, base: Offset, new_base: Offset) -> Result<()> {
         match self.files.snapshots.read_for_replay(&self.dir, new_base, base)? {
             Some((_, producers)) => self.files.snapshots.replace(&self.dir, new_base, &producers),
@@ -251,9 +254,10 @@ impl ProducerStateManager {
 
     /// Expires inactive producers if a check is due. Returns the number expired.
     ///
-    /// The first regular check waits for a whole interval, so that producers can finish their retries after a start. A
-    /// process may not live that long. As soon as it has appended something, it therefore makes up for the check of the
-    /// previous process. The time in between does not count yet, because the clock has not lasted.
+    /// The first regular check waits for a whole interval, so that producers can finish their retries after a start. If
+    /// every process exits sooner than that, no producer would ever expire. A process therefore also runs one catch-up
+    /// check, as soon as it has appended something. That check does not count the time since the previous process
+    /// stopped, because a new reading of the wall clock is not trusted at once.
     pub(crate) fn expire(&mut self, now: MonotonicTime, ages: RecordAges<'_>, expiration: Duration) -> usize {
         let Some(check) = self.due_expiration_check(now, expiration) else { return 0 };
         self.inherited_end = None;
@@ -279,8 +283,9 @@ impl ProducerStateManager {
         }
     }
 
-    /// Returns how far back every producer that has written is still known. That is less than `expiration` if the
-    /// setting was recently lower.
+    /// Returns the length of the recent period whose producers are all still known. That is normally `expiration`, but
+    /// less if the setting was recently lower. Suppose that producers expired under a setting of one hour, which was
+    /// then raised to a day. Ten minutes after that expiry, only the last 70 minutes are covered.
     pub(crate) fn remembered_time(&self, expiration: Duration) -> Duration {
         let Some((expired_at, remembered)) = self.last_expiry else { return expiration };
         let elapsed = self.clock.monotonic().since(expired_at);

@@ -45,12 +45,14 @@ impl UnstableTransactions {
         self.ongoing.iter().copied().find(|other| *other != first_offset).unwrap_or(marker_offset.plus(1))
     }
 
-    /// Takes the completed transactions from `replayed`, because snapshots do not store them.
+    /// Adds the completed transactions to a state that was read from the snapshot at `snapshot_offset`, because
+    /// snapshots do not store them. `replayed` is the result of replaying the batches before that offset.
     pub(crate) fn restore_unreplicated(&mut self, replayed: Self, snapshot_offset: Offset) {
         self.unreplicated = replayed.unreplicated;
         for &first_offset in &replayed.ongoing {
             if !self.ongoing.contains(&first_offset) {
-                // The marker is unreadable, so assume the last offset that it can have.
+                // The snapshot shows that the transaction has ended, but the replay could not read its marker. Assume
+                // the last offset that the marker can have.
                 self.complete(first_offset, Offset(snapshot_offset.0.saturating_sub(1)));
             }
         }

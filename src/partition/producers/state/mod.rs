@@ -382,10 +382,14 @@ impl ProducerState {
         }
     }
 
-    /// Adopts from `other` the producers whose last batch is below `log_start`, unless something later is known.
+    /// Copies from `other` the producers whose last batch is below `log_start`, unless this state has a later batch or
+    /// a later epoch for them.
     ///
-    /// Deleted data is not repaired, so a state that was read from a damaged disk can lack these batches. A producer
-    /// with a later batch is left out: if it has expired here, it would return with an outdated sequence number.
+    /// Those batches have been deleted, so neither a replay nor a repair can bring them back. A state that was read
+    /// from a damaged disk can therefore lack their producers.
+    ///
+    /// A producer whose last batch in `other` is at or above `log_start` is left out, even with its earlier
+    /// batches. If it has expired in this state, those batches would bring it back with an outdated sequence number.
     pub(crate) fn restore_producers_below(&mut self, other: &Self, log_start: Offset) {
         for (id, known) in &other.entries {
             let Some(last) = known.recent_batches.last().filter(|last| last.last_offset < log_start) else { continue };
@@ -401,7 +405,8 @@ impl ProducerState {
 
     /// Returns the part of the state that recognizes retries, for the producers that have written most recently.
     ///
-    /// Open transactions are left out. Their markers could be compacted before another replica has copied them.
+    /// Open transactions are left out. Compaction could remove their markers before the replica that receives this
+    /// state has copied them, and the transactions would then stay open on that replica.
     pub(crate) fn for_retries(&self) -> Self {
         /// Keeps the snapshot small enough for a fetch response.
         const MAX_PRODUCERS: usize = 100_000;
@@ -508,8 +513,11 @@ impl ProducerStateEntry {
         }
     }
 
-    /// Returns the time from which the producer's inactivity is measured. If its batches are all below `old_end`, the
-    /// time at which they were loaded does not count. A later marker still counts through its timestamp.
+    /// Returns the time from which the producer's inactivity is measured.
+    ///
+    /// The batches below `old_end` were appended long enough ago to expire. If the producer has no later batch, this
+    /// ignores `last_seen`, which loading a snapshot resets. Otherwise every restart would keep the producer for
+    /// another period. A recent marker still keeps the producer, because it sets `last_timestamp`.
     fn last_active(&self, old_end: Option<Offset>) -> Timestamp {
         let has_only_old_batches = self.recent_batches.last_offset() < old_end;
         match self.last_timestamp {
