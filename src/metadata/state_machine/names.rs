@@ -72,8 +72,8 @@ fn is_device_name(lowercase: &str) -> bool {
     }
 }
 
-/// Returns `true` if the names differ at most in `.` and `_`, which Kafka's metric names treat alike, and in case, which
-/// some file systems ignore.
+/// Returns `true` if the names differ at most in `.` and `_`, which Kafka's metric names treat alike, and in case,
+/// which some file systems ignore.
 pub(super) fn names_collide(left: &str, right: &str) -> bool {
     let normalize = |byte: u8| if byte == b'.' { b'_' } else { byte.to_ascii_lowercase() };
     left.len() == right.len() && left.bytes().map(normalize).eq(right.bytes().map(normalize))
