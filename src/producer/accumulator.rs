@@ -1,6 +1,9 @@
 //! Flushes a producer's open batches across partitions: on linger expiry, to reclaim memory, and on close.
 //!
 //! The accumulator is a [`ScheduledTask`]. The scheduler runs it to append batches whose linger time has expired.
+//! Closing the log also goes through that trait: `finish_commits` ends the producer's transaction, `drain` waits for
+//! the remaining batches in a cluster, and `close` flushes what is left and fails what other nodes have yet to
+//! acknowledge.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -106,7 +109,8 @@ impl RecordAccumulator {
     /// Waits until the callbacks that `thread` has yet to run are within their limit, which is half of the buffer
     /// memory. Returns the policy for the rest of the send.
     ///
-    /// They take no memory from the pool, because a callback that sends could then wait for itself.
+    /// The callbacks have a limit of their own. If they took memory from the pool, a callback that sends a record could
+    /// wait for the memory that it occupies itself.
     pub(super) fn wait_for_callback_memory(&self, thread: &ClientThread<()>) -> Result<BufferFullPolicy> {
         let policy = self.context.config.buffer_full_policy;
         let limit = self.context.buffer_pool.limit();
@@ -114,7 +118,8 @@ impl RecordAccumulator {
         if has_room() {
             return Ok(policy);
         }
-        // The caller exceeds the limit if the callbacks are waiting for it.
+        // Waiting would deadlock if the caller is a callback, or if a callback is waiting for the caller. Such a caller
+        // may exceed the limit.
         let Some(_wait) = thread.begin_wait() else { return Ok(policy) };
         let BufferFullPolicy::Block(timeout) = policy else { return Err(Error::BufferExhausted { limit }) };
         let clock = self.context.node.clock();
@@ -183,7 +188,8 @@ impl RecordAccumulator {
         }
     }
 
-    /// Runs a round if one is due.
+    /// Flushes the batches that are due: the expired ones in a standalone log, and in a cluster all open batches once
+    /// the linger queue starts its next round of sends.
     fn flush_expired(&self, now: ClockReading) {
         for (batch_id, queue) in self.linger_queue.start_round(now.monotonic) {
             // An async producer appends on its own thread, because the timer thread must stay free to time out sends
@@ -204,7 +210,8 @@ impl RecordAccumulator {
     /// appending to. A concurrent flush and the timer thread thus divide the partitions between them, instead of
     /// waiting for each other's lock in every partition.
     pub(super) fn append_uncontended(&self, time: MonotonicTime, on_failure: fn(&PartitionQueue, &Error)) {
-        // Only the first transactional batch of a partition waits for syncs while it is appended.
+        // An append normally waits for no sync, so further threads would not help. The exception is a transaction's
+        // first batch in each partition, which waits until the coordinator has durably added that partition.
         let parallelism = match self.context.txn_manager {
             Some(_) => self.context.node.scheduler().parallelism(),
             None => Parallelism::Serial,
@@ -286,7 +293,8 @@ impl RecordAccumulator {
     pub(super) async fn wait_until_finished(&self, completion: impl Future<Output = ()>) {
         completion.await;
         if let Some(txn_manager) = &self.context.txn_manager {
-            // Nobody can commit a leaked transaction now. Once its lease expires, the coordinator aborts it by itself.
+            // A transaction can still be open if the application has leaked it. Nobody can commit it now, so release
+            // its lease. The coordinator aborts the transaction when the lease expires, so wait no longer than that.
             txn_manager.end();
             let executor = self.context.node.scheduler().executor();
             let lease_end = executor.now().after(self.context.node.txn_client().lease_period());
@@ -370,7 +378,8 @@ impl ScheduledTask for RecordAccumulator {
             let Some(txn_manager) = &self.context.txn_manager else { return };
             let closed = self.context.closed_error();
             race(txn_manager.fail_unless_committed(&closed), self.transaction_wait_expired()).await;
-            // If the wait has expired, the abort competes with the commit, and the coordinator accepts only one.
+            // If the wait has expired, a commit is still in progress. The abort below then competes with that commit,
+            // and the coordinator accepts only one of them.
             txn_manager.record_failure(&closed);
             txn_manager.end();
             self.abort_batches();
@@ -381,7 +390,8 @@ impl ScheduledTask for RecordAccumulator {
     }
 
     fn drain(&self) -> BoxFuture<'_, ()> {
-        // A record that was accepted from now on could be cut off, even in a healthy cluster.
+        // Reject further records first. The wait below covers only the batches that exist now, so the close could fail
+        // a later record, even in a healthy cluster.
         self.close();
         let completion = self.send_all();
         Box::pin(async move {

@@ -64,7 +64,7 @@ impl ProducerBuilder {
 pub struct AsyncProducer {
     producer: Producer,
     thread: ClientThread<()>,
-    /// For the sends through this handle.
+    /// Makes a series of sends through this handle yield now and then, so that the executor can run other tasks.
     yield_point: SharedYieldPoint,
 }
 

@@ -3,6 +3,10 @@
 //! A handle cannot tell whose records it holds if callers share it through a mutex, or if a caller sends through one
 //! clone and flushes another. A flush therefore also reports the failures since its caller's first unflushed record.
 //! This only ever adds failures to a flush.
+//!
+//! [`UnflushedCallers`] is a table behind a mutex, which most sends do not need to lock. Each thread remembers the
+//! caller that it last inserted, with the table's *version* at that time. The version changes whenever a caller is
+//! removed. If caller and version are the same at the next send, the caller is still in the table.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -52,7 +56,7 @@ impl UnflushedCallers {
         Self { positions: Mutex::default(), version: AtomicU64::new(next_version()) }
     }
 
-    /// Adds `caller` at `position`, unless it has an earlier one. A series of sends takes the lock only once.
+    /// Adds `caller` at `position`, unless it is in the table already. A series of sends takes the lock only once.
     #[inline]
     pub(super) fn insert(&self, caller: Caller, position: u64) {
         let send = Some((caller, self.version.load(Ordering::Relaxed)));

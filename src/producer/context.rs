@@ -1,4 +1,12 @@
 //! State shared by a producer's partition queues: configuration, identity, buffer pool and failures.
+//!
+//! The producer counts its failed batches, and keeps only the latest error. A *position* is a value of that count.
+//! Suppose that a handle sends a record at position 3, and that the count is 4 at the end of its flush. A batch has
+//! failed in between, so the flush returns the latest error.
+//!
+//! A failure is *reported* once a flush of any handle has ended after it. It is *seen* once the application has
+//! received an error from this producer in any way, including from a delivery. Closing the log returns a failure that
+//! was never seen, with the exceptions in [`ProducerContext::record_failure`] and [`ProducerContext::report_to_log`].
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -30,7 +38,7 @@ pub(super) struct ProducerContext {
     /// Set if the producer is transactional.
     pub(super) txn_manager: Option<Arc<TransactionManager>>,
     pub(super) mode: SendMode,
-    /// In a cluster, shows a close that the producer is making progress.
+    /// Counted only in a cluster. A close watches this number to tell whether the producer is making progress.
     pub(super) acknowledged_batches: AtomicU64,
     /// Set by the first send with a callback, or when an async producer is opened.
     pub(super) thread: OnceLock<ProducerThread>,
@@ -58,7 +66,8 @@ impl SendMode {
     pub(super) fn pacing(&self, delivery_timeout: Duration) -> Pacing {
         match self {
             Self::Standalone => Pacing::Individual,
-            // The wait for a round counts towards the timeout, and must leave most of it for the request.
+            // Batches leave together, in periodic rounds. A batch's wait for the next round counts towards its delivery
+            // timeout, and must leave most of that time for the request.
             Self::Cluster(_) => Pacing::Rounds { max_interval: delivery_timeout / 10 },
         }
     }
@@ -145,7 +154,8 @@ pub(super) struct FlushPosition {
     caller: Caller,
     /// The flush reports the failures after this position as its own.
     own: u64,
-    /// If there are none, it still fails for those after this position.
+    /// If there are none, a failure after this position still fails the flush, with
+    /// [`OtherError::FlushOfOtherHandle`]. See [`Start::Inherited`].
     inherited: Option<u64>,
 }
 
@@ -308,7 +318,8 @@ impl ProducerContext {
         }
     }
 
-    /// Makes closing the log return `error`, unless the application wants no reports, or gets them from its commit.
+    /// Makes closing the log return `error`. Does nothing with [`Acks::None`], which turns such reports off, or for a
+    /// transactional producer, whose commit returns the failure.
     pub(super) fn report_to_log(&self, error: &Error) -> Option<FailureKey> {
         if self.config.acks == Acks::None || self.txn_manager.is_some() {
             return None;
@@ -350,6 +361,8 @@ impl ProducerContext {
         failures.reported = self.failure_count();
         failures.mark_seen(&self.node);
         let result = self.check_failures(&failures, position);
+        // Flushing again does not store the failed records, so the handle that sent them keeps failing until its next
+        // send. A transactional producer instead aborts, and starts afresh.
         *cursor = if result.is_err() && self.txn_manager.is_none() {
             cursor.successor(failures.reported)
         } else {

@@ -13,8 +13,10 @@
 //! The interval grows with the number of batches in flight, so that a busier producer sends larger batches instead of
 //! more of them. It ends early if the cluster acknowledges them quickly.
 //!
-//! A round skips a batch that must wait for the earlier batches of its partition. The batch is reopened once they are
-//! acknowledged, and joins the next round. If it left at once, each acknowledgement would cause a request of its own.
+//! A round skips a batch that must wait for the earlier batches of its partition. The skipped batch still takes
+//! records, but counts as in flight here, so that it does not expire again. Once the earlier batches are acknowledged,
+//! it is *reopened*, and joins the next round. If it left at once, each acknowledgement would cause a request of its
+//! own.
 //!
 //! Invariants:
 //!
@@ -61,7 +63,7 @@ const NO_DEADLINE: u64 = u64::MAX;
 const MIN_INTERVAL: Duration = Duration::from_millis(10);
 /// The limits on the interval while the cluster has not acknowledged all batches.
 const UNFINISHED_INTERVAL: RangeInclusive<Duration> = Duration::from_millis(15)..=Duration::from_millis(100);
-/// The same for each batch in flight. For example, the round after one of 200 batches starts within 30 ms.
+/// What each batch in flight adds to the interval. For example, 200 batches give an interval of 30 ms.
 const INTERVAL_PER_BATCH: Duration = Duration::from_micros(150);
 /// A batch that has been in flight for longer is waiting for an outage to end, and does not make the producer busy.
 const MAX_RECENT_AGE: Duration = Duration::from_millis(500);
@@ -120,7 +122,8 @@ impl<Q> LingerQueue<Q> {
         state.open.is_empty() && state.in_flight.is_empty()
     }
 
-    /// Returns `true` if the batches in flight at the latest round would take longer than the shortest interval.
+    /// Returns `true` if the latest round has left so many batches in flight that, at [`INTERVAL_PER_BATCH`] each, they
+    /// add up to more than [`MIN_INTERVAL`]. That takes 67 batches.
     pub(super) fn is_busy(&self) -> bool {
         self.is_busy.load(Ordering::Relaxed)
     }
@@ -183,6 +186,7 @@ impl<Q> LingerQueue<Q> {
         let Pacing::Rounds { max_interval } = self.pacing else { return self.expired_in(&state, now) };
         let is_busy = state.start_interval(now, max_interval);
         self.is_busy.store(is_busy, Ordering::Relaxed);
+        // Take all open batches, including those whose linger time has not expired.
         self.expired_in(&state, MonotonicTime(u64::MAX))
     }
 
@@ -270,7 +274,8 @@ impl<Q> State<Q> {
         interval > MIN_INTERVAL
     }
 
-    /// Shortens the interval once all batches are acknowledged, so that the cluster is idle for half of it.
+    /// Shortens the interval once all batches are acknowledged, to twice the time that they took, but not below
+    /// [`MIN_INTERVAL`]. If a round with an interval of 30 ms is acknowledged after 8 ms, the next may start at 16 ms.
     fn shorten_interval(&mut self, now: MonotonicTime) {
         let interval = MIN_INTERVAL.max(now.since(self.round_started_at).saturating_mul(2));
         self.earliest_round_at = self.earliest_round_at.min(self.round_started_at.after(interval));

@@ -35,7 +35,7 @@ pub(super) struct ProducerMetadata {
     eviction_version: AtomicU64,
 }
 
-/// The partition queues and partitioning state for one topic.
+/// The partition queues and partitioning state for one topic. A metadata change replaces it with a new route.
 pub(super) struct TopicRoute {
     topic: Arc<Topic>,
     /// The metadata version read just before this route was built. The route reflects that version or a later one.

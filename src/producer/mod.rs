@@ -611,8 +611,8 @@ fn append_and_sync(accumulator: &RecordAccumulator, metadata: &ProducerMetadata)
     accumulator.append_uncontended(MonotonicTime(u64::MAX), |_, _| ());
     accumulator.flush_open_batches();
     let queues = metadata.queues();
-    // Collect all tickets before the first wait. Other threads keep appending, so each partition would otherwise have
-    // a newer append by the time of its turn, and would cost another sync.
+    // A ticket identifies an append to wait for. Collect the tickets of all partitions before the first wait. Other
+    // threads keep appending, so a partition would otherwise have a newer append by its turn, and need another sync.
     let mut pending = Vec::with_capacity(queues.len());
     for queue in &queues {
         // This also waits for appends on other threads. The context records any failure.

@@ -1,6 +1,7 @@
 //! Makes sends wait while the network is behind with their partition.
 //!
-//! The buffer memory alone is no such limit. At 2 Mbit/s, it takes longer than the delivery timeout to drain.
+//! The limit on buffer memory is not enough. At 2 Mbit/s, the default 32 MiB take 134 s to send. The default delivery
+//! timeout is 120 s, so the last batches would fail although the network works.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -48,6 +48,7 @@ impl SyncBacklog {
     /// Syncs the oldest appends until at most `max_bytes` are left.
     pub(super) fn sync_excess(&self, max_bytes: usize) {
         while let Some(oldest) = self.oldest_excess(max_bytes) {
+            // If the partition is gone, the next call of `oldest_excess` removes this append.
             let Some(leader) = oldest.leader.upgrade() else { continue };
             let result = leader.wait_durable(oldest.ticket);
             if result.is_err() {

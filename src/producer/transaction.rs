@@ -6,9 +6,12 @@
 //! ```
 //!
 //! A [`TransactionalProducer`] wraps a [`Producer`]. Before the first batch for a partition is appended, the
-//! [`TransactionManager`] registers that partition with the coordinator. A commit flushes all batches, waits until they
-//! are durable, and asks the coordinator to end the transaction. The coordinator then writes the transaction
-//! markers, which the commit does not wait for.
+//! coordinator *adds* that partition to the transaction. The coordinator learns of the transaction only when it adds
+//! the first partition, and the transaction is *registered* from then on. An unregistered transaction has written
+//! nothing, so it needs no markers. The [`TransactionManager`] tracks this state.
+//!
+//! A commit flushes all batches, waits until they are durable, and asks the coordinator to end the transaction. The
+//! coordinator then writes the transaction markers, which the commit does not wait for.
 //!
 //! A transaction with a consumer's offsets takes these steps in a row. Each needs a sync in a standalone log, and
 //! replication in a cluster:
@@ -153,6 +156,8 @@ impl TransactionalProducerBuilder {
         self.open_in(&turn)
     }
 
+    /// Takes a place in the order of the calls that open this transactional id. [`Self::open_in`] waits for an earlier
+    /// call that was cancelled but is still running, because that call could otherwise fence the new producer.
     pub(super) fn take_turn(&self) -> Result<Turn> {
         Turn::take(self.node.scheduler(), Subject::TransactionalId(self.id.clone()))
     }
@@ -258,6 +263,20 @@ enum SessionState {
     Fenced(Error),
 }
 
+impl SessionState {
+    /// Returns the state that an error from the coordinator implies. Returns `None` if the error says nothing about the
+    /// transaction or its id, for example because the coordinator was unavailable.
+    fn implied_by(error: &Error) -> Option<Self> {
+        if has_ended_differently(error) {
+            Some(Self::NeedsReinit)
+        } else if has_lost_transactional_id(error) {
+            Some(Self::Fenced(error.clone()))
+        } else {
+            None
+        }
+    }
+}
+
 impl TransactionalProducer {
     /// Returns the current producer id. It changes when its epochs are exhausted, about every 32,000 transactions.
     #[must_use]
@@ -322,9 +341,11 @@ impl TransactionalProducer {
         let result = self.node().txn_client().set_timeout(&self.txn_manager.id, self.txn_manager.producer(), timeout);
         match &result {
             Ok(()) => self.timeout = Timeout::PollInterval(timeout),
-            Err(error) if has_ended_differently(error) => self.state = SessionState::NeedsReinit,
-            Err(error) if has_lost_transactional_id(error) => self.state = SessionState::Fenced(error.clone()),
-            Err(_) => {}
+            Err(error) => {
+                if let Some(state) = SessionState::implied_by(error) {
+                    self.state = state;
+                }
+            }
         }
         result
     }
@@ -354,9 +375,7 @@ impl TransactionalProducer {
         let response = self.request_end(outcome);
         self.state = match &response {
             Ok(_) => SessionState::Ready,
-            Err(error) if has_ended_differently(error) => SessionState::NeedsReinit,
-            Err(error) if has_lost_transactional_id(error) => SessionState::Fenced(error.clone()),
-            Err(_) => SessionState::EndInDoubt(outcome),
+            Err(error) => SessionState::implied_by(error).unwrap_or(SessionState::EndInDoubt(outcome)),
         };
         response
     }
@@ -370,6 +389,10 @@ impl TransactionalProducer {
         Ok(next_identity)
     }
 
+    /// Asks the coordinator for the next epoch, in the state [`SessionState::NeedsReinit`].
+    ///
+    /// This request succeeds however the last transaction has ended, and even if the transactional id has expired.
+    /// Fencing is therefore the only error that changes the state.
     fn reinitialize(&mut self) -> Result<ProducerIdentity> {
         let producer = self.txn_manager.producer();
         let result = self.node().txn_client().reinitialize(&self.txn_manager.id, self.timeout.duration(), producer);
@@ -388,7 +411,10 @@ impl TransactionalProducer {
         result.map_err(|error| self.explain_send_error(error))
     }
 
-    /// Replaces a partition's report that the producer is fenced, if the transaction has only timed out.
+    /// Returns the error to report for a failed send.
+    ///
+    /// A timeout bumps the epoch, so a partition reports it as if another producer had fenced this one. The coordinator
+    /// knows the difference. If it says that the transaction has timed out, that error replaces the partition's.
     pub(super) fn explain_send_error(&self, error: Error) -> Error {
         if !is_fenced_or_aborted(&error) {
             return error;
@@ -410,19 +436,17 @@ impl TransactionalProducer {
         self.on_commit_rejected(coordinator_error.unwrap_or(cause))
     }
 
-    /// Updates the session for the reason why a commit failed, and returns the error to report.
+    /// Updates `self.state` for a commit that failed before the coordinator was asked to commit, and returns the error
+    /// to report. If the transaction may still be open, the result is [`Error::TransactionAbortable`].
     fn on_commit_rejected(&mut self, error: Error) -> Error {
-        match &error {
-            Error::TransactionTimedOut { .. } | Error::TransactionAborted => {
-                self.state = SessionState::NeedsReinit;
-                error
-            }
-            _ if has_lost_transactional_id(&error) => {
-                self.state = SessionState::Fenced(error.clone());
-                error
-            }
-            _ => abortable_error(&error),
+        // As the reply to a commit or abort, this error means that the transaction has ended. Neither was requested
+        // here. A partition returns the same error when it rejects a batch, which does not end the transaction.
+        if let Error::InvalidTransactionState { .. } = error {
+            return abortable_error(&error);
         }
+        let Some(state) = SessionState::implied_by(&error) else { return abortable_error(&error) };
+        self.state = state;
+        error
     }
 
     /// Checks that the coordinator still accepts this producer id and epoch, by adding an empty list of partitions.
@@ -430,13 +454,14 @@ impl TransactionalProducer {
         self.node().txn_client().add_partitions(&self.txn_manager.id, self.txn_manager.producer(), &[])
     }
 
-    /// Returns the partitions of a standalone log that have an open batch, and are not part of the transaction yet.
+    /// Returns the partitions of a standalone log whose first batch of this transaction is still unsent. The result is
+    /// empty in a cluster, where the leader of each partition adds it to the transaction.
     fn pending_partitions(&self) -> Vec<TxnPartition> {
         let identity = self.txn_manager.producer();
         let mut partitions = Vec::new();
         for queue in self.producer.metadata.queues() {
             if let Some(sender) = queue.sender.as_standalone()
-                && !sender.is_in_transaction(identity)
+                && !sender.has_joined_transaction(identity)
                 && queue.has_unsent_batch()
             {
                 partitions.push(sender.txn_partition());
@@ -445,8 +470,8 @@ impl TransactionalProducer {
         partitions
     }
 
-    /// Adds partitions that have an open batch to the transaction in one request.
-    fn add_pending_partitions(&self, partitions: &[TxnPartition]) -> Result<()> {
+    /// Adds `partitions` to the transaction in one request, and allows each of them to accept the producer's batches.
+    fn add_partitions_together(&self, partitions: &[TxnPartition]) -> Result<()> {
         // Each partition is otherwise added when its batch is appended. For a single partition, adding it here would
         // save no request.
         if partitions.len() < 2 {
@@ -459,13 +484,15 @@ impl TransactionalProducer {
     fn start_flush(&self, group: &str) -> Result<()> {
         let pending = self.pending_partitions();
         if !pending.is_empty() {
-            // One write of the coordinator adds the partitions of both the records and the offsets. The requests that
-            // follow find them in the transaction, and write nothing.
+            // Add the partitions of both the records and the offsets in one request, so that the coordinator writes and
+            // syncs its state only once.
             let mut partitions = vec![self.node().groups().offsets_partition(group)?];
             partitions.extend(pending.iter().map(TxnPartition::name));
             let identity = self.txn_manager.prepare_implicit_add()?;
             self.node().txn_client().add_partitions(&self.txn_manager.id, identity, &partitions)?;
-            self.add_pending_partitions(&pending)?;
+            // That request involved only the coordinator. The partitions of the records must also be allowed to accept
+            // the batches, which takes a second request. The coordinator already has them, so it writes nothing.
+            self.add_partitions_together(&pending)?;
         }
         self.producer.accumulator.start_flush();
         Ok(())
@@ -480,6 +507,7 @@ impl TransactionalProducer {
         let [queue] = queues.as_slice() else { return };
         let Some(sender) = queue.sender.as_standalone() else { return };
         if self.txn_manager.may_be_registered() {
+            // The transaction may have earlier batches or offsets, so this batch is not known to be the only one.
             return;
         }
         // The flush that follows reports a failure.
@@ -504,7 +532,7 @@ impl TransactionalProducer {
     /// Writes the transaction's remaining records, and waits until all of them are durable, except for a sole batch.
     fn flush(&mut self) -> Result<()> {
         self.append_sole_batch();
-        self.add_pending_partitions(&self.pending_partitions())?;
+        self.add_partitions_together(&self.pending_partitions())?;
         self.producer.flush_records()
     }
 
@@ -524,7 +552,7 @@ impl TransactionalProducer {
             self.txn_manager.record_failure(&error);
             return Err(CommitFailure::Aborted(self.handle_commit_failure(error)));
         }
-        if !self.txn_manager.has_partitions() {
+        if !self.txn_manager.is_registered() {
             // There is nothing to write, but success tells the application that it still owns the transactional id.
             if let Err(error) = self.verify_identity() {
                 return Err(CommitFailure::Aborted(self.on_commit_rejected(error)));
@@ -583,6 +611,7 @@ impl TransactionalProducer {
         // Check only now, because an append that was running on another thread may have added its partition.
         let may_be_registered = self.txn_manager.may_be_registered();
         self.producer.context.discard_failures(&mut self.producer.failure_cursor);
+        // The coordinator has nothing to abort if it never knew the transaction, or if the id has a new owner.
         if !may_be_registered || matches!(self.state, SessionState::Fenced(_)) {
             self.txn_manager.unregister(self.txn_manager.producer());
             return Ok(false);
@@ -708,17 +737,21 @@ impl Transaction<'_> {
     /// Commits the transaction together with a consumer's offsets.
     pub(crate) fn commit_with(mut self, offsets: TransactionOffsets) -> std::result::Result<(), CommitFailure> {
         self.producer.txn_manager.start_commit();
-        if !offsets.offsets.is_empty()
-            && let Err(error) = self.producer.start_flush(&offsets.group)
-        {
-            self.producer.txn_manager.record_failure(&error);
+        if !offsets.offsets.is_empty() {
+            let started = self.producer.start_flush(&offsets.group);
+            if let Err(error) = started {
+                self.producer.txn_manager.record_failure(&error);
+            }
         }
-        // After any failure other than the group's rejection, the commit finds the best explanation.
-        if self.producer.txn_manager.failure().is_none()
-            && let Err(error) = self.send_offsets(offsets)
-            && rejects_offsets(&error)
-        {
-            return Err(CommitFailure::Aborted(error));
+        if self.producer.txn_manager.failure().is_none() {
+            let sent = self.send_offsets(offsets);
+            // Any error has marked the transaction as failed. The group's rejection is returned as it is. For other
+            // errors, `commit` fails below, and tells a timeout from fencing.
+            if let Err(error) = sent
+                && rejects_offsets(&error)
+            {
+                return Err(CommitFailure::Aborted(error));
+            }
         }
         self.producer.commit()?;
         self.is_ended = true;

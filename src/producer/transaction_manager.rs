@@ -5,12 +5,16 @@
 //! the manager to idle, with a new producer epoch. Closing the log waits for a commit in progress, and aborts any other
 //! transaction that the coordinator may know.
 //!
-//! The manager holds the transaction's lease from just before its first request until the manager is idle again. If the
-//! coordinator has missed the commit or abort, it therefore ends the transaction soon afterwards.
+//! `begin` does not contact the coordinator, which learns of a transaction when it adds the first partition. The
+//! transaction is *registered* from then until the coordinator ends it.
+//!
+//! The coordinator aborts a transaction whose *lease* the producer has stopped renewing. The manager holds the lease
+//! from just before the transaction's first request until the manager is idle again. If the coordinator has missed the
+//! commit or abort, it therefore ends the transaction soon afterwards.
 //!
 //! Only in a standalone log does the producer add the partition itself. In a cluster, the partition's leader adds it on
 //! receiving the batch (KIP-890). In both cases, the group coordinator adds its `__consumer_offsets` partition when it
-//! receives offsets.
+//! receives offsets. A request whose receiver adds the partition makes an *implicit add*.
 //!
 //! Invariants:
 //!
@@ -81,7 +85,7 @@ enum Registration {
     /// A request to add partitions failed, but may still have taken effect.
     InDoubt,
     /// A partition was added, or a produce or offset commit request was sent whose receiver adds one.
-    HasPartitions,
+    Registered,
 }
 
 impl TransactionManager {
@@ -127,11 +131,13 @@ impl TransactionManager {
         self.ended.notify();
     }
 
-    /// Waits for a commit in progress. If there is none, marks the open transaction as failed, so that none can start.
+    /// Waits until no commit is in progress. Then marks the open transaction, if any, as failed, so that it cannot
+    /// commit.
     pub(super) async fn fail_unless_committed(&self, error: &Error) {
         loop {
             self.ended.until_true(|| self.state.lock().phase != Phase::Committing).await;
             let mut state = self.state.lock();
+            // Another commit may have started since the wait ended.
             if state.phase != Phase::Committing {
                 state.record_failure(error);
                 return;
@@ -168,10 +174,10 @@ impl TransactionManager {
         self.state.lock().registration != Registration::None
     }
 
-    /// Returns `true` if the transaction includes any partition. The result is reliable only if none of the
-    /// transaction's requests failed. Otherwise, use `may_be_registered`.
-    pub(super) fn has_partitions(&self) -> bool {
-        self.state.lock().registration == Registration::HasPartitions
+    /// Returns `true` if the coordinator has registered the transaction. The result is reliable only if all of the
+    /// transaction's requests have succeeded. Otherwise, use `may_be_registered`.
+    pub(super) fn is_registered(&self) -> bool {
+        self.state.lock().registration == Registration::Registered
     }
 
     /// Records that a produce or offset commit request is about to add a partition implicitly. Returns the producer id
@@ -179,7 +185,7 @@ impl TransactionManager {
     pub(super) fn prepare_implicit_add(&self) -> Result<ProducerIdentity> {
         let mut state = self.state.lock();
         let producer = state.check_open()?;
-        state.registration = Registration::HasPartitions;
+        state.registration = Registration::Registered;
         self.hold_lease(&mut state);
         Ok(producer)
     }
@@ -239,7 +245,8 @@ impl TransactionManager {
         Ok(producer)
     }
 
-    /// Asks the coordinator to add partitions to the transaction.
+    /// Asks the coordinator to add partitions of a standalone log to the transaction. Each of them then accepts the
+    /// producer's batches until the transaction's marker arrives.
     pub(super) fn add_partitions(
         &self,
         node: &Node,
@@ -258,8 +265,9 @@ impl TransactionManager {
         match &result {
             Ok(()) => {
                 state.partitions.extend(entries.iter().map(TxnPartition::key));
-                state.registration = Registration::HasPartitions;
+                state.registration = Registration::Registered;
             }
+            // The coordinator is still completing the previous transaction, and has added nothing.
             Err(Error::ConcurrentTransactions) => {}
             // After any other error, the request may still have added the partitions.
             Err(_) => state.registration = state.registration.max(Registration::InDoubt),

@@ -1,8 +1,12 @@
 //! Appends to one partition for as long as nobody else does.
 //!
-//! An appender is an idempotent producer whose batches each carry an [`AppendCondition`]. The leader checks it under
-//! the writer lock. Both senders fail all later batches after a failure, and neither renumbers such a batch. They add
-//! what they know of the previous batch to the condition, so that the leader needs no producer state.
+//! An appender is an idempotent producer whose batches each carry an [`AppendCondition`], such as "the log ends at
+//! offset 100, with this appender's previous batch". The leader checks the condition under the writer lock. Once a
+//! batch has failed, all later batches of the appender fail too.
+//!
+//! The leader could recognize the previous batch by its producer state, but that state expires. Just before a batch is
+//! sent, its condition therefore also gets `kept_in`: a leader epoch in which the log is known to have kept the
+//! previous batch.
 
 #[cfg(feature = "async")]
 pub(super) mod async_appender;
@@ -82,6 +86,8 @@ impl AppenderBuilder {
         self.open_in(&turn)
     }
 
+    /// Takes a place in the order of the calls that open an appender for this partition. [`Self::open_in`] waits for an
+    /// earlier call that was cancelled but is still running, because its takeover could otherwise end the new appender.
     fn take_turn(&self) -> Result<Turn> {
         Turn::take(self.producer.node.scheduler(), Subject::Partition(self.partition.clone()))
     }
@@ -100,6 +106,7 @@ impl AppenderBuilder {
         let deadline = builder.node.env().api_deadline();
         let topic = builder.node.find_topic(&partition.topic, Some(partition.partition), deadline)?;
         let largest_batch = BatchLimits::new(&topic.config.partition_config()).max_batch_bytes();
+        // The records of one `append` must share a batch, so the buffer memory must hold the topic's largest batch.
         let config = &mut builder.config;
         config.buffer_memory = config.buffer_memory.max(usize::try_from(largest_batch).unwrap_or(usize::MAX));
         config.buffer_full_policy = BufferFullPolicy::Block(config.delivery_timeout);
@@ -160,7 +167,7 @@ impl Appender {
     /// Returns the offset at which the next batch must start. It includes the batches that are still in flight.
     #[must_use]
     pub fn next_offset(&self) -> Offset {
-        // Only the batch that `open` writes has no offset.
+        // Only the condition of a takeover has no offset, and `open` replaces that condition before it returns.
         self.next.offset().unwrap_or_default()
     }
 
@@ -288,6 +295,7 @@ impl Appender {
         if max_size <= limit {
             return Ok(max_size);
         }
+        // The upper bound exceeds the limit, but the exact size may not.
         let mut batch = BatchBuilder::new();
         encode(records, now, &mut batch)?;
         let size = batch.size_bytes() as u64;

@@ -2,8 +2,11 @@
 //! background. A batch has its result once it is acknowledged, or has failed and will not be retried.
 //!
 //! A batch is *due* once its linger time has expired or a caller waits for it. A due batch that cannot be sent yet
-//! stays open, and a task closes it later. If 100 threads each send a record and wait, the first five records fill the
-//! send window, and the other 95 share one batch.
+//! stays open, and a task, its *deferred flush*, closes it later. For example, the *send window* allows five batches in
+//! flight. If 100 threads each send a record and wait, the first five records fill the window, and the other 95 share
+//! one batch.
+//!
+//! Batches that no caller waits for leave in periodic *rounds*, together with those of the producer's other partitions.
 
 use std::mem;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -35,7 +38,7 @@ const OPEN_TIME_DIVISOR: u32 = 10;
 pub(in crate::producer) struct ClusterSender {
     background: Arc<dyn PartitionSender>,
     send_lock: Mutex<SendState>,
-    /// Whether the partition was overloaded when its last batch was sent. It saves most records a lock.
+    /// Whether the partition was overloaded when its last batch was sent. If not, a send skips the check, which locks.
     was_overloaded: AtomicBool,
 }
 
@@ -172,14 +175,17 @@ impl ClusterSender {
     fn flush_due(&self, queue: &Arc<PartitionQueue>, last: BatchId, trigger: Trigger) -> Result<()> {
         let mut state = self.send_lock.lock();
         let can_send_now = trigger.gathering_time(queue, self.background.readiness()) == Some(Duration::ZERO);
-        // A second round takes a batch only after its deferred flush has reopened it.
+        // A deferred flush that nobody waits for ends by reopening its batch, which returns the batch to the linger
+        // queue. The next round then finds the batch expired a second time, and must not defer it again.
         let is_reopened = trigger == Trigger::LingerExpired
             && state.deferred.as_ref().is_some_and(|deferred| deferred.trigger == Trigger::LingerExpired);
         if can_send_now || is_reopened || !queue.is_only_unsent_batch(last) {
             return self.send_batches(queue, &mut state, FlushScope::UpTo(last));
         }
+        // Defer the flush. The batch still takes records, but the rounds skip it.
         queue.linger_queue.mark_in_flight(last);
         let due_at = match &state.deferred {
+            // Only a more urgent trigger replaces a deferred flush.
             Some(deferred) if deferred.trigger >= trigger => return Ok(()),
             Some(deferred) => deferred.due_at,
             None => queue.context.node.clock().monotonic(),
@@ -241,8 +247,10 @@ impl ClusterSender {
         let task = executor.spawn(async move {
             let executor = queue.context.node.scheduler().executor();
             executor.timeout_at(latest, until_ready(&queue, &*background, trigger)).await;
+            // An async producer flushes an awaited batch as if it had expired, so the trigger alone does not tell.
             let is_awaited = trigger == Trigger::CallerWaits || queue.is_open_batch_awaited();
             if !is_awaited {
+                // Leave the batch to the next round, in which it shares a request with other batches.
                 return queue.linger_queue.reopen(batch_id);
             }
             // A failure is reported through the batch's deliveries.

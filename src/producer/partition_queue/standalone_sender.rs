@@ -118,8 +118,10 @@ impl StandaloneSender {
         Ok(BatchMetadata { position, required_sync })
     }
 
-    /// Adds what is known of the previous batch to an appender's condition. Fails if an earlier batch was not appended,
-    /// or can no longer become durable.
+    /// Completes an appender's condition, which requires that the log ends with the appender's previous batch. If the
+    /// log is known to have kept that batch, adds the current leader epoch as proof.
+    ///
+    /// Fails if an earlier batch was not appended, or can no longer become durable.
     fn prepare_condition(&self, state: &SendState, condition: AppendCondition) -> Result<AppendCondition> {
         if let Some(error) = self.context.last_failure() {
             return Err(error);
@@ -230,7 +232,9 @@ impl StandaloneSender {
         Ok(state.txn_sequence.insert(TxnSequence { producer, next_sequence }))
     }
 
-    pub(in crate::producer) fn is_in_transaction(&self, producer: ProducerIdentity) -> bool {
+    /// Returns whether [`Self::join_transaction`] has succeeded for the transaction of `producer`. Each transaction has
+    /// an epoch of its own, so `producer` identifies it.
+    pub(in crate::producer) fn has_joined_transaction(&self, producer: ProducerIdentity) -> bool {
         self.send_state.lock().txn_sequence.is_some_and(|current| current.producer == producer)
     }
 
