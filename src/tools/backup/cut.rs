@@ -3,7 +3,8 @@
 //!
 //! A backup ends with three passes over all partitions, each of which copies the batches that were appended since the
 //! previous one. The cut lies between the ends of the first and the second pass. A batch depends only on earlier
-//! writes, so after the third pass, all dependencies of the second are known.
+//! writes, so after the third pass, all dependencies of the second are known. As an exception, a partition in which no
+//! batch of the passes has a dependency keeps its third pass too.
 //!
 //! There are four kinds of dependency:
 //!
@@ -14,9 +15,10 @@
 //! - A coordinator's batch depends on those that any coordinator wrote at an earlier time.
 //! - A commit of offsets or of a transaction depends on all records that were acknowledged before it.
 //!
-//! The files do not show the last kind, but it needs no check. Each pass reads the coordinators' partitions first, so
-//! it finds all records that precede its commits. The cut leaves out a record of the second pass only if that record
-//! follows an excluded batch of a coordinator, and all included commits are older than such a batch.
+//! The files do not show the last kind, but it needs no check. Suppose that the cut includes a commit, and that a
+//! record was acknowledged before that commit. Each pass reads the coordinators' partitions first, so the pass that
+//! copied the commit has copied the record too. The cut leaves out such a record only if the record follows an excluded
+//! batch of a coordinator. The commit would then follow that batch as well, and the third kind would exclude it.
 
 use bytes::Bytes;
 
@@ -108,6 +110,7 @@ impl Dependencies {
         Ok(found)
     }
 
+    /// Returns the number of entries, as a measure of memory. It is 0 only if the batch has no dependencies.
     pub(super) fn count(&self) -> usize {
         let entries = self.stages.len() + self.commits.len() + self.deleted_commits.len();
         entries.max(usize::from(self.written_at.is_some()))
@@ -202,8 +205,9 @@ pub(super) struct Window {
 impl Window {
     /// Returns the point beyond which no cut lies.
     fn latest_end(&self) -> Boundary {
-        // Batches without dependencies need no later pass. They may be records that the application has moved here
-        // during the second pass, and has deleted from another partition before that was read.
+        // Batches without dependencies need no later pass to check them, so the third pass can be included. That
+        // matters if the application moves records here during the second pass, and deletes the originals before their
+        // partition is read. The backup would otherwise have neither.
         if self.batches.is_empty() { self.ends[THIRD_PASS] } else { self.ends[SECOND_PASS] }
     }
 }
@@ -219,7 +223,8 @@ pub(super) fn find_cut(windows: &mut SortedMap<TopicPartition, Window>, clocks: 
     if cut.is_some() || clocks == Clocks::One {
         return cut;
     }
-    // The clocks of two coordinators may differ by more than the passes have taken.
+    // The clocks of two coordinators may differ by more than the passes have taken. Their timestamps can then rule out
+    // every cut, so search again without them.
     for (_, batch) in windows.values_mut().flat_map(|window| &mut window.batches) {
         batch.written_at = None;
     }
@@ -253,7 +258,8 @@ fn search_strictest(windows: &SortedMap<TopicPartition, Window>) -> Option<Cut> 
 
 /// Removes the commits for deleted topics whose names were used again, because they do not depend on the new topic.
 ///
-/// A commit has only its topic's name. However, the log deletes a topic's offsets before it reuses the name.
+/// A commit has only its topic's name. However, the log deletes a topic's offsets before it reuses the name. If a
+/// partition is new, the commits that precede a deletion of its offsets therefore belong to the old topic.
 fn forget_commits_of_replaced_topics(windows: &mut SortedMap<TopicPartition, Window>) {
     let new: SortedSet<_> = windows.iter().filter(|(_, window)| window.is_new).map(|(name, _)| name.clone()).collect();
     for window in windows.values_mut() {

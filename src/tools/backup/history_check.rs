@@ -1,10 +1,14 @@
 //! Checks that an update removes from a backup only what the log has deleted.
 //!
 //! The cluster id does not show this. A log that was created again can have the same one, and a log that was restored
-//! or copied always has. The log must therefore account for the contents of the previous backup:
+//! or copied always has. Each restore starts a new *history*, which can diverge from that of the original log. Suppose
+//! that a log is restored from Monday's backup, and then updates Friday's. The records since Monday would be lost.
 //!
-//! - If another history has made the backup, the log was restored from that backup or from a later one.
-//! - Its metadata is not older, and it has each topic id, or has deleted that topic.
+//! The log must therefore account for the contents of the previous backup:
+//!
+//! - If the backup is from another history, the log was restored from that backup or from a later one.
+//! - The log's metadata is not older than the backup's. The log has each of the backup's topic ids, or has deleted that
+//!   topic.
 //! - Each partition reaches the previous end, in the same leader epoch. A restore starts a leader epoch of its own, so
 //!   this finds a restored log even after compaction has removed the records in which it differs.
 //! - The records that both have are equal. This finds a copy of the log's files, whose leader epochs are the same.
@@ -61,7 +65,8 @@ impl PreviousBackup {
         let is_known = |previous: &PartitionEnd| {
             has_topic(image, previous) || image.recently_deleted().contains(&previous.topic_id)
         };
-        // Any log can have forgotten deletions, so that excuses only a log that knows another topic of this backup.
+        // The metadata remembers only a limited number of deleted topics, so an unknown topic may be a forgotten one.
+        // An unrelated log can reach that limit too, so require that the log knows at least one topic of this backup.
         let may_have_forgotten =
             image.may_have_forgotten_deletions(self.metadata_version) && self.partitions.iter().any(is_known);
         for previous in &self.partitions {
@@ -70,7 +75,10 @@ impl PreviousBackup {
             }
         }
         let point = backup_point(self.metadata_version, self.partitions.iter().map(|partition| partition.offset));
-        let has_diverged = self.restore_epoch != image.first_leader_epoch() && point > image.backup_point();
+        // Each restore chooses another first leader epoch, so that epoch identifies the history.
+        let is_other_history = self.restore_epoch != image.first_leader_epoch();
+        // The image has the point of the backup from which the log was restored.
+        let has_diverged = is_other_history && point > image.backup_point();
         if has_diverged || image.version() < self.metadata_version {
             return Err(other_history(dir, METADATA_DIR));
         }
@@ -92,6 +100,7 @@ impl PreviousBackup {
                         && has_same_epoch(previous, copy)
                         && self.has_same_records(dir, copy)?
                 }
+                // The update would drop the partition, which is harmless only if it never had records.
                 _ => previous.offset == Offset::ZERO,
             };
             if !is_continued {
@@ -125,6 +134,7 @@ impl PreviousBackup {
     }
 }
 
+/// Returns how far a log has come. Within one history, a later backup never has a lower point.
 pub(super) fn backup_point(metadata_version: u64, end_offsets: impl Iterator<Item = Offset>) -> BackupPoint {
     let total = end_offsets.map(|offset| offset.0).fold(0, u64::saturating_add);
     BackupPoint { metadata_version, total_offsets: total.min(Offset::MAX.0) }
@@ -138,7 +148,8 @@ fn has_topic(image: &MetadataImage, previous: &PartitionEnd) -> bool {
     image.topic(&previous.name.topic).is_some_and(|topic| topic.id == previous.topic_id)
 }
 
-/// Returns `true` too if an epoch is unknown, because it was deleted with its records.
+/// Returns whether the last offset of the previous backup has the same leader epoch in `copy`. Also returns `true` if
+/// either epoch is unknown, because it was deleted with its records.
 fn has_same_epoch(previous: &PartitionEnd, copy: &PartitionCopy) -> bool {
     match (previous.last_epoch, copy.epoch_before(previous.offset)) {
         (Some(old), Some(new)) => old == new,
@@ -152,10 +163,12 @@ fn contradicts(
     old: SegmentRecords<'_>,
     new: &mut iter::Peekable<impl Iterator<Item = Result<OwnedRecord>>>,
 ) -> Result<bool> {
+    // Keep reading after a difference, because the rest of `old` may turn out to be damaged.
     let mut differs = false;
     for old_record in old {
         let Ok(old_record) = old_record else { return Ok(false) };
         let is_later = |record: &OwnedRecord| record.offset() > old_record.offset();
+        // Consume the new records up to the old one's offset, and any error. Compaction may have left gaps in both.
         while let Some(new_record) = new.next_if(|next| !next.as_ref().is_ok_and(is_later)) {
             let new_record = new_record?;
             differs |= new_record.offset() == old_record.offset() && new_record != old_record;

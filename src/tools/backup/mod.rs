@@ -78,8 +78,8 @@ pub use options::{BackupOptions, BackupReport};
 const MAX_ATTEMPTS: usize = 100;
 /// The maximum number of dependencies that the three passes may record. Limits their memory to about 200 MiB.
 const MAX_DEPENDENCIES: usize = 1 << 20;
-/// An offset commit can follow the commit of a transaction, and both can follow records. Whatever precedes a batch is
-/// found if it is read later than that batch.
+/// The order in which a pass reads the topics. An offset commit can depend on the commit of a transaction, and both can
+/// depend on records. A dependency is written before the batch that needs it, so the pass finds it by reading it later.
 const READ_ORDER: [TopicKind; 3] = [TopicKind::Offsets, TopicKind::Transactions, TopicKind::Records];
 
 impl Log {
@@ -182,6 +182,7 @@ pub(crate) fn backup(
             trace::warn!(target, error = &error, "the backup failed");
             // Free the space of the staged files. If that fails too, the next backup or restore does it.
             let _ = match error {
+                // The update was refused, so also remove the marker that shows it as interrupted.
                 Error::InvalidLogDir {
                     reason: LogDirProblem::OtherHistory | LogDirProblem::PartialBackup { .. },
                     ..
@@ -247,9 +248,10 @@ impl TopicKind {
 /// The result of one attempt to copy the log.
 enum Attempt {
     Consistent(Box<MetadataImage>, Cut),
-    /// No cut includes all dependencies of its batches.
-    NoCut,
-    /// A partition has lost its old records, possibly after the cut.
+    /// No cut includes all dependencies of its batches, or the cut would give a new topic the committed offsets of a
+    /// deleted one, or a replica may have been out of sync during the passes.
+    Inconsistent,
+    /// A partition has lost all records from before the backup, possibly after the cut.
     OldRecordsDeleted,
 }
 
@@ -257,8 +259,10 @@ enum Attempt {
 struct Snapshot {
     cut: Cut,
     image: sync::Arc<MetadataImage>,
+    /// The number of partitions that still had records from before the backup when pass 2 started.
     copies_with_old_records: usize,
-    /// The cut is consistent only if the backup ends up without these partitions.
+    /// The new partitions to which the cut gives the committed offsets of a deleted topic with the same name. The cut
+    /// is consistent only if the backup ends up without these partitions.
     partitions_with_stale_commits: Vec<TopicPartition>,
 }
 
@@ -317,7 +321,7 @@ impl Backup<'_> {
                 Ok(Attempt::Consistent(image, cut)) => return Ok((*image, cut)),
                 // Each such attempt leaves fewer partitions with old records, so it needs no limit.
                 Ok(Attempt::OldRecordsDeleted) => continue,
-                Ok(Attempt::NoCut) => {}
+                Ok(Attempt::Inconsistent) => {}
                 Err(Error::LogChanged { offset }) => last_offset = offset,
                 Err(error) => return Err(error),
             }
@@ -340,10 +344,11 @@ impl Backup<'_> {
         let image_before_passes = current_image(self.log, self.node)?;
         let snapshot = self.run_passes(image)?;
         let Some(Snapshot { mut cut, image, copies_with_old_records, partitions_with_stale_commits }) = snapshot else {
-            return Ok(Attempt::NoCut);
+            return Ok(Attempt::Inconsistent);
         };
-        if !self.confirm_source(&image_before_passes)? {
-            return Ok(Attempt::NoCut);
+        let is_confirmed = self.confirm_source(&image_before_passes)?;
+        if !is_confirmed {
+            return Ok(Attempt::Inconsistent);
         }
         #[cfg(feature = "tiering")]
         self.update_copies(PartitionCopy::download)?;
@@ -356,7 +361,7 @@ impl Backup<'_> {
             return Ok(Attempt::OldRecordsDeleted);
         }
         if partitions_with_stale_commits.iter().any(|name| self.copies.contains_key(name)) {
-            return Ok(Attempt::NoCut);
+            return Ok(Attempt::Inconsistent);
         }
         cut.retain(|name, _| self.copies.contains_key(name));
         Ok(Attempt::Consistent(Box::new(image), cut))
@@ -383,7 +388,8 @@ impl Backup<'_> {
     /// acknowledged. Returns `false` if they must be repeated.
     fn confirm_source(&mut self, before: &MetadataImage) -> Result<bool> {
         let Some(source_node) = &mut self.source_node else { return Ok(true) };
-        if !source_node.confirm(before)? {
+        let was_in_sync = source_node.confirm(before)?;
+        if !was_in_sync {
             return Ok(false);
         }
         // The node may have created the replica of a recent topic only after the passes.
@@ -413,6 +419,7 @@ impl Backup<'_> {
                     self.wait_for_high_watermarks(kind)?;
                 }
                 let latest = self.select_partitions(PartitionCopy::start_empty)?;
+                // The last of these images decides which topics the backup has. It is read after the commits of pass 2.
                 if pass == SECOND_PASS {
                     image = latest;
                 }
@@ -496,6 +503,7 @@ impl Backup<'_> {
         self.staging.dir.restrict_access(&source.directory())?;
         let mut copy = PartitionCopy::new(source, topic, self.previous.files_of(name), &mut self.staging);
         if has_partition(&self.first_image, topic.id, name.partition) {
+            // The partition is older than the backup. `synchronize` narrows this range to the offsets that it has.
             copy.old_offsets = Offset::ZERO..Offset::MAX;
         }
         Ok(copy)

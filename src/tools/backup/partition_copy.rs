@@ -121,7 +121,7 @@ impl PartitionCopy {
             self.segments.retain(|base, copy| {
                 let is_local = wanted.binary_search_by_key(base, |segment| segment.base_offset).is_ok();
                 let is_evicted = self.omitted.start < copy.end_offset && copy.end_offset <= self.omitted.end;
-                // Keeping the copy of an evicted segment saves its download.
+                // An evicted segment is now only in the object store. Keeping its copy saves a download.
                 is_local || (is_evicted && !staging.options.local_only)
             });
             if !staging.options.local_only {
@@ -168,11 +168,13 @@ impl PartitionCopy {
     /// Returns [`Error::LogChanged`] if the dependencies of the new batches cannot be recorded.
     pub(super) fn run_pass(&mut self, pass: usize, budget: &mut usize, staging: &mut Staging<'_>) -> Result<()> {
         match self.copy_new_batches(budget, staging) {
-            // No included commit follows these batches. Synchronizing could drop records that one does follow.
+            // The backup has no commits from pass 3, so nothing in it depends on the missed batches, and the copy can
+            // end here. Synchronizing would be wrong: it could drop older records on which an included commit depends.
             Err(Error::LogChanged { .. }) if pass == THIRD_PASS && !self.may_have_dependencies() => {}
             // A partition that depends on no other can end later than the rest, so it need not repeat the attempt.
             Err(error @ Error::LogChanged { .. }) if !self.may_have_dependencies() => {
                 self.synchronize(staging)?;
+                // That may have copied the partition's first transactional batch, without recording its dependencies.
                 if self.may_have_dependencies() {
                     return Err(error);
                 }
@@ -184,6 +186,7 @@ impl PartitionCopy {
         Ok(())
     }
 
+    /// Only transactional batches and the batches of coordinators have dependencies.
     fn may_have_dependencies(&self) -> bool {
         self.has_transactions || is_internal(&self.source.name.topic)
     }
@@ -202,6 +205,8 @@ impl PartitionCopy {
             if self.epochs.is_empty() && files.epochs.len() == 1 {
                 self.epochs.clone_from(&files.epochs);
             }
+            // After a new leader epoch, the source may have been truncated. A log start offset beyond the end of the
+            // copy means that records were deleted before they were copied.
             if files.latest_epoch() != self.latest_epoch() || log_start > from {
                 return Err(changed.clone());
             }
@@ -256,7 +261,7 @@ impl PartitionCopy {
         staging.append(&mut copy, bytes)?;
         self.segments.insert(batch.segment, ending_with(copy, batch));
         self.has_transactions |= header.is_transactional();
-        // The tail of a replica includes the batches that were above its high watermark.
+        // `tail` may already include this batch, if an earlier scan found it above the high watermark of a replica.
         if header.next_offset() > self.tail.log_end {
             self.tail.push(header, bytes);
             self.tail.last_batch = Some(*batch);

@@ -40,6 +40,8 @@ impl RemoteCopy<'_, '_> {
         Ok(start)
     }
 
+    /// Returns the base offset of the segment that contains the local log start offset. The segments before it are
+    /// *evicted*: the log has their records only in the store.
     fn first_local_base(&self) -> Offset {
         let last_below = self.segments.range(..=self.remote.offsets.end).next_back();
         last_below.map_or(Offset::ZERO, |(base, _)| *base)
@@ -79,6 +81,7 @@ impl RemoteCopy<'_, '_> {
         Ok(position == copy.len)
     }
 
+    /// Downloads the parts of `offsets` that no segment of the copy covers.
     fn fill_gaps(&mut self, offsets: Range<Offset>) -> Result<()> {
         let mut gaps = Vec::new();
         let mut position = offsets.start;

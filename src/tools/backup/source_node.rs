@@ -47,7 +47,7 @@ pub(super) struct SourceNode<'a> {
     clock: &'a dyn Clock,
     /// `None` if the files do not tell the id.
     id: Option<NodeId>,
-    /// If this is `false`, a finding is an error.
+    /// Whether the backup may be partial. If not, any *gap*, a partition that may lack acknowledged records, fails it.
     allows_gaps: bool,
     /// Whether the node's metadata may be outdated, so that no replica is known to be in sync.
     may_be_outdated: bool,
@@ -116,7 +116,7 @@ impl<'a> SourceNode<'a> {
         // The replica of a topic that has been deleted never catches up.
         let image = current_image(self.log, self.node)?;
         for copy in stalled.into_iter().filter(|copy| image.topic_by_id(copy.topic_id).is_some()) {
-            self.tolerate(Some(&copy.source.name), UNCONFIRMED)?;
+            self.check_gaps_allowed(Some(&copy.source.name), UNCONFIRMED)?;
             self.out_of_sync.insert(copy.source.name.clone());
         }
         Ok(())
@@ -130,6 +130,7 @@ impl<'a> SourceNode<'a> {
         let image = current_image(self.log, self.node)?;
         self.check_replicas(&image)?;
         if self.may_be_outdated {
+            // The backup lists every partition as a gap already, so repeating the passes would gain nothing.
             return Ok(true);
         }
         for (topic, name) in all_partitions(&image) {
@@ -146,23 +147,24 @@ impl<'a> SourceNode<'a> {
 
     /// Records that the node has no files of a partition.
     pub(super) fn note_missing(&mut self, name: TopicPartition) -> Result<()> {
-        self.tolerate(Some(&name), NO_REPLICA)?;
+        self.check_gaps_allowed(Some(&name), NO_REPLICA)?;
         self.missing.insert(name);
         Ok(())
     }
 
-    /// Adds the findings for the partitions of `image` to `gaps`. `is_copied` tells whether the backup has a partition.
+    /// Adds the partitions of `image` that have gaps to `gaps`. `is_copied` tells whether the backup has a partition.
     pub(super) fn add_gaps(&self, image: &MetadataImage, is_copied: impl Fn(&TopicPartition) -> bool, gaps: &mut Gaps) {
         for (_, name) in all_partitions(image) {
-            let has_finding = self.missing.contains(&name) || self.out_of_sync.contains(&name);
-            if has_finding || self.may_be_outdated {
+            let is_known_gap = self.missing.contains(&name) || self.out_of_sync.contains(&name);
+            if is_known_gap || self.may_be_outdated {
                 let list = if is_copied(&name) { &mut gaps.out_of_sync } else { &mut gaps.missing };
                 list.insert(name);
             }
         }
     }
 
-    /// Gives a node in this process the time of one call to catch up, which it needs after a start.
+    /// Waits up to the API timeout until the replicas of a node in this process are in sync, as they may not be just
+    /// after a start. A backup that may be partial does not wait.
     fn wait_until_in_sync(&self) -> Result<()> {
         let Some(node) = self.node.filter(|_| !self.allows_gaps) else { return Ok(()) };
         let is_catching_up = || {
@@ -184,7 +186,7 @@ impl<'a> SourceNode<'a> {
             if !self.may_have_replica(image, topic.id, name.partition) {
                 self.note_missing(name)?;
             } else if !self.is_in_sync(image, topic.id, name.partition) {
-                self.tolerate(Some(&name), OUT_OF_SYNC)?;
+                self.check_gaps_allowed(Some(&name), OUT_OF_SYNC)?;
                 self.out_of_sync.insert(name);
             }
         }
@@ -192,7 +194,7 @@ impl<'a> SourceNode<'a> {
     }
 
     /// Fails for `reason`, unless the backup may be partial.
-    fn tolerate(&self, partition: Option<&TopicPartition>, reason: &'static str) -> Result<()> {
+    fn check_gaps_allowed(&self, partition: Option<&TopicPartition>, reason: &'static str) -> Result<()> {
         if self.allows_gaps {
             return Ok(());
         }
@@ -215,7 +217,7 @@ impl<'a> SourceNode<'a> {
             None => self.check_other_process()?,
         };
         if let Some(reason) = problem {
-            self.tolerate(None, reason)?;
+            self.check_gaps_allowed(None, reason)?;
             self.may_be_outdated = true;
         }
         Ok(())
@@ -228,11 +230,16 @@ impl<'a> SourceNode<'a> {
             let reason = if self.log.was_closed_cleanly()? { CLOSED_EARLY } else { CRASHED };
             return Ok(if self.log.was_closed_with_latest_metadata(id)? { None } else { Some(reason) });
         }
+        // The only voter is itself the controller, so it cannot be cut off from it.
         let is_up_to_date = self.log.voters(id)? == [id] || self.wait_for_confirmations()?;
         Ok(if is_up_to_date { None } else { Some(CUT_OFF) })
     }
 
-    /// Returns whether a voter confirms its metadata log twice, which `confirmations.rs` in `cluster` explains.
+    /// Returns whether the node *confirms* its metadata log twice within the timeout.
+    ///
+    /// A voter keeps asking the controller for the end of the metadata log. When its own log has reached that end, it
+    /// confirms so by changing the modification time of `meta.properties`. The first confirmation may answer a request
+    /// from before this call. The second request follows the first confirmation, so its answer is recent enough.
     fn wait_for_confirmations(&self) -> Result<bool> {
         let path = self.log.source.directory.join(META_PROPERTIES_FILE);
         let read_time = || self.log.source.storage.modified(&path).map_err(|error| Error::io("inspect", &path, error));

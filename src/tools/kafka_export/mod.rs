@@ -241,8 +241,8 @@ impl<'a> Source<'a> {
             let gaps = Gaps::of_backup(log)?;
             return Ok(Self { log, image, kind: SourceKind::Standalone, gaps });
         }
-        // A node that crashed may have lost records. Like one that was cut off, it does not know whether it has left
-        // the ISR.
+        // Require a clean shutdown with the latest metadata. A node that crashed may have lost records, and neither it
+        // nor a node that was cut off knows whether it has left the ISR.
         match properties::read(storage, &directory.join(META_PROPERTIES_FILE))? {
             Some(meta) if image.is_cluster() && log.was_closed_with_latest_metadata(meta.node_id)? => {
                 Ok(Self { log, image, kind: SourceKind::ClusterNode(meta.node_id), gaps: Gaps::default() })
@@ -419,6 +419,7 @@ impl<'a> Export<'a> {
             for (partition, records) in (0..).zip(partitions) {
                 let name = TopicPartition { topic: topic.name.clone(), partition };
                 let (bytes, end) = encode_batches(records.iter().map(to_record), Offset::ZERO, epoch, self.now)?;
+                // Kafka's topic can have more partitions than the log's. Take the permissions from one that exists.
                 let original = TopicPartition::from((topic.name.as_str(), partition % topic.config.partitions));
                 target.create_partition(&name, topic.id, &source.join(original.to_string()))?;
                 target.write_segment(&name, Offset::ZERO, &bytes)?;

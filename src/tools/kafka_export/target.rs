@@ -51,8 +51,8 @@ impl<'a> Target<'a> {
         };
         let meta = properties::read(storage, &properties_path)?.ok_or_else(|| invalid(directory))?;
         let mut snapshot = None;
-        // An older Kafka version can have both files. `SNAPSHOT_FILE` then lists only the voters, so the legacy file is
-        // used.
+        // An older Kafka version can have both files. `SNAPSHOT_FILE` then lists only the voters, which must be
+        // checked too. The legacy file has the metadata records, and is the one that the export extends.
         for path in [directory.join(KAFKA_METADATA_DIR).join(SNAPSHOT_FILE), directory.join(LEGACY_SNAPSHOT_FILE)] {
             if file_exists(storage, &path)?
                 && let Some(found) = Snapshot::read(storage, &path)?

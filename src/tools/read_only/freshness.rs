@@ -88,8 +88,9 @@ fn last_write(log: &StoredLog) -> Result<Timestamp> {
     Ok(latest.unwrap_or_default())
 }
 
-/// Returns the time at which a voter last confirmed that it has the cluster's metadata, which `confirmations.rs` in
-/// `cluster` explains. Returns `None` for the only voter, and for a node that is not a voter.
+/// Returns the time at which a voter last confirmed that it has the cluster's metadata. A voter changes the
+/// modification time of `meta.properties` whenever it finds that its metadata log has caught up with the controller's.
+/// Returns `None` for the only voter, and for a node that is not a voter.
 fn last_contact(log: &StoredLog) -> Result<Option<Timestamp>> {
     let path = log.source.directory.join(META_PROPERTIES_FILE);
     let Some(stored) = properties::read_if_intact(&*log.source.storage, &path)? else { return Ok(None) };

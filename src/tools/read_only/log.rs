@@ -300,8 +300,8 @@ impl ReadOnlyLog {
     ///
     /// If the backup is refused as corrupt, the call removes what it has added. After another error or a crash, a
     /// partial copy cannot be opened as a log. It counts as empty, so the call can be repeated. If the interruption came
-    /// after the last file was copied, the repeated call rejects `target`, which then holds a complete backup. Finish
-    /// with [`LogBuilder::restore_backup_in_place`](crate::LogBuilder::restore_backup_in_place).
+    /// after the last file was copied, the repeated call rejects `directory`, which then holds a complete backup.
+    /// Finish with [`LogBuilder::restore_backup_in_place`](crate::LogBuilder::restore_backup_in_place).
     pub fn restore_backup(&self, directory: impl AsRef<Path>) -> Result<BackupReport> {
         self.restore_backup_with(directory, &BackupOptions::new())
     }

@@ -126,8 +126,9 @@ impl StoredLog {
     /// Returns whether `node`, which owns the directory, was closed cleanly, and had the cluster's latest metadata
     /// then.
     ///
-    /// It had if it has learned of its own shutdown, or if too few voters were left to commit anything without it.
-    /// Otherwise it was cut off, and the others may have removed it from every ISR.
+    /// The metadata was the latest if it records the node's own shutdown, or if the other active voters were no
+    /// majority, and so could commit nothing without the node. Otherwise the node was cut off, and the controller may
+    /// have removed it from every ISR.
     pub(crate) fn was_closed_with_latest_metadata(&self, node: NodeId) -> Result<bool> {
         if !self.was_closed_cleanly()? {
             return Ok(false);

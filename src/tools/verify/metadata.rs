@@ -92,6 +92,8 @@ impl RecoveredMetadata {
         }
 
         let expected_records = offsets.end.0.saturating_sub(offsets.start.0);
+        // Unreadable bytes before a valid batch always count as a loss. At the end of the log, they count only if fewer
+        // records were read than the offsets require.
         let has_lost_records =
             records.unreadable == UnreadableBytes::BeforeValidBatch || (records.values.len() as u64) < expected_records;
         let replayed = match records.entries() {
@@ -308,9 +310,11 @@ impl RecoveredMetadata {
         Some(Problem::new(ProblemKind::Metadata, path, description))
     }
 
-    /// Keeps the reconstructed topics in `events` attached to their tiers, even if their settings were lost.
+    /// Keeps the reconstructed topics in `events` attached to their tiers, even if their settings were lost. A topic's
+    /// *tier* is its set of objects in the bucket. The partition directories also record the tier's id.
     fn restore_tiers(&self, partitions: &[VerifiedPartition], events: &mut Vec<Event>) {
-        /// Exceeds the number of lost changes, so that the catalog does not appear to be newer than the metadata.
+        /// The bucket's list of topics, its *catalog*, has a version that the lost entries may have advanced. Skip more
+        /// versions than can have been lost, so that the catalog does not appear to be newer than the metadata.
         const SKIPPED_VERSIONS: u64 = 1 << 32;
 
         let Some(identity) = self.image.bucket() else { return };

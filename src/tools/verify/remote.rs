@@ -1,8 +1,11 @@
 //! Checks the objects of a tiered log, and that they fit its local files.
 //!
-//! The files are checked first. A running log evicts only what a manifest lists, so the manifests that are read
-//! afterwards must reach the local records. It may also delete objects meanwhile, so an unreadable object counts only
-//! if the current manifest still lists it.
+//! The bucket has one *catalog*, which names the log that owns the bucket and lists its topics. Each partition has a
+//! *manifest*, which lists the objects that hold its records.
+//!
+//! The local files are checked first. A running log removes a segment from its disk only after a manifest lists the
+//! segment's records. A manifest that is read afterwards must therefore reach the first local record. The log may also
+//! delete objects meanwhile, so an unreadable object is a problem only if the current manifest still lists it.
 
 use std::ops::{ControlFlow, Range};
 use std::path::Path;
@@ -136,6 +139,7 @@ impl RemoteVerifier<'_> {
         }
     }
 
+    /// Reports the offsets of `remote_only`, which are no longer on the disk, that lie beyond the end of the manifest.
     fn check_gap(&mut self, prefix: PartitionPrefix, manifest: &Manifest, remote_only: Range<Offset>) -> Result<()> {
         let gap = manifest.end.max(remote_only.start)..remote_only.end;
         if gap.is_empty() {
@@ -158,6 +162,7 @@ impl RemoteVerifier<'_> {
         }
         let name = &partition.summary.partition;
         let is_compacted = image.topic(&name.topic)?.config.partition.cleanup_policy.compacts();
+        // Compaction can rewrite or remove the batch after its upload, so a different checksum would prove nothing.
         let uploaded_checksum = if is_compacted { None } else { manifest.last_batch_checksum };
         let last_offset = Offset(manifest.end.0.checked_sub(1)?);
         let log = Arc::clone(&self.log);
@@ -180,6 +185,7 @@ impl RemoteVerifier<'_> {
         while position < end.min(reader.manifest.end) {
             let (next, result) = match reader.object_at(position) {
                 Ok(object) => (object.end, self.check_object(&mut reader, &object, decode_limit)),
+                // The manifest lists its objects in pages. The object's end is unknown, so skip the rest of its page.
                 Err(error) => {
                     let page = reader.manifest.pages.iter().find(|page| position < page.end);
                     (page.map_or(end, |page| page.end), Err(error))

@@ -64,6 +64,7 @@ pub(crate) fn repair(
 
     let verified = scanner.scan(on_progress)?;
     if scanner.layout == Layout::ClusterNode {
+        // Only mark the corrupt records. The node restores them from the other replicas when it starts.
         for partition in &verified.partitions {
             schedule_replica_repair(&**storage, partition)?;
         }
@@ -165,6 +166,7 @@ impl Plan {
             && !partition.problems.is_empty()
         {
             if partition.problems.iter().all(is_repairable) {
+                // This must come first, because a remaining problem rules out a reconstruction.
                 plan.report.remaining.extend(metadata.check_bucket_known(&partition.path, &verified.partitions));
                 plan.choose_new_metadata(metadata, &mut verified.partitions, layout)?;
             }

@@ -279,14 +279,16 @@ impl<'a> Scanner<'a> {
         partition_metadata::read(self.storage, &path).ok().flatten()
     }
 
-    /// Returns whether a node may have begun to delete a replica, whose topic was deleted or which was moved away.
+    /// Returns whether the node may have begun to delete a replica, because its topic was deleted or the replica was
+    /// moved to another node. Missing files are then no problem.
     fn is_removed_replica(&self, name: &TopicPartition, node_id: Option<NodeId>) -> bool {
         let Some(id) = self.stored_topic_id(name) else { return false };
         let Some(partition) = self.image.partition(id, name.partition) else {
             return self.image.recently_deleted().contains(&id);
         };
         let is_unassigned = node_id.is_some_and(|node| !partition.state.replicas.contains(&node));
-        // The stored metadata may be outdated, but the node removes the checkpoint before the first file.
+        // The stored metadata may be outdated, so it is not enough. The node removes a replica from the checkpoints
+        // before it deletes the first file. A replica that still has a checkpoint must therefore be complete.
         is_unassigned && !self.checkpoints.partitions().any(|other| other == name)
     }
 

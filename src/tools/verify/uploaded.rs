@@ -18,7 +18,10 @@ pub(super) struct UploadedRecords {
 }
 
 impl UploadedRecords {
-    /// Gives each damaged, tiered partition either the bucket, or a problem that prevents its repair.
+    /// Decides for each damaged, tiered partition where its lost records come from.
+    ///
+    /// If the bucket shows how far the partition is uploaded, the repair will download them. Otherwise, a partition
+    /// that may have lost uploaded records gets a problem that prevents its repair, unless `may_discard` is set.
     pub(super) fn prepare_repair(&self, mut verified: VerifiedDirectory, layout: Layout) -> Result<VerifiedDirectory> {
         let image = verified.metadata.as_ref().map(|(_, metadata)| &metadata.image);
         // A cluster node repairs its records from other replicas, and a log that only reads the bucket has no uploads.
