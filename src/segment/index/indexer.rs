@@ -53,8 +53,10 @@ impl Indexer {
     }
 
     fn add_entry(&mut self, position: u64, header: &BatchHeader, offset_index: &OffsetIndex, time_index: &TimeIndex) {
-        offset_index.0.push_if_valid(IndexEntry { offset: header.last_offset(), position });
+        // The time entry comes first. A concurrent reader that sees the new position relies on the time index for all
+        // earlier batches, and would otherwise miss their timestamps.
         self.append_time_entry(time_index);
+        offset_index.0.push_if_valid(IndexEntry { offset: header.last_offset(), position });
         self.last_position = position;
     }
 
@@ -147,4 +149,33 @@ pub(crate) fn index_log(log: &LogFile, validator: &BatchValidator<'_>) -> io::Re
         }
     }
     Ok((builder, readability))
+}
+
+#[cfg(all(test, loom))]
+mod loom_tests {
+    use super::*;
+    use crate::record::builder::{BatchBuilder, Record};
+    use crate::types::Offset;
+
+    #[test]
+    fn loom_time_index_covers_every_indexed_position() {
+        let mut builder = BatchBuilder::new();
+        builder.set_base_offset(Offset(1));
+        builder.push(&Record::new("value").timestamp(Timestamp(7))).unwrap();
+        let header = BatchHeader::parse(builder.encode().unwrap()).unwrap();
+        loom::model(move || {
+            let indexes = Arc::new((OffsetIndex::new(Offset::ZERO), TimeIndex::new(Offset::ZERO)));
+            let shared = Arc::clone(&indexes);
+            let reader = loom::thread::spawn(move || {
+                let (offset_index, time_index) = &*shared;
+                if offset_index.last().is_some() {
+                    assert_eq!(time_index.last().map(|entry| entry.timestamp), Some(Timestamp(7)));
+                }
+            });
+            let (offset_index, time_index) = &*indexes;
+            let is_indexed = Indexer::new(0).add_batch(100, &header, offset_index, time_index);
+            assert!(is_indexed);
+            reader.join().unwrap();
+        });
+    }
 }
