@@ -1,4 +1,14 @@
 //! Reads and writes the objects of a tiered log, and turns failures into errors that name the store and the key.
+//!
+//! The *catalog* is the object that lists the log's topics. Each partition has a *manifest*, which lists its data
+//! objects, and *pages*, which hold the manifest's older entries. A *data object* holds batches, and is downloaded in
+//! *chunks* of consecutive batches.
+//!
+//! Two kinds of errors get special treatment:
+//!
+//! - A *fault* is any answer that contradicts the log, such as a missing object or the manifest of another log. The
+//!   [`FaultObserver`] passes it on to the affected replicas, which then keep their local segments.
+//! - *Damage* is the kind of fault in which one particular object is missing or corrupt.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,7 +29,8 @@ use crate::types::Timestamp;
 use crate::util::metrics;
 
 const MAX_KEYS_PER_DELETE: usize = 1000;
-/// Starts the detail of each error that the store itself has returned.
+/// Starts the detail of each error that the store itself has returned. [`is_damage`] uses it to tell a missing bucket
+/// from a missing object.
 const FAILED_REQUEST: &str = "failed to";
 /// The attempts before an object counts as missing or corrupt. A transfer can end early, and the manifest that listed
 /// the object can be out of date.
@@ -33,7 +44,7 @@ pub(crate) struct Bucket {
     observer: Option<Arc<dyn FaultObserver>>,
 }
 
-/// Hears of every [fault](is_fault) that the users of a [`Bucket`] find.
+/// Is notified of every [fault](is_fault) that the users of a [`Bucket`] find.
 pub(crate) trait FaultObserver: fmt::Debug + Send + Sync {
     /// May write to the disk if `key` is that of a page or a data object.
     fn on_fault(&self, key: &str);
@@ -58,8 +69,10 @@ pub(crate) struct Found<T> {
     pub(crate) version: Option<ObjectVersion>,
 }
 
-/// Returns `true` if an object is missing or corrupt. A missing bucket says nothing about any object: it may be a disk
-/// that is not mounted, or the answer of a wrong server.
+/// Returns `true` if an object is missing or corrupt.
+///
+/// A request fails with `TierProblem::Missing` if the whole bucket is missing. That is not damage, because the objects
+/// may be intact: the store's disk may not be mounted, or the wrong server may have answered.
 pub(crate) fn is_damage(error: &Error) -> bool {
     match error {
         Error::Tier { problem: TierProblem::Missing, detail, .. } => !detail.starts_with(FAILED_REQUEST),
@@ -68,7 +81,8 @@ pub(crate) fn is_damage(error: &Error) -> bool {
     }
 }
 
-/// Repeats a `read` that finds damage, because one faulty transfer must not make anyone give up on an object.
+/// Calls `read` until it finds no damage, up to [`CORRUPT_ATTEMPTS`] times, and returns the last result. A single bad
+/// transfer must not make the caller treat an intact object as lost.
 pub(crate) fn confirm_damage<T>(read: impl Fn() -> Result<T>) -> Result<T> {
     for _ in 1..CORRUPT_ATTEMPTS {
         match read() {
@@ -116,6 +130,7 @@ impl Bucket {
         Self { observer: Some(observer), ..self }
     }
 
+    /// Returns a bucket that does not report its faults to the observer.
     pub(crate) fn unobserved(&self) -> Self {
         Self { observer: None, ..self.clone() }
     }
@@ -156,8 +171,10 @@ impl Bucket {
         self.load(&prefix.manifest_key())
     }
 
-    /// Like [`Self::manifest`], but fails with `if_lost` if the partition has objects and no manifest. An empty one
-    /// in its place would cause their deletion.
+    /// Like [`Self::manifest`], but returns `None` only for a new partition, which has no objects at all.
+    ///
+    /// Fails with `if_lost` if the partition has objects but no manifest. The caller would otherwise start with an
+    /// empty manifest, and the leader would then delete those objects, because that manifest does not list them.
     pub(crate) fn manifest_unless_new(
         &self,
         prefix: PartitionPrefix,
@@ -180,8 +197,10 @@ impl Bucket {
         Ok(object.map(|object| object.version))
     }
 
+    /// Reads the catalog or a manifest for a caller that will replace it if it is damaged.
     pub(crate) fn load_even_if_corrupt<T: Encoded>(&self, key: &str) -> Result<Found<T>> {
-        // This comes first, so that it cannot be the version of an intact object that is written meanwhile.
+        // Read the version before the content. In the other order, another writer could repair the object between the
+        // two reads. The caller would then get the repaired object's version, and overwrite that object as corrupt.
         let version = self.version(key)?;
         match unless_damaged(|| self.load(key))?.flatten() {
             Some(Stored { value, version }) => Ok(Found { value: Some(value), version: Some(version) }),
@@ -220,6 +239,7 @@ impl Bucket {
             return Ok(Replacement::Written(version));
         }
         let current = self.load::<T>(key)?;
+        // The condition still holds, so the store has rejected the write only because of a concurrent one.
         if current.as_ref().map(|current| &current.version) == expected {
             return Err(self.raise(key, TierProblem::Unavailable, "another write is in progress"));
         }
@@ -305,8 +325,8 @@ impl Bucket {
         Ok(outcome)
     }
 
-    /// Returns one page of the keys of a tier or a partition. Leaves out those that no log writes, such as the folders
-    /// of a web console. The page is empty only if no other keys follow.
+    /// Like [`Self::list_any`], but returns only the keys of manifests, pages and data objects. This leaves out, for
+    /// example, the folders that a web console creates. The result is empty only if no further such keys exist.
     pub(crate) fn list(&self, prefix: &str, after: Option<&str>) -> Result<Vec<String>> {
         let mut keys = self.list_any(prefix, after)?;
         while let Some(last) = keys.last().cloned() {
@@ -319,7 +339,7 @@ impl Bucket {
         Ok(keys)
     }
 
-    /// Returns one page of keys, whoever has written them, like [`ObjectStore::list`].
+    /// Returns the first keys after `after`, whoever has written them. The store chooses how many.
     pub(crate) fn list_any(&self, prefix: &str, after: Option<&str>) -> Result<Vec<String>> {
         let keys = self.request("list", prefix, &|| self.store.list(prefix, after))?;
         // Callers delete the keys or continue after the last one, so do not trust them.
@@ -333,13 +353,14 @@ impl Bucket {
     pub(crate) fn list_partition(&self, prefix: PartitionPrefix) -> Result<Vec<String>> {
         let mut keys: Vec<String> = Vec::new();
         loop {
-            let page = self.list(&prefix.to_string(), keys.last().map(String::as_str))?;
-            if page.is_empty() {
+            let next_keys = self.list(&prefix.to_string(), keys.last().map(String::as_str))?;
+            if next_keys.is_empty() {
                 break;
             }
-            keys.extend(page);
+            keys.extend(next_keys);
         }
-        // A client can take a proxy's error page for the end of a listing. The manifest's key is always the last one.
+        // The store's client can mistake a proxy's error response for the end of a listing. The manifest's key sorts
+        // after all others, so a listing that lacks an existing manifest has ended too early.
         let manifest = prefix.manifest_key();
         if keys.last() != Some(&manifest) && self.exists(&manifest)? {
             return Err(self.raise(&manifest, TierProblem::Unavailable, "the listing lacks this object, which exists"));
@@ -418,6 +439,7 @@ impl Bucket {
         })
     }
 
+    /// Calls `attempt`, and repeats it while the store is unavailable, as far as the [`RetryMode`] allows.
     fn request<T>(&self, action: &str, key: &str, attempt: &dyn Fn() -> io::Result<T>) -> Result<T> {
         let mut failures = Failures::new(SystemClock.monotonic());
         loop {

@@ -1,4 +1,7 @@
 //! Reads the batches that a manifest lists, on the calling thread.
+//!
+//! A partition's *manifest* lists its newest data objects directly, and the older ones through *pages*, which are
+//! separate objects. Each data object has an index of its *chunks*, the runs of batches that are downloaded together.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -29,7 +32,7 @@ pub(crate) struct ManifestReader {
 #[derive(Debug)]
 pub(crate) struct VerifiedChunk {
     pub(crate) offsets: Range<Offset>,
-    /// The first batch starts below `offsets` only if the log does.
+    /// If the log starts in the middle of the first batch, that batch starts below `offsets`.
     pub(crate) batches: Vec<(BatchHeader, Bytes)>,
 }
 
@@ -72,6 +75,8 @@ impl ManifestReader {
     /// Returns the size of the batches in the objects that follow `object`.
     pub(crate) fn bytes_after(&mut self, object: &ObjectEntry) -> Result<u64> {
         let mut bytes = 0_u64;
+        // First add the entries that are listed together with `object`, because only a part of its page follows it.
+        // Later pages count in full, so the sizes in the manifest suffice for them.
         let mut counted_end = object.end;
         for entry in self.entries_around(object.id.start)?.iter().filter(|entry| entry.end > object.end) {
             bytes = bytes.saturating_add(entry.bytes);
@@ -125,7 +130,8 @@ impl ManifestReader {
         Ok(chunk)
     }
 
-    /// Downloads the chunk that covers `offset`, and the rest of the object if it is the last one. Returns its end.
+    /// Downloads and verifies the chunk that covers `offset`, and returns the chunk's end offset. With an object's last
+    /// chunk, this also verifies the object's producer snapshot.
     pub(crate) fn verify_chunk_at(&mut self, offset: Offset) -> Result<Offset> {
         let object = self.object_at(offset)?;
         let end = self.chunk_at(offset)?.offsets.end;
@@ -147,6 +153,7 @@ impl ManifestReader {
                 // A listing starts after the given key, so pass one that sorts just before this one.
                 keys = self.bucket.list(&self.prefix.to_string(), key.strip_suffix("data"))?;
             }
+            // A listing can be incomplete, so request the object itself before reporting it as missing.
             if keys.binary_search(&key).is_err() && !self.bucket.exists(&key)? {
                 return Err(self.bucket.missing(&key));
             }

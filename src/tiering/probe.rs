@@ -1,8 +1,8 @@
 //! Checks that a store respects the conditions of writes, on which all fencing relies.
 //!
-//! The probe overwrites one object that has no other use, and never deletes it. Late and concurrent requests therefore
-//! leave no orphan and cannot change the verdict. It also never names a version of a missing object, which some
-//! releases of `MinIO` wrongly accept.
+//! The probe overwrites one object that has no other use, and never deletes it. A delayed request, or the probe of
+//! another node, therefore leaves no additional object behind, and cannot change the result. The probe also never sends
+//! `If-Match` for a missing object, because some releases of `MinIO` wrongly accept such a write.
 
 use bytes::Bytes;
 
@@ -20,8 +20,8 @@ impl Bucket {
     /// Fails unless the store accepts exactly the writes whose conditions hold. Call this only once the prefix is known
     /// not to be another log's.
     ///
-    /// The bucket must repeat failed requests. Some servers close the connection after a rejection, so repeating the
-    /// whole probe would fail in the same way.
+    /// This bucket must be one that repeats failed requests. Some servers close the connection after they reject a
+    /// write, so the next request fails. A caller that repeated the whole probe would fail at that request each time.
     pub(crate) fn probe_conditions(&self, random: u64) -> Result<()> {
         let mut probe = Probe { bucket: self, content: random };
         let mut stored = probe.read()?;
@@ -32,7 +32,8 @@ impl Bucket {
         if stored.is_none() {
             return Err(probe.unsupported("the object was written, but does not exist"));
         }
-        // The log names the versions from both reads and writes.
+        // The log's conditions use versions that reads have returned, and versions that writes have returned. Test one
+        // of each. The second write also makes the version from the first one outdated.
         let outdated = probe.replace(stored)?;
         probe.replace(Some(outdated.clone()))?;
         probe.expect_rejection(&PutCondition::IfVersion(outdated.version))?;
@@ -42,7 +43,8 @@ impl Bucket {
 
 struct Probe<'a> {
     bucket: &'a Bucket,
-    /// A version can be a hash of the content, so no content is written twice.
+    /// Incremented for each replacement. A store's version can be a hash of the content, so writing the same content
+    /// again would make an outdated version current.
     content: u64,
 }
 
@@ -66,6 +68,7 @@ impl Probe<'_> {
                 return Ok(Object::new(bytes, version));
             }
             let current = self.read()?;
+            // If the object is unchanged, the condition held, and the store should have accepted the write.
             if current.as_ref().map(|object| &object.bytes) == expected.as_ref().map(|object| &object.bytes) {
                 wrong_rejections += 1;
             } else {

@@ -89,7 +89,8 @@ pub struct UnreadableObject {
 }
 
 impl UnreadableObject {
-    /// Describes the object whose read has failed with `error`. Returns that error unless the object is its cause.
+    /// Describes the object whose read has failed with `error`. Returns `error` itself unless it says that the object
+    /// is missing or corrupt.
     pub(crate) fn from_error(
         error: Error,
         partition: &TopicPartition,

@@ -1,8 +1,9 @@
 //! Repeats a failed request, so that work of many requests keeps its progress.
 //!
 //! Work that started over after each error would never finish on a store that fails now and then. A request that is
-//! part of such work is therefore repeated where it has failed. It gets [`MIN_ATTEMPTS`] as long as the store is
-//! *working*: the store has answered a request, and no other one has been given up since.
+//! part of such work is therefore repeated where it has failed. The request gets [`MIN_ATTEMPTS`] attempts as long as
+//! the store is *working*. The store counts as working from each successful request until some request has used up its
+//! retries.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,7 +19,8 @@ use crate::util::random::Random;
 pub(crate) const RETRY_TIME: Duration = Duration::from_secs(30);
 /// If one request in seven fails, this many failures in a row happen once in 280 million requests.
 const MIN_ATTEMPTS: u32 = 10;
-/// Limits the attempts at a store that has begun to hang.
+/// A request is given up after this time even if it has had fewer than [`MIN_ATTEMPTS`]. This matters if a working
+/// store begins to hang, so that each attempt lasts until its timeout.
 const MAX_RETRY_TIME: Duration = Duration::from_secs(120);
 /// The limit of a [`StoreBackoff`].
 pub(crate) const MAX_BACKOFF: Duration = Duration::from_secs(5);
@@ -96,6 +98,7 @@ impl Failures {
         Self { started_at, count: 0, waited: Duration::ZERO, backoff: StoreBackoff::default() }
     }
 
+    /// Returns whether the failures so far can still be bad luck with a working store, rather than an outage.
     fn may_be_occasional(&self, now: MonotonicTime) -> bool {
         self.count < MIN_ATTEMPTS && now.since(self.started_at) < MAX_RETRY_TIME
     }
@@ -105,11 +108,13 @@ impl Failures {
     }
 
     fn next_delay(&mut self, kind: io::ErrorKind) -> Duration {
-        // The third timeout exceeds the retry time, however short the store's time limit is.
+        // Count each timeout as half of the retry time. No time is then left after the third timeout, even if the
+        // store's own time limit is much shorter.
         if kind == io::ErrorKind::TimedOut {
             self.waited += RETRY_TIME / 2;
         }
-        // Most failures affect one request, for example because the server has closed an idle connection.
+        // Make the first retry at once. Most failures affect only one attempt, for example because the server has
+        // closed an idle connection.
         if self.count == 1 {
             return Duration::ZERO;
         }

@@ -1,5 +1,8 @@
 //! The catalog: the object `metadata`, from which a restore learns the topics.
 //!
+//! A *tier* is the set of objects that hold one topic's records. Their keys start with the tier id, which is chosen at
+//! random whenever the topic's remote storage is enabled.
+//!
 //! ```text
 //! size  field
 //!   16  log id, which survives a restore
@@ -33,7 +36,7 @@ pub(crate) struct Catalog {
     pub(crate) log_id: TieredLogId,
     /// The number of restores that have taken over the bucket.
     pub(crate) owner_epoch: u64,
-    /// Counts the changes to the topics that this reflects. It never decreases within an owner epoch.
+    /// Counts the changes to the topics that this catalog includes. It never decreases within an owner epoch.
     pub(crate) metadata_version: u64,
     /// A random value for each write, so that no two versions have the same bytes.
     pub(crate) write_id: u64,
@@ -58,7 +61,8 @@ pub(crate) struct CatalogTopic {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DeletedTier {
     pub(crate) id: TierId,
-    /// The time since which every sweep has found no objects.
+    /// The controller repeatedly *sweeps* a deleted tier: it lists the tier's objects, and deletes them. This is the
+    /// time since which every sweep has found none.
     pub(crate) empty_since: Option<Timestamp>,
 }
 

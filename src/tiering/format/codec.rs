@@ -1,7 +1,8 @@
 //! The frame and the fields that all objects share. Integers are big-endian.
 //!
-//! Most fields are encoded as in a Kafka message that is not flexible, so their structs cannot have tagged fields. The
-//! exceptions are flags, checksums, the ranges of an index, and strings, which can exceed Kafka's limit.
+//! Most fields are encoded as in a Kafka message that is not flexible, so their structs cannot have tagged fields.
+//! Flags, checksums and the ranges of an index have their own encoding. So do strings, because they can be longer than
+//! a Kafka message allows.
 
 use bytes::{BufMut, Bytes};
 

@@ -1,6 +1,7 @@
 //! A data object: unchanged batches, followed by their index and by a producer snapshot.
 //!
-//! The batches have no frame. The index has this layout:
+//! The index and the snapshot are each in a *frame*, which adds magic bytes, a checksum and a version. The batches have
+//! no frame. The index has this layout:
 //!
 //! ```text
 //! size  field
@@ -10,8 +11,8 @@
 //!       offset of the marker (8)
 //! ```
 //!
-//! A chunk is a run of batches that are downloaded together. A second frame ends the object. It holds the state of the
-//! producers at the end offset, in the format of a `.snapshot` file.
+//! A *chunk* is a run of batches that are downloaded together. The snapshot holds the state of the producers at the
+//! object's end offset, in the format of a `.snapshot` file.
 
 use std::ops::Range;
 
@@ -29,7 +30,8 @@ use crate::util::field_reader::FieldReader;
 /// The content of a data object that is about to be uploaded.
 #[derive(Debug)]
 pub(crate) struct DataObject {
-    /// The first batch starts below these offsets only if the log does. Compaction can leave gaps anywhere in them.
+    /// If the log starts in the middle of the first batch, that batch starts below these offsets. Compaction can leave
+    /// gaps anywhere in them.
     pub(crate) offsets: Range<Offset>,
     pub(crate) batches: Vec<Bytes>,
     pub(crate) index: ObjectIndex,
@@ -37,7 +39,7 @@ pub(crate) struct DataObject {
 }
 
 impl DataObject {
-    /// Returns the object's manifest entry and its bytes.
+    /// Returns the object's manifest entry and its bytes. The entry's timestamp is `now` if no batch has one.
     pub(crate) fn encode(self, prefix: PartitionPrefix, id: ObjectId, now: Timestamp) -> (ObjectEntry, Vec<Bytes>) {
         let key = prefix.data_key(id);
         let index = self.index.encode(&key);
@@ -73,7 +75,9 @@ pub(crate) struct ScannedObject {
 impl ScannedObject {
     /// Returns `None` unless `bytes` are the intact object `id`.
     pub(crate) fn parse(prefix: PartitionPrefix, id: ObjectId, bytes: &Bytes, now: Timestamp) -> Option<Self> {
-        // The index and the snapshot each have a header of this size, which starts with four magic bytes.
+        // The trailer consists of the index and the snapshot. Only the manifest stores their positions, so skip batches
+        // until the magic bytes of a frame appear. Both frames start with a header that includes the object's key.
+        // Encoding an empty snapshot gives the size of that header, and the magic bytes.
         let empty_frame = ProducerSnapshot(Vec::new()).encode(&prefix.data_key(id));
         let frame_header_len = empty_frame.len();
         let magic = &empty_frame[..4];
@@ -93,7 +97,8 @@ impl ScannedObject {
                 return None;
             }
         }
-        // Encoding the trailer again verifies its checksums and its key.
+        // The headers of both frames were skipped above. To verify their checksums and keys, encode the trailer again,
+        // and compare it with the original.
         let offsets = index.offsets().filter(|offsets| offsets.start == id.start)?;
         let (entry, parts) = DataObject { offsets, batches: Vec::new(), index, producers }.encode(prefix, id, now);
         let is_intact = parts.concat() == trailer && entry.bytes == (bytes.len() - trailer.len()) as u64;
@@ -111,7 +116,7 @@ pub(crate) struct ObjectIndex {
     pub(crate) aborted: Vec<AbortedRange>,
 }
 
-/// Consecutive batches that are downloaded together. It has none if compaction has removed all of its offsets.
+/// Consecutive batches that are downloaded together. A chunk is empty if compaction has removed all of its records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Chunk {
     pub(crate) offsets: Range<Offset>,

@@ -9,7 +9,7 @@ pub(crate) const CATALOG_KEY: &str = "metadata";
 /// The object on which nodes try out conditional writes. Its content has no meaning.
 pub(crate) const PROBE_KEY: &str = "probe";
 
-/// Returns the prefix of all objects of a tier.
+/// Returns the prefix of all objects of a tier, which holds one topic's records.
 pub(crate) fn tier_prefix(tier: TierId) -> String {
     format!("{tier}/")
 }
@@ -70,9 +70,10 @@ stored_struct! {
     pub(crate) struct ObjectId {
         /// The first offset that the object covers.
         pub(crate) start: Offset,
-        /// The claim under which the object was written.
+        /// The manifest's claim number when the object was written. A leader increments that number before it starts
+        /// to upload, so two leaders never use the same id.
         pub(crate) claim: u64,
-        /// Counts the pages and data objects of that claim.
+        /// Counts the pages and data objects that were written with that claim number.
         pub(crate) number: u64,
     }
 }

@@ -1,21 +1,24 @@
 //! The manifest, which lists the data objects of a partition, and the pages that hold its older entries.
 //!
+//! Before a leader uploads, it *claims* the manifest: it stores itself as the writer, and increments the claim number.
+//! Every write of the manifest is conditional on its previous version, so the former leader's next write fails.
+//!
 //! ```text
 //! size  field
 //!    8  owner epoch of the writer
 //!    4  leader epoch of the writer
 //!    8  random id of the writer
-//!    8  claim
+//!    8  claim number
 //!    8  sequence, which counts all changes
 //!    8  log start offset
 //!    8  tiered offset
-//!    1  flags: 1 if the checksum follows, 2 if these committed offsets may be ahead of the uploaded records
+//!    1  flags: 1 if the checksum follows, 2 for `Manifest::may_be_ahead_of_output`
 //!   ..  checksum of the batch that ends at the tiered offset (4)
 //!   ..  list of leader epochs: epoch (4), start offset (8)
 //!   ..  list of pages: id, end offset (8), size of the batches (8), largest timestamp (8)
 //!   ..  list of entries
 //!
-//! id = first offset (8), claim (8), n (8)
+//! id = first offset (8), claim number (8), serial number (8)
 //! entry = id, end offset (8), size of the batches (8), size of the index (4), size of the producer snapshot (4),
 //!         largest timestamp (8)
 //! ```
@@ -47,12 +50,16 @@ pub(crate) struct Manifest {
     /// Counts all changes, so that no two versions have the same bytes.
     pub(crate) sequence: u64,
     pub(crate) log_start: Offset,
-    /// The tiered offset.
+    /// The tiered offset, at which the listed records end.
     pub(crate) end: Offset,
     /// The checksum of the batch that ends at `end`, unless it was not uploaded or compaction had changed it. This
     /// distinguishes two copies of a log that have received different records in the same leader epoch.
     pub(crate) last_batch_checksum: Option<u32>,
-    /// Set if these are committed offsets, and the bucket may lack records that were produced before them.
+    /// Set if this partition stores the offsets of groups, and the bucket may lack records of other partitions that
+    /// were produced before those offsets were committed.
+    ///
+    /// Suppose that an application consumes a record, produces a result, and commits its offset. If only the commit is
+    /// uploaded, a restored log lacks the result, and the group skips the record from which it was computed.
     pub(crate) may_be_ahead_of_output: bool,
     /// The start offset of each leader epoch that starts below `end`, in ascending order.
     pub(crate) epochs: Vec<(LeaderEpoch, Offset)>,
@@ -114,7 +121,7 @@ pub(crate) struct Page {
 }
 
 impl Manifest {
-    /// Returns the version by which `writer` claims this manifest.
+    /// Returns the manifest that `writer` must store to claim this one.
     pub(crate) fn claimed_by(&self, writer: Writer) -> Self {
         Self { writer, claim: self.claim + 1, sequence: self.sequence + 1, ..self.clone() }
     }
@@ -153,6 +160,7 @@ impl Manifest {
         let reaches_both_ends = match (ranges.first(), self.objects.last()) {
             (None, _) => self.log_start == self.end,
             (Some(first), Some(last)) => first.contains(&self.log_start) && last.end == self.end,
+            // The newest entries are never moved to a page, so a manifest with pages also has objects.
             (Some(_), None) => false,
         };
         reaches_both_ends && ranges.is_sorted_by(|previous, next| previous.end == next.start)

@@ -9,6 +9,10 @@
 //!   <offset>-<claim>-<n>.data  batches, their index and a producer snapshot
 //! ```
 //!
+//! A *tier* is the set of objects that hold one topic's records. `<offset>` is the first offset that an object covers.
+//! `<claim>` is a counter that a leader increments in the manifest before it starts to upload, and `<n>` numbers that
+//! leader's objects.
+//!
 //! Apart from the probe, only the catalog and the manifests are ever replaced, and always conditionally.
 //!
 //! Each layout is in a "TAFF" frame of version 2, after the object's own key as a string. A *list* is a count (4)

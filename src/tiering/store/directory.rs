@@ -113,6 +113,7 @@ impl DirectoryStore {
         if_exists(file.read(range))
     }
 
+    /// Creates the staging directory. Once per [`CLEANUP_INTERVAL`], also removes what crashed writers have left.
     fn prepare_to_write(&self) -> io::Result<()> {
         self.check_root()?;
         self.storage.create_directory(&self.path(STAGING_DIRECTORY)?)?;
@@ -254,8 +255,9 @@ impl ObjectStore for DirectoryStore {
             return Ok(bytes.map(|bytes| Object::new(bytes, ObjectVersion::default())));
         }
         let Some(bytes) = self.read(key, 0..u64::MAX)? else { return Ok(None) };
-        // A rename is visible before it is durable, and a log deletes local records once it has read a manifest that
-        // lists them.
+        // Another writer's rename is visible before it is durable, so sync it before returning the object. A log
+        // deletes local records once it has read a manifest that lists them, and a power loss must not undo that
+        // manifest afterwards.
         if let Err(error) = self.sync_parents(key)
             && !is_read_only(&error)
         {
@@ -289,9 +291,11 @@ impl ObjectStore for DirectoryStore {
         }
         let after = after.unwrap_or("");
         let mut keys = Vec::new();
+        // This is a stack for a depth-first walk, with the lowest key on top.
         let mut pending = self.children(prefix)?;
         pending.reverse();
-        // A page ends only at a directory. Otherwise, a large directory would be read again for each of its pages.
+        // Stop only before entering a directory, even if that returns more than `KEYS_PER_LIST` keys. Otherwise, a
+        // large directory would be read again for each further call.
         while let Some(child) = pending.pop() {
             if !child.ends_with('/') {
                 if child.as_str() > after {
@@ -300,6 +304,7 @@ impl ObjectStore for DirectoryStore {
             } else if keys.len() >= KEYS_PER_LIST {
                 break;
             } else if child.as_str() > after || after.starts_with(&child) {
+                // Either all keys in this directory follow `after`, or `after` is inside it.
                 pending.extend(self.children(&child)?.into_iter().rev());
             }
         }

@@ -1,6 +1,7 @@
 //! An object store that catches the panics of the application's store.
 //!
-//! As with the storage, a call that has panicked returns an error, and so does every later change.
+//! A call that panics returns an error instead. After a panic, every write and deletion fails without reaching the
+//! store. Reads and listings still reach it.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -59,6 +59,7 @@ impl Client {
         let len = usize::try_from(response.range.end - response.range.start).unwrap_or(usize::MAX);
         let mut bytes = Vec::with_capacity(len.min(MAX_RESERVED_BYTES));
         let mut body = response.into_stream();
+        // Keep reading at the declared length, to detect a body that is too long.
         while bytes.len() <= len {
             let Some(part) = timeout(self.timeout, body.next()).await? else { break };
             bytes.extend_from_slice(&part?);
@@ -73,7 +74,8 @@ impl Client {
         Ok(bytes.into())
     }
 
-    /// Repeats a throttled write. The log would repeat its whole sequence of writes, and be throttled again.
+    /// Writes an object, and repeats the write if the store throttles it. If this returned the error instead, the log
+    /// would repeat its whole sequence of writes, and be throttled at the same write again.
     pub(super) async fn put(
         self,
         key: String,
@@ -123,18 +125,20 @@ impl Client {
             return Ok(Vec::new());
         };
         let mut keys = BTreeSet::new();
-        // The first keys of a store that does not sort them, such as S3 Express, are known only at the end.
+        // Some stores, such as S3 Express, list keys in no order. The lowest keys can then come last, so read the whole
+        // listing, and keep only the lowest ones.
         let mut is_sorted = true;
         let mut first_key = None;
-        let mut repetitions = 0;
+        let mut first_key_count = 0;
         while keys.len() < KEYS_PER_LIST || !is_sorted {
             let Some(object) = self.across_pages(objects.next()).await? else { break };
             let key = String::from(object?.location);
-            if *first_key.get_or_insert_with(|| key.clone()) == key {
-                repetitions += 1;
+            let first_key = first_key.get_or_insert_with(|| key.clone());
+            if *first_key == key {
+                first_key_count += 1;
             }
-            // An object and a folder can have the same key.
-            if repetitions > 2 {
+            // A key can occur twice, as an object and as a folder. A third time means that the listing starts over.
+            if first_key_count > 2 {
                 return Err(Failure::Other("the listing repeats itself; a proxy may ignore its continuation token"));
             }
             // A web console stores the folder `a/` as an object, which is listed as `a`.
@@ -161,6 +165,7 @@ impl Client {
             if let Poll::Ready(value) = next.as_mut().poll(context) {
                 return Poll::Ready(Ok(value));
             }
+            // If the timer has not expired, something else has woken the task, so the store is still responding.
             if !silence.is_elapsed() {
                 silence.set(sleep(self.timeout));
             }

@@ -88,7 +88,8 @@ pub(super) enum Failure {
 impl Failure {
     pub(super) fn into_error(self) -> io::Error {
         match self {
-            // A request that expects a missing object has handled that case.
+            // `get`, `delete` and a conditional `put` handle `NoObject` themselves. Other requests need no existing
+            // object, so for them "not found" can refer only to the bucket.
             Self::NoObject | Self::NoBucket => io::Error::new(ErrorKind::NotFound, "the bucket does not exist"),
             Self::OtherNotFound(response) => io::Error::other(format!(
                 "{response}; that is not the store's code for a missing key, so it may be from a proxy, or for a wrong \
@@ -214,16 +215,20 @@ impl From<Elapsed> for Failure {
 
 /// Returns whether the same request can succeed later, although nobody changes anything.
 fn is_transient(response: &Response) -> bool {
+    // These are the statuses from 400 to 499, except for 408 (Request Timeout), 425 (Too Early), 429 (Too Many
+    // Requests) and 499 (Client Closed Request).
     let is_refusal = matches!(response.status, Some(400..=407 | 409..=424 | 426..=428 | 430..=498));
     !is_refusal || response.code_contains(TRANSIENT_WORDS) || response.code_contains(CONFLICT_WORDS)
 }
 
+/// Returns whether `response` comes from the service that issues the credentials, rather than from the store.
 fn is_from_credential_source(error: &Error, response: &Response) -> bool {
     if !matches!(error, Error::Generic { .. }) {
         return false;
     }
     let text = text_with_sources(error);
-    // The errors of the store itself have variants of their own for these statuses, except in a bulk deletion.
+    // If the store itself answers with one of these statuses, `object_store` returns a specific variant such as
+    // `NotFound`, except in a bulk deletion. Any other `Generic` error with such a status is thus about credentials.
     let lacks_variant =
         matches!(response.status, Some(401 | 403 | 404)) && !text.to_lowercase().contains("bulk delete");
     lacks_variant || CREDENTIAL_PHRASES.iter().any(|phrase| text.contains(phrase))

@@ -88,7 +88,8 @@ impl CloudStore {
         let mut result = self.wait_for(request(self.client.clone()));
         if matches!(result, Err(Failure::Disconnected)) {
             // A server may close a connection just as the client reuses it, and some do after every failed condition.
-            // The log's own retry would start with that condition again.
+            // Repeat the request here. The log's own retry would first send the failing conditional write again, and
+            // so lose the connection again.
             result = self.wait_for(request(self.client.clone()));
         }
         result.map_err(Failure::into_error)
@@ -115,7 +116,7 @@ fn start_runtime() -> io::Result<Runtime> {
     let threads = cores.min(MAX_THREADS);
     let build =
         || Builder::new_multi_thread().worker_threads(threads).thread_name("taffrail-cloud").enable_all().build();
-    // Another thread may have taken the place of the trial.
+    // Tokio can still panic, because the process may have reached its limit on threads since the trial.
     std::panic::catch_unwind(build).unwrap_or_else(|_| Err(io::ErrorKind::WouldBlock.into()))
 }
 

@@ -122,11 +122,13 @@ fn clean_message(message: &str) -> Option<String> {
 
 /// Returns whether `word` is a URL or a parameter, or has a long run of characters that is not a name in camel case.
 fn may_be_credential(word: &str) -> bool {
+    // A run counts as a name if it has no digits, and at least two thirds of it are lowercase letters.
     let is_name = |run: &str| {
         let lowercase = run.chars().filter(char::is_ascii_lowercase).count();
         !run.contains(|c: char| c.is_ascii_digit()) && lowercase * 3 >= run.len() * 2
     };
-    // Secrets have these characters too. In the name of a resource of AWS, they separate its parts.
+    // These characters occur inside secrets, so they normally do not end a run. They do in an Amazon Resource Name,
+    // which would otherwise look like one long secret.
     let joiners = if word.contains("arn:") { "" } else { "/+-_~" };
     let mut runs = word.split(|c: char| !c.is_ascii_alphanumeric() && !joiners.contains(c));
     word.contains('=') || word.contains("://") || runs.any(|run| run.len() >= MIN_CREDENTIAL_LEN && !is_name(run))
