@@ -43,6 +43,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let options = options_with_progress_bar()?.hard_links(arguments.hard_links).local_only(arguments.local_only);
     let options = options.allow_partial(arguments.partial);
     let report = log.backup_with(&arguments.target, &options).map_err(store::suggest_local_only)?;
+    // This removes the progress bar.
     drop(options);
     out.text(format_args!(
         "backed up {} to {}: copied {} of {}",
@@ -60,7 +61,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Prints what the backup lacks, and `summary` as JSON together with that.
+/// Prints the offsets and partitions that the backup lacks. For JSON, adds them to `summary`, and prints the result.
 pub(crate) fn print_with_gaps(mut summary: Value, report: &BackupReport, out: Output) -> Result<()> {
     let missing: Vec<_> = report.missing_partitions.iter().map(ToString::to_string).collect();
     let out_of_sync: Vec<_> = report.out_of_sync_partitions.iter().map(ToString::to_string).collect();

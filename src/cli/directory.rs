@@ -1,4 +1,7 @@
-//! Opens the log directory that a command names.
+//! Opens the log directory that a command names, and prints the notes that several commands give about a directory.
+//!
+//! Most commands that change a directory first check their arguments against a read-only [`preview`]. They then make
+//! the change in a [`PausedLog`], which is a log whose clock stands still, so that retention deletes nothing meanwhile.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -24,8 +27,8 @@ const DEFAULT_RESERVE_BYTES: u64 = 4 << 20;
 /// The group session timeout of a [`PausedLog`]. It is shorter than the retention check interval, so that advancing the
 /// clock expires members without deleting records.
 const SESSION_TIMEOUT: Duration = Duration::from_millis(100);
-/// The timeout for the upload of a [`PausedLog`], on its own clock. Together with the expiry of members, it too is
-/// shorter than the retention check interval.
+/// The timeout for the upload of a [`PausedLog`], on that log's clock. Even if the clock has also advanced to expire
+/// members, it stays below the retention check interval.
 const PAUSED_UPLOAD_TIMEOUT: Duration = Duration::from_millis(600);
 /// The number of steps in which the clock advances to that timeout.
 const PAUSED_UPLOAD_STEPS: u32 = 600;
@@ -208,8 +211,11 @@ impl PausedLog {
         })
     }
 
-    /// Advances the clock so slowly that [`PAUSED_UPLOAD_TIMEOUT`] takes [`store::UPLOAD_TIMEOUT`] of real time. After
-    /// an error of the store, the clock runs at the normal speed, so the upload gives up after a few retries.
+    /// Advances the clock until the sender of `finished` is dropped, or the upload's timeout has passed.
+    ///
+    /// The clock moves by 1 ms for every 100 ms of real time, so [`PAUSED_UPLOAD_TIMEOUT`] takes
+    /// [`store::UPLOAD_TIMEOUT`]. While the log reports an error of the store, the clock runs at the normal speed, so
+    /// the upload gives up after a few retries.
     fn advance_clock_until(&self, finished: &mpsc::Receiver<()>) {
         let interval = store::UPLOAD_TIMEOUT / PAUSED_UPLOAD_STEPS;
         let mut elapsed = Duration::ZERO;

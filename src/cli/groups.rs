@@ -212,7 +212,8 @@ fn describe_problem(lag: &PartitionLag) -> Option<String> {
 fn reset(arguments: &Arguments, group: &str, target: ResetTarget, out: Output) -> Result<ExitCode> {
     let log = &mut *arguments.location.open(Access::Plan { write: arguments.write })?;
     let selector = arguments.topic.as_ref();
-    // A group that is said to be running, but does not exist, has a mistyped name.
+    // A new group has no committed offsets, so only --topic can select its partitions. With --running, the user expects
+    // the group to exist, so an unknown name is a typing error.
     let may_create = selector.is_some() && !arguments.running;
     let committed: BTreeMap<_, _> = match log.describe_group(group) {
         Ok(found) => {
@@ -274,7 +275,7 @@ fn check_movable(log: &dyn Backend, group: &GroupDescription, may_be_running: bo
 }
 
 fn has_running_members(log: &dyn Backend, group: &GroupDescription) -> bool {
-    log.has_running_members() && !group.members.is_empty()
+    log.are_members_running() && !group.members.is_empty()
 }
 
 /// Returns all partitions of the topics in which a group has committed offsets.
@@ -308,7 +309,8 @@ fn resolve_target(
         }
     };
     let offset = wanted.min(end.0.into()).max(start.0.into());
-    // Other targets are outside only if a writer has moved the bounds, or a transaction is open.
+    // Warn only about a number that the user gave. Any other target is outside the bounds only if a writer has moved
+    // them since the status was read, or if a transaction is open.
     if offset != wanted && target.is_numeric() {
         note(format_args!("warning: offset {wanted} is outside {name} ({start}..{end}), so the reset uses {offset}"));
     }

@@ -78,6 +78,7 @@ fn parent(path: &Path) -> PathBuf {
 }
 
 /// Returns the log, backup, broker directory or unmanaged partition that `path` is a part of, or else `path` itself.
+/// A partition is *unmanaged* if it is not inside a log, a backup or a broker's directory.
 pub(crate) fn root(path: &Path) -> PathBuf {
     let parent = parent(path);
     match (PathKind::of(path), PathKind::of(&parent)) {

@@ -118,7 +118,8 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
             Err(RecvTimeoutError::Disconnected) => break,
         }
         writer.poll(is_idle, &mut outcome);
-        // Take what has already arrived without waiting, so that a slow input is not held back for a full request.
+        // After some lines have arrived, check for more without waiting. If there are none, the writer learns at once
+        // that the input is idle, and sends its records instead of waiting for a full request.
         wait = if is_idle { interrupt::CHECK_INTERVAL } else { Duration::ZERO };
     }
     let finished = writer.finish(&interrupt, &mut outcome);
@@ -215,7 +216,8 @@ fn split(arguments: &Arguments, line: &[u8]) -> Result<InputRecord> {
     Ok(record)
 }
 
-/// Removes the spaces that nobody sees, because they would make it another key. Those of a value are data.
+/// Removes the spaces around a key, because they are easy to overlook and would make it a different key. Values keep
+/// their spaces.
 fn parse_key(text: &str) -> Result<Vec<u8>> {
     let key = text.trim();
     if key.starts_with('"') {

@@ -62,6 +62,7 @@ fn check_separators(text: &str) -> Result<()> {
     for (index, separator) in text.match_indices([',', '.', '\'', '_', ' ', '\u{a0}', '\u{202f}']) {
         let before = text[..index].rsplit(|character| !is_digit(character)).next().unwrap_or_default();
         let after = text[index + separator.len()..].split(|character| !is_digit(character)).next().unwrap_or_default();
+        // A point cannot separate thousands in `1.5` or `0.500`.
         let is_decimal_point = separator == "." && (after.len() != 3 || before == "0");
         if !before.is_empty() && !after.is_empty() && !is_decimal_point {
             return Err(format!(

@@ -71,6 +71,7 @@ impl FromStr for Position {
         } else if !text.starts_with(|first: char| first.is_ascii_digit()) {
             Err("expected earliest, latest, an offset, a time such as 2024-05-01T12:00Z, or an age such as 2h".into())
         } else if text.contains(['-', '/', ':']) || text.matches('.').count() == 2 {
+            // This includes `01/05/2024` and `1.5.2024`, so that their error shows the right form of a date.
             parse_date_time(text).map(Self::Time)
         } else if text.contains(char::is_alphabetic) {
             parse_age(text).map(Self::Time)
@@ -84,7 +85,7 @@ fn parse_timestamp(text: &str) -> Result<Timestamp> {
     check_millis(parse_integer(text)?, "@")
 }
 
-/// Refuses a timestamp that looks like seconds. The message has the right spelling, which starts with `prefix`.
+/// Refuses a timestamp that looks like seconds. The error suggests the value in milliseconds, after `prefix`.
 pub(crate) fn check_millis(millis: i64, prefix: &str) -> Result<Timestamp> {
     if millis.try_into().is_ok_and(|seconds| PLAUSIBLE_SECONDS.contains(&seconds)) {
         let message = format!("a timestamp is in milliseconds, but this looks like seconds; write {prefix}{millis}000");
@@ -120,7 +121,8 @@ fn parse_date_time(text: &str) -> Result<Timestamp> {
     Ok(Timestamp(i64::try_from(local_millis)? - i64::from(offset_seconds) * 1000))
 }
 
-/// Returns the time that `offset` would be as seconds, milliseconds, microseconds or nanoseconds, if that is plausible.
+/// Detects a Unix time that was given as an offset. Returns that time if `offset`, read as seconds, milliseconds,
+/// microseconds or nanoseconds, is within [`PLAUSIBLE_SECONDS`].
 pub(crate) fn as_plausible_time(offset: Offset) -> Option<Timestamp> {
     let mut units_per_second = [1, 1_000, 1_000_000, 1_000_000_000].into_iter();
     let units = units_per_second.find(|units| PLAUSIBLE_SECONDS.contains(&(offset.0 / units)))?;

@@ -1,4 +1,4 @@
-//! The flags that change the settings of a topic.
+//! The flags that change the settings of a topic, and the output of settings.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Reads the text that people save: files, and the standard input.
+//! Reads text from files and the standard input. Accepts UTF-8 and UTF-16, byte order marks, and LF or CRLF.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, ErrorKind, Read};
@@ -8,7 +8,7 @@ use encoding_rs::{Decoder, DecoderResult, UTF_8};
 
 use crate::Result;
 
-/// Joining files leaves their marks at the start of lines.
+/// This can start any line, and not only the first, if the input was concatenated from several files.
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// Returns the text of a file, without the spaces around its lines.
@@ -39,7 +39,8 @@ fn read_with_advice(path: &Path, advice: &str) -> Result<String> {
     Ok(text)
 }
 
-/// Parses an argument that can be any text. A shell's loop over a file with CRLF leaves a carriage return at its end.
+/// Parses an argument that can be any text, and removes trailing carriage returns. An argument gets one if a shell
+/// script reads it from a file with CRLF line endings.
 #[expect(clippy::unnecessary_wraps, reason = "clap needs this signature")]
 pub(crate) fn parse_name(text: &str) -> Result<String> {
     Ok(text.trim_end_matches('\r').to_owned())
@@ -55,7 +56,8 @@ pub(crate) fn trimmed_lines(input: impl BufRead) -> impl Iterator<Item = io::Res
     BufReader::new(Decoded::new(input)).lines().map(|line| Ok(line_content(&line?)?.trim().to_owned()))
 }
 
-/// Returns the content of a decoded line that has no `\n`. Fails with `InvalidData` if text would not have such a line.
+/// Removes byte order marks and trailing carriage returns from a decoded line, which must have no `\n`. Fails with
+/// `InvalidData` if the line contains a NUL or another carriage return.
 pub(crate) fn line_content(line: &str) -> io::Result<&str> {
     let content = line.trim_start_matches(BYTE_ORDER_MARK).trim_end_matches('\r');
     if content.contains('\0') {
@@ -84,6 +86,7 @@ pub(crate) struct Decoded<R> {
     after_text: Remainder,
 }
 
+/// What follows the text that has been decoded so far.
 enum Remainder {
     Unread,
     Invalid,

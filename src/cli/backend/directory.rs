@@ -26,7 +26,8 @@ pub(super) struct Directory<'a> {
     /// `None` if the command is about to create the log.
     log: Option<ReadOnlyLog>,
     readers: BTreeMap<TopicPartition, ReadOnlyPartition>,
-    /// The readers for [`Backend::statuses`], which count the appended bytes. The id distinguishes a recreated topic.
+    /// The readers for [`Backend::statuses`]. They are kept between calls, because each counts the bytes that were
+    /// appended since its first call. The id distinguishes a recreated topic.
     counters: BTreeMap<TopicPartition, (TopicId, ReadOnlyPartition)>,
 }
 
@@ -110,8 +111,8 @@ impl Backend for Directory<'_> {
         self.log.as_ref().is_some_and(ReadOnlyLog::is_cluster_node)
     }
 
-    fn has_running_members(&self) -> bool {
-        // A change needs the lock, which no process with a member can have then.
+    fn are_members_running(&self) -> bool {
+        // A change takes the directory's lock, so no application that could run a member has the log open.
         false
     }
 
@@ -204,7 +205,8 @@ impl Backend for Directory<'_> {
         let partitions = config.get_partitions();
         let paused = PausedLog::open(self.path, self.store)?;
         paused.log.set_topic_config(topic, config)?;
-        // Segments leave the disk only once the log has checked the store. Retention applies even if that fails.
+        // A log that has just opened keeps its uploaded segments on the disk until it has checked the object store, and
+        // an upload makes that check. If it fails, still apply retention, and return the error afterwards.
         let store_check = paused.upload();
         let mut deleted = Vec::new();
         for index in 0..partitions {
@@ -276,7 +278,8 @@ fn preview_or_allow_creation(path: &Path, store: &Store, may_create_log: bool) -
     directory::preview(path, store).map(Some)
 }
 
-/// Says how old the answers from `log` are. A standalone log has all of its records, whether or not it is running.
+/// Prints a note on how old the answers from `log` are. Reading records from a standalone log needs no note, because
+/// its directory has all of them, whether or not the log is running.
 fn note_age(log: &ReadOnlyLog, access: Access) -> Result<()> {
     let freshness = log.freshness()?;
     let is_node = log.is_cluster_node();

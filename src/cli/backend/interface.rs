@@ -84,9 +84,11 @@ pub(crate) struct Details {
     pub(crate) has_all_segments: bool,
 }
 
+/// The part of a partition that is in the object store.
 #[derive(Clone, Copy)]
 pub(crate) struct Tier {
     pub(crate) local_log_start_offset: Offset,
+    /// The offset at which the uploaded records end.
     pub(crate) tiered_offset: Offset,
     pub(crate) size_bytes: Option<u64>,
 }
@@ -105,7 +107,7 @@ pub(crate) struct Reset<'a> {
     pub(crate) group: &'a str,
     pub(crate) selector: PartitionSelector<'a>,
     pub(crate) target: OffsetResetTarget,
-    /// Whether to take the partitions from the group's members.
+    /// Whether to reset the group even if it has members, which then give up their partitions (`--running`).
     pub(crate) is_running: bool,
 }
 
@@ -115,10 +117,12 @@ pub(crate) trait Backend {
     fn title(&self) -> Result<String>;
     /// Returns how far the answers can be behind the log.
     fn staleness(&self) -> Result<Duration>;
-    /// Returns whether committed records can be above the high watermarks, as in the files of a cluster's node.
+    /// Returns whether committed records can be above the reported high watermarks. That is so in the directory of a
+    /// cluster's node, whose stored high watermarks can lag behind the cluster's.
     fn has_outdated_high_watermarks(&self) -> bool;
-    /// Returns whether the members of groups are running, and must be asked for their partitions before a change.
-    fn has_running_members(&self) -> bool;
+    /// Returns whether the members that a group lists are running. If not, a stopped application has left them behind,
+    /// and they do not prevent a change to the group.
+    fn are_members_running(&self) -> bool;
 
     /// Returns all topics, including internal ones, sorted by name.
     fn topics(&mut self) -> Result<Vec<Topic>>;
@@ -195,7 +199,7 @@ pub(crate) trait Backend {
     }
 
     /// Like [`Self::resolve`], for a change that deletes or skips the records before `position`. Refuses a position
-    /// beyond the end, because a slip of the hand would affect every record.
+    /// beyond the end, because such a typing error would delete or skip every record.
     fn resolve_for_change(&mut self, partition: &TopicPartition, position: Position) -> Result<Offset> {
         /// The time can come from the clock of another machine.
         const CLOCK_TOLERANCE_MILLIS: i64 = 60_000;
@@ -222,7 +226,8 @@ pub(crate) trait Backend {
 /// Writes the lines of `produce` to one topic, in order, and adds their results to an [`Outcome`].
 pub(crate) trait Writer {
     fn send(&mut self, line: Line, record: InputRecord, outcome: &mut Outcome);
-    /// Collects the results that are known. If the input `is_idle`, no record may wait for further ones.
+    /// Collects the results that are known. `is_idle` means that no further line has arrived, so the writer must not
+    /// hold records back to fill a request.
     fn poll(&mut self, is_idle: bool, outcome: &mut Outcome);
     /// Waits for all results. An error means that a step after the writes has failed.
     fn finish(self: Box<Self>, interrupt: &Interrupt, outcome: &mut Outcome) -> Result<()>;

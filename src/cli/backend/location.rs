@@ -39,8 +39,9 @@ impl Location {
 
 /// Adapts each command with a [`Location`] to the command line `words`.
 ///
-/// Clap cannot omit a first positional argument that others follow. If the line has `--server`, the directory therefore
-/// stops being positional. Otherwise, the options for a connection are refused.
+/// Clap cannot omit a first positional argument that others follow: in `consume --server 9092 orders`, it would take
+/// `orders` for the directory. If the line has `--server`, the directory therefore becomes a hidden option. Without
+/// `--server`, the options for a connection are refused.
 pub(crate) fn adapt_syntax(command: Command, words: &[OsString]) -> Command {
     let mut options = words.iter().map(|word| word.as_encoded_bytes()).take_while(|word| *word != b"--");
     let has_server = options.any(|word| word == b"--server" || word.starts_with(b"--server="));

@@ -46,7 +46,7 @@ impl Backend for Server<'_> {
         false
     }
 
-    fn has_running_members(&self) -> bool {
+    fn are_members_running(&self) -> bool {
         true
     }
 
@@ -114,7 +114,8 @@ impl Backend for Server<'_> {
                 Err(error) => error,
             };
             match error.downcast_ref() {
-                // A first read starts wherever the log starts by then.
+                // Without a stored position, the read starts at the log start offset, which this error reveals.
+                // Retention can advance that offset again before the next attempt, hence the loop.
                 Some(&Error::OffsetOutOfRange { log_start_offset, .. })
                     if stored.is_none() && log_start_offset > position.offset =>
                 {
@@ -162,7 +163,7 @@ impl Backend for Server<'_> {
         report: &mut dyn FnMut(&TopicPartition, u64),
     ) -> Result<()> {
         for (partition, start) in new_starts {
-            // The size of the partition would not show what is freed, because producers keep writing.
+            // Compare the lists of segments. The change in the partition's size would include concurrent appends.
             let before = self.segments(partition)?;
             self.session.change(|client| client.delete_records(partition, *start))?;
             let first_kept = self.segments(partition)?.first().map_or(*start, |segment| segment.base_offset);

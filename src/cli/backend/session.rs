@@ -42,11 +42,13 @@ impl<'a> Session<'a> {
     /// Sends a request that changes nothing. If the server has closed the connection, repeats it on a new one.
     pub(super) fn query<T>(&mut self, request: impl Fn(&mut Client) -> Result<T, AdminError>) -> Result<T> {
         let mut attempt = self.send(&request);
+        // A server that has responded before may just have closed an idle connection.
         if self.responded_at.is_some() && matches!(attempt, Attempt::Closed(_)) {
             attempt = self.send(&request);
         }
         match attempt {
             Attempt::Finished(result) => result,
+            // The server has closed the connection at the first request, but answers one that every release knows.
             Attempt::Closed(_) if self.responded_at.is_none() && self.knows_older_requests() => {
                 Err(format!("{} runs an earlier release, which lacks this command; upgrade it", self.address).into())
             }
@@ -57,6 +59,7 @@ impl<'a> Session<'a> {
     /// Sends a change, at most once. Fails with [`OutcomeUnknown`] if the response is lost, or reports a timeout.
     pub(super) fn change<T>(&mut self, request: impl FnOnce(&mut Client) -> Result<T, AdminError>) -> Result<T> {
         if self.responded_at.is_none_or(|time| time.elapsed() > MAX_UNTESTED_IDLE_TIME) {
+            // A change cannot be repeated, so let a harmless query replace the connection if it is closed.
             self.query(Client::topics)?;
         }
         let mut has_timed_out = false;
@@ -108,7 +111,8 @@ enum Attempt<T> {
     Unanswered(String),
 }
 
-/// Converts a server's refusal to the error that a directory would give, as far as its advice applies.
+/// Converts a server's refusal to an error. Returns the library's own error if the advice that the command prints for
+/// it also applies to a server, and otherwise only the server's message.
 pub(super) fn rejection(error: AdminError) -> BoxedError {
     let AdminError::Rejected { code, message, cause, .. } = error else { return error.into() };
     match cause.map(|cause| *cause) {

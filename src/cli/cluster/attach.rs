@@ -1,4 +1,4 @@
-//! `taffrail cluster attach`: makes a damaged or empty object store fit a running cluster.
+//! `taffrail cluster attach`: repairs a running cluster's object store, or continues in an empty one.
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -8,7 +8,7 @@ use crate::Result;
 use crate::output::{Output, exit_code, note};
 use crate::recovery::attach::{Options, print_losses};
 
-/// Asks each leader's node in turn.
+/// Sends the request to each node that leads a partition, because a node repairs only the partitions that it leads.
 pub(super) fn run(mut connection: Connection<'_>, options: &Options, out: Output) -> Result<ExitCode> {
     let status = connection.status()?;
     let mut leaders = BTreeSet::new();
@@ -20,6 +20,7 @@ pub(super) fn run(mut connection: Connection<'_>, options: &Options, out: Output
             is_complete = false;
         }
     }
+    // Even without any leader, one node must run the request, which also repairs the store's list of topics.
     if leaders.is_empty() {
         leaders.insert(status.node);
     }

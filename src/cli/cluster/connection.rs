@@ -202,7 +202,8 @@ impl Connection<'_> {
         if node == status.node {
             return self.arguments.connect_to(&self.address);
         }
-        // If the cluster started from copies of another one's directories, this address leads to the original.
+        // Do not use the address of a fenced node. If this cluster was started from copies of another cluster's
+        // directories, a node that has not started yet still has its old address, which leads to the other cluster.
         let nodes = &topology::cluster(status)?.nodes;
         if nodes.iter().any(|other| other.id == node && !other.is_active) {
             return Err(format!("node {node} is fenced; start it, or pass its address as --server").into());

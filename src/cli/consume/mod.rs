@@ -110,11 +110,13 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         follow(log, ends, &mut printer)?;
         return Ok(ExitCode::SUCCESS);
     }
+    // The directory of a cluster's node can have committed records above its stored high watermark. They are not
+    // printed, so warn about them, unless -n or --until has limited the output anyway.
     let mut unconfirmed = BTreeMap::new();
     for (name, end) in ends {
         let invisible = print_to_end(log, &name, end, &mut printer)?;
-        let is_wanted = printer.remaining > 0 && arguments.until.is_none();
-        if log.has_outdated_high_watermarks() && is_wanted && !invisible.is_empty() {
+        let wants_all_records = printer.remaining > 0 && arguments.until.is_none();
+        if log.has_outdated_high_watermarks() && wants_all_records && !invisible.is_empty() {
             unconfirmed.insert(name, invisible);
         }
     }
@@ -152,7 +154,8 @@ fn add_partitions(log: &mut dyn Backend, arguments: &Arguments, from: Position, 
     Ok(())
 }
 
-/// Seeks to the last `count` records, and fixes the `ends`, so that a writer cannot add to that number.
+/// Seeks to the last `count` records. Also limits `ends` to the current ends of the partitions, so that records that
+/// are appended later do not exceed `count`.
 fn seek_to_last(log: &mut dyn Backend, ends: &mut Ends, filter: Filter<'_>, count: usize) -> Result<()> {
     let mut ranges = BTreeMap::new();
     for (partition, until) in ends {
@@ -168,7 +171,8 @@ fn seek_to_last(log: &mut dyn Backend, ends: &mut Ends, filter: Filter<'_>, coun
     Ok(())
 }
 
-/// Returns the offsets that were above the high watermark, and that were therefore not printed.
+/// Prints a partition up to `until` or its current end. Returns the offsets that were not printed because they were
+/// above the high watermark.
 fn print_to_end(
     log: &mut dyn Backend,
     partition: &TopicPartition,
@@ -184,12 +188,13 @@ fn print_to_end(
         has_skipped_offsets |= progress == Progress::SkippedOffsets;
         let position = log.position(partition).unwrap_or_default();
         if position >= end && has_skipped_offsets && until.is_none() {
-            // A running log may have compacted those offsets since the start. The records that replace them are in the
-            // sealed segments.
+            // A running log may have compacted the skipped offsets since this function read the status. Suppose that
+            // `end` is 100, and that compaction has removed offset 40 in favour of offset 120, which has the same key.
+            // Stopping at 100 would omit that key. Compaction does not use the active segment, so read up to its start.
             end = log.segments(partition)?.last().map_or(end, |active| active.base_offset);
             has_skipped_offsets = false;
         }
-        if progress == Progress::None || position >= end {
+        if progress == Progress::Unchanged || position >= end {
             return Ok(position.max(status.high_watermark)..status.log_end_offset);
         }
     }
@@ -203,8 +208,8 @@ fn follow(log: &mut dyn Backend, mut partitions: Ends, printer: &mut Printer<'_>
         let refresh_at = Instant::now() + METADATA_INTERVAL;
         while printer.remaining > 0 && Instant::now() < refresh_at {
             let mut is_idle = true;
-            for partition in with_news(log, &topics, &partitions, printer.filter.isolation)? {
-                is_idle &= printer.print_next(log, &partition, None)? == Progress::None;
+            for partition in partitions_to_read(log, &topics, &partitions, printer.filter.isolation)? {
+                is_idle &= printer.print_next(log, &partition, None)? == Progress::Unchanged;
             }
             if is_idle {
                 std::thread::sleep(POLL_INTERVAL);
@@ -216,30 +221,30 @@ fn follow(log: &mut dyn Backend, mut partitions: Ends, printer: &mut Printer<'_>
 }
 
 /// Returns those `partitions` that are not known to be at their end. This needs only one request for each topic.
-fn with_news(
+fn partitions_to_read(
     log: &mut dyn Backend,
     topics: &[Topic],
     partitions: &Ends,
     isolation: IsolationLevel,
 ) -> Result<Vec<TopicPartition>> {
-    let mut changed = Vec::new();
+    let mut to_read = Vec::new();
     for topic in topics {
         for (&index, status) in topic.partitions.iter().zip(log.statuses(topic)?) {
             let partition = TopicPartition::from((&topic.name, index));
-            // After an error, the read waits for a leader, or reports the problem.
+            // If the status is an error, read the partition anyway. The read waits for a leader, or reports the error.
             let is_at_end = status.is_ok_and(|status| log.position(&partition) == Some(status.visible_end(isolation)));
             if partitions.contains_key(&partition) && !is_at_end {
-                changed.push(partition);
+                to_read.push(partition);
             }
         }
     }
-    Ok(changed)
+    Ok(to_read)
 }
 
 /// How one read has moved a reader's position.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Progress {
-    None,
+    Unchanged,
     Advanced,
     /// The read has passed offsets whose records were removed.
     SkippedOffsets,
@@ -263,7 +268,7 @@ impl Printer<'_> {
         until: Option<Offset>,
     ) -> Result<Progress> {
         if self.remaining == 0 {
-            return Ok(Progress::None);
+            return Ok(Progress::Unchanged);
         }
         let filter = self.filter;
         let position = log.position(partition);
@@ -276,7 +281,7 @@ impl Printer<'_> {
         }
         self.stdout.flush()?;
         if log.position(partition) == position {
-            return Ok(Progress::None);
+            return Ok(Progress::Unchanged);
         }
         let start = position.unwrap_or(fetched.log_start_offset());
         let stored_records: u64 = fetched.batches().iter().map(|batch| u64::from(batch.header().record_count())).sum();

@@ -1,7 +1,8 @@
 //! Finds where the last records of some partitions start.
 //!
-//! Offsets cannot tell, because some belong to transaction markers, aborted records, or records that compaction has
-//! removed. This module therefore reads each partition backwards, in windows that double in size.
+//! Subtracting a count from the end offset does not work, because some offsets belong to transaction markers, aborted
+//! records, or records that compaction has removed. This module therefore reads each partition backwards, in windows
+//! that double in size.
 
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use std::ops::Range;
@@ -50,6 +51,7 @@ pub(super) fn find_starts(
             candidates.push((timestamp, partition, tail));
         }
     }
+    // Merge the tails backwards. Each step takes the latest remaining record, and moves its partition's start to it.
     for _ in 0..count {
         let Some((_, partition, mut tail)) = candidates.pop() else { break };
         if let Some((offset, _)) = tail.pop_back() {

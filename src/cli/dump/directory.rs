@@ -7,8 +7,8 @@
 //! - `flags.taffrail` holds state that cannot be derived from the records.
 //! - `tier-<id>-<log start offset>-<tiered offset>-*.taffrail` is empty, and exists if the partition is tiered.
 //!
-//! The offset checkpoints and `.kafka_cleanshutdown` are usually in the parent directory. An unmanaged partition has
-//! them in its own directory.
+//! The offset checkpoints and `.kafka_cleanshutdown` are usually in the parent directory. An *unmanaged* partition,
+//! which an application opens by itself instead of through a `Log`, has them in its own directory.
 
 use std::fs;
 use std::io::Read as _;

@@ -60,7 +60,8 @@ impl Output {
         Ok(())
     }
 
-    /// Like [`Self::rows`], and adds the age of the answer to each JSON object. For text, a note has given it.
+    /// Like [`Self::rows`], and adds the age of the answer to each JSON object. A table omits the age, because
+    /// opening the log has already printed a note about it.
     pub(crate) fn rows_with_staleness(self, mut rows: Vec<Row>, staleness: Duration) -> io::Result<()> {
         if self.json {
             for row in &mut rows {

@@ -1,4 +1,4 @@
-//! `taffrail attach`: makes a damaged or empty object store fit a closed log.
+//! `taffrail attach`: repairs a closed log's object store, or continues in an empty one.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -57,7 +57,8 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     print_losses("the log", &report, out)?;
     paused.log.close()?;
     if options.write {
-        // Upload from a new instance, because the errors from before the change would shorten the timeout.
+        // Closing a `PausedLog` uploads. Open a new one for that, because the first may still have reported the store's
+        // errors from before the repair, and a `PausedLog` with such errors gives up its upload early.
         PausedLog::open(dir, store)?.close()?;
     }
     options.print_outcome(out)?;

@@ -80,20 +80,9 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         let report = copy(source, dir)?;
         (PausedLog::open(dir, &arguments.store)?, report)
     } else {
-        let report = match Log::open_read_only(dir) {
-            Ok(log) => {
-                check_is_backup(&log, dir)?;
-                log.backup_report()
-            }
-            // The backup is complete, but some files are not in place yet. Restoring it moves them.
-            Err(error @ Error::InvalidLogDir { reason: LogDirProblem::PendingBackup, .. }) => Err(error),
-            Err(error) => return Err(error.into()),
-        };
-        if report.is_err() {
-            note("warning: cannot tell whether this backup is partial, because it is unfinished or corrupt");
-        }
+        let report = read_backup_report(dir)?;
         let paused = PausedLog::open_with(dir, &arguments.store, LogBuilder::restore_backup_in_place)?;
-        (paused, report.ok().flatten().unwrap_or_default())
+        (paused, report)
     };
     let topics = paused.log.list_topics()?;
     let corrupt: Vec<_> = paused.log.recovery_problems().iter().map(|(name, _)| name.to_string()).collect();
@@ -105,6 +94,24 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     }
     let is_whole = report.missing_partitions.is_empty() && report.out_of_sync_partitions.is_empty();
     Ok(exit_code(corrupt.is_empty() && is_whole))
+}
+
+/// Returns what the backup in `dir` lacks, and fails if `dir` is not a backup. If the backup's report is unreadable,
+/// warns and returns an empty one, because `--in-place` must also restore a corrupt backup.
+fn read_backup_report(dir: &Path) -> Result<BackupReport> {
+    let report = match Log::open_read_only(dir) {
+        Ok(log) => {
+            check_is_backup(&log, dir)?;
+            log.backup_report()
+        }
+        // The backup is complete, but some files are not in place yet. Restoring it moves them.
+        Err(error @ Error::InvalidLogDir { reason: LogDirProblem::PendingBackup, .. }) => Err(error),
+        Err(error) => return Err(error.into()),
+    };
+    if report.is_err() {
+        note("warning: cannot tell whether this backup is partial, because it is unfinished or corrupt");
+    }
+    Ok(report.ok().flatten().unwrap_or_default())
 }
 
 fn restore_from_store(arguments: &Arguments, out: Output) -> Result<ExitCode> {
@@ -128,7 +135,8 @@ fn restore_from_store(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Checks the target, and makes all the downloads of a takeover into a temporary directory.
+/// The dry run of `--take-over`. Checks that the target is usable, and then restores into a temporary directory,
+/// without writing to the store.
 fn rehearse_takeover(arguments: &Arguments) -> Result<(Vec<String>, RestoreReport)> {
     let dir = &arguments.dir;
     if dir.exists() && !dir.join(RESTORE_MARKER_FILE).exists() {

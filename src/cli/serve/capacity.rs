@@ -3,7 +3,7 @@
 use std::num::NonZeroUsize;
 
 const DEFAULT_CONNECTIONS: usize = 16_384;
-/// The log keeps half of the file descriptors, or this many if that is less and the clients need the rest.
+/// The file descriptors that the clients cannot take from the log, or half of the limit if that is less.
 const GUARANTEED_LOG_FILES: usize = 8192;
 const MAX_LOG_FILES: usize = 16_384;
 
@@ -15,6 +15,10 @@ pub(super) struct Capacity {
 
 impl Capacity {
     /// Raises the limit on open files as far as possible, and allows up to `max_connections` clients within it.
+    ///
+    /// The log's guaranteed files and a reserve are set aside first. The clients get the rest, and the log gets what
+    /// they do not need, up to half of the limit. For example, a limit of 1,024 gives 512 files to the log, 170 to the
+    /// reserve, and 342 to the clients.
     pub(super) fn acquire(max_connections: Option<NonZeroUsize>) -> Self {
         let limit = raise_open_file_limit();
         let outside_log = limit - GUARANTEED_LOG_FILES.min(limit / 2);

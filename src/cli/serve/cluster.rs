@@ -143,13 +143,14 @@ impl ClusterArguments {
         };
         let peers = self.peers.iter().map(|(id, address)| (*id, address.as_str()));
         let mut builder = TcpTransport::builder(id).peers(peers);
-        if is_reachable(address) {
+        if can_be_advertised(address) {
             builder = builder.advertise(address);
         }
         for ids in &self.allow_nodes {
             builder = builder.allow_nodes(ids.clone());
         }
-        // Without TLS, anyone who reaches the port can act as a listed node anyway.
+        // Without TLS, allow all node ids by default. A list would protect nothing, because anyone who reaches the port
+        // can claim the id of a listed node.
         if self.allow_nodes.is_empty() && self.peer_tls.is_none() {
             builder = builder.allow_nodes(NodeId(0)..=NodeId(u32::MAX));
         }
@@ -219,8 +220,10 @@ fn wait_for_nodes(log: &Log, node_count: usize, transport: &TcpTransport, interr
     Ok(())
 }
 
-/// Returns `true` if this node is active in a cluster that has topics, or has had `node_count` nodes. That happens if
-/// `--format` is given for a replaced disk. The node must serve then, because it can become a leader.
+/// Returns `true` if this node is active in a cluster that is not new: it has topics, or has had `node_count` nodes.
+///
+/// A node that starts with `--format` on a replaced disk expects a new cluster, and waits for all peers. If it joins an
+/// existing cluster instead, it can become a leader, so it must serve clients even while some peers are down.
 fn has_joined_existing_cluster(log: &Log, node_count: usize) -> Result<bool> {
     let cluster = log.cluster()?;
     if cluster.wait_for_nodes(1, Duration::ZERO).is_err() {
@@ -264,7 +267,7 @@ fn bind_with_tls(
 }
 
 /// Returns `false` for an address such as `0.0.0.0:7400`, which does not tell other nodes where to connect.
-fn is_reachable(address: &str) -> bool {
+fn can_be_advertised(address: &str) -> bool {
     match address.parse::<SocketAddr>() {
         Ok(address) => !address.ip().is_unspecified() && address.port() != 0,
         Err(_) => true,

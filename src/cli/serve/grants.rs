@@ -10,7 +10,8 @@ use taffrail::wire::{Access, Authorizer, Operation, Resource, Users};
 use crate::Result;
 use crate::arguments::text::{entries, read_text};
 
-/// These have the state of all groups and transactions, so no prefix matches them.
+/// These topics have the state of all groups and transactions. A grant must therefore name them exactly, and a prefix
+/// such as `*` does not cover them.
 const INTERNAL_TOPICS: [&str; 2] = ["__consumer_offsets", "__transaction_state"];
 
 const EXPECTED_FIELDS: &str = "expected RIGHTS KIND NAME USER";

@@ -55,6 +55,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     if out.json {
         out.json(&to_json(plan, *write))?;
     } else if plan.node != voter {
+        // The new cluster uses the metadata of the first survivor, so only that node can list the partitions.
         let RecoveryPlan { node, seen_metadata_version, .. } = plan;
         out.text(format_args!("node {node} has seen metadata up to version {seen_metadata_version}"))?;
         out.text(format_args!(

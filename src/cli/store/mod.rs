@@ -1,4 +1,4 @@
-//! The flag `--store`, and the output that the commands with this flag share.
+//! The flag `--store`, the upload of a command's changes, and the output that the commands with this flag share.
 
 mod url;
 
@@ -22,7 +22,7 @@ use crate::path_kind::quote;
 
 /// The time that a command waits for its changes to be uploaded.
 pub(crate) const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
-/// The time that it still waits after Ctrl-C, which is a normal way to end the input.
+/// The time that `produce` still waits for the upload after Ctrl-C, which is a normal way to end its input.
 const INTERRUPTED_UPLOAD_TIMEOUT: Duration = Duration::from_secs(2);
 const UPLOAD_POSTPONED: &str = "the change is saved, but is uploaded only when the log runs again";
 

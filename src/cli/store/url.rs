@@ -19,10 +19,11 @@ const INVALID_URL: &str = "the store's URL is invalid; use s3://BUCKET/PREFIX, g
     az://CONTAINER/PREFIX, file:///PATH or the path of a directory";
 const CREDENTIALS_IN_URL: &str = "the store's URL must not have a user, a password or a query; pass credentials in \
     the provider's environment variables";
-/// `CloudStore` has its own time limits, which depend on the size of a request.
+/// This is practically unlimited, because `CloudStore` has its own time limits, which depend on the size of a request.
 const CLIENT_TIMEOUT: &str = "1day";
-/// All requests wait while one of them refreshes the credentials. A store has only one timeout, so the credentials come
-/// from a second store that has this one.
+/// All requests wait while one of them refreshes the credentials, so a refresh needs a short timeout. A client of
+/// `object_store` has only one timeout for both. Each `open_*` function therefore builds a second client with this
+/// timeout, and uses it only as the source of the credentials.
 const CREDENTIALS_TIMEOUT: &str = "5s";
 
 /// Opens `s3://`, `gs://`, `az://`, `file://` or a plain path. Sends no request.

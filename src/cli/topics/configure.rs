@@ -97,11 +97,11 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
 /// What a retention would delete.
 #[derive(Default)]
 struct Estimate {
-    /// The offsets that are beyond its limits.
+    /// The offsets that are beyond the limit on age or size.
     deletions: Deletions,
-    /// How many of those stay for now, because they share a segment with newer records.
+    /// How many of those records stay for now, because they share a segment with newer records.
     waiting_records: u64,
-    /// The size of the others.
+    /// The size of the local segments that can be deleted now.
     bytes: u64,
 }
 
@@ -128,6 +128,7 @@ fn estimate_retention(log: &mut dyn Backend, topic: &Topic, config: &TopicConfig
         let local_start = segments.first().map_or(status.log_start_offset, |first| first.base_offset);
         let mut new_start = status.log_start_offset;
         let has_remote_only_records = status.log_start_offset < local_start;
+        // The records below `local_start` have no local segments, so estimate their deletion from the uploaded size.
         if has_remote_only_records {
             let tier = details.get(index as usize).and_then(|details| details.as_ref().ok()?.tier);
             let first_kept = first_remote_offset_kept(tier, &status, config).unwrap_or(local_start);
@@ -138,6 +139,7 @@ fn estimate_retention(log: &mut dyn Backend, topic: &Topic, config: &TopicConfig
             // Records are at least as old as the last write to their segment, whatever their timestamps.
             let is_unchanged_for = |age| segment.modified.is_some_and(|time| time_since(time) >= age);
             let is_expired = segment.end_offset <= first_unexpired || retention.get_age().is_some_and(is_unchanged_for);
+            // As in Kafka, a segment is deleted only if the partition still has at least the limit without it.
             let is_beyond_size_limit = retention.get_bytes().is_some_and(|limit| remaining_bytes >= limit);
             if !is_expired && !is_beyond_size_limit {
                 break;
@@ -153,7 +155,9 @@ fn estimate_retention(log: &mut dyn Backend, topic: &Topic, config: &TopicConfig
 }
 
 /// Estimates where the size limit of `config` would make a tiered partition start, as if all records had one size.
-/// Returns `None` if it could delete all remote records.
+///
+/// Returns zero if there is no size limit. Returns `None` if the change could delete all records that are only in the
+/// store, either because it disables remote storage or because their size is unknown.
 fn first_remote_offset_kept(tier: Option<Tier>, status: &Status, config: &TopicConfig) -> Option<Offset> {
     if !config.get_remote_storage() {
         return None;

@@ -42,10 +42,10 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let topics = log.topics()?;
     let is_tiered = topics.iter().any(Topic::is_tiered);
     for topic in topics.iter().filter(|topic| arguments.internal || !topic.is_internal) {
-        match statuses(log, topic) {
-            Ok(statuses) => {
-                is_complete &= statuses.iter().all(|status| status.has_all_segments);
-                rows.push(topic_row(topic, &statuses, is_tiered));
+        match read_details(log, topic) {
+            Ok(partitions) => {
+                is_complete &= partitions.iter().all(|details| details.has_all_segments);
+                rows.push(topic_row(topic, &partitions, is_tiered));
             }
             Err(error) => {
                 note(format_args!("error: topic {}: {}", topic.name, describe_error(&*error)));
@@ -61,22 +61,22 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
 }
 
 /// Returns the details of each partition, and reports those with missing segments.
-fn statuses(log: &mut dyn Backend, topic: &Topic) -> Result<Vec<Details>> {
-    let mut statuses = Vec::new();
+fn read_details(log: &mut dyn Backend, topic: &Topic) -> Result<Vec<Details>> {
+    let mut partitions = Vec::new();
     for (index, details) in topic.partitions.iter().zip(log.details(topic)?) {
         let details = details?;
         if !details.has_all_segments {
             let name = &topic.name;
             note(format_args!("problem: {name}-{index} has missing segments; run `taffrail verify` for details"));
         }
-        statuses.push(details);
+        partitions.push(details);
     }
-    Ok(statuses)
+    Ok(partitions)
 }
 
-fn topic_row(topic: &Topic, statuses: &[Details], shows_tier: bool) -> Row {
+fn topic_row(topic: &Topic, partitions: &[Details], shows_tier: bool) -> Row {
     let mut records: u64 = 0;
-    for Details { status, .. } in statuses {
+    for Details { status, .. } in partitions {
         let offsets = status.log_end_offset.0.saturating_sub(status.log_start_offset.0);
         records = records.saturating_add(offsets);
     }
@@ -88,15 +88,15 @@ fn topic_row(topic: &Topic, statuses: &[Details], shows_tier: bool) -> Row {
     });
     let mut row = vec![
         ("topic", Cell::text(&topic.name)),
-        ("partitions", Cell::count(statuses.len())),
+        ("partitions", Cell::count(partitions.len())),
         ("records", Cell::Number(records)),
-        ("size_bytes", Cell::Bytes(statuses.iter().map(|details| details.status.size_bytes).sum())),
+        ("size_bytes", Cell::Bytes(partitions.iter().map(|details| details.status.size_bytes).sum())),
         ("retention_ms", retention.and_then(Retention::get_age).into()),
         ("retention_size_bytes", retention.and_then(Retention::get_bytes).map(Cell::Bytes).into()),
         ("cleanup_policy", policy.map(Cell::Text).into()),
     ];
     if shows_tier {
-        let bytes: Option<u64> = statuses.iter().map(|status| status.tier?.size_bytes).sum();
+        let bytes: Option<u64> = partitions.iter().map(|details| details.tier?.size_bytes).sum();
         row.push(("remote_size_bytes", bytes.map(Cell::Bytes).into()));
     }
     row
@@ -121,14 +121,14 @@ fn partition_row(index: u32, details: &Details, shows_tier: bool) -> Row {
 }
 
 fn describe(log: &mut dyn Backend, topic: &Topic, out: Output) -> Result<ExitCode> {
-    let statuses = statuses(log, topic)?;
-    let is_complete = statuses.iter().all(|status| status.has_all_segments);
-    let is_tiered = statuses.iter().any(|status| status.tier.is_some());
+    let partitions = read_details(log, topic)?;
+    let is_complete = partitions.iter().all(|details| details.has_all_segments);
+    let is_tiered = partitions.iter().any(|details| details.tier.is_some());
     let rows: Vec<Row> = topic
         .partitions
         .iter()
-        .zip(&statuses)
-        .map(|(index, status)| partition_row(*index, status, is_tiered))
+        .zip(&partitions)
+        .map(|(index, details)| partition_row(*index, details, is_tiered))
         .collect();
     if out.json {
         out.json(&json!({

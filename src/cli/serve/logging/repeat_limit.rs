@@ -1,4 +1,6 @@
-//! Limits each kind of event separately, so that one that occurs for every partition or client does not bury the rest.
+//! Limits how many events each place in the code can print in an interval, and summarizes the omitted ones.
+//!
+//! Each place has its own limit, so that an event that occurs for every partition or client does not hide the others.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,7 +50,7 @@ impl<S: Subscriber> Layer<S> for RepeatLimit {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
         let metadata = event.metadata();
         let is_summary = metadata.target() == module_path!();
-        // The library limits these for each user. A shared limit would let one user hide the events of another.
+        // The library limits audit events for each user. A shared limit would let one user hide another's events.
         let is_audit = metadata.target() == "taffrail::audit";
         if is_summary || is_audit {
             return true;

@@ -19,8 +19,8 @@ use tokio::time::{sleep, timeout};
 use super::status::Status;
 use crate::output::describe_error;
 
-/// A further connection replaces the oldest from the host that has the most, so slow clients neither lock out others
-/// nor use up the file descriptors.
+/// If a new connection exceeds this limit, the server closes the oldest connection of the host that has the most. Slow
+/// clients can therefore neither lock out others nor use up the file descriptors.
 const MAX_CONNECTIONS: usize = 16;
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);

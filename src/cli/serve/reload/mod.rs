@@ -29,7 +29,7 @@ struct Reloadable {
 }
 
 impl Reloader {
-    /// Keeps the signal from ending the process. One that arrives before [`Self::start`] takes effect then.
+    /// Keeps `SIGHUP` from ending the process. If the signal arrives before [`Self::start`], the reload waits for that.
     pub(super) fn register() -> io::Result<Self> {
         Ok(Self { hangup: Hangup::register()?, options: Vec::new() })
     }
