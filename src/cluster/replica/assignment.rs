@@ -14,13 +14,16 @@ pub(crate) struct Assignment {
     /// The id of this node.
     pub(crate) node_id: NodeId,
     pub(crate) state: PartitionState,
-    /// The replicas that the controller may elect: the ISR, the ELR and the untrusted replicas.
+    /// The replicas that the controller may elect: the ISR, the eligible leader replicas (ELR, KIP-966), and former
+    /// members of either that may have lost records.
     pub(crate) candidates: Vec<NodeId>,
     pub(crate) min_isr: u32,
-    /// The leader epoch of the latest unclean election or acknowledged loss. A follower that has not caught up since
-    /// may truncate committed records.
+    /// The leader epoch of the latest unclean election or acknowledged loss. A follower that has not caught up with a
+    /// leader of that epoch or a later one may truncate committed records.
     pub(crate) accepted_loss_epoch: Option<LeaderEpoch>,
     pub(crate) reassignment: Option<Arc<Reassignment>>,
+    /// The removal of replicas, from the candidates or by a reassignment, that the controller makes once the leader has
+    /// confirmed that it is safe.
     pub(crate) pending_removal: Option<PendingRemoval>,
     /// Whether the controller lists this replica as offline, which keeps it out of the ISR.
     pub(crate) is_offline: bool,

@@ -4,12 +4,12 @@
 
 use super::work_queue::WorkQueue;
 
-/// The replicas that need a request to the controller, a repair or a probe.
+/// The replicas that need a request to the controller, a repair, a scrub or a test write.
 #[derive(Debug, Default)]
 pub(crate) struct ControllerQueues {
     /// Leaders that have an ISR change to propose.
     pub(crate) isr_changes: WorkQueue,
-    /// Leaders that confirm a [`PendingRemoval`](crate::metadata::state_machine::PendingRemoval).
+    /// Leaders that confirm that the controller may remove replicas, from those that it may elect or by a reassignment.
     pub(crate) confirmations: WorkQueue,
     /// Replicas to report as offline, and then to recover.
     pub(crate) failures: WorkQueue,
@@ -17,14 +17,14 @@ pub(crate) struct ControllerQueues {
     pub(crate) corrupt_leaders: WorkQueue,
     /// Followers that have committed records which their leader lacks.
     pub(crate) divergences: WorkQueue,
-    /// Replicas that are corrupt, or may have forgotten deleted batches.
+    /// Replicas that are corrupt, or may lack the sequence numbers of batches that retention has deleted.
     pub(crate) repairs: WorkQueue,
     /// Replicas that must be scrubbed before a reassignment deletes others.
     pub(crate) verifications: WorkQueue,
-    /// Unwritable replicas that ask to leave the ISR.
+    /// Replicas that ask to leave the ISR, because their writes fail or their disk is slow.
     pub(crate) unwritable: WorkQueue,
-    /// Unwritable replicas whose next probe is due.
+    /// Replicas whose writes have failed, and whose next test write is due.
     pub(crate) write_probes: WorkQueue,
-    /// Unclean leaders that must claim their manifest before they lead.
+    /// Winners of an unclean election that must take over the records in the object store before they lead.
     pub(crate) tier_claims: WorkQueue,
 }

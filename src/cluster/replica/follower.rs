@@ -9,8 +9,13 @@
 //!
 //! # Terms
 //!
-//! - The latest leader epoch in which a replica has caught up is its *rank* when an election compares logs. If that
-//!   epoch cannot be derived from the leader epochs of its records, the replica stores it in a `CatchUpPoint`.
+//! - A replica has *caught up in an epoch* once it has every record that was committed before that leader epoch. An
+//!   election that compares logs ranks them by the latest such epoch. If the leader epochs of the records do not show
+//!   it, the replica stores it in a `CatchUpPoint`.
+//! - The *intact offset* is the offset below which the replica has synced all records. It is zero while the log is
+//!   corrupt, or is being scrubbed for a reassignment.
+//! - A *restart point* is the state that a follower of a tiered partition downloads in order to skip the uploaded
+//!   records.
 //! - The *tombstone horizon* is the offset below which compaction may have removed tombstones and transaction markers.
 
 use std::sync::Arc;
@@ -63,6 +68,7 @@ pub(super) struct Follower {
     writer: Option<Box<FollowerWriter>>,
     retry_at: Option<MonotonicTime>,
     backoff: Backoff,
+    /// Supplies the delays instead of `backoff` while the leader has yet to learn of its own election.
     election_backoff: Backoff,
     has_logged_error: bool,
     /// Set while the high watermark is below the log end offset, or records are being written.
@@ -73,7 +79,7 @@ pub(super) struct Follower {
 #[derive(Clone, Copy, Debug)]
 struct Report {
     position: FetchPosition,
-    synced_offset: Offset,
+    intact_offset: Offset,
     stays_out_of_isr: bool,
     tier_fault: Option<Fault>,
 }
@@ -81,7 +87,7 @@ struct Report {
 impl Report {
     fn is_current(&self, log: &ReplicatedLog, offsets: &LogState) -> bool {
         self.position == view(offsets).fetch_position()
-            && self.synced_offset == log.intact_offset()
+            && self.intact_offset == log.intact_offset()
             && self.stays_out_of_isr == log.writes.stays_out_of_isr()
             && self.tier_fault == announced_fault(&log.partition)
     }
@@ -211,6 +217,7 @@ impl Follower {
         now: MonotonicTime,
     ) -> FetchPlan {
         self.resume_after_download();
+        // A different fetcher is asking if the partition has moved to another leader's node.
         if self.retry_at.is_some() || !Arc::ptr_eq(&self.fetcher, fetcher) {
             return FetchPlan::Forget;
         }
@@ -224,12 +231,14 @@ impl Follower {
             self.queued = Some(QueuedChange::Rewind(position.offset));
             return FetchPlan::Truncate;
         }
+        // The application can supply the protocol, which must not claim records that the log lacks or that are not
+        // durable.
         if position.offset != offsets.log_end || position.durable_offset > offsets.durable {
             self.on_error(log, &POSITION_VIOLATION, now);
             return FetchPlan::Forget;
         }
         log.partition.flusher().request_flush();
-        let synced_offset = log.intact_offset();
+        let intact_offset = log.intact_offset();
         let caught_up_epoch = log.partition.replication().caught_up_epoch(&offsets, position.durable_offset);
         let stays_out_of_isr = log.writes.stays_out_of_isr();
         if !stays_out_of_isr {
@@ -237,12 +246,12 @@ impl Follower {
         }
         let tier_fault = announced_fault(&log.partition);
         self.reported =
-            Some(Report { position: view(&offsets).fetch_position(), synced_offset, stays_out_of_isr, tier_fault });
+            Some(Report { position: view(&offsets).fetch_position(), intact_offset, stays_out_of_isr, tier_fault });
         FetchPlan::Fetch(PartitionFetch {
             leader_epoch: self.epoch,
             position,
             log_start: offsets.log_start,
-            synced_offset,
+            intact_offset,
             caught_up_epoch,
             max_bytes: MAX_FETCH_BYTES,
             stays_out_of_isr,
@@ -250,6 +259,7 @@ impl Follower {
         })
     }
 
+    /// Ends the pause in fetching once the restart point has arrived.
     fn resume_after_download(&mut self) {
         let Some(writer) = &mut self.writer else { return };
         let has_finished = writer.tier.poll_download();
@@ -288,6 +298,7 @@ impl Follower {
         if let Err(error) = result {
             self.on_local_error(log, /* bytes */ 0, &error, now);
         } else if log.partition.log_state().log_start < target {
+            // A retention pin has held the log start offset back.
             self.recheck_pins_at = Some(now.after(MAX_BACKOFF));
         }
     }
@@ -378,7 +389,7 @@ impl Follower {
         write.before
     }
 
-    /// Forgets the jobs that could not run, and fetches again.
+    /// Forgets the jobs that did nothing while the replica was rebuilding its state after a repair, and fetches again.
     pub(super) fn retry_after_pause(&mut self, id: PartitionId, now: MonotonicTime) {
         self.queued = None;
         self.deletion = None;

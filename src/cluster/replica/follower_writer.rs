@@ -1,9 +1,18 @@
-//! Changes a follower's log to match the leader's. The module `follower` defines the terms.
+//! Changes a follower's log to match the leader's.
 //!
 //! A follower does not truncate below its high watermark. A leader that asks for this has lost committed records, and
 //! the follower may have their last copy. The follower stops replicating instead, and reports the divergence. It
 //! continues only after an unclean election or an operator's acknowledgement of the loss, and then saves the affected
 //! segments as `.kept` files before it truncates.
+//!
+//! # Terms
+//!
+//! - A replica has *caught up in an epoch* once it has every record that was committed before that leader epoch. The
+//!   latest such epoch is its *rank* when an election compares logs. If the leader epochs of the records do not show
+//!   the rank, the replica stores it in a [`CatchUpPoint`].
+//! - The *tombstone horizon* is the offset below which compaction may have removed tombstones and transaction markers.
+//! - To *restart* is to empty the log and continue at another offset. A follower of a tiered partition can restart at
+//!   the end of the uploaded records, with a *restart point* that it downloads from the object store.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -173,6 +182,7 @@ impl FollowerWriter {
         if !response.changes_position() {
             return Ok(next);
         }
+        // The response was meant to change the position. If it has not, an immediate fetch would get the same response.
         let after = log.partition.log_state();
         let has_moved = view(&after).fetch_position() != view(before).fetch_position();
         if has_moved { Ok(next) } else { Ok(NextFetch::AfterBackoff) }
@@ -184,6 +194,7 @@ impl FollowerWriter {
         let horizon = response.tombstone_horizon;
         if horizon > partition.replication().tombstone_horizon() {
             let end = partition.log_end_offset();
+            // A log that ends at zero has no records, so it cannot have missed their tombstones.
             if Offset::ZERO < end && end < horizon {
                 discard_outdated_log(partition, end, horizon)?;
                 return Ok(NextFetch::Immediately);
@@ -193,6 +204,7 @@ impl FollowerWriter {
         if !response.records.is_empty() {
             let leader = &response.summary;
             if partition.log_end_offset() < leader.high_watermark {
+                // The leader may have compacted these committed records already.
                 partition.replication().record_copied_history(leader.log_end_offset)?;
             }
             match partition.append_from_leader(&response.records, self.epoch) {
@@ -258,7 +270,8 @@ impl FollowerWriter {
 
 #[cfg(feature = "tiering")]
 impl FollowerWriter {
-    /// Records the offsets of a leader whose log this one matches.
+    /// Records the tier's offsets in a response that has shown this log to match the leader's. The follower adopts the
+    /// leader's log start offset over both tiers, and not the start of the leader's local segments.
     fn follow_tier(&mut self, log: &mut DetachedLog, leader: Option<LeaderTier>) {
         self.tier.set_matching_leader(leader);
         if let Some(leader) = leader {
@@ -319,7 +332,8 @@ impl FollowerWriter {
         log.partition.replication().raise_tombstone_horizon(response.tombstone_horizon)
     }
 
-    /// Continues at the end of the manifest, unless records that differ from it must stay.
+    /// Continues with an empty log at the end of the uploaded records, unless this log has committed records that
+    /// differ from them.
     fn restart_from_tier(
         &mut self,
         log: &mut DetachedLog,
@@ -344,6 +358,7 @@ fn truncate(partition: &Partition, offset: Offset) -> Result<()> {
     let offsets = partition.log_state();
     let rank = partition.replication().caught_up_epoch(&offsets, offsets.log_end);
     let removes_all_epochs = offset <= offsets.local_log_start;
+    // Store the rank first if the remaining records might not show it.
     if removes_all_epochs || partition.replication().caught_up_epoch(&offsets, offset) < rank {
         keep_caught_up_epoch(partition, offset)?;
     }
@@ -353,9 +368,9 @@ fn truncate(partition: &Partition, offset: Offset) -> Result<()> {
     Ok(())
 }
 
-/// Stores the epoch in which the replica has caught up, before the records from `offset` on are removed. A leader never
-/// makes a follower remove records that are needed to be caught up, so the shorter log keeps the same rank in an
-/// election.
+/// Stores the replica's rank before the records from `offset` on are removed, because the remaining records may not
+/// show it. The shorter log deserves the same rank: a leader never makes a follower remove the records with which it
+/// had caught up.
 fn keep_caught_up_epoch(partition: &Partition, offset: Offset) -> Result<()> {
     let offsets = partition.log_state();
     let Some(epoch) = partition.replication().caught_up_epoch(&offsets, offsets.log_end) else { return Ok(()) };

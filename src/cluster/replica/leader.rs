@@ -1,26 +1,33 @@
 //! A replica's state as the leader. It applies the high watermarks and ISR changes that the `Replication` protocol
-//! computes, and tracks what has been sent in each follower's fetch session (KIP-227).
+//! computes, answers the followers' fetches, and tells compaction how far the followers have come.
 //!
 //! `ClusterReplica` owns this state. The application can supply the protocol, so its output is checked first. Invalid
 //! output is called a *violation*.
 //!
+//! # Terms
+//!
+//! - The *candidates* are the replicas that the controller may elect: the ISR, the eligible leader replicas (KIP-966),
+//!   and former members of either that may have lost records. A replica that this leader has proposed for the ISR may
+//!   have become a candidate already, so the *electable* followers include both kinds.
+//! - A *pending removal* is a change that the controller makes only once the leader has *confirmed* that it is safe.
+//!   The controller then either drops the replicas outside the ISR from the candidates, or deletes the old replicas of
+//!   a reassignment.
+//! - A leader is *stranded* while it hears from no controller, and has lost contact with a follower that could replace
+//!   it. It may have been replaced without knowing, so it rejects whatever waits for a commit.
+//! - A replica's *intact offset* is the offset below which it has synced all records. It is zero while the log is
+//!   corrupt, or is being scrubbed for a reassignment.
+//! - The *tombstone horizon* is the offset below which compaction may have removed tombstones and transaction markers.
+//!
 //! # Catching up
 //!
-//! If the controller has to compare logs to elect a leader, it ranks them by the latest epoch in which each has caught
-//! up. That is usually the epoch of the log's last record. A replica that has caught up in a later epoch stores a
+//! A replica has *caught up in an epoch* once it has every record that was committed before that leader epoch. If the
+//! controller has to compare logs to elect a leader, it ranks them by the latest epoch in which each has caught up.
+//! That is usually the epoch of the log's last record. A replica that has caught up in a later epoch stores a
 //! [`CatchUpPoint`] on disk, which holds that epoch and the offset that the log must reach.
 //!
-//! # Absent followers
-//!
-//! Compaction keeps tombstones and transaction markers until every replica has synced them. An internal topic gains a
-//! marker with each transaction, and is small, so it does not wait for a follower that is *absent*: one that cannot be
-//! elected, and has stopped fetching. The leader gives up that follower's log in two steps:
-//!
-//! 1. Compaction raises the tombstone horizon to an offset that the other replicas have synced.
-//! 2. Once the horizon is higher than any that the follower has received, the follower stops counting towards the fully
-//!    replicated offset. Only a higher horizon makes it discard its log, which it may have been copying already.
-//!
-//! The follower counts again from its first fetch, so the horizon stands still while it copies the log.
+//! Suppose that the leader of epoch 2 appends one record, which is never committed. The leader of epoch 3 appends
+//! nothing, but commits records of epoch 1 that the previous leader lacked. Its log ends in epoch 1, so without a
+//! catch-up point for epoch 3, it would rank below the incomplete log that ends in epoch 2.
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -29,6 +36,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::assignment::Assignment;
+use super::remote_replica::{Announcement, FetchState, RemoteReplica, SessionEntry, SessionLink};
 use super::replicated_log::{PartitionFetch, PartitionResponse, ReplicatedLog, view};
 use super::tail_cache::TailCache;
 use super::tier::LeaderTier;
@@ -36,52 +44,47 @@ use super::tier_announcements::receive_fault;
 use super::work_queue::WorkQueue;
 use crate::clock::MonotonicTime;
 use crate::cluster::replication::{Fetch, FetchDecision, FetchResponse, IsrChange, IsrOutcome, LeaderOutput};
-use crate::config::ClusterConfig;
 use crate::error::{Error, OtherError, Result};
-use crate::ids::{NodeEpoch, PartitionId};
+use crate::ids::PartitionId;
 use crate::metadata::state_machine::{PendingRemoval, is_internal};
 use crate::partition::{CatchUpPoint, LogState, Partition};
 use crate::runtime::job_queue::{Job, JobQueue};
 use crate::runtime::next_deadline::earlier;
 use crate::storage::checkpoint::lacked_space;
-use crate::types::{Fault, LeaderEpoch, NodeId, Offset, PartitionState};
+use crate::types::{LeaderEpoch, NodeId, Offset, PartitionState};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::invariant::debug_invariant;
-use crate::util::sync::Mutex;
 use crate::util::trace;
 
 /// The pause between attempts to store the leader's epoch on a full disk.
 const CATCH_UP_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// The time for which the high watermark may stay below the log end offset before that is logged.
 const SLOW_COMMIT: Duration = Duration::from_secs(1);
-/// The time without a fetch after which a follower that cannot be elected is absent.
-const ABSENCE: Duration = Duration::from_secs(5);
-const _: () = assert!(
-    ABSENCE.as_millis() > ClusterConfig::DEFAULT_MAX_FETCH_WAIT.as_millis(),
-    "a follower would be absent during its long poll"
-);
 
 /// The leader's state within one leader epoch.
 #[derive(Debug, Default)]
 pub(super) struct LeaderReplica {
     state: PartitionState,
-    /// See [`Assignment::candidates`].
+    /// The replicas that the controller may elect.
     candidates: Vec<NodeId>,
     min_isr: u32,
     epoch_start_offset: Offset,
     /// The latest epoch in which this replica had caught up when it began to lead.
     caught_up_epoch: Option<LeaderEpoch>,
-    /// Set while a full disk or a shortage prevents storing `caught_up_epoch`. Nothing is committed meanwhile.
+    /// Set while a lack of disk space, file descriptors or memory prevents storing `caught_up_epoch`. Nothing is
+    /// committed meanwhile.
     catch_up_retry: Option<CatchUpRetry>,
     /// The latest high watermark passed to the partition, which publishes it once the records below it are durable.
     high_watermark: Offset,
-    /// Every replica that keeps its log has synced the records below this offset.
+    /// Every replica has synced the records below this offset, apart from any follower that is [`Presence::GivenUp`].
+    /// Compaction keeps the tombstones and transaction markers at and after it.
     fully_replicated_offset: Offset,
     /// The tombstone horizon when this epoch began. Any follower may have received it from an earlier leader.
-    initial_horizon: Offset,
+    horizon_at_epoch_start: Offset,
     followers: SortedMap<NodeId, RemoteReplica>,
-    /// The members of all ISRs proposed in this partition epoch.
+    /// The members of all ISRs proposed in this partition epoch. The controller may have accepted any of those ISRs.
     proposed_members: SortedSet<NodeId>,
+    /// The ISR change that waits to be sent to the controller.
     unsent_change: Option<IsrChange>,
     pending_removal: Option<PendingRemoval>,
     /// The followers outside the ISR that a reassignment adds, each with its throttle in bytes per second, if any.
@@ -89,13 +92,34 @@ pub(super) struct LeaderReplica {
     /// The members of the ISR that remain once any running reassignment is complete.
     remaining_isr: Vec<NodeId>,
     /// The latest partition epoch whose pending removal this leader has confirmed.
-    confirmed_epoch: Option<u32>,
+    removal_confirmed_in: Option<u32>,
     /// The reason why the latest output of the replication protocol was rejected, if it was.
     violation: Option<&'static str>,
-    /// The replicas that may have replaced this leader. Empty unless it is stranded (`membership/isolation.rs`).
+    /// The followers that may have replaced this leader. Empty unless it is stranded.
     pub(super) successors: Vec<NodeId>,
     pub(super) tail: TailCache,
     pending_commit: Option<PendingCommit>,
+}
+
+/// How far compaction waits for a follower.
+///
+/// Compaction keeps tombstones and transaction markers until every replica has synced them. An internal topic gains a
+/// marker with each transaction, and is small enough to copy again, so it stops waiting for a follower that is away.
+/// That takes two steps, because a follower discards its log only when it receives a new, higher horizon that lies
+/// beyond the end of that log.
+///
+/// Suppose that the horizon is 40, that a follower stops at offset 50, and that the other replicas have synced up to
+/// 90. The follower becomes `Absent`, so compaction may raise the horizon to 90. Once it has, the follower is
+/// `GivenUp`, and compaction may remove the markers below 90. When the follower returns, it receives the horizon 90 and
+/// discards its log. It is `Present` from its first fetch, so the horizon stands still while it copies the log.
+enum Presence {
+    /// Limits both the tombstone horizon and the fully replicated offset.
+    Present,
+    /// A follower of an internal topic that is not electable, and has stopped fetching. It no longer limits the
+    /// tombstone horizon, but its tombstones are still kept.
+    Absent,
+    /// An absent follower that has yet to receive the current tombstone horizon. It limits neither offset.
+    GivenUp,
 }
 
 /// The oldest record that is not committed.
@@ -162,8 +186,8 @@ impl LeaderReplica {
     }
 
     fn new(partition: &Partition, epoch_start_offset: Offset, caught_up_epoch: Option<LeaderEpoch>) -> Self {
-        let initial_horizon = partition.replication().tombstone_horizon();
-        Self { min_isr: 1, epoch_start_offset, caught_up_epoch, initial_horizon, ..Self::default() }
+        let horizon_at_epoch_start = partition.replication().tombstone_horizon();
+        Self { min_isr: 1, epoch_start_offset, caught_up_epoch, horizon_at_epoch_start, ..Self::default() }
     }
 
     pub(super) const fn epoch(&self) -> LeaderEpoch {
@@ -211,37 +235,42 @@ impl LeaderReplica {
         );
     }
 
-    /// Queues the confirmation of the pending removal, once that is safe.
+    /// Queues the confirmation of the pending removal, once that is safe. Confirms only once in each partition epoch.
     pub(super) fn confirm_removal(&mut self, log: &ReplicatedLog, confirmations: &WorkQueue) {
         let is_safe = match self.pending_removal {
             None => return,
+            // The replicas that stop being candidates may be the only others that have the committed records, so those
+            // must be durable here. An earlier leader may have committed any record below the start of this epoch.
             Some(PendingRemoval::Candidates) => {
                 log.partition.flusher().state().durable_offset() >= self.high_watermark.max(self.epoch_start_offset)
             }
+            // The replicas that remain must have intact copies before the old ones are deleted. The pending removal
+            // began this epoch, in which they sync every record, so only the earlier records need a check.
             Some(PendingRemoval::Replicas) => {
                 self.remaining_isr.iter().all(|node| self.intact_offset_of(*node, log) >= self.epoch_start_offset)
             }
         };
-        if is_safe && self.confirmed_epoch != Some(self.state.partition_epoch) {
-            self.confirmed_epoch = Some(self.state.partition_epoch);
+        if is_safe && self.removal_confirmed_in != Some(self.state.partition_epoch) {
+            self.removal_confirmed_in = Some(self.state.partition_epoch);
             confirmations.push(log.id);
         }
     }
 
-    /// Returns the [`ReplicatedLog::intact_offset`] of this replica, or the one that a follower has sent in this epoch.
+    /// Returns the intact offset of `node`, which is this replica or a follower. For a follower, it is the offset that
+    /// the follower has last reported in this epoch.
     fn intact_offset_of(&self, node: NodeId, log: &ReplicatedLog) -> Offset {
         match self.followers.get(&node) {
-            Some(follower) => follower.replicated_offset,
+            Some(follower) => follower.intact_offset,
             None => log.intact_offset(),
         }
     }
 
-    pub(super) const fn confirmed_epoch(&self) -> Option<u32> {
-        self.confirmed_epoch
+    pub(super) const fn removal_confirmed_in(&self) -> Option<u32> {
+        self.removal_confirmed_in
     }
 
     /// Returns `false` until the catch-up point is stored, and while a replica outside the ISR awaits its removal from
-    /// the candidates.
+    /// the candidates. That replica could still be elected, and would lack any record that was committed without it.
     fn may_commit(&self) -> bool {
         self.catch_up_retry.is_none() && self.pending_removal != Some(PendingRemoval::Candidates)
     }
@@ -251,6 +280,8 @@ impl LeaderReplica {
         self.followers.get(&node).map(|follower| follower.fetch_offset)
     }
 
+    /// Returns the lowest local log start offset that an in-sync follower in a fetch session has reported, and that
+    /// follower.
     pub(super) fn earliest_follower_start(&self) -> Option<(Offset, NodeId)> {
         let local_start = |node: &NodeId| {
             let entry = self.followers.get(node)?.entry.as_ref()?;
@@ -276,6 +307,9 @@ impl LeaderReplica {
 
     /// Returns the point that a follower must have reached before it counts towards a commit or joins the ISR. Every
     /// replica that can be elected then ranks above each log that lacks committed records.
+    ///
+    /// The point has the epoch that ranks this leader's committed records. Once a record of this epoch is committed,
+    /// that is this epoch. Until then, it is the epoch in which the leader had caught up when it began to lead.
     fn required_catch_up(&self) -> Option<CatchUpPoint> {
         let has_committed_own_records = self.high_watermark > self.epoch_start_offset;
         let epoch = if has_committed_own_records { self.epoch() } else { self.caught_up_epoch? };
@@ -286,10 +320,18 @@ impl LeaderReplica {
         u32::try_from(self.state.isr.len()).unwrap_or(u32::MAX)
     }
 
-    pub(super) fn check_min_isr(&self, partition: &Partition) -> Result<()> {
-        if !self.successors.is_empty() {
+    const fn is_stranded(&self) -> bool {
+        !self.successors.is_empty()
+    }
+
+    pub(super) fn check_not_stranded(&self, partition: &Partition) -> Result<()> {
+        if self.is_stranded() {
             return Err(Error::NotLeader { partition: partition.name().clone() });
         }
+        Ok(())
+    }
+
+    pub(super) fn check_min_isr(&self, partition: &Partition) -> Result<()> {
         let in_sync = self.isr_size();
         let required = self.min_isr;
         if in_sync < required {
@@ -309,32 +351,34 @@ impl LeaderReplica {
 
     /// If the high watermark cannot advance, returns the error for the appends that are waiting to be committed.
     pub(super) fn commit_error(&self, partition: &Partition) -> Option<Error> {
-        match self.check_min_isr(partition) {
-            Ok(()) => self.violation.map(|reason| Error::Other(OtherError::ReplicationViolation { reason })),
-            Err(Error::NotEnoughReplicas { partition, in_sync, required }) => {
-                Some(Error::NotEnoughReplicasAfterAppend { partition, in_sync, required })
-            }
-            // `NotLeader` would promise that nothing was written.
-            Err(_) => Some(Error::Other(OtherError::LeadershipLost { partition: partition.name().clone() })),
+        // `NotLeader` and `NotEnoughReplicas` would promise that nothing was written, so other errors replace them.
+        if self.is_stranded() {
+            return Some(Error::Other(OtherError::LeadershipLost { partition: partition.name().clone() }));
         }
+        if let Err(Error::NotEnoughReplicas { partition, in_sync, required }) = self.check_min_isr(partition) {
+            return Some(Error::NotEnoughReplicasAfterAppend { partition, in_sync, required });
+        }
+        self.violation.map(|reason| Error::Other(OtherError::ReplicationViolation { reason }))
     }
 
     pub(super) const fn has_violation(&self) -> bool {
         self.violation.is_some()
     }
 
-    /// Returns the latest time at which every replica that can be elected was still following this leader.
-    pub(super) fn confirmed_at(&self, now: MonotonicTime) -> Option<MonotonicTime> {
+    /// Returns the latest time at which every electable follower was still following this leader, so that none of them
+    /// had replaced it. Returns `None` if one of them is not known to have followed it at all.
+    pub(super) fn followed_by_all_at(&self, now: MonotonicTime) -> Option<MonotonicTime> {
         let mut earliest = now;
         for (_, follower) in self.electable_followers() {
-            earliest = earliest.min(follower.confirmed_at()?);
+            earliest = earliest.min(follower.followed_at()?);
         }
         Some(earliest)
     }
 
-    /// Returns the replicas that can be elected, and are not known to have followed this leader since `time`.
+    /// Returns the electable followers that are not known to have followed this leader since `time`. A follower that
+    /// was only proposed for the ISR is included only if all electable followers are lost.
     pub(super) fn followers_lost_since(&self, time: MonotonicTime) -> Vec<NodeId> {
-        let lost = self.electable_followers().filter(|(_, follower)| follower.confirmed_at() < Some(time));
+        let lost = self.electable_followers().filter(|(_, follower)| follower.followed_at() < Some(time));
         let mut lost: Vec<_> = lost.map(|(node, _)| node).collect();
         if lost.len() < self.electable_followers().count() {
             // Commits may continue without a replica that was only proposed for the ISR.
@@ -416,7 +460,7 @@ impl LeaderReplica {
             "offset {offset} of {} has waited {SLOW_COMMIT:?} for its commit; the replicas {:?} have not confirmed it, \
              and the ISR has {} members and needs {}",
             partition.name(),
-            self.unconfirmed_replicas(offsets),
+            self.replicas_delaying_commit(offsets),
             self.isr_size(),
             self.min_isr
         );
@@ -424,13 +468,13 @@ impl LeaderReplica {
     }
 
     /// Returns the ids of the ISR's members on which the record at the high watermark is not known to be durable.
-    fn unconfirmed_replicas(&self, offsets: &LogState) -> Vec<u32> {
+    fn replicas_delaying_commit(&self, offsets: &LogState) -> Vec<u32> {
         let durable_offset = |node: &NodeId| match self.followers.get(node) {
             Some(follower) => follower.entry.as_ref().map_or(Offset::ZERO, |entry| entry.fetch.position.durable_offset),
             None => offsets.durable,
         };
-        let unconfirmed = self.state.isr.iter().filter(|node| durable_offset(node) <= offsets.high_watermark);
-        unconfirmed.map(|node| node.0).collect()
+        let delaying = self.state.isr.iter().filter(|node| durable_offset(node) <= offsets.high_watermark);
+        delaying.map(|node| node.0).collect()
     }
 
     /// Queues `change` for the controller. Returns the previous change if that was never sent, and so counts as
@@ -458,25 +502,37 @@ impl LeaderReplica {
         None
     }
 
+    /// Tells compaction which tombstones it may remove, and how far it may raise the tombstone horizon.
     fn update_fully_replicated_offset(&mut self, partition: &Partition, high_watermark: Offset, now: MonotonicTime) {
         // Compaction may remove tombstones below the fully replicated offset, so only synced records count towards it.
         // A replica that loses an unsynced tombstone in a power failure must be able to fetch it again.
         let mut offset = high_watermark.min(partition.synced_offset());
         let mut horizon_limit = offset;
         for (&node, follower) in &self.followers {
-            let is_absent = !self.is_electable(node) && follower.is_silent(now) && is_internal(&partition.name().topic);
-            if !is_absent {
-                horizon_limit = horizon_limit.min(follower.replicated_offset);
-            }
-            let received_horizon = follower.sent_horizon.max(self.initial_horizon);
-            let is_given_up = is_absent && received_horizon < partition.replication().tombstone_horizon();
-            if !is_given_up {
-                offset = offset.min(follower.replicated_offset);
+            match self.presence(node, follower, partition, now) {
+                Presence::Present => {
+                    horizon_limit = horizon_limit.min(follower.intact_offset);
+                    offset = offset.min(follower.intact_offset);
+                }
+                Presence::Absent => offset = offset.min(follower.intact_offset),
+                Presence::GivenUp => {}
             }
         }
         self.fully_replicated_offset = offset;
         partition.replication().set_horizon_limit(horizon_limit);
         partition.replication().set_fully_replicated_offset(offset);
+    }
+
+    fn presence(&self, node: NodeId, follower: &RemoteReplica, partition: &Partition, now: MonotonicTime) -> Presence {
+        if self.is_electable(node) || !follower.has_stopped_fetching(now) || !is_internal(&partition.name().topic) {
+            return Presence::Present;
+        }
+        let received_horizon = follower.sent_horizon.max(self.horizon_at_epoch_start);
+        if received_horizon < partition.replication().tombstone_horizon() {
+            Presence::GivenUp
+        } else {
+            Presence::Absent
+        }
     }
 
     fn is_electable(&self, node: NodeId) -> bool {
@@ -491,7 +547,8 @@ impl LeaderReplica {
             if !entry.needs_response(offsets.log_end, announcement) {
                 continue;
             }
-            // Commits wait for a follower that is required to catch up.
+            // Records cannot wait. Neither can the catch-up point, because commits wait until the follower has stored
+            // it.
             let is_urgent = entry.changes_position(offsets.log_end) || entry.fetch.caught_up_epoch < required_epoch;
             let queue = if is_urgent { &entry.session.changed } else { &entry.session.offset_updates };
             queue.push(log.id);
@@ -529,10 +586,10 @@ impl LeaderReplica {
             log.replication.on_fetch(&input, &view(&offsets), now)
         };
         if decision == FetchDecision::Serve {
-            follower.replicated_offset = fetch.synced_offset;
+            follower.intact_offset = fetch.intact_offset;
             follower.fetch_offset = position.offset;
         } else {
-            follower.replicated_offset = Offset::ZERO;
+            follower.intact_offset = Offset::ZERO;
             follower.fetch_offset = Offset::ZERO;
         }
         follower.fetched_at = Some(now);
@@ -540,7 +597,7 @@ impl LeaderReplica {
         receive_fault(&log.partition, follower.tier_fault, fetch.tier_fault);
         follower.tier_fault = fetch.tier_fault;
         let state = FetchState::Open { decision, announced: None };
-        follower.last_confirmed_at = follower.confirmed_at();
+        follower.followed_at_before_entry = follower.followed_at();
         follower.entry = Some(SessionEntry { session: Arc::clone(session), fetch, state });
         Ok(())
     }
@@ -548,12 +605,13 @@ impl LeaderReplica {
     /// Removes the partition from a follower's session.
     pub(super) fn forget(&mut self, follower: NodeId) {
         if let Some(follower) = self.followers.get_mut(&follower) {
-            follower.last_confirmed_at = follower.confirmed_at();
+            follower.followed_at_before_entry = follower.followed_at();
             follower.entry = None;
         }
     }
 
-    /// Implements `LeaderSide::respond`.
+    /// Returns the response to the fetch of `follower`, if there is anything new to send. The response is complete if
+    /// it needs no records, or if they are in memory.
     pub(super) fn respond(
         &mut self,
         log: &ReplicatedLog,
@@ -565,8 +623,11 @@ impl LeaderReplica {
         let FetchResponse { decision, log_start_offset, log_end_offset, high_watermark } = response.summary;
         let offset = fetch.position.offset;
         let needs_records = decision == FetchDecision::Serve && offset != log_end_offset;
+        // The follower may have to restart at the leader's log start offset, for which it needs the producer state
+        // there.
         let needs_snapshot = decision == FetchDecision::OutOfRange && offset <= log_start_offset;
         let priority = self.priority(log, follower, limits.default_throttle, now);
+        // Only a follower that has all committed records, and is not throttled, is served from memory.
         let is_at_tail = priority.throttle.is_none() && offset >= high_watermark;
         if needs_records && is_at_tail && limits.max_cached_bytes > 0 {
             let options = fetch.read_options(limits.max_cached_bytes);
@@ -609,7 +670,8 @@ impl LeaderReplica {
             return None;
         }
         let FetchState::Open { decision, announced } = &mut entry.state else { return None };
-        // The leader may have evicted the records since the fetch arrived. It does not download them for a follower.
+        // Since the fetch arrived, the leader may have removed the records from its disk, because the object store has
+        // them. It does not download them for a follower.
         if announcement.tier.is_some() && entry.fetch.position.offset < offsets.local_log_start {
             *decision = FetchDecision::OutOfRange;
         }
@@ -709,110 +771,4 @@ struct CatchUpRetry {
     due_at: MonotonicTime,
     /// Set once the attempt has started.
     job: Option<Job<Result<()>>>,
-}
-
-/// The part of a fetch session that its partitions share.
-#[derive(Debug)]
-pub(crate) struct SessionLink {
-    pub(crate) follower: NodeId,
-    pub(crate) node_epoch: NodeEpoch,
-    /// The partitions that may have records, an error or another response that cannot wait.
-    pub(crate) changed: WorkQueue,
-    /// The partitions that may have only new offsets to send, such as a high watermark.
-    pub(crate) offset_updates: WorkQueue,
-    confirmed_at: Mutex<Option<MonotonicTime>>,
-}
-
-impl SessionLink {
-    pub(crate) fn new(follower: NodeId, node_epoch: NodeEpoch) -> Arc<Self> {
-        Arc::new(Self {
-            follower,
-            node_epoch,
-            changed: WorkQueue::default(),
-            offset_updates: WorkQueue::default(),
-            confirmed_at: Mutex::new(None),
-        })
-    }
-
-    pub(crate) fn confirmed_at(&self) -> Option<MonotonicTime> {
-        *self.confirmed_at.lock()
-    }
-
-    /// Records that the node still followed all partitions in the session at `time`.
-    pub(crate) fn confirm(&self, time: MonotonicTime) {
-        *self.confirmed_at.lock() = Some(time);
-    }
-}
-
-/// The leader's knowledge of one follower.
-#[derive(Debug, Default)]
-struct RemoteReplica {
-    fetch_offset: Offset,
-    log_start: Offset,
-    /// The offset below which the follower has synced all records, or zero if its log does not match the leader's.
-    replicated_offset: Offset,
-    /// When the follower last reported its position.
-    fetched_at: Option<MonotonicTime>,
-    /// The tombstone horizon in the latest response.
-    sent_horizon: Offset,
-    /// The fault in the bucket that the follower announced in its latest fetch.
-    tier_fault: Option<Fault>,
-    /// The value of [`Self::confirmed_at`] when the partition's entry was last replaced or removed.
-    last_confirmed_at: Option<MonotonicTime>,
-    entry: Option<SessionEntry>,
-}
-
-impl RemoteReplica {
-    /// Returns whether the node has not fetched for [`ABSENCE`], or never in this epoch.
-    fn is_silent(&self, now: MonotonicTime) -> bool {
-        self.fetched_at.max(self.confirmed_at()).is_none_or(|time| now.since(time) >= ABSENCE)
-    }
-
-    /// Returns the latest time at which the node is known to have followed this leader.
-    fn confirmed_at(&self) -> Option<MonotonicTime> {
-        let Some(entry) = &self.entry else { return self.last_confirmed_at };
-        entry.session.confirmed_at().max(self.last_confirmed_at)
-    }
-}
-
-/// The offsets whose changes must reach a follower even if there are no new records.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Announcement {
-    log_start: Offset,
-    high_watermark: Offset,
-    fully_replicated: Offset,
-    tier: Option<LeaderTier>,
-}
-
-/// The partition's state in one fetch session.
-#[derive(Debug)]
-struct SessionEntry {
-    session: Arc<SessionLink>,
-    fetch: PartitionFetch,
-    state: FetchState,
-}
-
-#[derive(Debug)]
-enum FetchState {
-    /// The follower is still at the position of its fetch.
-    Open {
-        decision: FetchDecision,
-        /// The offsets in the latest response to the fetch, if there was one.
-        announced: Option<Announcement>,
-    },
-    /// A response has changed the follower's position, and it has not reported the new one yet.
-    Served,
-}
-
-impl SessionEntry {
-    fn needs_response(&self, log_end: Offset, announcement: Announcement) -> bool {
-        let FetchState::Open { announced, .. } = self.state else { return false };
-        self.changes_position(log_end) || announced != Some(announcement)
-    }
-
-    /// Returns `true` if the next response makes the follower change its log.
-    fn changes_position(&self, log_end: Offset) -> bool {
-        let FetchState::Open { decision, .. } = self.state else { return false };
-        decision != FetchDecision::Serve || self.fetch.position.offset < log_end
-    }
 }

@@ -30,8 +30,8 @@ pub(super) struct ReplicatedLog {
 }
 
 impl ReplicatedLog {
-    /// Returns the offset below which this replica has synced all records, or zero while it is known to be corrupt or
-    /// is being verified.
+    /// Returns the offset below which this replica has synced all records. Returns zero while it is known to be
+    /// corrupt, or is being scrubbed for a reassignment, so that no other copy is deleted in reliance on this one.
     pub(super) fn intact_offset(&self) -> Offset {
         if self.verification.is_unfinished() || self.partition.corruption().needs_repair() {
             return Offset::ZERO;
@@ -108,14 +108,14 @@ pub(crate) struct PartitionFetch {
     pub(crate) log_start: Offset,
     /// The follower's [`ReplicatedLog::intact_offset`]. `position.durable_offset` can be higher, because
     /// records count as durable once they are written if the topic requires no syncs.
-    pub(crate) synced_offset: Offset,
+    pub(crate) intact_offset: Offset,
     /// The latest leader epoch in which the follower has *caught up*: the durable part of its log has every record that
     /// was committed before that epoch.
     pub(crate) caught_up_epoch: Option<LeaderEpoch>,
     pub(crate) max_bytes: u32,
     /// Set if the follower's writes are failing. The leader must then neither wait for it nor add it to the ISR.
     pub(crate) stays_out_of_isr: bool,
-    /// The fault that the follower has seen in the bucket.
+    /// The missing or invalid object, if any, that the follower has seen in the object store.
     pub(crate) tier_fault: Option<Fault>,
 }
 
@@ -133,7 +133,8 @@ impl PartitionFetch {
 #[derive(Debug)]
 pub(crate) struct PartitionResponse {
     pub(crate) summary: FetchResponse,
-    /// Every assigned replica has synced the records below this offset.
+    /// Every replica that keeps its log has synced the records below this offset, so compaction may remove the
+    /// tombstones there.
     pub(crate) fully_replicated_offset: Offset,
     /// A leader epoch, and the offset that a log must reach to have every record committed before that epoch. The
     /// follower counts towards a commit only once it has caught up in that epoch (see `caught_up_epoch`).

@@ -49,8 +49,8 @@ impl CachedBatch {
 
 impl TailCache {
     pub(super) fn push(&mut self, batch: CachedBatch, high_watermark: Offset, now: MonotonicTime) {
-        // A reader probably needs this batch together with the uncommitted ones before it, and it is too large to join.
-        // Freeing it now lets the next append reuse its memory.
+        // Earlier batches are still uncommitted, so a reader probably asks for them and this batch at once. That read
+        // would be too large for the cache to serve. Free the batch now, so that the next append can reuse its memory.
         if batch.bytes.len() > MAX_COPIED_BYTES && high_watermark < batch.offsets.start {
             return;
         }

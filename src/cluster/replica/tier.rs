@@ -1,4 +1,6 @@
-//! Tracks the tier of a replica.
+//! What a replica of a tiered partition knows about the object store, and how it reaches that store.
+//!
+//! To *evict* records is to remove them from the disk, because the store has them.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,10 +16,11 @@ pub(crate) struct LeaderTier {
     pub(crate) id: TierId,
     /// The log start offset over both tiers. The replication protocol sees only the local one.
     pub(crate) log_start: Offset,
+    /// The offset below which the records are uploaded.
     pub(crate) tiered_offset: Offset,
     /// The offset below which the leader permits evictions.
     pub(crate) evictable_end: Offset,
-    /// The fault that the leader has seen in the bucket.
+    /// The missing or invalid object, if any, that the leader has seen in the store.
     pub(crate) fault: Option<Fault>,
 }
 
@@ -26,7 +29,7 @@ pub(crate) struct LeaderTier {
 pub(crate) struct TierAccess {
     /// `None` if the node has no object store.
     pub(super) gate: Option<Arc<CatalogGate>>,
-    /// See `Assignment::owned_tier`.
+    /// Set if this cluster uploads the partition to the object store.
     pub(crate) owned_tier: Option<TierId>,
 }
 

@@ -1,4 +1,7 @@
-//! Tells the other replicas what this one knows about the bucket.
+//! Tells the other replicas what this one knows about the object store's bucket.
+//!
+//! A *fault* is an object in the bucket that is missing or invalid. Fetches and their responses carry the sender's
+//! fault.
 
 use super::tier::LeaderTier;
 use crate::partition::{Destruction, LogState, Partition};
@@ -23,7 +26,8 @@ pub(super) fn announced_fault(partition: &Partition) -> Option<Fault> {
     partition.tier().faults().announced()
 }
 
-/// Makes this replica inspect the [`announced_fault`] of another one, unless that has announced it before.
+/// Makes this replica inspect the fault that another replica has `announced`, unless it equals the `previous` one from
+/// that replica.
 pub(super) fn receive_fault(partition: &Partition, previous: Option<Fault>, announced: Option<Fault>) {
     if announced != previous
         && let Some(fault) = announced

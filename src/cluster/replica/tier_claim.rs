@@ -1,4 +1,9 @@
 //! Makes the log of an unclean leader continue the uploaded records, so that those survive the election.
+//!
+//! The winner of an unclean election may lack records that earlier leaders uploaded to the object store. The *manifest*
+//! is the object that lists those records. Before the replica leads, it *claims* the manifest, so that no earlier
+//! leader can extend it. It then *adopts* the uploaded records: if its log lacks some, it continues at the manifest's
+//! end.
 
 use super::replicated_log::keep_records;
 use crate::error::{Error, Result};
@@ -18,13 +23,14 @@ pub(crate) struct TierClaim {
 }
 
 impl TierClaim {
-    /// Returns `false` if the log continues that of a leader which has adopted the uploaded records since the loss.
+    /// Returns `false` if the log has caught up with a leader from after the loss, which has adopted the uploaded
+    /// records already, and no transaction from before the loss is still open.
     pub(super) fn is_needed(self, partition: &Partition) -> bool {
         let offsets = partition.log_state();
         if partition.replication().caught_up_epoch(&offsets, offsets.log_end) < Some(self.loss_epoch) {
             return true;
         }
-        // `adopt` may have been interrupted between two transaction markers.
+        // `adopt` ends the uploaded transactions with one marker each. If it was interrupted, some are still open.
         let loss_start = self.loss_start(&offsets);
         for transaction in partition.open_transactions() {
             if let Some(first_offset) = partition.open_transaction_offset(transaction.producer_id)
@@ -51,7 +57,8 @@ impl TierClaim {
         let offsets = partition.log_state();
         let matching_end = offsets.matching_end(&point.manifest);
         if matching_end < point.manifest.end {
-            // An election cannot wait for a damaged bucket, so the records that it may lack are set aside.
+            // The local records are about to be replaced. Save those that differ from the manifest as `.kept` files. If
+            // the bucket may be damaged, save all of them, because an election cannot wait for its repair.
             let first_kept =
                 if partition.tier().permits(Destruction::Adopt) { matching_end } else { offsets.local_log_start };
             if first_kept < offsets.log_end {

@@ -2,6 +2,14 @@
 //!
 //! A follower *must* restart from the tier if the leader has evicted records that it lacks. An empty follower *may* do
 //! so to save time (KIP-1023), and copies from the leader while the store is slow.
+//!
+//! # Terms
+//!
+//! - The *tiered offset* is the offset below which the records are uploaded to the object store's bucket. The
+//!   *manifest* is the object that lists them.
+//! - To *evict* records is to remove them from the disk, because the bucket has them.
+//! - To *restart from the tier* is to empty the log, and continue at the end of the manifest. For that, the follower
+//!   downloads a *restart point*: the manifest, and the producer state at its end.
 
 use std::sync::Arc;
 
@@ -26,7 +34,8 @@ pub(super) struct TierFollower {
     /// Identifies the missing or invalid object, if any, that the leader reported in its latest response.
     leader_fault: Option<Fault>,
     download: Option<Box<Download>>,
-    /// A restart leaves the log empty, and the tier may have grown meanwhile. That is no reason for another one.
+    /// Whether a restart point has arrived in this epoch. A restart leaves the log empty, and the leader may have
+    /// uploaded more meanwhile. Without this flag, the empty follower would keep restarting instead of copying.
     has_downloaded: bool,
 }
 
@@ -135,7 +144,8 @@ impl TierFollower {
         true
     }
 
-    /// Returns a point from which the leader of `epoch` can serve this follower, or works towards one.
+    /// Returns a restart point from which the leader of `epoch` can serve this follower. If none has arrived, starts
+    /// its download. Discards a point that does not fit the two logs, so that the next call downloads another.
     pub(super) fn prepare_restart(
         &mut self,
         log: &DetachedLog,
@@ -160,7 +170,9 @@ impl TierFollower {
         self.has_downloaded = true;
 
         let end = point.manifest.end;
+        // A later leader has written the manifest, or the manifest has records that this leader lacks.
         let is_leader_stale = point.manifest.writer.leader_epoch > epoch || end > summary.log_end_offset;
+        // The manifest ends before the leader's local records begin, or before this log ends.
         let is_manifest_stale = end < summary.log_start_offset || end < log.partition.log_end_offset();
         if is_leader_stale || is_manifest_stale {
             Ok(RestartPointStatus::NotReady)
@@ -198,8 +210,9 @@ fn has_evicted(leader: LeaderTier, summary: &FetchResponse) -> bool {
     leader.log_start < leader_local_start
 }
 
-/// Returns `true` if a restart would drop or skip records that are on a disk, and that the bucket may lack. Skipped
-/// ones would be lost with the leader's replica, for example at the end of a move.
+/// Returns `true` if a restart could lose records because the bucket may be damaged. A restart drops the records on
+/// this disk. It also skips the uploaded records that are still on the leader's disk, whose last copy would then be
+/// lost with the leader's replica, for example at the end of a reassignment.
 fn endangers_last_copy(partition: &Partition, leader: LeaderTier, summary: &FetchResponse) -> bool {
     let leader_local_start = summary.log_start_offset;
     let drops_records = leader.log_start.max(partition.local_log_start_offset()) < partition.log_end_offset();
@@ -207,11 +220,13 @@ fn endangers_last_copy(partition: &Partition, leader: LeaderTier, summary: &Fetc
     has_evicted(leader, summary) && (drops_records || skips_records) && !may_rely_on_bucket(partition, leader)
 }
 
+/// Returns `true` if this replica may assume that the bucket has the records below the leader's tiered offset.
 fn may_rely_on_bucket(partition: &Partition, leader: LeaderTier) -> bool {
     partition.tier().permitted_end(Destruction::Restart) >= leader.tiered_offset
 }
 
-/// Returns `None` if the partition is compacted, or if this node or the leader's has yet to apply the current tier id.
+/// Returns the partition's location in the bucket. Returns `None` if the partition is compacted, or if this node or the
+/// leader's has yet to apply the current tier id.
 fn shared_prefix(log: &DetachedLog, leader: LeaderTier) -> Option<PartitionPrefix> {
     if log.partition.config().cleanup_policy.compacts() {
         return None;

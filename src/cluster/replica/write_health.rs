@@ -19,6 +19,7 @@ use crate::util::trace;
 #[derive(Debug, Default)]
 pub(super) struct WriteHealth {
     failure: Option<Failure>,
+    /// Whether the whole disk is slow, or an operation of this replica hangs or has hung recently.
     is_disk_slow: bool,
     /// Whether the other members of the ISR are enough to commit records.
     is_dispensable: bool,

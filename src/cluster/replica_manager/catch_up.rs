@@ -1,4 +1,6 @@
 //! Keeps the partitions that a follower is catching up on from delaying the others in its fetch session.
+//!
+//! A follower is *catching up* on a partition if it lacks committed records, and no commit waits for it.
 
 use std::time::Duration;
 
@@ -36,10 +38,14 @@ impl CatchUpLimit {
     }
 
     /// Sets the limit of the next response, given the time between the previous one and the next fetch.
+    ///
+    /// The limit shrinks in proportion if that round trip exceeded the target time, and otherwise doubles if it was
+    /// needed. With a shortest round trip of 5 ms, the target is 60 ms, so a round trip of 120 ms halves the limit.
     pub(super) fn renew(&mut self, round_trip: Duration) {
         self.shortest_round_trip = self.shortest_round_trip.min(round_trip);
         if self.max_bytes <= MIN_BYTES {
-            // The limit is not to blame for this round trip, so allow for it. The link's latency may have risen.
+            // The limit was at its minimum, so it cannot have caused a long round trip. The link's latency may have
+            // risen, so raise the estimate until the target covers this round trip.
             self.shortest_round_trip = self.shortest_round_trip.max(round_trip / 2);
         }
         let target = MAX_TRANSFER_TIME + 2 * self.shortest_round_trip;
@@ -50,7 +56,8 @@ impl CatchUpLimit {
             // A read returns whole batches, so the limit can be the obstacle although less than half of it is used.
             self.max_bytes *= 2;
         }
-        // The follower keeps a share of a link that the other partitions fill.
+        // Allow at least a quarter of the previous response, so that catching up continues while the other partitions
+        // fill the link.
         self.max_bytes = self.max_bytes.max(self.response_bytes / 4).clamp(MIN_BYTES, MAX_BYTES);
         self.used_bytes = 0;
     }

@@ -10,9 +10,12 @@
 //! 3. The queued partitions are read, from memory or by the workers. A partition may be postponed if a reassignment
 //!    throttles it, or if it is catching up and the response has reached its [`CatchUpLimit`].
 //!
+//! A follower is *catching up* on a partition if it lacks committed records, and no commit waits for it.
+//!
 //! An *offset update* is a response that has only offsets, such as a new high watermark. Every commit causes one. The
-//! session collects them for a while, because the partition's next records carry the same news. If it responded at
-//! once, the next append of a synchronous producer would also find no waiting fetch, and take two round trips.
+//! session delays these updates for a while, because a response with the partition's next records would carry the same
+//! offsets. If the session responded at once, the follower would have no fetch waiting when a synchronous producer
+//! sends its next batch, and that batch would take two round trips.
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -118,13 +121,14 @@ impl FetchSessions {
         let previous_response = session.begin_fetch(request.session_epoch)?;
         let mut reads = session.reads.lock().resume(request.max_bytes.clamp(1, MAX_RESPONSE_BYTES) as usize);
         let mut responses = Responses::new();
+        // The partitions that the previous response postponed go first.
         session.link.changed.prepend(session.catching_up.drain());
         self.update_partitions(&session.link, &request, fetches, &mut reads, &mut responses);
         // The follower built this request after it received the previous response, and removed any partition that it
         // had stopped following. It therefore still followed the remaining partitions when that response was sent.
         // Record that time, which the replicas use to confirm that they were still the leaders then.
         if let Some(time) = previous_response {
-            session.link.confirm(time);
+            session.link.record_following(time);
             session.catch_up_limit.lock().renew(self.executor.now().since(time));
         }
         self.wait_for_responses(&session, &request, &mut reads, &mut responses).await?;
@@ -144,8 +148,8 @@ impl FetchSessions {
     }
 
     /// Returns the time of the latest response that `follower` is known to have received.
-    pub(super) fn confirmed_at(&self, follower: NodeId) -> Option<MonotonicTime> {
-        self.state.lock().sessions.get(&follower)?.link.confirmed_at()
+    pub(super) fn followed_at(&self, follower: NodeId) -> Option<MonotonicTime> {
+        self.state.lock().sessions.get(&follower)?.link.followed_at()
     }
 
     /// Makes the fetch with this session id and epoch return without further waiting. This works even if the interrupt
@@ -205,7 +209,8 @@ impl FetchSessions {
         reads: &mut Reads,
         responses: &mut Responses,
     ) {
-        // The follower takes every response as the answer to its latest fetch, so all work for an earlier one must end.
+        // The follower takes every response as the answer to its latest fetch of that partition. If the request changes
+        // or removes a partition, a read from its earlier position must therefore be cancelled.
         let mut cancel_read = |id| {
             if reads.contains(id) {
                 reads.cancel_if(|other, _| other == id);
@@ -255,6 +260,7 @@ impl FetchSessions {
             let has_work = race(session.link.changed.ready(), reads.wait_for_any());
             let interrupted = session.interrupted.until_true(is_interrupted);
             let woken = race(has_work, interrupted);
+            // Only the first offset update needs to end the wait, in order to start the delay.
             if updates_due_at.is_some() {
                 self.executor.timeout_at(wake_at, woken).await;
             } else {
@@ -263,11 +269,13 @@ impl FetchSessions {
         }
     }
 
-    /// Adds the finished reads to `responses`. Fails if the session was replaced, because the
-    /// replicas then have the positions of its successor.
+    /// Adds the finished reads to `responses`. Fails if the follower has started a new session meanwhile, because the
+    /// replicas then hold the positions of the new session.
     fn collect_reads(&self, session: &Session, reads: &mut Reads, responses: &mut Responses) -> Result<()> {
         session.check_open()?;
         for FinishedRead { key: id, query: Draft { fetch, mut response }, result } in reads.take_finished() {
+            // A read has no result if it has given up, for example because other reads had used up a limit. Try it
+            // again.
             let Some(result) = result else {
                 session.link.changed.push(id);
                 continue;
@@ -332,6 +340,7 @@ impl FetchSessions {
         let fetch = draft.fetch;
         let summary = draft.response.summary;
         let queue = Arc::clone(replica.io().follower_reads(fetch.position.offset, summary.high_watermark));
+        // Instead of records, read the producer state with which the follower can restart at the log start offset.
         if summary.decision == FetchDecision::OutOfRange {
             reads.start(id, draft, &queue, move |_| {
                 let snapshot =
@@ -483,7 +492,7 @@ impl Session {
         }
     }
 
-    /// Has the offset updates served once the oldest has waited for `delay`.
+    /// Moves the offset updates to the `changed` queue once the oldest has waited for `delay`.
     fn release_offset_updates(&self, now: MonotonicTime, delay: Duration) {
         if self.link.offset_updates.is_empty() {
             self.progress.lock().updates_due_at = None;

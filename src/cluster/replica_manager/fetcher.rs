@@ -1,4 +1,15 @@
 //! The follower's side of a fetch session (KIP-227), in which each request lists only the partitions that changed.
+//!
+//! Workers write the records of each response. The next request should report the results, so the fetcher first waits
+//! twice. Each wait ends as soon as its work has finished, or else at a time limit:
+//!
+//! 1. It waits for the writes ([`PendingWrites`]) for up to 5 ms, or 1 ms for partitions with large batches. If the
+//!    latest write of most partitions was slow, the whole disk is slow. The limit is then twice the median duration of
+//!    those writes, but no more than `max_fetch_wait`.
+//! 2. It waits for the syncs of those writes ([`PendingSyncs`]) for up to 10 ms, unless one of the writes was large.
+//!
+//! A write or sync that misses its limit keeps running. When it finishes, the replica queues its partition in
+//! `changed`. The fetcher then interrupts the current long poll, and reports the new position in the next request.
 
 use std::sync::Arc;
 
@@ -22,8 +33,9 @@ use crate::runtime::executor::race;
 use crate::types::NodeId;
 use crate::util::trace;
 
-/// The size of the unwritten records from which the fetcher asks only for [`SMALL_RESPONSE_BYTES`]. It does not stop,
-/// because the other partitions may be healthy. Each partition holds at most one response.
+/// While this many received bytes wait to be written, the fetcher asks only for [`SMALL_RESPONSE_BYTES`]. It keeps
+/// fetching, because the other partitions may be healthy. Memory stays bounded, because each partition holds at most
+/// one response.
 const MAX_UNWRITTEN_BYTES: usize = 32 << 20;
 const SMALL_RESPONSE_BYTES: u32 = 64 << 10;
 
@@ -36,7 +48,7 @@ pub(super) struct ReplicaFetcher {
     pub(super) registry: Arc<Registry>,
     /// The partitions to add, update or remove in the next request.
     pub(super) changed: Arc<WorkQueue>,
-    /// The writes that may not have finished. They outlive the session.
+    /// The writes that may not have finished. Dropping a queued write would cancel it, so they outlive the session.
     pub(super) writes: PendingWrites,
 }
 
@@ -97,6 +109,7 @@ impl ReplicaFetcher {
         }
     }
 
+    /// Applies the queued changes to `session`, and returns the request that tells the leader about them.
     fn next_request(&mut self, session: &mut Session) -> FetchRequest {
         let changed = self.changed.take_all();
         let mut updated = Vec::with_capacity(changed.len());

@@ -1,8 +1,9 @@
 //! Converts the per-partition parts of a follower's fetch and the leader's response to and from Kafka's Fetch messages.
 //!
 //! The messages have tagged fields that Kafka lacks. For example, a follower reports two more offsets. Its *synced*
-//! offset is how far its log is synced to disk. Its *durable* offset is how far its log meets the topic's `Durability`,
-//! which may not require a sync. See `PartitionFetch` and `PartitionResponse` for the other fields.
+//! offset is how far its log is synced to disk, or zero while the log is corrupt or being scrubbed (`intact_offset` in
+//! `PartitionFetch`). Its *durable* offset is how far its log meets the topic's `Durability`, which may not require a
+//! sync. See `PartitionFetch` and `PartitionResponse` for the other fields.
 
 use crate::cluster::replica::{LeaderTier, PartitionFetch, PartitionResponse};
 use crate::cluster::replication::{FetchDecision, FetchPosition, FetchResponse};
@@ -22,7 +23,7 @@ pub(super) fn encode_fetch(partition: u32, fetch: &PartitionFetch) -> FetchParti
         tiered_log_start_offset: if has_evicted { Some(fetch.log_start) } else { None },
         partition_max_bytes: fetch.max_bytes,
         durable_offset: Some(fetch.position.durable_offset),
-        synced_offset: Some(fetch.synced_offset),
+        synced_offset: Some(fetch.intact_offset),
         caught_up_epoch: fetch.caught_up_epoch,
         stays_out_of_isr: fetch.stays_out_of_isr,
         tier_fault: fetch.tier_fault,
@@ -39,12 +40,12 @@ pub(super) fn decode_fetch(fetch: &FetchPartition) -> Result<PartitionFetch> {
         log_start_offset: require(fetch.log_start_offset, "log start offset")?,
     };
     let leader_epoch = require(fetch.current_leader_epoch, "leader epoch")?;
-    let synced_offset = fetch.synced_offset.unwrap_or_default().min(position.durable_offset);
+    let intact_offset = fetch.synced_offset.unwrap_or_default().min(position.durable_offset);
     Ok(PartitionFetch {
         leader_epoch,
         position,
         log_start: fetch.tiered_log_start_offset.unwrap_or(position.log_start_offset),
-        synced_offset,
+        intact_offset,
         caught_up_epoch: fetch.caught_up_epoch,
         max_bytes: fetch.partition_max_bytes,
         stays_out_of_isr: fetch.stays_out_of_isr,

@@ -97,8 +97,9 @@ pub(crate) struct ReplicaManager {
     silence: Arc<SilenceDetector>,
     /// The work queue of the fetcher for each leader.
     fetchers: Mutex<SortedMap<NodeId, Arc<WorkQueue>>>,
-    /// The nodes in the latest assignments.
+    /// The active nodes in the latest assignments.
     active_nodes: Mutex<Arc<ActiveNodes>>,
+    /// The same, without the followers that have stopped responding to this node.
     reachable_nodes: Mutex<Arc<ActiveNodes>>,
     log_manager: Arc<LogManager>,
 }
@@ -216,7 +217,8 @@ impl ReplicaManager {
         let task = executor.spawn(Arc::clone(&replica).run());
         self.registry.insert(Arc::clone(&replica), task);
         if replica.partition().log_state().local_log_start > Offset::ZERO {
-            // Recovery cannot tell whether it has restored the producers of the deleted batches.
+            // A producer can retry a batch that retention has deleted. Recovery cannot tell whether it has restored the
+            // sequence numbers of such batches, so the repairer asks the other replicas for them.
             self.controller_queues.repairs.push(id);
         }
         Replica::in_cluster(replica)
@@ -290,14 +292,16 @@ impl ReplicaManager {
         self.finish_role_changes(changing);
     }
 
-    /// Calls `LeaderSide::update_stranded` on all replicas.
+    /// Decides which leaders are *stranded*: they have heard neither from a controller, nor from a follower that could
+    /// replace them, since `no_controller_since`. That time is `None` if there is a controller.
     pub(crate) fn update_stranded_leaders(&self, no_controller_since: Option<MonotonicTime>) {
         for replica in self.registry.replicas() {
             replica.as_leader().update_stranded(no_controller_since);
         }
     }
 
-    /// Has the partition workers change the roles, and waits for as long as they make progress.
+    /// Has the partition workers change the roles, and waits until all have finished, or none has for
+    /// [`MAX_ROLE_CHANGE_WAIT`]. The remaining changes continue in the background.
     fn finish_role_changes(&self, replicas: Vec<Arc<ClusterReplica>>) {
         let has_threads = self.scheduler.has_background_threads();
         let (sender, finished) = mpsc::channel();
@@ -325,7 +329,8 @@ impl ReplicaManager {
             let topics = Arc::clone(self.log_manager.topics());
             self.scheduler.executor().spawn_detached(Box::pin(async move {
                 job.await;
-                // The tasks that work for leaders saw the partition's route before the replica had its role.
+                // The metadata was published before this replica had its role. Wake the tasks that wait to lead the
+                // partition, so that they check again.
                 topics.notify_change();
             }));
         }

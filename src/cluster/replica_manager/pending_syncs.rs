@@ -17,6 +17,7 @@ const MAX_WAIT: Duration = Duration::from_millis(10);
 #[derive(Default)]
 pub(super) struct PendingSyncs {
     replicas: Vec<Arc<ClusterReplica>>,
+    /// Whether one of the writes is large, or belongs to a partition whose latest write was.
     has_bulk_write: bool,
 }
 
@@ -30,7 +31,7 @@ impl PendingSyncs {
         bytes: usize,
     ) {
         self.has_bulk_write |= size_class == SizeClass::Bulk || bytes > MAX_SMALL_BYTES;
-        // A replica whose earlier records were not durable yet may have a slow disk.
+        // Do not wait for a replica whose earlier records were not durable yet, because its disk may be slow.
         if fetch.position.durable_offset == fetch.position.offset {
             self.replicas.push(replica);
         }

@@ -1,10 +1,13 @@
 //! The writes that a follower has started for the fetch responses of one leader.
 //!
 //! The next fetch should report those writes. A write that finishes later costs four more frames: an interrupt request,
-//! the two responses, and another fetch. Yet the fetch must not wait for a slow partition, because it serves the others
-//! too. A write therefore counts as slow only by comparison. If most partitions take 100 ms, the disk is slow, and the
-//! fetch waits for up to 200 ms. If only a few do, it does not wait for them. A bulk write never counts as slow,
-//! because it mostly waits for other bulk writes, and the extra frames cost little in comparison.
+//! the two responses, and another fetch. Yet the fetch must not wait long for one slow partition, because it serves the
+//! others too. It therefore waits a few milliseconds at most, unless the whole disk is slow.
+//!
+//! The disk counts as slow if the latest write of most partitions was slow. If most partitions take 100 ms, the fetch
+//! waits for up to 200 ms. If only a few do, it does not wait for them. A *bulk* write, in a partition with large
+//! batches, never counts as slow. It mostly waits for other bulk writes, and the extra frames cost little in
+//! comparison.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -61,7 +64,9 @@ impl PendingWrites {
         }
     }
 
-    /// Waits for the writes of the response that was received at `start`, unless they are slow for `partitions`.
+    /// Waits briefly for the writes that are expected to be fast. If most of the session's `partitions` are slow, then
+    /// waits for the writes of the response that arrived at `start`, until twice the median duration has passed since
+    /// `start`.
     pub(super) async fn wait(&mut self, start: MonotonicTime, partitions: &PartitionMap<PartitionFetch>) {
         let jobs = self.writes.iter_mut().map(|write| &mut write.job).collect();
         wait_for_fast_jobs(&self.executor, jobs).await;
@@ -75,7 +80,10 @@ impl PendingWrites {
         executor.timeout_at(deadline, poll_fn(|context| self.poll_started_since(start, context))).await;
     }
 
-    /// Returns the time that a write takes for over half of the partitions, or `None` if half of them are fast.
+    /// Returns the median duration of the partitions' latest writes, or `None` unless over half of them were slow.
+    ///
+    /// Only the slow durations are stored, and they rank above all others. With 5 partitions, the median is the third
+    /// longest. If 4 durations are stored, that is index 1 in ascending order.
     fn median_duration(&self, partition_count: usize) -> Option<Duration> {
         let index = self.slow_durations.len().checked_sub(partition_count / 2 + 1)?;
         let mut durations: Vec<_> = self.slow_durations.values().copied().collect();
@@ -83,6 +91,8 @@ impl PendingWrites {
         Some(*median)
     }
 
+    /// Returns `Ready` once all writes that started at or after `start` have finished. Also removes the finished
+    /// writes.
     fn poll_started_since(&mut self, start: MonotonicTime, context: &Context<'_>) -> Poll<()> {
         let mut result = Poll::Ready(());
         // Every write wakes the task, so that its own duration is measured.

@@ -13,12 +13,14 @@
 //! copy finally replaces the segment. If no patch is available, the segment is *stalled* until a later round.
 //! A tiered replica then downloads what the object store has, before it resorts to a compacted patch or reports a loss.
 //!
-//! If no replica has a range, the operator acknowledges its loss on one replica. That replica replaces the transaction
-//! markers in the range, and the others copy the result. If it has had to rebuild its state without those markers, it
-//! could only guess their outcomes, so it passes the acknowledgement on to a replica that still knows them.
+//! If no replica has a range, the operator acknowledges its loss on one replica. That replica writes new transaction
+//! markers in place of the lost ones, and the other replicas copy the result. For that, it must know how those
+//! transactions ended. A replica that has rebuilt its producer state from the corrupt log could only guess, so it
+//! *delegates* the loss: it passes the acknowledgement on to a replica that still knows the outcomes.
 //!
-//! Deleted batches are not repaired, but a producer can still retry one. After a start or a repair, a replica therefore
-//! asks the others for the sequence numbers of those batches. Asking after every start saves storing the answer.
+//! Batches that retention has deleted are not repaired, but a producer can still retry one, and the leader recognizes a
+//! retry by its sequence number. After a start or a repair, a replica therefore asks the others for the sequence
+//! numbers of the deleted batches. It keeps the answer only in memory, and asks again after every start.
 
 use std::ops::Range;
 use std::sync::{Arc, Weak};
@@ -119,6 +121,7 @@ impl Repairer {
     async fn repair_replica(&mut self, replica: &Arc<ClusterReplica>, mut previous: Stalled) -> Stalled {
         let partition = replica.partition();
         let mut stalled = Stalled::new();
+        // An incomplete log lacks uploaded records, which must come from the object store first.
         let is_downloading = partition.corruption().is_incomplete() || self.downloads.contains_key(&replica.id());
         if is_downloading || working_assignment(replica).is_none() {
             self.queues.repairs.push(replica.id());
@@ -155,11 +158,12 @@ impl Repairer {
         stalled
     }
 
-    /// Learns the producers' deleted batches from each running replica that has all committed records.
+    /// Fetches the sequence numbers of deleted batches from each running replica that has all committed records.
     async fn fetch_producers(&mut self, replica: &ClusterReplica) -> Result<()> {
         let Some(Assignment { state, active_nodes, .. }) = replica.roles().assignment() else { return Ok(()) };
         let PartitionId { topic_id, index } = replica.id();
         let log_start_offset = replica.partition().log_state().local_log_start;
+        // No batch has been deleted.
         if log_start_offset == Offset::ZERO {
             return Ok(());
         }
@@ -311,6 +315,7 @@ impl Repairer {
                 }
             }
         }
+        // The object store may have the range. Try it before a last resort, or the report of a loss.
         if replica.partition().dir().awaits_download() {
             return Search::NotFound;
         }
@@ -412,7 +417,9 @@ fn report_loss(partition: &Partition, base: Offset, lost: Range<Offset>) -> Sear
     if partition.corruption().is_loss_acknowledged(base) { Search::Discard(end) } else { Search::NotFound }
 }
 
-/// Handles a request that delegates the loss that `error` describes. Returns the error with which to answer it.
+/// Acknowledges the loss that `error` describes, on behalf of a replica that has delegated it. Does nothing if this
+/// replica could only guess the outcomes of the lost transactions too. Returns the error with which to answer the
+/// request.
 fn take_over_loss(partition: &Partition, error: Error) -> Error {
     let corruption = partition.corruption();
     let Some(range) = corruption.repairable_range(&error) else { return error };

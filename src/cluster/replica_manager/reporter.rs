@@ -1,4 +1,5 @@
-//! Sends ISR changes and replica failures to the controller, and recovers the failed replicas.
+//! Sends the replicas' ISR changes, confirmations and problems to the controller. Also recovers failed replicas, and
+//! tests whether the disks of unwritable ones accept writes again.
 //!
 //! A replica asks for this work by adding its id to one of the [`ControllerQueues`]. Each queue has its own task.
 
@@ -83,13 +84,15 @@ impl Reporter {
         }
     }
 
+    /// Tells the controller that leaders no longer need the replicas that it is about to remove, either from those that
+    /// it may elect, or at the end of a reassignment.
     async fn confirm_removals(self: Arc<Self>) {
         loop {
             self.queues.confirmations.ready().await;
             let mut reports = Vec::new();
             for id in self.queues.confirmations.drain() {
                 let Some(replica) = self.registry.get(id) else { continue };
-                let Some(partition_epoch) = replica.as_leader().confirmed_epoch() else { continue };
+                let Some(partition_epoch) = replica.as_leader().removal_confirmed_in() else { continue };
                 let condition = ReplicaCondition::ConfirmsRemoval { partition_epoch };
                 reports.push(ReplicaReport { topic_id: id.topic_id, partition: id.index, condition });
             }
@@ -130,6 +133,7 @@ impl Reporter {
         loop {
             self.queues.isr_changes.ready().await;
             let changes = self.take_isr_changes();
+            // Without a node epoch, all replicas resign, so their changes need no outcome.
             let Some(node_epoch) = self.registry.node_epoch() else { continue };
             if changes.is_empty() {
                 continue;
@@ -170,6 +174,7 @@ impl Reporter {
     /// Reports failed replicas and reopens them. Recovery can drop records, so a replica is reopened only after the
     /// controller has marked it as offline.
     async fn recover_replicas(self: Arc<Self>) {
+        // The replicas that were reported as offline, and have yet to recover.
         let mut offline = SortedSet::new();
         loop {
             if offline.is_empty() {

@@ -15,9 +15,10 @@ use crate::types::NodeId;
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::{Mutex, Notify};
 
-const SAMPLES_PER_SESSION: u32 = 6;
-/// A little more than a session, so that the controller fences a node that has died before any leader reports it.
-const SAMPLES_UNTIL_SILENT: u32 = SAMPLES_PER_SESSION + 1;
+const SAMPLES_PER_SESSION_TIMEOUT: u32 = 6;
+/// A little more than the session timeout, so that the controller fences a node that has died before any leader reports
+/// it.
+const SAMPLES_UNTIL_SILENT: u32 = SAMPLES_PER_SESSION_TIMEOUT + 1;
 /// An idle follower's fetches are about one sample apart, so it needs no pings.
 const SAMPLES_UNTIL_PING: u32 = 2;
 const _: () = assert!(SAMPLES_UNTIL_PING < SAMPLES_UNTIL_SILENT, "a follower would count as silent without a ping");
@@ -29,10 +30,13 @@ pub(crate) struct SilenceDetector {
     changed: Notify,
 }
 
+/// The signs of life of one follower, as of the latest sample.
 #[derive(Default)]
 struct Responses {
+    /// The number of this node's calls to which the follower has replied.
     replies: u64,
-    confirmed_at: Option<MonotonicTime>,
+    /// The time of the latest fetch response that the follower is known to have received.
+    followed_at: Option<MonotonicTime>,
     /// The number of samples since the other fields last changed.
     missed_samples: u32,
 }
@@ -65,7 +69,7 @@ impl SilenceDetector {
         session_timeout: Duration,
     ) {
         loop {
-            executor.sleep(session_timeout / SAMPLES_PER_SESSION).await;
+            executor.sleep(session_timeout / SAMPLES_PER_SESSION_TIMEOUT).await;
             self.sample(&router, &sessions);
             self.changed.notify();
         }
@@ -73,9 +77,9 @@ impl SilenceDetector {
 
     fn sample(&self, router: &Router, sessions: &FetchSessions) {
         for (&node, responses) in self.followers.lock().iter_mut() {
-            let latest = (router.reply_count(node), sessions.confirmed_at(node));
-            let has_responded = latest != (responses.replies, responses.confirmed_at);
-            (responses.replies, responses.confirmed_at) = latest;
+            let latest = (router.reply_count(node), sessions.followed_at(node));
+            let has_responded = latest != (responses.replies, responses.followed_at);
+            (responses.replies, responses.followed_at) = latest;
             responses.missed_samples = if has_responded { 0 } else { responses.missed_samples.saturating_add(1) };
             if responses.missed_samples >= SAMPLES_UNTIL_PING {
                 router.ping(node);

@@ -152,7 +152,7 @@ fn request(session_epoch: i32, offsets: &[(u32, u64)]) -> FetchRequest {
                 leader_epoch: EPOCH,
                 position,
                 log_start: Offset::ZERO,
-                synced_offset: Offset::ZERO,
+                intact_offset: Offset::ZERO,
                 caught_up_epoch: Some(EPOCH),
                 stays_out_of_isr: false,
                 tier_fault: None,

@@ -1,7 +1,11 @@
-//! Lets an unclean leader of a tiered partition begin to lead.
+//! Lets the winner of an unclean election in a tiered partition begin to lead.
 //!
-//! The replica fences the earlier leaders in the manifest, adopts the records that they uploaded, and tells the
-//! controller where the loss begins. It has no role until then.
+//! That replica may lack records that earlier leaders uploaded to the object store. The *manifest* is the object that
+//! lists those records. The replica has no role until it has taken these steps:
+//!
+//! 1. It *claims* the manifest, so that no earlier leader can extend it.
+//! 2. It *adopts* the uploaded records, by making its log continue them.
+//! 3. It tells the controller where the loss begins.
 
 use std::sync::Arc;
 
@@ -42,7 +46,8 @@ impl TierClaims {
     async fn serve(self: Arc<Self>, replica: Arc<ClusterReplica>) {
         let Some(claim) = replica.roles().tier_claim() else { return };
         race(replica.roles().until_claim_ends(claim), self.claim_and_lead(&replica, claim)).await;
-        // The tasks that work for leaders saw the partition's route before the replica had that role.
+        // The metadata named this replica as the leader before it had that role. Wake the tasks that wait to lead the
+        // partition, so that they check again.
         self.topics.notify_change();
     }
 
@@ -86,7 +91,9 @@ impl TierClaims {
         let offsets = replica.partition().log_state();
         let matching_end = offsets.matching_end(&point.manifest);
         if matching_end < point.manifest.end {
-            // The replica is about to drop these records. Once it knows of a fault, it sets them aside instead.
+            // The replica is about to drop its local records in favour of the uploaded ones, so verify those first. A
+            // missing or invalid object (a *fault*) does not stop the election: the replica then saves its local
+            // records as files.
             *verified_end = offsets.local_log_start.max(*verified_end);
             match gate.remote.verifier.verify(prefix, &point.manifest, verified_end, matching_end).await {
                 Err(error) if is_fault(&error) => {}

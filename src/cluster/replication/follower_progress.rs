@@ -22,6 +22,11 @@ pub(super) struct FollowerProgress {
 }
 
 /// A round trip of a follower that is catching up.
+///
+/// To join the ISR, a follower must reach the high watermark, which under load moves on during every round trip.
+/// Suppose that the high watermark is 100 at one fetch, and 120 at the next, 10 ms later. If that next fetch is from
+/// offset 100 or later, the follower is only one round trip behind. Commits then wait for it for up to 20 ms, twice
+/// that round trip, so that it can reach 120.
 #[derive(Clone, Copy, Debug)]
 struct Round {
     started_at: MonotonicTime,
@@ -123,6 +128,7 @@ impl FollowerProgress {
             self.lag = Some(Lag::new(log_end, new_deadline));
             return;
         };
+        // All records that the follower lacks are in the first group.
         if log_end <= lag.target {
             return;
         }

@@ -207,7 +207,8 @@ impl IsrLeader {
         }
     }
 
-    /// Returns the offset that a new member of the ISR must have reached.
+    /// Returns the offset that a new member of the ISR must have reached. An earlier leader may have committed any
+    /// record below the start of this epoch, even above this leader's high watermark.
     fn required_offset(&self) -> Offset {
         self.high_watermark.max(self.epoch_start_offset)
     }
@@ -225,7 +226,7 @@ impl IsrLeader {
     fn update_timers(&mut self, log: &LogView<'_>, now: MonotonicTime) {
         for follower in &mut self.followers {
             follower.progress.update_lag(log.log_end_offset, now, self.max_lag);
-            if follower.membership == Membership::Member || !follower.is_candidate(now) {
+            if follower.membership == Membership::Member || !follower.may_join(now) {
                 follower.progress.forget_round();
             }
         }
@@ -342,19 +343,22 @@ enum Membership {
 }
 
 impl Follower {
-    /// Returns `true` if the follower is within the lag limit, and has sent a valid fetch in its current node epoch.
-    fn is_candidate(&self, now: MonotonicTime) -> bool {
+    /// Returns `true` if the follower may join the ISR once it has the required offset: it is within the lag limit, and
+    /// has sent a valid fetch in its current node epoch.
+    fn may_join(&self, now: MonotonicTime) -> bool {
         self.node_epoch == Some(self.progress.node_epoch())
             && self.progress.durable_offset().is_some()
             && self.progress.is_in_sync(now)
     }
 
+    /// Returns `true` if commits wait for the follower, because it may be in the ISR or is about to join. It is about
+    /// to join if it has reached `required_offset`, or is expected to with its next fetch.
     fn limits_high_watermark(&self, required_offset: Offset, now: MonotonicTime) -> bool {
         if self.membership != Membership::Outside {
             return true;
         }
         let is_joining = self.progress.has_reached(required_offset) || self.progress.joins_by(now).is_some();
-        is_joining && self.is_candidate(now)
+        is_joining && self.may_join(now)
     }
 
     /// Returns `true` if the leader has to propose an ISR because of this follower.
@@ -375,7 +379,7 @@ impl Follower {
         if self.membership == Membership::Member {
             self.node_epoch.is_some() && self.progress.is_in_sync(now)
         } else {
-            self.is_candidate(now) && self.progress.has_reached(required_offset)
+            self.may_join(now) && self.progress.has_reached(required_offset)
         }
     }
 }

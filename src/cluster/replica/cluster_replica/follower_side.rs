@@ -84,7 +84,7 @@ impl FollowerSide<'_> {
         })
     }
 
-    /// Runs `job` inside the write gate.
+    /// Runs `job` while it shares the write gate, which keeps out role changes and recoveries.
     fn run(self, job: FollowerJob) {
         let _gate = self.core.write_gate.read();
         match job {
@@ -105,7 +105,8 @@ impl FollowerSide<'_> {
         let mut state = self.core.state.lock();
         let now = self.core.executor.running_time();
         let ReplicaState { role, log, .. } = &mut *state;
-        // Dropping the last snapshot of truncated segments removes their files, so it must outlive the lock.
+        // The state from before the write can hold the last reference to truncated segments. Dropping it removes their
+        // files, so keep it until `poll` has released the lock.
         let _snapshot = if let Role::Follower(follower) = role {
             follower.end_write(log, write, result, now)
         } else {
@@ -140,7 +141,8 @@ impl FollowerSide<'_> {
         if was_stored_before_election && was_truncated_after_election { Some(truncation.offsets.clone()) } else { None }
     }
 
-    /// Returns `true` if this is a follower that would have no reason to give up the leadership.
+    /// Returns `true` if this follower could take over as the leader: its writes succeed, its log needs no repair, and
+    /// its high watermark is not stuck.
     pub(crate) fn is_fit_to_lead(self) -> bool {
         let has_failed_write = self.core.state.lock().log.writes.probe_bytes().is_some();
         !has_failed_write && self.check_readable_follower(None).is_ok()

@@ -49,6 +49,7 @@ impl ReplicaHealth<'_> {
         RoleChanger { core: self.core }.finish_role_change();
         let state = self.core.state.lock();
         if !matches!(state.role, Role::Failed) {
+            // The replica works, but the controller may list it as offline. Only another report clears that.
             return Ok(ReplicaCondition::Incomplete);
         }
         if let Some(cause) = state.log.writes.lost_files() {
@@ -59,6 +60,8 @@ impl ReplicaHealth<'_> {
         drop(state);
         // Wait for the jobs that began before the failure.
         drop(self.core.write_gate.write());
+        // One of those jobs may have failed for a reason other than a lack of file descriptors or memory. The replica
+        // may then have lost records.
         if self.core.partition.poison_cause().is_some_and(|cause| !cause.is_shortage()) {
             self.core.state.lock().interrupted_at = None;
         }
@@ -106,8 +109,8 @@ impl ReplicaHealth<'_> {
         self.core.wake();
     }
 
-    /// Runs one step of the replica's [`Verification`], and queues the next. Corruption starts a repair, and a step
-    /// that fails is repeated. Blocks on the disk.
+    /// Runs one step of the scrub that a reassignment requires ([`Verification`]), and queues the next. Corruption
+    /// starts a repair, and a step that fails is repeated. Blocks on the disk.
     pub(crate) fn continue_verification(self) -> Result<()> {
         let Some(progress) = self.core.state.lock().log.verification.begin_step() else { return Ok(()) };
         let (next, result) = match progress.step(&self.core.partition, self.core.executor.now()) {
@@ -135,6 +138,7 @@ impl ReplicaHealth<'_> {
     /// After a repair, rebuilds the partition state that was derived from the corrupt data. Blocks while it reads the
     /// log.
     pub(crate) fn replay_after_repair(self) {
+        // Wait for the follower's running jobs. Later ones see the flag, and do nothing.
         let gate = self.core.write_gate.write();
         self.core.state.lock().is_replaying = true;
         drop(gate);
@@ -153,8 +157,10 @@ impl ReplicaHealth<'_> {
     }
 }
 
-/// A reopened replica is intact if only a shortage interrupted it, and it still has every record that it had then.
-/// `kept_end` is its log end offset now, or `None` if the log has to be discarded.
+/// Returns `Intact` if the reopened replica is known to have lost nothing, and otherwise `Incomplete`.
+///
+/// `interrupted_at` is the log end offset at the failure, and is set only if a lack of file descriptors or memory was
+/// the sole cause. `kept_end` is the log end offset now, or `None` if the log has to be discarded.
 fn condition_after_recovery(
     report: &RecoveryReport,
     interrupted_at: Option<Offset>,

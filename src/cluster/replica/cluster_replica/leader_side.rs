@@ -10,7 +10,8 @@ use bytes::Bytes;
 use super::replica_core::ReplicaCore;
 use super::state::{ReplicaState, Role};
 use crate::clock::MonotonicTime;
-use crate::cluster::replica::leader::{LeaderReplica, Response, ResponseLimits, SessionLink};
+use crate::cluster::replica::leader::{LeaderReplica, Response, ResponseLimits};
+use crate::cluster::replica::remote_replica::SessionLink;
 use crate::cluster::replica::replicated_log::{PartitionFetch, PartitionResponse, ReplicatedLog};
 use crate::cluster::replica::tail_cache::CachedBatch;
 use crate::cluster::replication::{IsrChange, IsrOutcome};
@@ -32,7 +33,10 @@ pub(crate) struct LeaderSide<'a> {
 }
 
 impl<'a> LeaderSide<'a> {
-    /// Decides whether this is a stranded leader (`membership/isolation.rs`).
+    /// Decides whether this leader is *stranded*: it hears from no controller, and a follower that could replace it has
+    /// not fetched either since `no_controller_since`. Such a leader may have been replaced without knowing.
+    ///
+    /// `no_controller_since` is `None` if there is a controller.
     pub(crate) fn update_stranded(self, no_controller_since: Option<MonotonicTime>) {
         let mut state = self.core.state.lock();
         let Role::Leader(leader) = &mut state.role else { return };
@@ -50,9 +54,10 @@ impl<'a> LeaderSide<'a> {
         leader.successors.clone()
     }
 
-    /// Returns the latest partition epoch whose pending removal this leader has confirmed.
-    pub(crate) fn confirmed_epoch(self) -> Option<u32> {
-        self.with_leader(None, |leader, _| Ok(leader.confirmed_epoch())).ok().flatten()
+    /// Returns the latest partition epoch in which this leader has confirmed that the controller may remove replicas,
+    /// either from those that it may elect, or at the end of a reassignment.
+    pub(crate) fn removal_confirmed_in(self) -> Option<u32> {
+        self.with_leader(None, |leader, _| Ok(leader.removal_confirmed_in())).ok().flatten()
     }
 
     pub(crate) fn take_isr_change(self) -> Option<IsrChange> {
@@ -108,7 +113,8 @@ impl<'a> LeaderSide<'a> {
         self.append_and_offer(|| self.core.partition.append_validated(batch, AppendOrigin::VerifiedClient, expected))
     }
 
-    /// Calls `append`, which also returns the batch as it is stored if it has written one.
+    /// Calls `append`, and polls the replica, which wakes the followers' fetches. If `append` has written a batch, it
+    /// also returns the stored bytes, which are then cached.
     fn append_and_offer(
         self,
         append: impl FnOnce() -> Result<(AppendInfo<'a>, Option<Vec<u8>>)>,
@@ -134,7 +140,8 @@ impl<'a> LeaderSide<'a> {
     fn cache_batch(self, state: &mut ReplicaState, ticket: AppendTicket, batch: Bytes, now: MonotonicTime) {
         let Ok(header) = BatchHeader::parse(&batch) else { return };
         let Some(reservation) = self.core.cache_budget.reserve(batch.len()) else { return };
-        // A pending append is still in the log, because this replica has been the leader ever since.
+        // The append ran without the lock, so the role may have changed since. If the append is still waiting for its
+        // commit, this replica has been the leader throughout, and the batch is still in the log.
         if let Role::Leader(leader) = &mut state.role
             && header.leader_epoch() == Some(leader.epoch())
             && self.core.partition.replication().poll_committed(ticket).is_none()
@@ -213,7 +220,10 @@ impl<'a> LeaderSide<'a> {
     }
 
     pub(super) fn check_min_isr(self) -> Result<()> {
-        self.with_leader(None, |leader, log| leader.check_min_isr(&log.partition))
+        self.with_leader(None, |leader, log| {
+            leader.check_not_stranded(&log.partition)?;
+            leader.check_min_isr(&log.partition)
+        })
     }
 
     pub(super) fn check_offsets_available(self) -> Result<()> {
@@ -231,7 +241,7 @@ impl<'a> LeaderSide<'a> {
     }
 
     pub(super) fn leadership_confirmed_at(self, now: MonotonicTime) -> Option<MonotonicTime> {
-        self.with_leader(None, |leader, _| Ok(leader.confirmed_at(now))).ok().flatten()
+        self.with_leader(None, |leader, _| Ok(leader.followed_by_all_at(now))).ok().flatten()
     }
 
     pub(super) fn earliest_follower_start(self) -> Option<(Offset, NodeId)> {

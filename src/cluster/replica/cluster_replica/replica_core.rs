@@ -37,7 +37,8 @@ use crate::util::trace;
 const OVERDUE_POLL_DELAY: Duration = Duration::from_millis(10);
 
 thread_local! {
-    /// The address of the replica that this thread is about to poll, or 0.
+    /// The address of the replica whose partition this thread is changing, and that it will poll afterwards, or 0. See
+    /// [`OwnChanges`].
     static CHANGING: Cell<usize> = const { Cell::new(0) };
 }
 
@@ -51,7 +52,8 @@ pub(super) struct ReplicaCore {
     pub(super) io: ReplicaIo,
     /// The budget of all tail caches of the node.
     pub(super) cache_budget: Arc<MemoryBudget>,
-    /// Acquired before `state`. A follower's jobs share it, and role changes and recoveries take it exclusively.
+    /// Keeps a follower's writes, which run without the `state` lock, apart from role changes and recoveries. The
+    /// writes share the gate, and the others take it exclusively. Acquired before `state`.
     pub(super) write_gate: RwLock<()>,
     pub(super) state: Mutex<ReplicaState>,
     /// Fires when the role or the watched offsets change.
@@ -123,6 +125,7 @@ impl ReplicaCore {
         std::ptr::from_ref(self).addr()
     }
 
+    /// Keeps this thread's changes to the partition from waking the replica's task, until the guard is dropped.
     pub(super) fn own_changes(&self) -> OwnChanges {
         OwnChanges { previous: CHANGING.replace(self.address()) }
     }
@@ -208,6 +211,8 @@ impl ReplicaCore {
     pub(super) fn fail(&self, state: &mut ReplicaState, cause: &Error) {
         if !matches!(state.role, Role::Failed) {
             trace::warn!(self.partition, error = &cause, "taking the replica offline to recover it");
+            // Recovery can vouch for the replica only if it has all committed records now, and if the cause is a mere
+            // lack of file descriptors or memory.
             let is_trusted = state.assignment.as_ref().is_some_and(|own| own.state.is_trusted(own.node_id));
             state.interrupted_at = (is_trusted && cause.is_shortage()).then(|| self.partition.log_end_offset());
             self.controller.failures.push(self.id);
@@ -216,7 +221,8 @@ impl ReplicaCore {
         state.set_role(Role::Failed);
     }
 
-    /// Records a failed write, and queues a probe if one is due. See `write_health.rs`.
+    /// Records a failed write, and fails the replica if its files were removed. Otherwise the replica asks to leave the
+    /// ISR, and makes test writes (*probes*) until one succeeds. Queues the next probe if it is due.
     fn handle_failed_writes(&self, state: &mut ReplicaState, now: MonotonicTime) {
         if let Some(failed) = self.partition.health().take_failed_write() {
             state.log.writes.on_failure(&self.partition, failed.bytes, &failed.cause, now);

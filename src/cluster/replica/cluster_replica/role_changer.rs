@@ -3,8 +3,12 @@
 //! A change within the current role and leader epoch is applied at once. Any other change needs the disk, so it has two
 //! steps: [`RoleChanger::start_role_change`] stores it, and a job then calls [`RoleChanger::finish_role_change`].
 //!
-//! After an unclean election in a tiered partition, the elected replica may need a [`TierClaim`]. It then stays
-//! inactive until the replica manager calls [`RoleChanger::lead_after_claim`].
+//! After an unclean election in a tiered partition, the elected replica may lack records that earlier leaders uploaded.
+//! It then needs a [`TierClaim`]: it stays inactive while the replica manager fences those leaders in the object store
+//! and makes the log continue their records. The manager finally calls [`RoleChanger::lead_after_claim`].
+//!
+//! The *write gate* is a read-write lock that a follower's writes share. A role change *closes* the gate by taking it
+//! exclusively, so no response of the former leader is written afterwards.
 
 use std::sync::Arc;
 
@@ -52,7 +56,8 @@ impl RoleChanger<'_> {
     pub(crate) fn start_role_change(self, change: RoleChange) -> RoleChangeOutcome {
         let mut state = self.core.state.lock();
         if state.pending_change.is_some() || !state.has_role_for(&change.assignment) {
-            // The change may wait for an operation that hangs, and the replica must be able to report that.
+            // The pending change may wait behind a disk operation that hangs. Apply the condition of the disk now, so
+            // that the replica can ask to leave the ISR meanwhile.
             state.log.writes.set_assignment(&change.assignment);
             let replaced = state.pending_change.replace(Arc::new(change));
             if state.log.writes.stays_out_of_isr() {
@@ -80,6 +85,7 @@ impl RoleChanger<'_> {
             } else {
                 self.follow(&change.assignment, change.fetcher.clone());
             }
+            // If a newer change has replaced this one meanwhile, leave it for the next iteration.
             self.core.state.lock().pending_change.take_if(|latest| Arc::ptr_eq(latest, &change));
             self.publish_role();
         }

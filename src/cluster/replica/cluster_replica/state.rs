@@ -35,15 +35,19 @@ pub(super) struct ReplicaState {
     /// Whether the replica has given up its leadership since it became corrupt. It does so only once. Otherwise, if all
     /// replicas were corrupt, they would pass the leadership around forever.
     has_given_up_leadership: bool,
-    /// Set while `replay_after_repair` holds the partition's writer lock. A follower does not fetch meanwhile.
+    /// Set while the partition's state is rebuilt from the log after a repair, which holds the partition's writer lock.
+    /// A follower does not fetch meanwhile.
     pub(super) is_replaying: bool,
     /// Whether the next recovery should discard the log.
     pub(super) should_discard: bool,
-    /// The log end offset at which a trusted replica failed, for as long as only a shortage is to blame.
+    /// The log end offset at which the replica failed. Set only if it had all committed records then (it was in the ISR
+    /// or the ELR), and only while a lack of file descriptors or memory is the sole cause. Recovery can then show that
+    /// nothing was lost.
     pub(super) interrupted_at: Option<Offset>,
     /// The latest partition epoch in which the replica has asked to leave the ISR, because its writes fail.
     reported_unwritable_in: Option<u32>,
-    /// Set while the replica is elected, but stays inactive until it has the uploaded records.
+    /// Set after an unclean election in a tiered partition, while the elected replica stays inactive until its log
+    /// continues the records in the object store.
     pub(super) tier_claim: Option<TierClaim>,
 }
 
@@ -129,7 +133,8 @@ impl ReplicaState {
         }
     }
 
-    /// Returns `true` if `assignment` needs neither another role nor another epoch.
+    /// Returns `true` if `assignment` needs neither another role nor another epoch. That is always so for a failed
+    /// replica, which takes no role.
     pub(super) fn has_role_for(&self, assignment: &Assignment) -> bool {
         let epoch = assignment.state.leader_epoch;
         match &self.role {
@@ -165,7 +170,7 @@ impl ReplicaState {
     /// Stores `assignment`, and passes it to the role, the partition and the replication protocol.
     pub(super) fn assign(&mut self, assignment: &Assignment, now: MonotonicTime) {
         self.store_assignment(assignment);
-        let Assignment { state, min_isr, reassignment, reachable_nodes: active_nodes, .. } = assignment;
+        let Assignment { state, min_isr, reassignment, reachable_nodes, .. } = assignment;
         self.log.writes.set_assignment(assignment);
         let partition = &self.log.partition;
         match &mut self.role {
@@ -180,8 +185,10 @@ impl ReplicaState {
         // A partition with one replica keeps syncing while it moves to another node.
         let will_be_sole = reassignment.as_ref().is_some_and(|running| running.target.len() == 1);
         partition.replication().set_sole_replica(is_sole || will_be_sole);
+        // Before a reassignment deletes the old replicas, the remaining ones sync every record.
         partition.replication().set_syncs_forced(assignment.outlasts_pending_deletion());
-        let metadata = PartitionMetadata { state, min_insync_replicas: *min_isr as usize, active_nodes };
+        let metadata =
+            PartitionMetadata { state, min_insync_replicas: *min_isr as usize, active_nodes: reachable_nodes };
         self.log.replication.on_metadata(&metadata, &view(&partition.log_state()), now);
     }
 
@@ -201,7 +208,8 @@ impl ReplicaState {
         self.log.tier.owned_tier = assignment.owned_tier;
     }
 
-    /// Returns the claim that the replica needs before it may lead with `assignment`, if any.
+    /// Returns the claim that the replica needs before it may lead with `assignment`. There is none unless this cluster
+    /// uploads the partition, and the partition has had an unclean election or an acknowledged loss.
     pub(super) fn required_claim(&self, assignment: &Assignment) -> Option<TierClaim> {
         let claim = TierClaim {
             tier: assignment.owned_tier?,
@@ -209,6 +217,7 @@ impl ReplicaState {
             loss_epoch: assignment.accepted_loss_epoch?,
         };
         let is_needed = match &self.role {
+            // A leader whose epoch began at or after the loss has passed this check already.
             Role::Leader(leader) => leader.epoch() < claim.loss_epoch,
             Role::Inactive | Role::Follower(_) => self.tier_claim.is_some() || claim.is_needed(&self.log.partition),
             Role::Failed => false,
@@ -240,8 +249,8 @@ impl ReplicaState {
         }
         let Some(Assignment { state: metadata, active_nodes, .. }) = &self.assignment else { return };
         controller.repairs.push(self.log.id);
-        let mut candidates = metadata.isr.iter().chain(&metadata.eligible_leaders);
-        let has_successor = candidates.any(|node| Some(*node) != metadata.leader && active_nodes.contains(*node));
+        let mut trusted = metadata.isr.iter().chain(&metadata.eligible_leaders);
+        let has_successor = trusted.any(|node| Some(*node) != metadata.leader && active_nodes.contains(*node));
         if matches!(self.role, Role::Leader(_)) && has_successor && !self.has_given_up_leadership {
             trace::warn!(self.log.partition, "giving up the leadership because the replica is corrupt");
             self.has_given_up_leadership = true;
@@ -249,8 +258,8 @@ impl ReplicaState {
         }
     }
 
-    /// If this replica is unwritable and commits may depend on it, queues a request to leave the ISR, once per
-    /// partition epoch.
+    /// If this replica cannot store records, or its disk is slow, and commits may wait for it, queues a request to
+    /// leave the ISR. Asks once per partition epoch.
     pub(super) fn report_if_unwritable(&mut self, controller: &ControllerQueues) {
         if !self.log.writes.stays_out_of_isr() {
             self.reported_unwritable_in = None;
