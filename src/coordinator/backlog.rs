@@ -1,8 +1,9 @@
 //! Bounds the requests that wait for a shard's commits in a cluster.
 //!
-//! Callers that time out leave their requests behind, so a leader that is cut off would accumulate them. Its shard is
-//! therefore unloaded, which fails all of them. The size of the backlog alone is no reason for that: the requests are
-//! appended already, and their callers would send them again.
+//! Callers that time out leave their requests behind, so a leader that is cut off would accumulate them. If a large
+//! backlog sees no commit for a long time, the shard is therefore unloaded, which fails all of its requests. A large
+//! backlog that makes progress is left alone: its requests are appended already, and failing them would only make their
+//! callers send them again.
 
 use std::time::Duration;
 
@@ -23,6 +24,7 @@ const _: () = assert!(
 pub(super) struct BacklogWatch {
     /// While the backlog is large: the end of the committed events, and the time when it was first seen.
     last_progress: Option<(Offset, MonotonicTime)>,
+    /// The time for which the backlog had been large without a commit, at the latest observation.
     stall: Duration,
 }
 

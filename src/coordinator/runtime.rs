@@ -230,7 +230,8 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
     }
 
     /// Waits until it is certain that no other node was the shard's coordinator at `time`, which must be in the past.
-    /// A standalone log does not wait.
+    /// Either the followers' fetches or the controller's current metadata can show that. A standalone log does not
+    /// wait.
     pub(crate) async fn confirm_leadership(&self, context: &Mutex<K>, time: MonotonicTime) -> Result<()> {
         let executor = self.scheduler.executor();
         let load_count = context.lock().inner_mut().driver.load_count();
@@ -271,7 +272,8 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         route.state.leader == Some(self.env.node_id())
     }
 
-    /// Calls [`StandaloneSyncer::drive_until_complete`] and then schedules the context's remaining work.
+    /// In a standalone log, syncs the shard's writes on this thread until `completion` has a value. Then schedules the
+    /// context's remaining work.
     pub(crate) fn drive_and_schedule<T>(&self, context: &Mutex<K>, completion: &Completion<T>) {
         self.syncer(context).drive_until_complete(completion);
         self.schedule_context(context);
@@ -302,7 +304,8 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         self.next_deadline.clear_if_expired(now)
     }
 
-    /// Runs [`StandaloneSyncer::sync_pending_writes`]. Only for a standalone log.
+    /// Syncs the shard's pending writes on this thread, and replies to their requests. Returns `false` if there were
+    /// none. Only for a standalone log.
     pub(crate) fn sync_pending_writes(&self, context: &Mutex<K>) -> bool {
         self.syncer(context).sync_pending_writes()
     }
@@ -379,7 +382,8 @@ impl<K: CoordinatorKind> ShardTask<K> {
         loop {
             self.wait_until_can_commit(replica, epoch).await;
             if let Some(queue) = replica.write_queue() {
-                // An append of the unloaded shard may still be running, and the load must include it.
+                // An append of the unloaded shard may still be running, and the load must include it. The queue runs
+                // its jobs in order, so an empty job waits for that append.
                 queue.submit_or_run(|| ()).await;
             }
             let partition = replica.partition().clone();

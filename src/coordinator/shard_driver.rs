@@ -120,6 +120,8 @@ struct ActiveShard<M: CoordinatorShard<Reply = Result<R>>, R> {
     epoch: LeaderEpoch,
     /// The corruption that was skipped while loading.
     load_errors: Vec<Error>,
+    /// The partition's counter from before the load. It advances when the disk turns out to lack records that the
+    /// object store has, and again when they are downloaded.
     repair_version: u64,
     backlog: BacklogWatch,
 }
@@ -228,6 +230,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         self.active.as_mut()?.sync_turns()
     }
 
+    /// Returns `true` while a caller in a standalone log is syncing the shard's writes on its own thread.
     fn is_syncing(&mut self) -> bool {
         self.sync_turns().is_some_and(|turns| turns.running_sync().is_some())
     }
@@ -302,7 +305,8 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         }
         let was_syncing = self.is_syncing();
         self.append_and_reply(now);
-        // If that sync has just ended, append the commands that it has held back.
+        // Commands that arrive during a caller's sync are held back. If the call above has found that sync complete,
+        // append them now.
         if was_syncing && !self.is_syncing() {
             self.append_and_reply(now);
         }
@@ -375,6 +379,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
             repair_version,
             backlog: BacklogWatch::default(),
         };
+        // The loaded records count as a pending write, which holds back the replies until they are committed.
         active.track_write(PendingWrite { end_offset, ticket });
         self.active = Some(active);
         self.load_count += 1;
@@ -383,7 +388,8 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         self.complete_writes();
     }
 
-    /// Unloads the shard if its replica can no longer commit records, if it is outdated, or if its backlog is stuck.
+    /// Unloads the shard if its replica can no longer commit records, if it may have been loaded without records that
+    /// the object store has, or if very many requests have waited for a long time without any commit.
     pub(crate) fn unload_if_unavailable(&mut self) {
         let waiting = self.deferred_count();
         let Some(active) = &mut self.active else { return };
@@ -449,6 +455,8 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
     }
 
     /// Unloads the shard after an append has failed with `error`. Only the requests that were not appended get `error`.
+    /// Those in earlier batches may still be committed, so they get an error that does not claim that nothing was
+    /// written.
     fn fail_append(&mut self, error: &Error) {
         self.complete_writes();
         let unknown_outcome = self.unavailable_error();
@@ -485,6 +493,8 @@ impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
     /// Takes the batches and markers that are ready. Returns `None` if there are none.
     fn next_append(&mut self, now: ClockReading) -> Option<ShardAppend> {
         let awaits_sync = self.sync_turns().is_some_and(|turns| turns.holds_back_commands());
+        // During a caller's sync, the commands wait, so that they share one append before the next sync. A queued
+        // marker does not wait, and takes them along.
         if awaits_sync && self.queue.is_empty() {
             return None;
         }
@@ -501,7 +511,8 @@ impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
         Some(ShardAppend { batches, markers, builder, now })
     }
 
-    /// Submits the queued commands, and returns the queued markers. Stops at a command that must follow one of those.
+    /// Submits the queued commands, and returns the queued markers. Stops at a command whose producer has one of those
+    /// markers, because the command belongs to the producer's next transaction.
     fn drain_queue(&mut self, now: ClockReading) -> Vec<TxnMarkerEntry> {
         let mut markers = Vec::new();
         let mut marker_producers = SortedSet::new();
@@ -565,7 +576,8 @@ impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
         Ok(())
     }
 
-    /// Returns whether the shard was loaded without records that the object store has.
+    /// Returns `true` if the shard must be loaded again, because the partition has since been found to lack records
+    /// that the object store has, or has downloaded them.
     fn is_outdated(&self) -> bool {
         self.repair_version != self.replica.partition().corruption().version()
     }

@@ -31,7 +31,8 @@ pub(crate) struct LoadedShard<M> {
     pub(crate) end_offset: Offset,
     /// The corruption that was skipped.
     pub(crate) load_errors: Vec<Error>,
-    /// The partition's repair version before the replay.
+    /// The partition's counter from before the replay. It advances when the disk turns out to lack records that the
+    /// object store has, and again when they are downloaded. The shard must then be loaded again.
     pub(crate) repair_version: u64,
     /// The producer epoch of each transaction that has no marker yet, by producer id.
     open_transactions: SortedMap<ProducerId, ProducerEpoch>,
@@ -92,7 +93,8 @@ fn skip_damage<M: CoordinatorShard>(partition: &Partition, policy: CorruptionPol
         return Err(error.clone());
     }
     partition.dir().check_downloaded()?;
-    // No disk has damaged a batch whose checksum is valid, and no acknowledgement would remove it.
+    // A batch with a valid checksum was invalid when it was written, and not damaged later. An operator's
+    // acknowledgement of the corruption would not remove it, so it is skipped under every policy.
     let has_valid_checksum = matches!(reason, Corruption::Record { .. } | Corruption::Compression { .. });
     if policy == CorruptionPolicy::Tolerate || has_valid_checksum {
         return Ok(offsets.end);

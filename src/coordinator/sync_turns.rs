@@ -1,7 +1,8 @@
 //! Decides which caller syncs a shard's writes in a standalone log. Performs no I/O.
 //!
-//! A caller that needs a reply syncs the shard's pending writes itself. The first caller that arrives during a sync
-//! runs the next one. Later callers sleep until they have their replies, so that each of them is woken only once.
+//! A caller that needs a reply syncs the shard's pending writes itself. Suppose that caller A is syncing when B, C and
+//! D submit their requests. B arrived first, so it waits for A's sync, and then runs one sync for all three. C and D
+//! sleep until they have their replies, so that each of them is woken only once.
 
 use super::shard_append::PendingWrite;
 use crate::types::Offset;

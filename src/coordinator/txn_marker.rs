@@ -62,8 +62,9 @@ impl TxnMarkerEntry {
                 on_append(&appended, self.result);
                 Ok(Some(appended.ticket()))
             }
-            // The partition has seen a later producer epoch or a later transaction, so this marker is obsolete.
-            // Or it is a read replica, which has rejected the transaction's records too.
+            // `ProducerFenced`: the partition has seen a later producer epoch or a later transaction, so this marker is
+            // obsolete. `NotOwner`: the partition only reads what another log uploads, so it has rejected the
+            // transaction's records too.
             Err(Error::ProducerFenced { .. } | Error::Tier { problem: TierProblem::NotOwner, .. }) => Ok(None),
             // In a standalone log, `append` returns this error only if the producer has no open transaction, so there
             // is nothing to end.
