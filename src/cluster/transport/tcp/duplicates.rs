@@ -1,9 +1,13 @@
 //! Decides when a process gives up because another one is connected with its node id.
 //!
-//! Each peer keeps the process that announces the expected address, and otherwise the one that it accepted first. A
-//! peer that restarts may accept the second process, so both can be rejected at once. One must then stop even if most
-//! peers accept it, because a voter that runs twice can be part of two majorities. The process that has been connected
-//! for longer waits for longer, and so outlasts the other.
+//! If two processes connect with the same node id, each peer keeps the one that announces the expected address, and
+//! otherwise the one that it accepted first. A peer that restarts may accept the second process, so each process can be
+//! rejected by some peer. One of them must stop even if most peers accept it, because a voter that runs twice can be
+//! part of two majorities.
+//!
+//! A process therefore gives up once a single peer has rejected it for long enough. The longer it had been connected
+//! before, the longer it waits. With a connection timeout of 5 s, a process that has just started gives up after about
+//! 10 s. One that has been connected for an hour would wait for 30 s, and so outlasts the other.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,8 +16,8 @@ use std::time::Duration;
 use crate::clock::MonotonicTime;
 use crate::cluster::transport::ClusterIdentity;
 
-/// The number of connection timeouts for which every process waits. The connections of a machine that has lost power
-/// end within one.
+/// The number of connection timeouts for which every process waits. If its predecessor lost power, the peers close the
+/// old connections within one timeout, so a restarted process does not give up because of them.
 const MIN_TIMEOUTS: u32 = 2;
 /// The most connection timeouts that a process adds for the time that it has been connected.
 const MAX_EXTRA_TIMEOUTS: u32 = 4;

@@ -19,8 +19,9 @@
 //! The transport's id and address are present if the highest bit of the priority is set, and the fields of the cluster
 //! if the next bit is.
 //!
-//! A node that is rejected as foreign sends its waiting control frames before it disconnects. The other node acts on
-//! none of their requests, but this is how nodes learn of a wrong cluster id or a superseded cluster.
+//! A node that is rejected as *foreign*, because it belongs to another cluster, sends its waiting control frames before
+//! it disconnects. The other node acts on none of those requests, but answers them with rejections. That is how a node
+//! learns that its cluster id is wrong, or that its cluster has been superseded.
 //!
 //! Integers are big-endian. A bulk connection carries the frames that transfer records, and a control connection all
 //! others. The nodes exchange their timeouts so that both send keep-alive messages often enough for the shorter
@@ -54,6 +55,8 @@ pub(super) struct Request {
 /// The transport that has sent a request.
 #[derive(Clone, Default)]
 pub(super) struct Origin {
+    /// A random id that distinguishes the transport from others with the same node id, such as the one before a
+    /// restart.
     pub(super) incarnation: u64,
     pub(super) address: Option<String>,
 }

@@ -22,7 +22,8 @@ use crate::util::trace;
 
 /// Queued frames are combined into one write until they reach this size.
 const WRITE_BYTES: usize = 256 << 10;
-/// The number of writes that check a connection. If the peer has closed it, writes fail only after a round trip.
+/// The number of writes with which a link tests whether the peer has closed the connection. One is not enough, because
+/// writes begin to fail only after a round trip.
 const CHECK_WRITES: u32 = 10;
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// The time between warnings about a peer that stays unreachable. It is longer than a restart takes.
@@ -51,11 +52,12 @@ struct State {
     socket: Option<Arc<TcpStream>>,
     /// The reason why the link is not connected, or `None` while it is.
     error: Option<String>,
-    /// The time since which the peer has rejected every attempt in favour of another process, and the running time since.
+    /// Set while the peer rejects every attempt in favour of another process with this node's id. Holds the time of the
+    /// first rejection, and a clock that measures the time since then without the pauses of this process.
     duplicate_since: Option<(MonotonicTime, SteppedClock)>,
     /// Why the latest attempt to open a socket failed, if it did.
     connect_error: Option<io::ErrorKind>,
-    /// The number of writes that remain of [`Link::check_connection`].
+    /// How many of the [`CHECK_WRITES`] remain.
     pending_checks: u32,
     is_writing: bool,
     should_skip_backoff: bool,
@@ -328,7 +330,8 @@ impl Shared {
         }
     }
 
-    /// Waits until there are frames to write or a keep-alive message is due, and returns the locked state.
+    /// Waits until there are frames to write or a keep-alive message is due, and returns the locked state. While the
+    /// link tests its connection, a keep-alive message is due after [`CHECK_INTERVAL`] at the latest.
     fn wait_for_next_write(&self, keep_alive_interval: Duration) -> MutexGuard<'_, State> {
         let mut state =
             self.wait_and_lock(keep_alive_interval, |state| !state.queue.is_empty() || state.pending_checks > 0);

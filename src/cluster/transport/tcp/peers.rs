@@ -96,11 +96,14 @@ impl Addresses {
     }
 }
 
-/// What supports the claim of a process to be a peer, judging by the address that it announces. Weakest first.
+/// How well the address that a process announces supports its claim to be a peer. Weakest first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Claim {
+    /// The process announces no address, or an unexpected one.
     Unsupported,
+    /// It announces the address in the cluster metadata.
     Registered,
+    /// It announces the address that the application has set.
     Configured,
 }
 
@@ -115,7 +118,9 @@ struct Incoming {
 }
 
 impl Incoming {
-    /// Records that another process claims the node id. Fails until the connection has outlasted [`CLOSE_DELAY`].
+    /// Records that another process claims the node id. For the first [`CLOSE_DELAY`], fails with a transient
+    /// rejection: the peer may just have restarted, and this node may not have noticed the end of the old connection
+    /// yet.
     fn contest(&mut self, node: NodeId) -> Result<(), Rejection> {
         let now = SystemClock.monotonic();
         let contested_at = *self.contested_at.get_or_insert(now);
@@ -377,9 +382,14 @@ impl Peer {
         }
     }
 
-    /// Fails if another process is connected as this peer. Two processes would otherwise keep replacing each other's
-    /// connections. A process that may be foreign is disconnected instead, if the new one is not. So is a process at
-    /// an unexpected address, which may run on a copy of the peer's directory and have connected during its restart.
+    /// Decides between the process that sent `request` and another one that is connected as the same peer, if any.
+    /// Without this, the two would keep replacing each other's connections.
+    ///
+    /// The connected process normally stays, and this fails. It is disconnected instead in two cases:
+    ///
+    /// - Only the new process has shown that it belongs to this cluster.
+    /// - The new process has the better [`Claim`]. The connected one may then run on a copy of the peer's directory,
+    ///   and have connected while the peer was restarting.
     fn resolve_process_conflict(&mut self, own: Option<&ClusterIdentity>, request: &Request) -> Result<(), Rejection> {
         for incoming in &mut self.incoming {
             let Ok(current) = incoming else { continue };
