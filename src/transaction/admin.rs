@@ -64,6 +64,7 @@ impl TransactionAdmin<'_> {
         let leader_epoch = if replica.is_standalone() { None } else { Some(partition.leader_epoch()) };
         replica.check_leader(leader_epoch)?;
         let Some(state) = partition.producer_state(producer.id) else { return Ok(()) };
+        // The producer has no open transaction in this partition.
         if state.txn_first_offset.is_none() {
             return Ok(());
         }
@@ -77,6 +78,7 @@ impl TransactionAdmin<'_> {
         let mode = self.coordinator.mode();
         let resolution = match self.coordinator.runtime().existing_state_topic(deadline).await? {
             Some(_) => mode.resolve(self.coordinator, producer, partition.name()).await?,
+            // Without `__transaction_state`, no coordinator can track the transaction.
             None => Resolution::Hanging(TransactionResult::Aborted),
         };
         // The transaction may have ended while the coordinators were asked.
@@ -98,7 +100,8 @@ impl TransactionAdmin<'_> {
                     producer: ProducerIdentity { epoch: ProducerEpoch(producer.epoch.0.saturating_add(1)), ..producer },
                     result,
                     version: TransactionVersion::V2,
-                    // A higher epoch than that of the previous marker could fence the producer's coordinator.
+                    // Reuse the coordinator epoch of the producer's previous marker. After a marker with a higher
+                    // epoch, the partition could reject the markers of the producer's real coordinator.
                     coordinator_epoch: LeaderEpoch(state.coordinator_epoch.unwrap_or(0)),
                 };
                 let write = MarkerWrite::start(groups, marker, replica, leader_epoch, self.env.now())?;

@@ -2,6 +2,15 @@
 //!
 //! A parameter named `id` is a transactional id. The coordinator's *mode* delivers the requests: by a direct call in a
 //! standalone log, and over the network in a cluster.
+//!
+//! Each transaction of a producer in this process has a *lease*, which shows the coordinator that the producer is
+//! alive. The producer holds the lease from the transaction's first request until its end. A coordinator in this
+//! process sees directly that the lease is held. For a coordinator on another node, a background task sends renewals.
+//! If the coordinator sees neither for a whole lease period, the lease expires and the coordinator aborts the
+//! transaction. Consumers thus need not wait for the much longer transaction timeout of a producer that has died.
+//!
+//! A *keep-alive* is unrelated to leases. The coordinator removes a transactional id that has been unused for
+//! [`ID_EXPIRATION`], so this client periodically tells it which ids still have an open producer.
 
 use std::fmt;
 use std::sync::Arc;
@@ -36,7 +45,8 @@ use crate::transaction::state_machine::{
 };
 use crate::types::{TopicId, TopicPartition};
 
-/// The period of a lease in a standalone log. It passes only for a transaction that its producer has failed to end.
+/// The period of a lease in a standalone log. The coordinator is in the same process, so a lease expires only if the
+/// producer has dropped it without ending the transaction.
 const STANDALONE_LEASE: Duration = Duration::from_secs(10);
 
 // The state machine cannot import the interval between keep-alives, so its limits are checked here.
@@ -104,13 +114,15 @@ impl TransactionClient {
         self.scheduler.block_on(self.acquire_id(id, timeout, self.env.api_deadline()))?
     }
 
-    /// Returns the period of a transaction's lease. In a cluster, it is that of a group member, so that the input and
-    /// the output of a dead process are released together.
+    /// Returns the period of a transaction's lease. In a cluster, it equals a group member's session timeout. If a
+    /// process that consumes and produces dies, its partitions are then reassigned at about the time when its
+    /// transaction is aborted.
     pub(crate) fn lease_period(&self) -> Duration {
         self.env.cluster().map_or(STANDALONE_LEASE, ClusterConfig::member_session_timeout)
     }
 
-    /// Holds the lease of the transaction of `producer`. Must be called before the transaction's first request.
+    /// Keeps the lease of the transaction of `producer` from expiring until the result is dropped. Must be called
+    /// before the transaction's first request.
     pub(crate) fn hold_lease(&self, id: &str, producer: ProducerIdentity) -> HeldLease {
         self.coordinator.hold_lease(id, producer)
     }
@@ -122,7 +134,8 @@ impl TransactionClient {
         Ok(())
     }
 
-    /// Keeps `id` from expiring. A fenced producer needs this too, because it could acquire an expired id again.
+    /// Sends keep-alives for `id` until the result is dropped. A fenced producer needs this too: if the id expired, the
+    /// coordinator would forget the fencing, and that producer could acquire the id again.
     pub(crate) fn keep_alive(&self, id: &str) -> KeepAlive {
         self.keep_alives.add(id, &self.scheduler)
     }
@@ -130,7 +143,7 @@ impl TransactionClient {
     /// Sends a keep-alive without waiting. Its result is ignored, because many more follow before the id can expire.
     fn send_keep_alive(&self, id: String) {
         if !self.waits_for_peers() {
-            // An ordinary call would sync on this thread.
+            // In a standalone log, an ordinary call would make the scheduler's thread wait for a sync.
             self.coordinator.submit_detached(&id, TxnRequest::KeepAlive);
             return;
         }
@@ -311,7 +324,8 @@ impl TransactionVerifier for TransactionClient {
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let result = self.add_partitions_async(transactional_id, producer, partitions, deadline).await;
-            // The producer needs the cause to tell whether its batch may have been written.
+            // Return the error of the last attempt instead of the timeout that wraps it. The producer needs that error
+            // to tell whether its batch may have been written.
             result.map_err(|error| error.last_attempt().clone())
         })
     }

@@ -29,8 +29,8 @@ pub(crate) struct TransactionContext {
     pub(super) inner: CoordinatorContext<TransactionCoordinatorShard, Reply>,
     /// The transactions whose markers are being sent, by transactional id.
     prepared: SortedMap<String, PreparedTransaction>,
-    /// The number of times that the shard had been loaded when the deliveries in `prepared` began. A different count
-    /// means that the shard has been unloaded since.
+    /// The shard's load count when the deliveries in `prepared` began. If the driver now reports a different count, the
+    /// shard has been unloaded or reloaded since, and those deliveries are outdated.
     load_count: Option<u64>,
     /// The markers for hanging transactions: those found open in a partition at startup that no shard would end.
     pub(super) hanging_markers: Vec<Box<dyn PendingMarkers>>,
@@ -98,8 +98,11 @@ impl TransactionContext {
         self.completed.notify();
     }
 
-    /// Returns the shard's actions, except for the markers whose decision is not committed yet. The other actions are
-    /// commands, which may depend on uncommitted state. A busy shard always has some.
+    /// Returns the shard's actions, except for the markers whose decision to commit or abort is still at or above the
+    /// high watermark. The next coordinator could lack that decision.
+    ///
+    /// The other actions only submit commands, which may safely build on uncommitted state. They do not wait for all
+    /// changes to be committed, because a busy shard always has uncommitted changes.
     fn ready_actions(&self, now: ClockReading) -> Vec<Action> {
         let driver = &self.inner.driver;
         let Some(shard) = driver.shard() else { return Vec::new() };
@@ -181,8 +184,8 @@ impl CoordinatorKind for TransactionContext {
     }
 
     fn deadline(&self, now: ClockReading) -> Option<MonotonicTime> {
-        // In a cluster, the commit of a write advances and schedules this context, so no deadline is needed until then.
-        // A standalone log needs the deadline in order to poll its writes.
+        // In a cluster, a shard with uncommitted changes needs no deadline, because the commit of those changes
+        // advances and schedules this context. A standalone log needs the deadline in order to poll its writes.
         let driver = &self.inner.driver;
         if !driver.is_standalone() && driver.committed_shard().is_none() {
             return None;

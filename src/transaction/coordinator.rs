@@ -3,6 +3,9 @@
 //! A producer gets its reply once the record with the decision (commit or abort) is below the high watermark of that
 //! partition. The coordinator then sends the markers, and completes the transaction. If the coordinator stops before
 //! that, whichever node loads the shard next sends the markers again.
+//!
+//! The coordinator also aborts a transaction that exceeds its timeout, or whose *lease* expires. Only the transactions
+//! of this crate's producers have a lease, which the producer's process renews for as long as it runs the transaction.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -106,6 +109,7 @@ impl TransactionCoordinator {
                 command = Command::FromConnection { connection, command: Box::new(command) };
             }
             let responder = self.submit(context, id, command, epoch)?;
+            // A new producer of a known transactional id normally inherits its producer id, with the next epoch.
             let may_reuse_producer_id = request.is_takeover() && new_producer_id.is_none();
             match self.runtime.complete(context, &responder).await {
                 // The shard cannot allocate producer ids, so get one and submit the request again.
@@ -113,8 +117,9 @@ impl TransactionCoordinator {
                     let producer_id = self.producer_ids.allocate_async(deadline).await?;
                     new_producer_id = Some(producer_id);
                 }
-                // The shard has assigned an epoch that was used before, so it has lost records. Remove the
-                // transactional id and submit the request again, which gives it a new producer id.
+                // The shard has assigned an epoch that a partition has already seen, so `__transaction_state` has lost
+                // records. With that epoch, the new producer would not fence the earlier one. Remove the transactional
+                // id and submit the request again, which gives it a new producer id.
                 Ok(Reply::Identity(producer)) if may_reuse_producer_id && self.was_epoch_used(producer) => {
                     let responder = self.submit(context, id, Command::Remove { id: id.to_owned(), producer }, epoch)?;
                     self.runtime.complete(context, &responder).await?;
@@ -210,7 +215,8 @@ impl TransactionCoordinator {
         let Some(shard) = driver.shard_mut() else { return Err(driver.unavailable_error()) };
         shard.renew_lease(self.executor.now(), id, producer)?;
         drop(guard);
-        // If a silence was stored, the shard must now replace it.
+        // If the producer had missed renewals, the shard has stored for how long. It must now reset that stored time,
+        // which is work for the scheduler.
         self.runtime.schedule_context(context);
         Ok(())
     }
@@ -266,7 +272,8 @@ impl TransactionCoordinator {
     pub(crate) fn advance(self: &Arc<Self>, context: &Mutex<TransactionContext>) {
         let send_markers = |id: &str, marker, partitions| self.mode.send_markers(self, id, marker, partitions);
         let mut context = context.lock();
-        // Read the clock first, so that `now` includes no pause that the deadlines lack.
+        // Read the clock before `exclude_pauses` postpones the timers. In the other order, a pause of the process
+        // between the two steps would advance `now` but not the timers, and transactions could time out early.
         let now = self.env.now();
         self.exclude_pauses(&mut context);
         if let Some(shard) = context.inner.driver.shard_mut() {
@@ -276,6 +283,8 @@ impl TransactionCoordinator {
         context.advance(now, &send_markers);
     }
 
+    /// Postpones the shard's timeouts and leases by the time for which this process has been paused since the last
+    /// call.
     fn exclude_pauses(&self, context: &mut TransactionContext) {
         if let Some(shard) = context.inner.driver.shard_mut() {
             shard.exclude_pauses(self.executor.paused_time());
@@ -362,6 +371,8 @@ pub(crate) fn wait_limit(now: MonotonicTime, deadline: MonotonicTime) -> Monoton
 /// appends no records, so the coordinator must confirm its leadership separately before it returns such an error.
 fn may_be_outdated(error: &Error) -> bool {
     match error {
+        // If the producer's epoch is above the one that this coordinator knows, a newer coordinator may have assigned
+        // it.
         Error::ProducerFenced { epoch, current, .. } => epoch > current,
         Error::InvalidProducerIdMapping { .. } | Error::InvalidTransactionState { .. } => true,
         _ => false,

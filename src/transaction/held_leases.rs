@@ -1,7 +1,8 @@
 //! The leases that the producers of this process hold on their open transactions.
 //!
-//! A coordinator in the same process looks them up here, so they need no renewals, and no pause can end them. In a
-//! cluster, a task also renews each lease at a coordinator on another node.
+//! A coordinator aborts a transaction whose lease is not renewed in time. A coordinator in the same process renews each
+//! lease that it finds here, so not even a pause of the process can make the lease expire. In a cluster, a task also
+//! sends renewals, because the coordinator may be on another node.
 
 use std::sync::Arc;
 

@@ -64,6 +64,7 @@ impl TxnRequest<'_> {
         matches!(self, Self::EndTxn { .. } | Self::EndTxnInEpoch { .. })
     }
 
+    /// Returns whether the request only checks the state of the transactional id, and so never writes a record.
     pub(super) const fn only_verifies(self) -> bool {
         matches!(self, Self::VerifyPartitions { .. } | Self::AddPartitions { partitions: [], .. })
     }

@@ -1,7 +1,9 @@
 //! Ends the transactions that an unclean election has left open in a partition (see KIP-664).
 //!
 //! Such an election can lose a transaction's marker, or the coordinator's record of the transaction. No coordinator
-//! would then end it, and the partition's last stable offset would never advance again.
+//! would then end it, and the partition's last stable offset would never advance again. Such a transaction is
+//! *hanging*. A partition with a single replica can also lose a marker without an election, if recovery truncates a
+//! damaged tail.
 //!
 //! The partition's leader therefore asks the coordinators about the transactions that were open after the election,
 //! until each has ended. If no coordinator is going to write the marker, the leader writes it.
@@ -64,9 +66,11 @@ impl ClusterTransactions {
         }
     }
 
-    /// Lists the open transactions of each affected partition once per leader epoch, and drops those that have ended.
-    /// A partition is affected if this node leads it, and it or `__transaction_state` has had an unclean election. So
-    /// is a sole replica, which can lose a marker without an election if recovery truncates a damaged tail.
+    /// Returns the transactions that may be hanging. The first call in a partition's leader epoch lists all its open
+    /// transactions. Later calls keep those in `previous` that are still open.
+    ///
+    /// Only the *affected* partitions that this node leads are examined. A partition is affected if it or
+    /// `__transaction_state` has had an unclean election, or if it has a single replica.
     fn find_suspects(
         &self,
         image: &MetadataImage,

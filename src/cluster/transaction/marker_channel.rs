@@ -83,6 +83,8 @@ impl MarkerChannel {
                 }
             }
             let destinations = self.destinations(&remaining);
+            // The delivery is finished if no partition remains, apart from deleted ones. Otherwise, log the retry for
+            // the first remaining partition.
             let Some((_, name)) = destinations.values().flatten().next() else { return Ok(()) };
             // Without a result, the partition had no leader, or one that was replaced or did not respond.
             let no_leader = || Error::LeaderNotAvailable { partition: name.clone() };
@@ -201,7 +203,8 @@ impl MarkerChannel {
         let replica = topic.replica(name.partition)?;
         let epoch = topic.route(name.partition)?.state.leader_epoch;
         replica.check_leader(Some(epoch))?;
-        // A follower with a full disk may need the end of an open transaction to free space, and so to rejoin the ISR.
+        // A marker that ends an open transaction is appended even if the ISR is too small. A follower with a full disk
+        // may be unable to free space until the transaction has ended, and could then never rejoin the ISR.
         if replica.partition().open_transaction_epoch(marker.producer.id).is_none() {
             replica.check_min_isr()?;
         }

@@ -1,4 +1,5 @@
-//! Renews the lease of an open transaction at its coordinator.
+//! Renews the *lease* of an open transaction at its coordinator. The coordinator aborts the transaction if it receives
+//! no renewal for a whole lease period, because the producer has then probably died.
 //!
 //! The first renewal is due one interval after the transaction's first write, so a short transaction sends none. Only
 //! one renewal is in flight at a time, so a slower coordinator gets fewer.

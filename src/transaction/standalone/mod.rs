@@ -70,8 +70,9 @@ impl StandaloneTransactions {
         }
     }
 
-    /// Ends the transactions of the earlier processes' embedded producers, and removes their expired ids. The lock on
-    /// the directory proves that those processes have ended.
+    /// Aborts the transactions that this crate's producers left open in earlier processes, without waiting for their
+    /// leases to expire, and removes those producers' expired transactional ids. The lock on the directory proves that
+    /// the earlier processes have ended.
     fn release_earlier_producers(&self, coordinator: &Arc<TransactionCoordinator>) {
         for context in coordinator.runtime().contexts_if_initialized() {
             let mut guard = context.lock();
@@ -151,6 +152,7 @@ impl TransactionMode for StandaloneTransactions {
         partition: &'a TopicPartition,
     ) -> BoxFuture<'a, Result<Resolution>> {
         Box::pin(async move {
+            // A shard that does not know the producer gives this answer, so any other answer takes precedence.
             let unknown = Resolution::Hanging(TransactionResult::Aborted);
             for (index, context) in (0..).zip(coordinator.runtime().contexts_if_topic_exists()) {
                 if context.lock().inner.driver.is_unused() {

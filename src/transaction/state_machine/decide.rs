@@ -7,6 +7,10 @@
 //!
 //! The maximum epoch is *reserved* for markers, and is never given to a producer. Once a producer's epoch is one below
 //! the maximum, its epochs are *exhausted*, and the producer needs a new producer id for its next transaction.
+//!
+//! An *embedded* producer is one of this crate, as opposed to a Kafka client. Its transaction has a *lease*, which its
+//! process renews. The time since the last renewal is its *silence*, and the transaction is aborted once the silence
+//! reaches the lease's period.
 
 use std::time::Duration;
 
@@ -62,6 +66,8 @@ pub(super) fn decide(shard: &mut TransactionCoordinatorShard, now: ClockReading,
     }
 }
 
+/// Runs the command of a Kafka client, unless its `connection` shows that it may be a delayed copy from an earlier
+/// transaction. Before KIP-890, consecutive transactions share an epoch, so the epoch cannot fence such a copy.
 fn decide_for_connection(
     shard: &mut TransactionCoordinatorShard,
     now: ClockReading,
@@ -110,6 +116,7 @@ fn init_producer_id(
     let bump_reason = match expected {
         None => BumpReason::Takeover,
         Some(expected) if expected == identity(metadata) => BumpReason::OwnerRequest(expected.epoch),
+        // The producer's epoch is outdated, and the current one is in use or may belong to another producer.
         Some(expected) if is_ongoing || !caused_last_bump(transaction, expected) => {
             return Err(fenced_error(metadata, expected));
         }
@@ -194,6 +201,8 @@ fn add_partitions(
         return Err(Error::ConcurrentTransactions);
     }
     let is_ongoing = metadata.state == TransactionState::Ongoing;
+    // Write nothing if the ongoing transaction already has all the partitions. A request without partitions also ends
+    // here, so it starts no transaction.
     if partitions.iter().all(|partition| is_ongoing && metadata.contains(partition)) {
         return Ok((Vec::new(), Reply::Done));
     }
@@ -323,7 +332,8 @@ fn handle_end_retry(
     match metadata.state {
         // The markers are still being written, so the producer must retry.
         TransactionState::Prepared(decided) if decided == outcome => Err(Error::ConcurrentTransactions),
-        // The maximum epoch is never given to a producer, so the caller must reinitialize.
+        // The reply would normally carry the current epoch, but that is the maximum, which is never given to a
+        // producer. Return an error instead, so that the producer reinitializes.
         TransactionState::Complete(_) if metadata.is_epoch_reserved() => {
             if let Some(error) = timeout {
                 Err(error)
@@ -386,6 +396,8 @@ fn abort_timed_out(
     vec![update_event(id, next, Some(BumpReason::Timeout(producer.epoch)))]
 }
 
+/// Aborts the transaction if its lease has expired. Otherwise, stores the producer's silence if that has changed, and
+/// schedules the next check.
 fn check_lease(shard: &mut TransactionCoordinatorShard, now: ClockReading, id: String) -> Vec<Event> {
     let Some(&timer) = shard.lease_timers.get(&id) else { return Vec::new() };
     let Some(TransactionEntry { metadata, .. }) = shard.transaction(&id) else { return Vec::new() };
@@ -403,6 +415,8 @@ fn check_lease(shard: &mut TransactionCoordinatorShard, now: ClockReading, id: S
     events
 }
 
+/// Makes all leases expire now, so that their next checks abort the transactions. Also removes the expired ids of
+/// embedded producers, which are the ids that have a lease.
 fn release_embedded_producers(shard: &mut TransactionCoordinatorShard, now: ClockReading) -> Vec<Event> {
     for timer in shard.lease_timers.values_mut() {
         *timer = LeaseTimer { expires_at: now.monotonic, check_at: now.monotonic };
@@ -504,7 +518,8 @@ impl TransactionCoordinatorShard {
     /// Returns the next batch of expired transactional ids.
     fn expired_ids(&self, now: ClockReading) -> Vec<String> {
         let earliest = self.wall_bounds.map_or(now.wall, |bounds| bounds.earliest);
-        // A late scan uses the time at which it was due, because no keep-alive arrives while the node is paused.
+        // If the scan is late, judge the ids by the time at which it was due. The node may have been paused since then,
+        // and could not receive keep-alives during the pause.
         let wall = earliest - now.monotonic.since(self.next_expiry);
         let expired = self.transactions().filter(|(_, entry)| is_unused_for(&entry.metadata, ID_EXPIRATION, wall));
         expired.map(|(id, _)| id.clone()).take(MAX_EXPIRED_PER_BATCH).collect()

@@ -1,8 +1,10 @@
-//! The coordinator's side of a *lease*, which ends the transaction of an embedded producer soon after its process.
+//! The coordinator's side of a *lease*, which ends a transaction soon after its producer's process has died. Only
+//! *embedded* producers have leases: those of this crate, as opposed to Kafka clients.
 //!
-//! A transaction's lease starts with its first write. The coordinator aborts the transaction once the producer has
-//! been silent for the lease's period. Unlike a group member's lease, it only limits the wait of readers: the abort
-//! bumps the epoch, which fences the producer even if it still runs.
+//! A transaction's lease starts with its first write. The producer's process then renews it periodically, and the time
+//! since the last renewal is the producer's *silence*. The coordinator aborts the transaction once the silence reaches
+//! the lease's period. Unlike a group member's lease, this one is not needed for safety, and only limits how long
+//! consumers wait: the abort bumps the epoch, which fences the producer even if it still runs.
 //!
 //! A renewal changes only a timer. If the producer misses renewals, the coordinator stores the length of that silence,
 //! so that the next coordinator does not start the period again. Suppose that the period is 10 s, and that the
@@ -43,7 +45,7 @@ impl Lease {
         Self { period, silence: Duration::ZERO }
     }
 
-    /// Returns the longest silence that is stored.
+    /// Returns the longest silence that is stored. It leaves the producer [`GRACE_PERIOD`] to reach a new coordinator.
     const fn max_silence(self) -> Duration {
         self.period.saturating_sub(GRACE_PERIOD)
     }
@@ -53,7 +55,7 @@ impl Lease {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LeaseTimer {
     pub(super) expires_at: MonotonicTime,
-    /// The time at which the lease expires, or its stored silence becomes outdated.
+    /// The time of the next check: when the lease expires, or earlier if the stored silence must be updated.
     pub(super) check_at: MonotonicTime,
 }
 
@@ -69,6 +71,11 @@ impl LeaseTimer {
         Self::expiring_at(now.after(lease.period), lease, now)
     }
 
+    /// Returns a timer for a lease that expires at `expires_at`. Its check is due at once if the `stored` silence is
+    /// already outdated.
+    ///
+    /// With a period of 10 s and no renewals, the checks are due after 3, 4, 5, 6 and 7 s, and each stores that
+    /// silence. The last check is due after 10 s, when the lease expires.
     pub(super) fn expiring_at(expires_at: MonotonicTime, stored: Lease, now: MonotonicTime) -> Self {
         let mut timer = Self { expires_at, check_at: now };
         if timer.lease_to_store(stored, now) != stored {

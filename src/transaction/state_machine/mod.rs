@@ -27,7 +27,9 @@
 //! producer.
 //!
 //! **Time.** A transaction times out in two ways. Every transaction has a timeout, which counts from its first write.
-//! The transaction of an embedded producer also has a [`lease`], which is much shorter, and which its process renews.
+//! The transaction of an *embedded* producer (one of this crate, as opposed to a Kafka client) also has a [`lease`],
+//! which is much shorter, and which the producer's process renews. The coordinator aborts the transaction when either
+//! expires.
 //!
 //! Transactional offset commits need no special handling. The group's offsets partition is added to the transaction and
 //! receives a marker like any other.
@@ -79,7 +81,7 @@ pub(crate) const ID_EXPIRATION: Duration = Duration::from_secs(7 * 24 * 3600);
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The time from a load until the first scan for expired ids. It exceeds the interval between keep-alives, so that
-/// every open producer shows first that it is alive, even after a long outage or with a wrong wall clock.
+/// every open producer sends a keep-alive before the scan, even after a long outage or with a wrong wall clock.
 pub(crate) const EXPIRY_GRACE_PERIOD: Duration = Duration::from_secs(15 * 60);
 
 /// The age at which a keep-alive rewrites the record of an unused id.
@@ -145,7 +147,8 @@ pub(crate) enum Reply {
     NeedsProducerId,
     /// The command did not run, because the producer has replaced the connection from which it came.
     ConnectionReplaced,
-    /// The command did not run. It runs if the client repeats it, which shows that the connection is in use.
+    /// The command did not run, because its connection is older than the shard's load, and the producer may have
+    /// replaced it. The command runs if the client repeats it, which shows that the connection is still in use.
     ConnectionUnknown,
     /// The command succeeded.
     Done,
@@ -191,6 +194,8 @@ impl StateMachine for TransactionCoordinatorShard {
     type Action = Action;
 
     fn decide(&mut self, now: ClockReading, command: Command) -> Decision<Event, Result<Reply>> {
+        // The wall clock may be wrong, so the true time is only known to lie within bounds. Expiry uses the earliest
+        // time, and new timestamps use the latest, so that no id expires early.
         let bounds = self.wall_bounds.unwrap_or(WallBounds::exactly(now.wall));
         let removes_ids = matches!(command, Command::Expire { .. } | Command::ReleaseEmbeddedProducers);
         let wall = if removes_ids { bounds.earliest } else { bounds.latest };

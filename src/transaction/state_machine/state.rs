@@ -58,7 +58,7 @@ pub(crate) struct TransactionMetadata {
     /// In `Prepared`, the producer id to switch to if the current one's epochs are exhausted.
     pub(crate) next_producer_id: Option<ProducerId>,
     pub(crate) timeout_ms: u32,
-    /// `None` unless the producer is embedded.
+    /// The lease that the producer must renew while a transaction is ongoing, or `None` for a Kafka client.
     pub(crate) lease: Option<Lease>,
     pub(crate) state: TransactionState,
     /// Empty unless `Ongoing` or `Prepared`.
@@ -111,7 +111,8 @@ pub(crate) struct TransactionCoordinatorShard {
     pub(super) paused_time: Option<Duration>,
     /// The time of the next scan for expired ids.
     pub(super) next_expiry: MonotonicTime,
-    /// The range of the true time, if the runtime has set it. Otherwise, the time of each command is trusted.
+    /// The range in which the true wall-clock time lies, if the runtime has set it. Otherwise, the time of each command
+    /// is trusted.
     pub(super) wall_bounds: Option<WallBounds>,
 }
 
