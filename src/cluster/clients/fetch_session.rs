@@ -9,6 +9,9 @@
 //! demands of all assigned partitions again. A *full* request lists every partition that needs records, and an
 //! *incremental* one lists only the changes.
 //!
+//! A buffered result is *read ahead* if it is large enough to last for several more polls. Otherwise it is *nearly
+//! consumed*, and its partition will soon need records again.
+//!
 //! Invariants:
 //!
 //! - At most one request is in flight. If its response is not received, the node's state is unknown, so the next
@@ -174,6 +177,7 @@ impl SessionHandler {
     /// Returns `true` if it is time to call [`Self::send`].
     pub(super) fn needs_request(&self) -> bool {
         if let Some(fetch) = &self.in_flight {
+            // A request in flight is replaced only if it is a long poll that lacks the query of some partition.
             let delays_a_partition = fetch.mode == FetchMode::LongPoll && !self.unsent.is_empty();
             if !delays_a_partition {
                 return false;
@@ -182,6 +186,8 @@ impl SessionHandler {
         if self.totals.fetchable == 0 || self.totals.buffered_bytes >= self.size.response_bytes() {
             return false;
         }
+        // Postpone a long poll while a result is nearly consumed. That partition will soon be fetchable, and the long
+        // poll would then have to be replaced.
         self.next_mode == FetchMode::Immediate || self.totals.nearly_consumed == 0
     }
 
@@ -218,6 +224,7 @@ impl SessionHandler {
                 && let Demand::Fetch { mut query, max_polls, .. } = partition.demand
             {
                 partition.sent = Some(query);
+                // The query's size limit is for one poll. Read ahead for several polls if the node is far away.
                 let polls = self.size.polls_per_fetch().min(max_polls);
                 query.spec.max_bytes = query.spec.max_bytes.saturating_mul(polls as usize);
                 queries.push(query);

@@ -183,7 +183,8 @@ impl ClusterRoute {
         waited.ok_or_else(|| Error::wait_timed_out("this node's disk, which has stalled; check the device".to_owned()))
     }
 
-    /// Fails if the new member could not read all subscribed partitions, and would take them from other members.
+    /// Fails if the leader of a subscribed partition does not respond, and another member may subscribe to the same
+    /// topics. The new member would otherwise take partitions from that member, and be unable to read them.
     async fn check_can_join(&self, topic: &Topic, join: &HeartbeatRequest, deadline: MonotonicTime) -> Result<()> {
         let now = self.scheduler.executor().now();
         let leaders_deadline = now.after(LEADER_TIMEOUT.min(deadline.since(now) / 2));
@@ -220,7 +221,8 @@ impl ClusterRoute {
             // a node with newer metadata.
             self.controller.sync_metadata(deadline).await?;
         }
-        // A second reset would move back a group that has advanced since the first, so no retry follows in doubt.
+        // The reset of a running group must not be repeated once it may have been stored. Suppose that it is stored,
+        // that the response is lost, and that the members then advance. A retry would move them back again.
         let is_repeatable = !matches!(request.command, Command::ResetRunningGroup { .. });
         let may_be_stored = &AtomicBool::new(false);
         let attempt = |leader: Leader| async move {
@@ -232,12 +234,14 @@ impl ClusterRoute {
             if let Err(error) = check_topics() {
                 return Ok(Err(error));
             }
-            // If a member could send but not receive, its heartbeats would hold partitions that it cannot read.
+            // Check first that the coordinator's responses reach this node. If a member could send but not receive, its
+            // heartbeats would hold partitions that it cannot read.
             if request.contact == Contact::Unconfirmed && leader.replica.is_none() {
                 reachability::round_trip(&self.router, leader.node, deadline).await?;
             }
             if !is_repeatable {
-                // This fails, and is retried, unless the coordinator is loaded and has confirmed its leadership.
+                // The reset gets only one chance, so first probe the coordinator with a read, which is safe to retry.
+                // The probe fails unless the coordinator is loaded and has confirmed its leadership.
                 let partitions = Some(request.new_offsets().iter().take(1).map(|(name, _)| name.clone()).collect());
                 let probe =
                     Command::FetchOffsets { group: request.group().to_owned(), partitions, require_stable: false };
@@ -245,6 +249,7 @@ impl ClusterRoute {
                 may_be_stored.store(true, Ordering::Relaxed);
             }
             let result = self.send_once(&leader, request.clone(), deadline).await;
+            // This rejection proves that nothing was stored, so even a reset may be sent again.
             if matches!(result, Err(Error::UnknownTopic { .. })) {
                 may_be_stored.store(false, Ordering::Relaxed);
             }

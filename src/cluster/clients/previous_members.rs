@@ -1,6 +1,6 @@
 //! Removes the group members of this node's earlier processes, so that nobody waits for their sessions to expire.
 //!
-//! The node does not know which groups its predecessors had joined, so it tells every coordinator of its restart. If a
+//! The node does not know which groups those processes had joined, so it tells every coordinator of its restart. If a
 //! coordinator is not told, those sessions expire as usual.
 
 use std::sync::Arc;

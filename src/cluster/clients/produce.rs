@@ -1,4 +1,7 @@
 //! Sends one producer's batches to their leaders. Batches that are ready for the same node share a request.
+//!
+//! A leader can respond before all batches of a request have finished. It then reports a timeout for the unfinished
+//! batches, and adds a *continuation*: an id with which this client asks for their real results.
 
 use std::future::ready;
 use std::sync::{Arc, OnceLock, Weak};
@@ -44,7 +47,7 @@ struct Requests {
     latest: SortedMap<NodeId, Weak<PendingRequest>>,
     /// The number of [`Hold`] guards.
     holds: usize,
-    /// The requests that wait for one of them to be dropped, oldest first.
+    /// The requests that are held back until any [`Hold`] is dropped, oldest first.
     held: Vec<Weak<PendingRequest>>,
 }
 
@@ -132,10 +135,11 @@ impl ProduceClient {
             };
             let mut next = shared.publish(response);
             while let Some(continuation) = next {
-                // Let the calls that wait for a slot go first.
+                // The router limits the number of outstanding calls. Let the calls that wait for that limit go first.
                 yield_now().await;
                 let results = router.call(to, &ProduceResultsRequest { continuation }, deadline).await;
-                // The error says nothing about the batches, so they keep their timeouts, whose outcome is unknown.
+                // This error says nothing about the unfinished batches. They keep the timeout from the previous
+                // response, which tells the producer that they may have been written.
                 let Ok(results) = results else { return shared.abandon_pending() };
                 next = shared.publish(Ok(results.produce));
             }
@@ -228,6 +232,7 @@ impl Exchange {
         let topic = response.responses.get(position.topic).ok_or_else(missing)?;
         let result = topic.partition_responses.get(position.batch).ok_or_else(missing)?;
         match &result.error {
+            // While the response has a continuation, a timeout only means that the batch has not finished yet.
             Some(Error::TimedOut { reason: TimeoutReason::Request { .. } }) if response.continuation.is_some() => {
                 Ok(None)
             }

@@ -99,7 +99,7 @@ impl ReadClient {
                         request.topics.clear();
                     }
                     backoff.reset();
-                    // The router limits the number of outstanding calls. Yield to any fetch that is waiting for a slot,
+                    // The router limits the number of outstanding calls. Yield to any fetch that waits for that limit,
                     // so that idle consumers cannot starve it.
                     yield_now().await;
                 }
@@ -126,7 +126,8 @@ impl ReadClient {
             if request.max_wait.is_zero() {
                 return Err(Error::request_timed_out(node));
             }
-            // Only a request that does not wait receives a routing error, or the offsets of an idle partition.
+            // The wait has ended without a result. Ask again without waiting, because only then does the node return a
+            // routing error, or the offsets of an idle partition.
             request.max_wait = Duration::ZERO;
         }
     }

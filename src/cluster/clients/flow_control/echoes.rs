@@ -1,5 +1,8 @@
 //! Measures the links to other nodes with *echo requests*, which queue behind records but use no disk.
 //!
+//! A *path* consists of the links that a batch crosses before it is acknowledged: from this node to the leader, and
+//! from the leader to its in-sync followers.
+//!
 //! A link carries one echo request at a time, however many paths cross it. The request names the followers that those
 //! paths continue to. The leader responds at once with what it knows about its own links to them, and then measures
 //! those links again. A slow follower thus does not delay the news about the others.
@@ -124,7 +127,8 @@ impl Echoes {
         while let Some(request) = self.with_link(node, Link::next_request) {
             let sent_at = executor.now();
             let response = self.router.call(node, &request, self.router.env().request_deadline()).await;
-            // An error has crossed the link too. After a timeout, the batches before the echo have timed out as well.
+            // A failed request counts like an answered one. An error response has crossed the link too. After a
+            // timeout, the batches before the echo request have timed out as well, and are no longer in flight.
             let response = response.unwrap_or_default();
             self.with_link(node, |link| link.record(&request, response, sent_at, executor.now()));
             executor.sleep(ECHO_INTERVAL).await;
@@ -137,8 +141,9 @@ impl Echoes {
 }
 
 impl Link {
-    /// A batch has crossed a link once two consecutive echo requests have followed it. One is not enough, because a
-    /// follower fetches the batch only after the previous response.
+    /// Returns what the echo requests have shown about a link. A batch has crossed it once two consecutive echo
+    /// requests have followed the batch. One is not enough: a follower fetches the batch only after it has received the
+    /// response to its previous fetch, so the first echo request can cross the link ahead of the batch.
     fn measurement(link: Option<&Self>) -> Measurement {
         let Some(Self { latest: Some(latest), previous_sent_at, .. }) = link else { return Measurement::default() };
         Measurement { round_trip: latest.round_trip, crossed_until: *previous_sent_at }
@@ -170,7 +175,9 @@ impl Link {
         self.previous_sent_at = self.latest.map(|echo| echo.sent_at);
         self.latest = Some(Echo { sent_at, round_trip });
         for (&node, follower) in request.followers.iter().zip(response.followers) {
-            // The request has taken about as long to reach the leader as the batches before it.
+            // `lag` means that the follower had all batches that reached the leader at least that long before the echo
+            // request did. The request took about as long to reach the leader as those batches, so they are the ones
+            // that this node sent by `sent_at - lag`.
             let crossed_until = follower.lag.and_then(|lag| earlier_by(sent_at, lag));
             self.followers.insert(node, Measurement { round_trip: round_trip + follower.round_trip, crossed_until });
         }

@@ -1,4 +1,8 @@
 //! Estimates how many bytes may be in flight on a path. Performs no I/O.
+//!
+//! A *path* consists of the links that a batch crosses before it is acknowledged. The *target* is the time that a batch
+//! may take to cross it. The path is *congested* if a batch has recently exceeded the target while other batches waited
+//! to be sent. The *backlog* is the size of all incomplete batches, whether or not they have been sent.
 
 use std::time::Duration;
 
@@ -13,7 +17,7 @@ pub(super) const MIN_BYTES: usize = 8 << 10;
 const MAX_GROWTH: usize = 8;
 /// The time that a batch may take, in addition to three round trips of the empty path.
 const QUEUE_TIME: Duration = Duration::from_millis(400);
-/// The limit on the time that a batch may take.
+/// The upper limit on the target.
 const MAX_TARGET: Duration = ClusterConfig::DEFAULT_SESSION_TIMEOUT.checked_div(2).expect("the divisor is not zero");
 /// A measurement counts for the period in which it was made, and for the next one.
 const PERIOD: Duration = Duration::from_secs(10);
@@ -48,8 +52,9 @@ pub(super) struct Crossing {
     pub(super) duration: Duration,
     /// The size of all batches that have crossed within `duration`, including this one.
     pub(super) total_bytes: usize,
-    /// Whether at least [`MIN_BYTES`] were in flight once the batch was sent.
-    pub(super) is_in_queue: bool,
+    /// Whether at least [`MIN_BYTES`] were in flight once the batch was sent. If not, a delay of the batch was not
+    /// caused by a queue of batches.
+    pub(super) may_have_queued: bool,
     pub(super) has_waiting_batches: bool,
 }
 
@@ -68,16 +73,18 @@ impl InFlightLimit {
         self.bytes
     }
 
-    /// Returns the size of the incomplete batches from which producers wait. Unless the path is congested, it lets
-    /// them continue at their recent rate throughout a failover.
+    /// Returns the backlog above which producers must wait. Unless the path is congested, it is at least what the path
+    /// has carried in the current and previous periods, so that producers can continue at their recent rate throughout
+    /// a failover.
     pub(super) fn max_backlog_bytes(&self) -> usize {
         let recent_bytes = self.current.crossed_bytes + self.previous.crossed_bytes;
         let reserve = if self.is_congested() { 0 } else { recent_bytes.max(MIN_BACKLOG_BYTES) };
         reserve.max(4 * self.bytes)
     }
 
-    /// Returns the size to which the batches of a partition may grow. A backlog that is not due to the links needs
-    /// large batches, because only five of them are in flight.
+    /// Returns the size to which the batches of a partition may grow. Unless the path is congested, the size grows with
+    /// the partition's backlog. A partition has at most five batches in flight, so only large batches can clear that
+    /// backlog quickly.
     pub(super) fn max_batch_bytes(&self, backlog_bytes: usize) -> usize {
         if self.is_congested() { self.bytes / 4 } else { (self.bytes / 2).max(backlog_bytes / 5) }
     }
@@ -91,15 +98,16 @@ impl InFlightLimit {
     }
 
     pub(super) fn record_crossing(&mut self, crossing: Crossing) {
-        let Crossing { batch_bytes, duration, total_bytes, is_in_queue, has_waiting_batches } = crossing;
+        let Crossing { batch_bytes, duration, total_bytes, may_have_queued, has_waiting_batches } = crossing;
         let target = (QUEUE_TIME + 3 * self.round_trip).min(MAX_TARGET);
         let scaled = total_bytes as u128 * target.as_nanos() / duration.as_nanos().max(1);
         let estimate = usize::try_from(scaled).unwrap_or(usize::MAX).min(MAX_GROWTH * total_bytes);
         self.current.crossed_bytes += batch_bytes;
         self.current.highest_estimate = self.current.highest_estimate.max(estimate);
+        // A batch that was on time can only raise the limit. A late one replaces it, if a queue may have delayed it.
         if duration <= target {
             self.bytes = self.bytes.max(estimate);
-        } else if is_in_queue {
+        } else if may_have_queued {
             self.bytes = estimate.max(MIN_BYTES);
             self.current.was_congested |= has_waiting_batches;
         }

@@ -4,10 +4,13 @@
 //! from the leader to its in-sync followers. All producers and partitions with the same path share a limit on the bytes
 //! in flight, which follows the speed of the path.
 //!
+//! A batch takes a *ticket* for the path's window, and waits for its turn while the limit is reached. The *backlog* is
+//! the size of all incomplete batches, whether or not they have been sent.
+//!
 //! An acknowledgement shows that a batch has crossed its path. A late one does not show that the links are full,
 //! because the batch may be waiting for a disk. If a late batch could lower the limit, or if other batches wait for its
-//! place, the node therefore sends [echo requests](echoes) over the links. The batch also counts as having crossed once
-//! they have followed it.
+//! place, the node therefore sends [echo requests](echoes), which queue behind the batch on each link but use no disk.
+//! Once they have been answered, the batch counts as having crossed, even without an acknowledgement.
 //!
 //! No guarantee depends on this module, which only delays batches.
 
@@ -179,6 +182,8 @@ impl PartitionFlow {
         if window.backlog_bytes <= window.limit.max_backlog_bytes() {
             return false;
         }
+        // A stalled path is unavailable rather than overloaded. If this partition waits for its turn, judge by the
+        // path's oldest batch in flight. Otherwise, judge by this partition's latest send.
         let progressed_at = if self.ticket.is_some() { window.oldest_send() } else { Some(self.last_sent_at) };
         progressed_at.is_some_and(|time| path.now().since(time) < STALL_TIMEOUT)
     }
@@ -269,7 +274,8 @@ impl Path {
         }
     }
 
-    /// Logs a backlog that has exceeded the limit for long enough `since` that time. Returns `since` for the next call.
+    /// Logs the backlog if it has exceeded the limit for [`BACKLOG_LOG_INTERVAL`]. `since` is the last time at which
+    /// the backlog was within the limit or was logged. Returns the new value of `since`.
     fn log_lasting_backlog(&self, since: MonotonicTime) -> MonotonicTime {
         let now = self.now();
         let window = self.window.lock();

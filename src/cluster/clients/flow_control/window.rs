@@ -1,4 +1,8 @@
 //! The batches that are in flight on one path, and those that wait for their turn. Performs no I/O.
+//!
+//! A *path* consists of the links that a batch crosses before it is acknowledged. A batch is in flight from its turn
+//! until it is cancelled or known to have crossed. An acknowledgement shows that it has crossed. So do *echo requests*,
+//! which follow the batches over the links but use no disk.
 
 use std::task::Waker;
 
@@ -12,7 +16,8 @@ use crate::util::invariant::debug_invariant;
 /// A batch of up to this size does not wait if its topic has no other batch on the path.
 const SMALL_BATCH_BYTES: usize = 4 << 10;
 
-/// Identifies a batch, and orders those that wait. Each round has one batch of each topic.
+/// Identifies a batch, and orders those that wait. Each round has at most one batch of each topic, so the topics take
+/// turns. If three batches of topic A wait in rounds 0, 1 and 2, a new batch of topic B joins round 0.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Turn {
     round: u64,
@@ -44,8 +49,8 @@ struct SentBatch {
     sent_at: MonotonicTime,
     /// The window's `crossed_bytes` at `sent_at`.
     crossed_before: usize,
-    /// See [`Crossing::is_in_queue`]. Only such a batch can lower the limit.
-    is_in_queue: bool,
+    /// See [`Crossing::may_have_queued`]. Only such a batch can lower the limit.
+    may_have_queued: bool,
 }
 
 impl PathWindow {
@@ -120,14 +125,15 @@ impl PathWindow {
         self.in_flight.values().map(|batch| batch.sent_at).min()
     }
 
-    /// Returns `true` if it matters whether the batches in flight wait for a link or for a disk.
+    /// Returns `true` if it matters whether the batches in flight wait for a link or for a disk: either other batches
+    /// wait for their places, or a batch that could lower the limit is late.
     pub(super) fn needs_echo(&self, now: MonotonicTime) -> bool {
         if !self.waiting.is_empty() {
             return true;
         }
         // A batch crosses the path and back, and may first wait for its followers' next fetches.
         let usual_duration = ECHO_INTERVAL + self.limit.round_trip() * 3 / 2;
-        self.in_flight.values().any(|batch| batch.is_in_queue && now.since(batch.sent_at) >= usual_duration)
+        self.in_flight.values().any(|batch| batch.may_have_queued && now.since(batch.sent_at) >= usual_duration)
     }
 
     const fn has_room(&self) -> bool {
@@ -142,7 +148,7 @@ impl PathWindow {
             batch_bytes: batch.bytes,
             duration: now.since(batch.sent_at),
             total_bytes: self.crossed_bytes - batch.crossed_before,
-            is_in_queue: batch.is_in_queue,
+            may_have_queued: batch.may_have_queued,
             has_waiting_batches: !self.waiting.is_empty(),
         });
     }
@@ -157,8 +163,8 @@ impl PathWindow {
     fn start(&mut self, turn: Turn, batch: WaitingBatch, now: MonotonicTime) {
         let WaitingBatch { topic, bytes, waker } = batch;
         self.in_flight_bytes += bytes;
-        let is_in_queue = self.in_flight_bytes >= MIN_BYTES;
-        let sent = SentBatch { topic, bytes, sent_at: now, crossed_before: self.crossed_bytes, is_in_queue };
+        let may_have_queued = self.in_flight_bytes >= MIN_BYTES;
+        let sent = SentBatch { topic, bytes, sent_at: now, crossed_before: self.crossed_bytes, may_have_queued };
         self.in_flight.insert(turn.id, sent);
         if let Some(waker) = waker {
             waker.wake();

@@ -3,11 +3,15 @@
 //! Batches complete in order. The oldest is the *head*. A later batch that is sent before the head has completed is
 //! *pipelined*. A batch is *in doubt* once an attempt to send it may have written it to the leader's log.
 //!
+//! An *appender* is a producer whose batches are *conditional*: each is written only if the log ends as the batch
+//! expects. To *renumber* a batch is to give it a new producer id or epoch, and a new sequence.
+//!
 //! These rules prevent duplicates and reordering:
 //!
 //! - A batch in doubt keeps its producer id, epoch and sequence. If the leader rejects those values, the batch fails.
 //!   If the producer is not idempotent, a batch in doubt fails without a retry.
-//! - A batch in doubt is sent with its age. The leader rejects it if the producer may have expired in that time.
+//! - A batch in doubt is sent with its age. The leader rejects it if the leader's state for the producer may have
+//!   expired in that time, because it could then no longer recognize a duplicate.
 //! - Batches are pipelined only after an acknowledgement in the same leader epoch and producer epoch, because a
 //!   partition accepts any first sequence from an unknown producer. Before that acknowledgement, a later batch could
 //!   therefore overtake the head undetected.
@@ -70,8 +74,9 @@ pub(super) struct SendWindow {
     /// The leader epoch and producer identity of the latest acknowledged batch. Batches are pipelined only while these
     /// are current. Cleared when the head fails.
     last_acknowledged: Option<LastAcknowledged>,
-    /// The leader epoch of the latest acknowledgement. An appender ends at its first failure, so for an appender this
-    /// always belongs to the batch before the head.
+    /// The leader epoch of the latest acknowledgement. An appender's condition includes it, to tell the leader in which
+    /// epoch the previous batch was written. An appender ends at its first failure, so for an appender the latest
+    /// acknowledgement always belongs to the batch before the head.
     acknowledged_epoch: Option<LeaderEpoch>,
     /// The outstanding request of an expired batch that a new producer epoch cannot fence. It must finish before the
     /// next batch is sent, or the two could be reordered.
@@ -317,6 +322,7 @@ impl SendWindow {
             Progress::Rejected(error) => self.on_rejection(error, now),
             // The batch has become the head, so it can be sent again.
             Progress::AwaitingHead => {}
+            // A head that is queued or in flight is ready only because its deadline has been reached.
             Progress::Queued => self.expire_head(),
             Progress::InFlight { attempt, .. } => {
                 head.is_in_doubt = true;
@@ -350,6 +356,7 @@ impl SendWindow {
     /// Handles a failed attempt of the head, by either scheduling a retry or failing the batch.
     fn on_rejection(&mut self, error: Error, now: MonotonicTime) {
         let Some(&Batch { producer, is_in_doubt, .. }) = self.batches.front() else { return };
+        // The leader would take a renumbered batch for a new one, so a batch in doubt could be written twice.
         let can_renumber = self.context.options.producer_id.is_some() && !is_in_doubt && !self.is_head_conditional();
         // A retry cannot duplicate a batch that has a sequence, or that was never written.
         let is_retry_safe = producer.is_some() || !is_in_doubt;
@@ -365,6 +372,7 @@ impl SendWindow {
                 let error = if is_in_doubt { error.after_append(self.partition.clone()) } else { conflict };
                 self.fail_head(error);
             }
+            // The leader lacks earlier batches, so restart at sequence 0 in a new producer epoch.
             Error::OutOfOrderSequence { .. } if can_renumber => {
                 self.sequencer.bump_epoch_if_current(producer);
                 self.schedule_retry(error, now);
@@ -375,6 +383,7 @@ impl SendWindow {
                 self.schedule_retry(error, now);
             }
             _ if may_succeed_on_retry(&error) && is_retry_safe => self.schedule_retry(error, now),
+            // An earlier attempt may have written the batch. That matters unless its transaction cannot commit anyway.
             _ if is_in_doubt && !is_transaction_over => {
                 let partition = self.partition.clone();
                 self.fail_head(Error::DeliveryUnknown { partition, cause: Arc::new(error) });
@@ -491,8 +500,9 @@ impl Batch {
         self.producer.is_some_and(|producer| producer.epoch.0 < i16::MAX)
     }
 
-    /// Returns the age to send with a batch in doubt, if only the producer's state can prevent a duplicate. An open
-    /// transaction keeps that state from expiring, and an appender's condition does not hold twice.
+    /// Returns the age to send with a batch in doubt, if only the producer's state can prevent a duplicate. A
+    /// transactional batch needs no age, because an open transaction keeps that state from expiring. Nor does a
+    /// conditional batch, because its condition no longer holds once it has been written.
     fn retry_age(&self, context: &SendContext) -> Option<Duration> {
         if !self.is_in_doubt || context.options.transaction.is_some() || self.records.condition().is_some() {
             return None;

@@ -14,6 +14,7 @@ use crate::util::trace::{self, Subject as _};
 /// The retries since a batch was last acknowledged or the leader changed.
 pub(super) struct Retries {
     backoff: Backoff,
+    /// The shorter delays for a new leader that has yet to apply its election.
     election_backoff: Backoff,
     pub(super) paused_until: Option<MonotonicTime>,
     pub(super) last_error: Option<Error>,
@@ -70,7 +71,9 @@ impl FirstAttempt {
         const MAX_REQUEST_DELAY: Duration = Duration::from_secs(3600);
 
         let age = deadline.min(now.after(MAX_REQUEST_DELAY)).since(self.sent_at);
-        // The leader compares the age with its current setting, which may have been raised after the producer expired.
+        // The leader rejects a retry that is old enough for the producer's state to have expired, but judges by its
+        // current `producer_id_expiration`. Suppose that the state expired after 1 min, and that the setting was then
+        // raised to 1 h. The leader would accept an age of 2 min, so report the maximum instead.
         if age >= self.expiration { Duration::MAX } else { age }
     }
 }
