@@ -99,7 +99,8 @@ impl LeaderAppender {
         is_pipelined: bool,
         options: AppendOptions,
     ) -> Result<Attempt> {
-        // A follower's queue may be blocked, and the producer should look for the leader meanwhile.
+        // Check the leadership before queuing too. If this replica is a follower, its queue may be blocked, and the
+        // producer should look for the real leader instead of waiting.
         replica.check_leader(options.leader_epoch)?;
         let appender = self.clone();
         let leader = Arc::clone(replica);
@@ -133,7 +134,9 @@ impl LeaderAppender {
             return Ok(self.start_transaction(replica, batch, start, options));
         }
         match self.validate_and_append(replica, &batch, &options) {
-            // Find out why the condition is not met. A pipelined batch skips this, because its error is never final.
+            // The log does not end as this conditional batch expects. Find out whether an earlier attempt of the batch
+            // or another producer has written there. A pipelined batch skips this, because its producer never treats
+            // the error of a pipelined attempt as final.
             Err(Error::LogEndOffsetMismatch { expected, actual }) if !is_pipelined => {
                 let AppendOptions { topic_id, leader_epoch, .. } = options;
                 let query = PartitionQuery { topic_id, partition: partition.name().partition, leader_epoch, spec: () };

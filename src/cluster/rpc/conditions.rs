@@ -1,8 +1,9 @@
 //! Conditional appends, with which an `Appender` requires its batch to start at a given offset: the encoding of the
 //! conditions, and the leader's response if one is not met.
 //!
-//! The producer state that identifies a duplicate can expire, and its snapshots keep only the last batch. The leader
-//! therefore reads what is committed in the batch's place. It responds with:
+//! If the log does not end at that offset, the batch may be a retry whose earlier attempt was written. The producer
+//! state cannot always tell, because it can expire, and its snapshots keep only the last batch. The leader therefore
+//! reads the committed batch at the expected offset. It responds with:
 //!
 //! - an acknowledgement, if that is an earlier attempt of the same batch;
 //! - [`Error::AppendConflict`], if another producer wrote it;
@@ -84,10 +85,12 @@ impl Mismatch {
 
     /// Returns the [`committed_header`] at the expected offset, once the end of the log is committed and confirmed.
     async fn read_final_header(&self, reads: &ReadService) -> Result<Option<BatchHeader>> {
-        // The records that are in the way could still be truncated, and the appender could not read them yet.
+        // Wait until the whole log is committed. Until then, the records at the expected offset could still be
+        // truncated, and the appender could not read them.
         self.replica.committed(self.replica.partition().log_end_ticket()).await?;
         if self.expected >= self.actual {
-            // The appender may have read from a newer leader.
+            // The appender expects at least as many records as this log has, so it may have read from a newer leader.
+            // Confirm that this node still leads.
             reads.confirm_end(self.query).await?;
         }
         let offset = self.expected;

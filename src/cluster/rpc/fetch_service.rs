@@ -96,6 +96,7 @@ impl Fetch<'_> {
         self.collect_reads();
         let now = self.service.executor.running_time();
         for slot in self.session.take_ready() {
+            // Leave the slot for later if the response is full, or if the slot is being read or has a result already.
             if !self.reads.has_room() || self.reads.contains(slot) || self.included.contains(&slot) {
                 self.session.mark_ready(slot);
                 continue;
@@ -117,7 +118,8 @@ impl Fetch<'_> {
             if let Some(fetched) = replica.partition().read_raw_at_end(offset, last_epoch, options)? {
                 return Ok(Some(fetched));
             }
-            // The cache is for consumers that follow the log. A new session starts from the stored records.
+            // The leader keeps its most recent records in memory, for consumers that follow the end of the log. Only
+            // incremental requests (with a positive session epoch) use them. A full request reads the stored records.
             let room = self.reads.room_for_cached();
             if self.request.session_epoch > 0
                 && room > 0
@@ -178,7 +180,8 @@ impl Fetch<'_> {
         let FetchService { executor, sessions, .. } = self.service;
         self.reads.wait_for_fast(executor).await;
         self.collect_reads();
-        // Without a session, a partition that always misses the response would starve.
+        // Without a session, an unfinished read cannot be kept for the next request, so wait for it. A partition whose
+        // reads are always slow would otherwise never be served.
         while self.session.id().is_none() && self.reads.has_room() && self.reads.keys().next().is_some() {
             self.reads.wait_for_any().await;
             self.collect_reads();

@@ -20,7 +20,8 @@ pub(crate) trait AppendLimits: Sync {
     /// Fails if the batch must not be appended.
     fn admit(&self, replica: &Replica, batch: &[u8], options: &AppendOptions) -> Result<()>;
 
-    /// Like [`crate::partition::DecompressionSlots::run`], but waits for a slot in the share of the request's user.
+    /// Like [`crate::partition::DecompressionSlots::run`], but waits for a *slot* (a permit to decompress one batch)
+    /// among those that the request's user may take.
     fn decompress<T: Send>(
         &self,
         max_bytes: usize,
@@ -66,7 +67,8 @@ pub(crate) async fn append_request(
         Some(UnverifiedBatch { replica, start, options, .. }) => {
             let id = options.transactional_id.as_deref().unwrap_or_default();
             let verified = transactions.verify_for_append(id, start.producer, &partitions, version, options.deadline);
-            // A stranded leader would wait for a coordinator on another node until the deadline.
+            // Stop waiting if the replica stops serving Kafka clients, for example because this node is cut off from
+            // the others. It would otherwise wait for an unreachable coordinator until the deadline.
             let refused = async { Err(replica.changed().until(|| replica.check_serves_kafka_clients().err()).await) };
             race(verified, refused).await.map(Some)
         }

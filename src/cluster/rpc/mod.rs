@@ -1,4 +1,8 @@
 //! Requests between nodes.
+//!
+//! `router` carries each request and its response over the transport, and `handlers` has the functions that serve the
+//! requests. The other modules do the work of those handlers, or convert between this crate's types and the messages.
+//! The listener for Kafka clients shares the code for appends and fetch sessions.
 
 pub(crate) mod admin_messages;
 pub(crate) mod appender;

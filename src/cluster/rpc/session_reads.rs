@@ -1,10 +1,11 @@
 //! The reads that the workers perform for one fetch session.
 //!
-//! A response does not wait for its slowest partition. A read that misses it continues, and goes into a later one.
+//! A response does not wait for its slowest partition. A read that is unfinished when the response is sent continues,
+//! and its result goes into a later response.
 //!
 //! The size of a read is unknown until it ends. The reads therefore share a budget, which is the room left in the
-//! response, and those that find it used up are *skipped*. A session thus holds at most one response, and one more read
-//! for each worker.
+//! response, and those that find it used up are *skipped*. The results that a session holds thus exceed the size of one
+//! response by at most one read for each worker.
 
 use std::future::poll_fn;
 use std::mem;
@@ -164,8 +165,8 @@ impl<K: Copy + Ord + Send + Sync + 'static, Q: Send + Sync + 'static> SessionRea
         }
     }
 
-    /// Keeps the remaining reads for the next request. If that is late, they are dropped, so the caller must remember
-    /// that their partitions need a read.
+    /// Keeps the remaining reads for the next request. If no request arrives within [`RETENTION`], the reads are
+    /// dropped, so the caller must remember that their partitions need a read.
     pub(crate) fn keep(self, executor: &Arc<Executor>) -> KeptReads<K, Q> {
         if self.reads.is_empty() {
             return KeptReads::Empty;

@@ -3,7 +3,8 @@
 //! One slow call proves little, because the process may have been paused, or the thread preempted. The monitor
 //! therefore adds up the running time that the calls take, and subtracts an allowance of 10 ms whenever one returns. It
 //! reports the transport when the sum reaches 750 ms. That takes nine calls of 100 ms, or one long call during which
-//! other threads are seen to run. A pause of any length adds 250 ms, which the next 25 quick calls remove.
+//! other threads are seen to run. A pause of the process, however long, adds only 250 ms, which the next 25 quick calls
+//! remove.
 
 use std::fmt;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use crate::util::sync::Mutex;
 
 const ALLOWANCE_PER_CALL: Duration = Duration::from_millis(10);
 const MAX_BLOCKED_TIME: Duration = Duration::from_millis(750);
-/// A pause counts as twice this interval.
+/// The expected time between readings of the monitor's clock. A longer gap counts as at most twice this interval.
 const STEP_INTERVAL: Duration = Duration::from_millis(125);
 const _: () = assert!(2 * STEP_INTERVAL.as_millis() < MAX_BLOCKED_TIME.as_millis(), "one pause would be reported");
 const _: () =

@@ -2,8 +2,9 @@
 //!
 //! A session is evicted once it has been idle for [`MAX_IDLE_TIME`] or, in some cases, [`MAX_UNCONFIRMED_IDLE_TIME`].
 //! While the cache is full, new consumers are served without a session. Evicting an active session instead would only
-//! make its consumer open a new session, which would evict yet another. The exception is an owner with more than half
-//! of the cache, whose sessions give way to those of others.
+//! make its consumer open a new session, which would evict yet another. The exception concerns a session's *owner*, the
+//! client that opened it: if one owner has more than half of the cache, its sessions are evicted to make room for those
+//! of other owners.
 //!
 //! A *full* request lists all of its partitions, and can open a session. An *incremental* request continues a session,
 //! and lists only the changes (KIP-227).
@@ -166,7 +167,7 @@ impl State {
     /// Returns the id of a new entry, or `None` if there is no room for it.
     fn open(&mut self, owner: &[u8], topic_key: TopicKey, size: usize, now: MonotonicTime) -> Option<i32> {
         while self.entries.len() >= MAX_SESSIONS || self.total_size + size > MAX_PARTITIONS {
-            let evicted = self.find_excess(owner, size)?;
+            let evicted = self.find_session_to_evict(owner, size)?;
             self.remove(evicted);
         }
         let mut id = NO_SESSION;
@@ -181,7 +182,7 @@ impl State {
 
     /// Returns the least recently used session of an owner with more than half of the cache, unless `requester` would
     /// have that much with a new session of `size`.
-    fn find_excess(&self, requester: &[u8], size: usize) -> Option<i32> {
+    fn find_session_to_evict(&self, requester: &[u8], size: usize) -> Option<i32> {
         let mut shares = SortedMap::from([(requester, Share { sessions: 1, size })]);
         for entry in self.entries.values() {
             let share = shares.entry(entry.owner.as_slice()).or_default();
@@ -215,6 +216,7 @@ impl State {
             self.remove(request.session_id);
             return Err(SessionError::NotFound);
         }
+        // Another request is using the session, or was cancelled while it did.
         let Some(session) = entry.session.take() else { return Err(SessionError::InvalidEpoch) };
         entry.next_epoch = next_epoch(entry.next_epoch);
         entry.last_used = now;

@@ -47,7 +47,7 @@ pub(crate) struct FetchSession {
     /// The slots that become ready at `next_recheck`. See [`Self::recheck_later`].
     slots_to_recheck: SortedSet<usize>,
     next_recheck: MonotonicTime,
-    /// The reads that missed the previous response, by slot.
+    /// The reads that had not finished when the previous response was sent, or did not fit in it, by slot.
     pub(crate) reads: KeptReads<usize, ConsumerRead>,
 }
 
@@ -139,6 +139,7 @@ impl FetchSession {
                 self.update(&topic, partition, expects_result);
             }
         }
+        // Only an incremental request can remove partitions from the session.
         if is_first_request {
             return;
         }

@@ -20,11 +20,13 @@ async fn advance(reads: Arc<ReadService>, request: AdvanceLogStartRequest) -> Re
     check_records_deletable(&replica.partition().name().topic)?;
     replica.until_deletable(offset).await?;
     if offset > replica.partition().high_watermark() {
-        // Another leader may have committed that offset.
+        // The offset seems to be out of range, but a newer leader may have committed it. Confirm that this node still
+        // leads before the deletion rejects the offset.
         reads.confirm_end(query).await?;
     }
     let leader = replica.partition().clone();
     let log_start_offset = reads.submit(query, move |_| leader.delete_records_if_policy_allows(offset)).await?;
+    // Wait for the in-sync followers, so that the deleted records do not reappear under the next leader.
     if let Some(replica) = replica.cluster() {
         replica.as_leader().until_deleted(offset).await?;
     }

@@ -33,8 +33,9 @@ use crate::util::sync::Mutex;
 
 /// A request that has had no new result for this long is *stalled*.
 const STALL_TIME: Duration = Duration::from_millis(250);
-/// The number of one node's stalled requests that keep their calls. Any others get a response without a new result,
-/// because a node can have only so many calls outstanding, and needs some for its other partitions.
+/// The number of one node's stalled requests whose responses wait until there is a new result. The sender can have only
+/// [`MAX_CALLS_PER_API`] calls outstanding, and needs some for its healthy partitions. Any further stalled request
+/// therefore gets a response without a new result, which ends its call.
 const MAX_STALLED_CALLS: usize = MAX_CALLS_PER_API / 2;
 /// The limit on the requests that wait for their producers to continue them.
 const MAX_CONTINUATIONS: usize = 4096;
@@ -109,6 +110,7 @@ impl ProduceHandler {
     async fn respond(&self, from: NodeId, mut request: PendingRequest) -> ProduceResponse {
         let PendingRequest { batch_count, result_count, deadline, .. } = request;
         request.wait(&self.executor, result_count + 1, STALL_TIME).await;
+        // The request is stalled. Keep waiting, unless too many requests of the same node do so.
         if request.result_count == result_count {
             let stalled_call = self.stalled_calls.try_add(from);
             if stalled_call.is_some() {
@@ -141,7 +143,7 @@ impl ProduceHandler {
     }
 }
 
-/// The number of stalled requests from each node that keep their calls.
+/// The number of stalled requests from each node whose responses are still waiting for a new result.
 #[derive(Default)]
 pub(crate) struct StalledCalls(Mutex<SortedMap<NodeId, usize>>);
 

@@ -48,7 +48,8 @@ impl Callee {
     }
 
     async fn serve(self: Arc<Self>, context: RequestContext, call: CallId, request: RawRequest, permit: Permit) {
-        // A node that has failed runs no call. A new node could otherwise join a cluster that was superseded.
+        // A node that has failed runs no call. It may have failed because another cluster has replaced its own. If it
+        // still answered, a new node could join the replaced cluster.
         let handler = match self.endpoint.env.failure() {
             Some(failure) => Err(failure.clone()),
             None => self.handlers.find(&request),

@@ -26,8 +26,9 @@ const OVERDUE_MARGIN: Duration = Duration::from_millis(500);
 pub(super) struct Caller {
     endpoint: Arc<Endpoint>,
     outbound: Mutex<SortedMap<NodeId, Outbound>>,
-    /// The first call id of a new entry of `outbound`, under whose lock it changes. A forgotten peer may still have its
-    /// session, in which it ignores the ids that were used before.
+    /// The first call id for a peer that is added to `outbound`. It changes only under that lock. It is above all ids
+    /// of the peers that were removed, because such a peer may still have this node's session, and would ignore a call
+    /// whose id it has seen before.
     first_call_id: AtomicU64,
     /// Wakes the calls that wait because too many others are outstanding.
     call_ended: Notify,
@@ -109,7 +110,7 @@ impl Caller {
         );
     }
 
-    /// Asks another node for a reply, which needs none of its tasks.
+    /// Asks another node for a reply. Its router answers directly, so the reply arrives even if its tasks are blocked.
     pub(super) fn ping(&self, node: NodeId) {
         let ping = self.with_peer(node, |peer| peer.ping());
         self.endpoint.send(node, ping);
@@ -135,15 +136,18 @@ impl Caller {
 
     /// Handles the answer of a node that belongs to another cluster, or has another protocol version.
     pub(super) fn on_rejection(&self, from: NodeId, call: CallId, cluster: ClusterIdentity) {
+        // The rejection does not answer a call of this process.
         if call.incarnation != self.endpoint.incarnation {
             return;
         }
         let mut outbound = self.outbound.lock();
         let Some(peer) = outbound.get_mut(&from) else { return };
+        // A node of another cluster must not end the call. The call times out, as if the peer were down.
         if self.endpoint.cluster().is_foreign(&cluster) {
             peer.foreign_cluster = Some(cluster);
             return;
         }
+        // The rejection names the peer's closest protocol version. Continue with that version if this build has it.
         if VERSIONS.contains(&call.version) {
             peer.set_version(call.version);
             return;

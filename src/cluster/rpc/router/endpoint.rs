@@ -1,4 +1,7 @@
 //! [`Endpoint`], this node's end of the transport.
+//!
+//! Each frame carries its sender's cluster id. A node has *joined* its cluster once it also knows the random id of the
+//! cluster's metadata log. Its frames then carry that id too, which tells apart clusters with the same cluster id.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -57,8 +60,8 @@ impl Endpoint {
         }
     }
 
-    /// Returns the latest node whose frame has shown that it has joined the cluster. An earlier one may have lost its
-    /// disk since. The result no longer changes once this node has joined too.
+    /// Returns the latest node whose frame has shown that it has joined the cluster. The latest is kept because an
+    /// earlier one may have lost its disk since. The result no longer changes once this node has joined too.
     pub(crate) fn joined_peer(&self) -> Option<NodeId> {
         *self.joined_peer.lock()
     }
@@ -84,7 +87,8 @@ impl Endpoint {
             return;
         }
         let mut fragments = fragments::split(frame);
-        // A short queue drops the last fragments of every transmission, so vary which those are.
+        // If the transport's queue cannot hold all fragments, it drops the last ones of every transmission. Start at a
+        // random fragment, so that retransmissions eventually deliver them all.
         let first = self.env.next_seed() % fragments.len() as u64;
         fragments.rotate_left(usize::try_from(first).unwrap_or_default());
         for fragment in fragments {

@@ -18,9 +18,10 @@
 //!
 //! A rejection ends with the 16-byte ids of any metadata logs whose clusters were recovered into new ones.
 //!
-//! A [`Membership`] follows the rejection of a call from another cluster with the same id. It continues with the stored
-//! forms of its roster and its voters, each after its `u32` length. The previous release neither sends nor reads the
-//! voters.
+//! If a node rejects a call from another cluster with the same cluster id, it then sends a [`Membership`] frame, from
+//! which the caller can tell whether its own cluster must stop. That frame continues with the stored forms of the
+//! roster (the cluster's nodes) and the voters, each after its `u32` length. Release `c2674e2a` neither sends nor reads
+//! the voters.
 //!
 //! A [`Fragment`] continues with its `u32` index, the `u32` number of fragments, and a part of another frame.
 //!
@@ -377,6 +378,7 @@ pub(super) fn decode(frame: Frame, own_cluster: &ClusterIdentity) -> Option<Deco
     }
     if kind == ROSTER && own_cluster.is_rival(&cluster) {
         let roster = stored::decode(&reader.bytes(MAX_ROSTER_BYTES)?).ok()?;
+        // The frame of release `c2674e2a` ends after the roster.
         let mut voters = SortedSet::new();
         if reader.remaining > 0 {
             voters = stored::decode(&reader.bytes(MAX_ROSTER_BYTES)?).ok()?;

@@ -2,7 +2,8 @@
 //!
 //! If a fragment is lost, the router retransmits the whole request or response. The receiver keeps the fragments that
 //! it has, so no single transmission needs to be complete. Transmissions of a request differ in their header. A frame
-//! is therefore divided from its end, which confines the differences to the first fragment.
+//! is therefore divided from its end, which confines the differences to the first fragment. For example, a frame of 8
+//! MiB becomes fragments of 1, 3.5 and 3.5 MiB. If its header grows, only the first fragment changes.
 
 use std::time::Duration;
 

@@ -17,7 +17,7 @@ pub(super) struct Handlers {
     endpoint: Arc<Endpoint>,
     /// The handlers by API key and version.
     by_api: Mutex<SortedMap<(i16, i16), Handler>>,
-    /// The API keys whose handlers run as control tasks.
+    /// The API keys whose handlers run as *control tasks*, which keep running while ordinary tasks wait for the disk.
     control_apis: Mutex<SortedSet<i16>>,
 }
 

@@ -15,8 +15,8 @@ use crate::util::collections::{SortedMap, SortedSet};
 
 /// The maximum number of sessions. Opening another one evicts the least recently used session.
 pub(super) const MAX_SESSIONS: usize = 1024;
-/// The time for which an idle session is kept if its node is not registered, or has used another session since. Such a
-/// node may be about to register.
+/// The time for which an idle session is kept if its node is not registered, or has used another session since. The
+/// session is not closed at once, because its node may be about to register.
 pub(super) const UNREGISTERED_SESSION_RETENTION: Duration = Duration::from_secs(30);
 /// The maximum number of running handlers per API key. Further requests are dropped, and their callers retransmit them.
 pub(super) const MAX_HANDLERS_PER_API: usize = 4096;
@@ -92,6 +92,7 @@ impl Inbound {
         match query {
             Query::Request { window, timeout, request } => {
                 session.apply(&window);
+                // A call that is not in the session is one that the caller no longer waits for, so it must not run.
                 let state = session.calls.get_mut(&id)?;
                 // Ignore a duplicate of a request that was already accepted.
                 if !matches!(state, CallState::Expected) {
@@ -157,6 +158,7 @@ impl Inbound {
             *latest = session.last_used.max(*latest);
         }
         self.sessions.retain(|(node, _), session| {
+            // A node's most recently used session is taken to be that of its current process.
             let is_current = registered.contains(node) && latest_uses.get(node) == Some(&session.last_used);
             is_current || now.since(session.last_used) < UNREGISTERED_SESSION_RETENTION
         });

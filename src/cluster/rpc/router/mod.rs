@@ -188,7 +188,7 @@ impl Router {
         self.caller.call(to, &request, deadline).await
     }
 
-    /// Asks another node for a reply, which needs none of its tasks.
+    /// Asks another node for a reply. Its router answers directly, so the reply arrives even if its tasks are blocked.
     pub(crate) fn ping(&self, node: NodeId) {
         self.caller.ping(node);
     }

@@ -2,6 +2,9 @@
 //!
 //! A cluster is identified by its cluster id and its metadata log. It is *superseded* once a cluster with another
 //! metadata log has taken its place. Rejections spread that news to the nodes that still follow the former log.
+//!
+//! A *rival* is a node of another cluster with the same cluster id. This node answers a rival's call with a rejection
+//! and with its own [`Membership`], from which the rival can tell whether its cluster must stop.
 
 use std::sync::Arc;
 
@@ -16,9 +19,10 @@ use crate::util::sync::{Mutex, MutexGuard, Notify};
 /// Sends rejections, and keeps track of superseded clusters and of [`Rivals`].
 pub(crate) struct OtherClusters {
     endpoint: Arc<Endpoint>,
-    /// The metadata logs of the clusters that this node knows to be superseded. Rejections name them.
+    /// The superseded metadata logs that this node announces to others in its rejections.
     former_log_ids: Mutex<Vec<MetadataLogId>>,
-    /// The metadata logs that were most recently found to be superseded, usually through such a rejection.
+    /// The metadata logs that this node has most recently learned to be superseded, usually from another node's
+    /// rejection.
     superseded_log_ids: Mutex<Vec<MetadataLogId>>,
     superseded: Notify,
     rivals: Mutex<Rivals>,
@@ -58,7 +62,7 @@ impl OtherClusters {
         self.superseded.notify();
     }
 
-    /// Returns `true` if this metadata log was reported to be [superseded](Self::set_former_log_ids).
+    /// Returns `true` if this metadata log was reported to be [superseded](Self::set_superseded).
     pub(crate) fn is_superseded(&self, log_id: MetadataLogId) -> bool {
         self.superseded_log_ids.lock().contains(&log_id)
     }
@@ -84,7 +88,8 @@ impl OtherClusters {
     fn answer_rival(&self, rival: NodeId, call: CallId) {
         self.rivals().on_contact(rival, self.endpoint.executor.now());
         let Some(membership) = self.rivals().own_membership.clone() else { return };
-        // A node that has stopped acknowledges nothing, so no cluster has to stop for it.
+        // The answer can make the rival's cluster stop. That is unnecessary if this node has stopped, because it no
+        // longer acknowledges any writes.
         if self.endpoint.env.check_open().is_ok() {
             let answer = envelope::encode_membership(call, self.endpoint.cluster(), &membership);
             self.endpoint.transport.send(rival, answer);

@@ -19,7 +19,8 @@ use crate::util::sync::slots::Slots;
 
 /// The maximum number of outstanding calls to one peer, per API key. Separate limits keep clients from starving
 /// heartbeats or replication. They also prevent a deadlock: some request handlers make calls themselves. With one
-/// shared limit, the calls waiting for those handlers could take every slot, leaving none for the handlers' own calls.
+/// shared limit, the calls waiting for those handlers could reach the limit, leaving no room for the handlers' own
+/// calls.
 pub(crate) const MAX_CALLS_PER_API: usize = 256;
 
 /// The outstanding calls to one peer.
@@ -178,6 +179,7 @@ impl Outbound {
         }
         call.is_overdue = true;
         let previous_report = self.overdue_reports.insert(call.request.api_key, self.reply_count);
+        // The peer has not replied since the previous report for this API key.
         if previous_report == Some(self.reply_count) {
             return None;
         }
@@ -212,7 +214,8 @@ impl Outbound {
 
     /// Like [`Self::on_reply`], for a reply that is known to answer a status query.
     pub(super) fn on_status_reply(&mut self, call: CallId, reply: Reply, now: MonotonicTime) -> Effects {
-        // The response was sent earlier, so the call would have finished if it had arrived.
+        // The peer answers a status query with a response only if it has sent that response before. If the call is
+        // still unfinished, the first copy was therefore lost, so record the loss.
         if self.is_current(call)
             && matches!(reply, Reply::Response(_))
             && let Some(attempt) = self.unfinished(call.correlation_id).map(|call| call.attempt)
@@ -233,6 +236,7 @@ impl Outbound {
         self.foreign_cluster = None;
         match reply {
             Reply::Response(response) => {
+                // The duration of a call that has lost a frame says nothing about the usual duration.
                 if let Some(call) = self.unfinished(id)
                     && call.attempt == 0
                 {

@@ -11,7 +11,8 @@ use crate::protocol::stored_struct;
 use crate::types::NodeId;
 use crate::util::collections::{SortedMap, SortedSet};
 
-/// The time for which a silent rival is remembered. A transport may pass on its frames only when it tries to reconnect.
+/// The time for which a silent rival is remembered. It is long, because a transport may deliver a rival's frames only
+/// at each attempt to reconnect.
 const MEMORY: Duration = Duration::from_secs(30);
 
 stored_struct! {
@@ -23,7 +24,7 @@ stored_struct! {
         pub(crate) members: SortedSet<NodeId>,
         /// The members that have just responded as nodes of this cluster.
         pub(crate) running: SortedSet<NodeId>,
-        /// Only the previous release reads this.
+        /// Whether the cluster has a single voter. This build only sends it, for nodes of release `c2674e2a`.
         pub(crate) has_one_voter: bool,
     }
 }
@@ -32,7 +33,7 @@ stored_struct! {
 #[derive(Clone, Debug)]
 pub(crate) struct Membership {
     pub(crate) roster: Roster,
-    /// Empty if the node runs the previous release, which sends only the roster.
+    /// Empty if the node runs release `c2674e2a`, which sends only the roster.
     pub(crate) voters: SortedSet<NodeId>,
 }
 

@@ -19,6 +19,7 @@ const LOSS_MEMORY: Duration = Duration::from_secs(5);
 /// The longest delay, except for that of a long poll on a slow link. It limits the wait for a lost frame.
 pub(super) const MAX_DELAY: Duration = Duration::from_millis(300);
 const _: () = assert!(MIN_DELAY.as_millis() <= MAX_DELAY.as_millis(), "`clamp` would panic");
+/// The upper limit on the expected duration of a call.
 pub(super) const MAX_EXPECTED_DURATION: Duration = Duration::from_secs(1);
 /// An expected duration is halved at most once in this time.
 const HALF_LIFE: Duration = Duration::from_secs(1);
@@ -28,7 +29,8 @@ pub(super) struct StatusSchedule {
     /// The expected durations by API key.
     durations: SortedMap<i16, ExpectedDuration>,
     last_loss_at: Option<MonotonicTime>,
-    /// The time of the latest query for the bulk calls, and for the others. A transport can queue them separately.
+    /// The time of the latest query for the *bulk* calls, which transfer records (`true`), and for the others
+    /// (`false`). A transport can queue them separately.
     last_query_at: SortedMap<bool, MonotonicTime>,
 }
 
@@ -50,7 +52,9 @@ impl StatusSchedule {
         if !is_long_poll(api_key) {
             return delay;
         }
-        // With over half of the expected duration, the poll of an idle cluster ends before its second query.
+        // A long poll is a request that the peer holds until it has something to report. Wait for over half of its
+        // expected duration, so that it causes only one query in an idle cluster. If polls take 1 s, the first query is
+        // sent after 600 ms, and the poll ends before the second is due.
         delay.max(expected * 3 / 5)
     }
 
@@ -67,6 +71,7 @@ impl StatusSchedule {
     /// Records the duration of a call that has lost no frame.
     pub(super) fn record_duration(&mut self, api_key: i16, duration: Duration, now: MonotonicTime) {
         let expected = self.durations.entry(api_key).or_default();
+        // A longer duration takes effect at once. A shorter one lowers the expectation by at most half per `HALF_LIFE`.
         if duration < expected.duration && now.since(expected.changed_at) < HALF_LIFE {
             return;
         }
