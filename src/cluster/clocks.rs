@@ -1,7 +1,8 @@
-//! Compares the wall clocks of the nodes, so that one wrong clock expires nothing.
+//! Compares the wall clocks of the nodes, so that a single wrong clock cannot make data expire early.
 //!
-//! Each heartbeat carries its sender's time. The controller answers with the median of the nodes that hold data, and
-//! the node measures ages by that. With an even number of clocks, the answer has both middle ones.
+//! Each heartbeat carries its sender's time. The controller answers with the *cluster's time*: the median of the clocks
+//! of the nodes that hold data. The node uses that time to compute ages, for example for retention. With an even number
+//! of clocks, the answer has both middle values, as the earliest and the latest possible time.
 
 use std::time::Duration;
 
@@ -14,17 +15,18 @@ use crate::types::{NodeId, Timestamp};
 use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 
-/// A reading counts for this long, so that a stopped node has no say.
+/// How long the controller uses the time in a heartbeat. After that, a stopped node no longer affects the median.
 const READING_LIFETIME: Duration = Duration::from_secs(60);
 const _: () = assert!(
     READING_LIFETIME.as_millis() > ClusterConfig::DEFAULT_HEARTBEAT_INTERVAL.as_millis(),
     "a running node's reading would expire before its next heartbeat"
 );
-/// An answer that took longer says too little about the present.
+/// A node ignores the cluster's time in a response that took longer than this, because that time is already outdated.
 const MAX_ROUND_TRIP: Duration = Duration::from_secs(5);
 /// A clock that differs from the cluster's by more than this is reported.
 const MAX_DIFFERENCE_MS: u64 = 60_000;
-/// A difference is reported once it has lasted this long, because a step of all clocks reaches the controller gradually.
+/// A difference is reported once it has lasted this long. If all clocks are set at once, the controller learns of that
+/// one heartbeat at a time, and the median is briefly outdated.
 const REPORT_DELAY: Duration = Duration::from_secs(10);
 
 /// The controller's record of each node's time, with the controller's monotonic time at its arrival.
@@ -52,6 +54,7 @@ impl NodeClocks {
                 times.push(reading.wall + now.since(reading.monotonic));
             }
         }
+        // The only known clock may be the wrong one, so wait for a second one if the cluster has other nodes.
         if times.len() == 1 && voter_count.max(node_count) > 1 {
             return None;
         }

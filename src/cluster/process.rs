@@ -1,4 +1,5 @@
-//! The identity of this process in its cluster.
+//! The identity of this process in its cluster, by which the group coordinators tell it from the earlier processes of
+//! the same node.
 
 use std::sync::OnceLock;
 
@@ -10,9 +11,11 @@ use crate::util::sync::Notify;
 /// Describes this process, once the controller has registered it.
 pub(crate) struct LocalProcess {
     node: NodeId,
+    /// The id of the lock on the log directory, if the storage provides one.
     lock_id: Option<String>,
     /// The node epoch of the previous process, if it stopped cleanly.
     clean_epoch: Option<NodeEpoch>,
+    /// The node epoch of this process's first registration.
     first_epoch: OnceLock<NodeEpoch>,
     registered: Notify,
 }

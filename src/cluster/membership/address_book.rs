@@ -52,8 +52,8 @@ struct State {
     addresses: Addresses,
     /// The version of the metadata from which the addresses were last replaced.
     metadata_version: u64,
-    /// The addresses that searching nodes have stated to this node. It passes on only these, so that the address of a
-    /// process that has ended does not circulate.
+    /// The addresses that searching nodes have stated to this node. This node passes on only these, and not the
+    /// `relayed` ones. Otherwise, nodes could keep renewing the address of an ended process for each other.
     stated: SearchAddresses,
     /// The addresses that searching nodes have stated to other nodes. They take precedence over the registered ones.
     relayed: SearchAddresses,
@@ -117,7 +117,8 @@ impl AddressBook {
         let mut state = self.state.lock();
         for NodeAddress { node_id, node_epoch, address } in registered {
             let is_known = state.addresses.get(&node_id).is_some_and(|known| known.node_epoch >= node_epoch);
-            // The metadata has had this registration. If the address is missing, the node has left or is not active.
+            // A node epoch is also the metadata version of its registration. If `update` has already seen that version
+            // and has left the address out, the node has left or is not active, so do not add it back.
             let is_applied = node_epoch.metadata_version() <= state.metadata_version;
             if !is_known && !is_applied {
                 state.addresses.insert(node_id, RegisteredAddress { node_epoch, address });

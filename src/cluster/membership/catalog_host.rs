@@ -1,4 +1,5 @@
-//! Maintains the catalog of tiered storage while this node is the active controller.
+//! Maintains the *catalog* while this node is the active controller. The catalog is the object in the bucket of tiered
+//! storage that lists the tiered topics.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +16,8 @@ use crate::runtime::executor::{BoxFuture, race};
 use crate::runtime::scheduler::Scheduler;
 use crate::util::sync::{self, Notify};
 
-/// Keeps the error of a controller without a store among the background errors.
+/// The interval at which a controller without an object store reports that error again. A background error expires
+/// unless it is repeated.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 const _: () = assert!(REPORT_INTERVAL.as_millis() < ERROR_LIFETIME.as_millis(), "a lasting error would expire");
 
@@ -23,6 +25,7 @@ pub(super) struct CatalogHost {
     scheduler: Arc<Scheduler>,
     host: Arc<QuorumHost>,
     feed: Arc<MetadataFeed>,
+    /// `None` if this node has no object store.
     gate: Option<Arc<CatalogGate>>,
 }
 

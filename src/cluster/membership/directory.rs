@@ -134,8 +134,9 @@ impl ClusterDirectory {
         Ok((storage, voter))
     }
 
-    /// Checks the configuration of a node that created its cluster and is still the only voter. The list may have voters
-    /// that are about to be added. One that lacks this node suggests an attempt to merge two clusters.
+    /// Checks the configuration of a node that created its cluster and is still the only voter. The configured voters
+    /// may include further nodes, which are about to be added. A list that lacks this node suggests an attempt to merge
+    /// two clusters.
     fn check_founder_config(node_id: NodeId, config: &ClusterConfig) -> Result<()> {
         if config.voters.contains(&node_id) {
             return Ok(());
@@ -188,7 +189,8 @@ impl ClusterDirectory {
 
     /// Checks that the directory belongs to `node_id`, or assigns it to that node if it is unused.
     fn assign(log_dir: &LogDir, node_id: NodeId, config: &ClusterConfig, clock: &dyn Clock, seed: u64) -> Result<Self> {
-        // The metadata log is opened only after the start has been recorded, which would be too late to refuse it.
+        // Fail now if `voter.taffrail` has an unsupported version. Opening the metadata log would detect that too, but
+        // only after the start has been recorded in the directory. Other errors are left for that later step.
         only_unsupported(VoterIdentity::read(log_dir))?;
         let mut random = Self::id_generator(node_id, clock, seed);
         let state = NodeState::read_or_create(log_dir, DirectoryId(random.uuid()))?;

@@ -155,7 +155,7 @@ impl Elections {
         for partitions in offline.chunks(MAX_PARTITIONS_PER_ELECTION) {
             let logs = self.collect_logs(image, partitions).await;
             for &id in partitions {
-                self.log_comparison(image, id, &logs);
+                self.trace_comparison(image, id, &logs);
             }
             if logs.is_empty() {
                 continue;
@@ -168,7 +168,7 @@ impl Elections {
         }
     }
 
-    fn log_comparison(
+    fn trace_comparison(
         &self,
         image: &MetadataImage,
         PartitionId { topic_id, index }: PartitionId,
@@ -272,13 +272,14 @@ impl Elections {
     /// Returns the lost offsets that the local replica knows of, if the controller's record of the loss does not
     /// include them yet.
     fn unreported_loss(&self, topic: &TopicImage, index: u32) -> Option<ReportLossRequest> {
-        let (epoch, known) = topic.unacknowledged_loss(index)?;
+        let (epoch, recorded) = topic.unacknowledged_loss(index)?;
         let replica = {
             let local_topic = self.topics.get_by_id(topic.id).ok()?;
             Arc::clone(local_topic.replica(index).ok()?)
         };
         let first_offset;
         let end_offset;
+        // A follower knows both ends of the loss, because it has truncated those offsets to match the new leader.
         if let Some(removed) = replica.cluster()?.as_follower().offsets_lost_to(epoch) {
             first_offset = removed.start;
             end_offset = Some(removed.end);
@@ -290,7 +291,7 @@ impl Elections {
             first_offset = *epoch_start;
             end_offset = None;
         }
-        let is_reported = known.including(first_offset, end_offset) == known;
+        let is_reported = recorded.including(first_offset, end_offset) == recorded;
         if is_reported {
             return None;
         }

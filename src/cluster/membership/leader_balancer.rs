@@ -1,7 +1,8 @@
 //! Moves the leadership of partitions back to their preferred replicas.
 //!
-//! In Kafka, the controller does this. Here each node asks for its own partitions, because only it knows whether a
-//! replica is corrupt or cannot be written. Such a replica may be in the ISR, but has given up the leadership on purpose.
+//! In Kafka, the controller does this. Here each node asks the controller for the leadership of the partitions whose
+//! preferred replica it holds, because only that node knows whether the replica is corrupt or cannot be written. Such a
+//! replica may be in the ISR, but has given up the leadership on purpose.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -88,7 +88,8 @@ impl Lifecycle {
             self.log_manager.log_dir().set_node_epoch(Some(node_epoch));
             self.process.on_registered(node_epoch);
             self.send_heartbeats(node_epoch).await;
-            // The controller forgets a client-only node that has announced its shutdown, and it must stay forgotten.
+            // Do not register again during a shutdown. The controller unregisters a client-only node that has announced
+            // its shutdown, and a new registration would undo that.
             if self.is_shutting_down.load(Ordering::Acquire) {
                 return pending().await;
             }
@@ -231,7 +232,8 @@ impl Lifecycle {
         let _ = self.connection.call(&request, MonotonicTime(u64::MAX)).await;
     }
 
-    /// Sends one heartbeat, and adopts the controller's verdict on the disk and the cluster's time.
+    /// Sends one heartbeat. Adopts two things from the response: whether the controller considers this node's disk
+    /// slow, and the wall-clock time on which the nodes agree.
     async fn heartbeat(&self, node_epoch: NodeEpoch, deadline: MonotonicTime) -> Result<BrokerHeartbeatResponse> {
         let sent_at = self.env.now();
         let request = BrokerHeartbeatRequest {
@@ -241,7 +243,7 @@ impl Lifecycle {
             stored_version: self.publisher.stored_version(),
             want_fence: self.wants_fence(),
             want_shut_down: self.is_shutting_down.load(Ordering::Acquire),
-            refusing_nodes: self.connection.locator().refusing_nodes(),
+            refusing_nodes: self.connection.locator().nodes_refusing_connections(),
             disk_speed: self.disk.speed() as i8,
             time: Some(sent_at.wall),
         };

@@ -1,7 +1,13 @@
 //! Tracks which voter is the active controller.
 //!
-//! Every response to a metadata fetch describes the quorum. If those responses stop for an election timeout, or the
-//! controller reports that it has stepped down, the node asks other nodes until it has found the new one.
+//! Every response to a metadata fetch describes the quorum in a [`QuorumState`]. If those responses stop for an
+//! election timeout, or the controller reports that it has stepped down, this node *searches*: it asks other nodes for
+//! their `QuorumState` until it has found the new controller.
+//!
+//! `QuorumState::is_active` always speaks for the node that holds the value: that node is the active controller, or is
+//! in contact with it. Another node's contact does not help this node. Only a description from the active controller
+//! itself therefore sets the local flag. Any other description is at most a *hint*, which updates the voters and the
+//! node to which requests go, while the search continues.
 //!
 //! A voter that was formatted again, or restored from an old copy, can claim to be the controller of a quorum of its
 //! own. Two checks keep this node from following such a voter:
@@ -37,6 +43,8 @@ const OTHER_NODES_PER_ROUND: usize = 3;
 /// The number of rounds for which the address of a searching node is kept. A node that is not a voter is asked only in
 /// some of the rounds.
 const SEARCH_ADDRESS_ROUNDS: u32 = 10;
+/// The number of rounds after which a search has taken longer than a normal election.
+const ROUNDS_UNTIL_WARNING: usize = 3;
 
 /// This node's knowledge of the quorum.
 pub(super) struct ControllerLocator {
@@ -53,13 +61,14 @@ pub(super) struct ControllerLocator {
 }
 
 struct LocatorState {
-    /// `is_active` is set while the controller is known to respond.
+    /// `is_active` is set while this node is the active controller, or is in contact with it.
     quorum: QuorumState,
-    /// In running time.
+    /// The running time at which this node last heard from the active controller, or else at which it started.
     last_contact: MonotonicTime,
     /// The voters of the latest controller that was known to have all the metadata that this node has seen.
     confirmed_voters: Vec<NodeId>,
-    /// What each node reported when it was last asked for the controller, until this node joined the cluster.
+    /// The stage in each node's latest response to the search. It is recorded only until this node has joined the
+    /// cluster, to explain why a new cluster does not form.
     directories: SortedMap<NodeId, DirectoryStage>,
 }
 
@@ -83,22 +92,32 @@ impl DirectoryStage {
     }
 }
 
+/// What this node learns from a description of the quorum.
+enum Observation {
+    /// It comes from an active controller that this node should follow.
+    Contact,
+    /// It does not come from an active controller, but is newer than what this node knows.
+    Hint,
+    Outdated,
+}
+
 impl LocatorState {
-    /// Returns `true` if `reported` comes from an active controller that this node should follow.
-    fn accepts_controller(&self, reported: &QuorumState, now: MonotonicTime, session_timeout: Duration) -> bool {
+    /// `reported.is_active` must be set only if the active controller itself has sent `reported`.
+    fn classify(&self, reported: &QuorumState, now: MonotonicTime, session_timeout: Duration) -> Observation {
+        let is_in_contact = self.quorum.is_active;
         // After a session timeout without a controller, also accept one with a lower epoch. That can mean that the
         // metadata log was replaced, which this node can detect only by fetching from that controller.
-        let has_search_timed_out = !self.quorum.is_active && now.since(self.last_contact) > session_timeout;
-        reported.is_active && (progress(reported) >= progress(&self.quorum) || has_search_timed_out)
-    }
-
-    /// Returns `true` if `reported` shows a better place to look for the controller.
-    fn accepts_hint(&self, reported: &QuorumState) -> bool {
-        if self.quorum.is_active {
+        let has_search_timed_out = !is_in_contact && now.since(self.last_contact) > session_timeout;
+        if reported.is_active && (progress(reported) >= progress(&self.quorum) || has_search_timed_out) {
+            return Observation::Contact;
+        }
+        // Adopting a hint starts a search. While the controller responds, only a later election justifies that.
+        let is_newer = if is_in_contact {
             reported.epoch > self.quorum.epoch
         } else {
             progress(reported) > progress(&self.quorum)
-        }
+        };
+        if is_newer { Observation::Hint } else { Observation::Outdated }
     }
 }
 
@@ -204,8 +223,9 @@ impl ControllerLocator {
         self.router.endpoint().joined_peer()
     }
 
-    /// Returns what the cluster lacks to form, as the text that follows "timed out waiting for". Returns `None` if a
-    /// voter may have the metadata of an existing cluster, because formatting is then the wrong remedy.
+    /// Explains why a new cluster has not formed yet, as the text that follows "timed out waiting for". Returns `None`
+    /// if this node or a voter may have the metadata of an existing cluster, because formatting is then the wrong
+    /// remedy.
     pub(super) fn describe_unformed_cluster(&self) -> Option<String> {
         let directories = self.state.lock().directories.clone();
         let has_joined = |voter| directories.get(voter) == Some(&DirectoryStage::Joined);
@@ -217,7 +237,8 @@ impl ControllerLocator {
             let voters = voters.iter().filter(|voter| directories.get(*voter) == stage);
             voters.map(|voter| voter.0).collect::<Vec<_>>()
         };
-        let silent = voters_in(None);
+        // A node is *silent* if it has never responded to this node's search.
+        let silent_voters = voters_in(None);
         let unformatted = voters_in(Some(&DirectoryStage::Unformatted));
         if let Some(node) = self.joined_peer() {
             let condition = format!(
@@ -225,18 +246,20 @@ impl ControllerLocator {
                  metadata; configure its current voters or restore their directories, or else stop all its nodes and \
                  restart the voters to create a new cluster"
             );
-            return silent.is_empty().then_some(condition);
+            // A silent voter may still have that cluster's metadata.
+            return silent_voters.is_empty().then_some(condition);
         }
-        let mut peers = self.configured_nodes();
-        peers.remove(&self.router.env().node_id());
-        let silent_peers: Vec<_> =
-            peers.iter().filter(|peer| !directories.contains_key(*peer)).map(|peer| peer.0).collect();
-        // A voter that formats itself waits for the silent nodes first.
-        let problem = if !silent.is_empty() {
-            format!("; voters {silent:?} have not responded")
-        } else if !unformatted.is_empty() && !silent_peers.is_empty() {
+        let mut other_nodes = self.configured_nodes();
+        other_nodes.remove(&self.router.env().node_id());
+        let silent_nodes: Vec<_> =
+            other_nodes.iter().filter(|node| !directories.contains_key(*node)).map(|node| node.0).collect();
+        // With `format_if_empty`, a voter formats itself only after all configured nodes have responded, whether they
+        // are voters or not. A silent node can therefore be the reason why a voter is not formatted.
+        let problem = if !silent_voters.is_empty() {
+            format!("; voters {silent_voters:?} have not responded")
+        } else if !unformatted.is_empty() && !silent_nodes.is_empty() {
             format!(
-                "; voters {unformatted:?} are not formatted, and peers {silent_peers:?} have not responded, so they \
+                "; voters {unformatted:?} are not formatted, and peers {silent_nodes:?} have not responded, so they \
                  may have the cluster; start them, or take them out of the transport's peers"
             )
         } else if !unformatted.is_empty() {
@@ -286,7 +309,8 @@ impl ControllerLocator {
     }
 
     /// Returns `true` if this node has yet to join a cluster, and knows neither `from` nor any present or former voter
-    /// of its `quorum`. Otherwise, a leftover node of an older cluster could take this node over just by calling it.
+    /// of its `quorum`. A new node has no metadata log id by which to recognize its cluster. Without this check, it
+    /// would join an older cluster with the same cluster id as soon as a leftover node of that cluster contacted it.
     fn is_stranger(&self, from: NodeId, quorum: &QuorumState) -> bool {
         if self.log_id().is_some() {
             return false;
@@ -307,18 +331,18 @@ impl ControllerLocator {
         if !is_valid || self.is_unrelated(&quorum) || self.is_stranger(from, &quorum) {
             return;
         }
-        // Only the controller itself can show that it is active.
+        // The sender may be in contact with the controller, but that does not mean that this node is.
         if from != quorum.controller {
             quorum.is_active = false;
         }
         let now = self.router.executor().running_time();
-        self.update(|state| {
-            if state.accepts_controller(&quorum, now, self.config.session_timeout) {
+        self.update(|state| match state.classify(&quorum, now, self.config.session_timeout) {
+            Observation::Contact => {
                 state.quorum = quorum;
                 state.last_contact = now;
-            } else if state.accepts_hint(&quorum) {
-                state.quorum = quorum;
             }
+            Observation::Hint => state.quorum = quorum,
+            Observation::Outdated => {}
         });
     }
 
@@ -343,7 +367,8 @@ impl ControllerLocator {
         self.update(|state| state.quorum = quorum_of(&state.confirmed_voters));
     }
 
-    /// Records the result of an election that this node has seen as a member of the quorum.
+    /// Records the result of an election that this node has seen as a member of the quorum. Like a hint, it names the
+    /// new controller but does not count as contact with it.
     pub(super) fn observe_election(&self, epoch: LeaderEpoch, leader: NodeId) {
         self.update(|LocatorState { quorum, .. }| {
             if epoch > quorum.epoch {
@@ -442,7 +467,8 @@ impl ControllerLocator {
         }
     }
 
-    /// Fails if nodes of other clusters have responded for so many voters that the rest are no majority.
+    /// Fails if at least half of the voters are *foreign*: a node of another cluster has responded in their place. The
+    /// remaining voters are then no majority, and cannot elect a controller.
     pub(super) fn check_voters(&self) -> Result<()> {
         let voters = self.voters();
         let mut foreign_count = 0;
@@ -456,9 +482,9 @@ impl ControllerLocator {
         Ok(())
     }
 
-    /// Stops a new node whose voters are foreign, because its configuration is wrong. A node that has joined its
-    /// cluster waits for the real voters to return.
-    fn report_foreign_voters(&self) {
+    /// Acts on a failure of [`Self::check_voters`]. A node that has not joined a cluster yet stops, because its
+    /// configuration is wrong. A node that has joined reports the error, and waits for the real voters to return.
+    fn handle_foreign_voters(&self) {
         let Err(error) = self.check_voters() else { return };
         if self.log_id().is_none() {
             self.fail(error);
@@ -497,14 +523,15 @@ impl ControllerLocator {
         let timeout = self.config.election_timeout;
         let request = &FindControllerRequest { address: self.router.transport().advertised_address() };
         for round in 0..=usize::MAX {
-            self.report_foreign_voters();
+            self.handle_foreign_voters();
             self.fail_if_duplicate();
             self.report_metrics();
             let deadline = executor.now().after(timeout);
             let voters = self.voters();
-            // Warn once, when the search has taken longer than a normal election. A sole voter has no successor.
+            // Do not warn if the only voter was closed on purpose. No successor can be elected, so the search is
+            // expected to last until that voter restarts.
             let awaits_restart = voters.len() == 1 && self.has_controller_shut_down();
-            if round == 3 && !awaits_restart {
+            if round == ROUNDS_UNTIL_WARNING && !awaits_restart {
                 let voters: Vec<_> = voters.iter().map(|id| id.0).collect();
                 trace::warn!(
                     self.router.env(),
@@ -526,6 +553,7 @@ impl ControllerLocator {
                     executor.sleep(interval).await;
                 }
             };
+            // Ask each voter up to five times in a round, and the other nodes once.
             let mut requests: Vec<BoxFuture<'_, _>> = Vec::new();
             for &voter in &voters {
                 requests.push(Box::pin(ask_repeatedly(voter, timeout / 5)));
@@ -556,7 +584,9 @@ impl ControllerLocator {
         known
     }
 
-    pub(super) fn refusing_nodes(&self) -> Vec<NodeId> {
+    /// Returns the other active nodes that have refused this node's latest attempt to connect, which suggests that
+    /// their processes have ended. Heartbeats carry this list, so that the controller can fence those nodes early.
+    pub(super) fn nodes_refusing_connections(&self) -> Vec<NodeId> {
         let mut nodes = self.feed.image().active_nodes();
         nodes.retain(|&node| node != self.router.env().node_id() && self.router.transport().is_refusing(node));
         nodes

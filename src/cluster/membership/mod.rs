@@ -218,7 +218,8 @@ impl ClusterMember {
         member
     }
 
-    /// Runs registration, heartbeats and metadata updates. Marks the node as failed if the cluster rejects it.
+    /// Runs registration, heartbeats, metadata updates and the quorum's background tasks. Marks the node as failed if
+    /// the cluster rejects it, or if its cluster is *superseded*, that is, replaced by another cluster.
     async fn run(
         self: Arc<Self>,
         fetcher: MetadataFetcher,
@@ -246,12 +247,15 @@ impl ClusterMember {
         };
         let lifecycle = self.lifecycle.run(directory.state.log_id, directory.previous_run());
         let feed = Arc::clone(&fetcher.feed);
+        // If this node was recovered into a new cluster, it tells the nodes of the former cluster to stop.
         let notify_lost_nodes = async {
             if directory.state.recovery.is_some() {
                 succession::notify_lost_nodes(&self.connection, &router, &feed).await;
             }
             pending().await
         };
+        // Look for a second cluster with the same cluster id. If that cluster takes precedence, `retirement` becomes
+        // required.
         let watch_rivals = async {
             self.publisher.first_image().await;
             Rivalry { connection: &self.connection, router: &router, feed: &feed }.run().await;
@@ -262,6 +266,7 @@ impl ClusterMember {
             executor.spawn(quorum_host::confirmations::run(Arc::clone(&host), Arc::clone(&self.publisher)));
         let _voter_list_task =
             executor.spawn(voter_changes::list::reconcile(Arc::clone(&self.connection), host, Arc::clone(&feed)));
+        // Of these three futures, only the first ever completes.
         let superseded = race(retirement.until_required(), race(notify_lost_nodes, Box::pin(watch_rivals)));
         let error = race(race(superseded, fetcher.run()), race(lifecycle, publish)).await;
         if retirement.is_required() {
@@ -297,17 +302,21 @@ impl ClusterMember {
         &self.elections
     }
 
-    /// Returns `true` while other nodes replace this one, and a thread is still waiting for the disk.
+    /// Returns `true` while this node is blocked for so long, usually on its disk, that other nodes take over its
+    /// partitions.
     pub(crate) fn is_stalled(&self) -> bool {
         self.disk.must_refuse_clients()
     }
 
-    /// Returns `true` if the threads of Kafka clients may be blocked, and those clients would be served elsewhere.
+    /// Returns `true` if the connections of Kafka clients should be closed, because the threads that serve them may be
+    /// blocked on the disk. The clients then reconnect and find the new leaders. This holds while the node is stalled,
+    /// and for a moment after a file operation of a single replica was found to hang.
     pub(crate) fn has_blocked_clients(&self) -> bool {
         self.is_stalled() || self.disk.has_new_hang()
     }
 
-    /// Waits while the disk keeps this node from applying metadata, so that it would not learn of new leaders.
+    /// Waits while this node is stalled and has not applied the latest metadata, and so may not know the current
+    /// leaders.
     pub(crate) async fn until_metadata_is_not_stalled(&self) {
         self.publisher.changed().until_true(|| !self.is_stalled() || self.publisher.has_applied_latest_image()).await;
     }
@@ -321,6 +330,7 @@ impl ClusterMember {
         voter_changes::list::awaited_voters(&self.connection.config().voters, &quorum)
     }
 
+    /// Returns the node whose disk the controller has declared slow, if any.
     pub(crate) fn slow_node(&self) -> Option<NodeId> {
         self.lifecycle.slow_node()
     }

@@ -102,6 +102,11 @@ impl ControllerService {
         if is_heartbeat { reply } else { self.confirmed(reply).await }
     }
 
+    /// Checks `command` against tiered storage, and returns the command to execute.
+    ///
+    /// Fails if the command needs an object store that this node lacks. A cluster that has just started may be an old
+    /// copy, so its leaders compare their logs with the uploads in the store. A command that deletes a topic's uploads
+    /// waits for those comparisons.
     #[cfg(feature = "tiering")]
     async fn check_store(&self, command: Command) -> Result<Command> {
         use crate::node::tier::catalog::retirement::{wait_for_leaders, widen_conflicts};

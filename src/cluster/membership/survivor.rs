@@ -1,4 +1,6 @@
-//! Moves the directory of a stopped node to a new cluster, after its cluster has lost the majority of its voters.
+//! Moves the directory of a stopped node to a new cluster, after its cluster has lost the majority of its voters. This
+//! is called a *recovery*, and the nodes that it moves are the *survivors*. The first survivor in the operator's list
+//! becomes the new cluster's only voter. On each survivor, the steps are:
 //!
 //! 1. `node.taffrail` gets the new metadata log id and voter, and marks the recovery as unfinished. From then on, the
 //!    node does not start.
@@ -93,7 +95,8 @@ impl Survivor {
         u64::from(crc32fast::hash(&self.recovery.former_log_id.0)) << 32 | u64::from(self.node_id.0)
     }
 
-    /// Runs the steps. `image` is the new cluster's metadata if this node becomes its voter.
+    /// Runs the steps in the module documentation. `image` is the new cluster's metadata if this node becomes its
+    /// voter.
     pub(crate) fn recover(mut self, image: Option<&MetadataImage>, clock: &Arc<dyn Clock>) -> Result<()> {
         self.state.log_id = Some(self.log_id);
         self.state.applied = MetadataPosition::default();
@@ -109,7 +112,8 @@ impl Survivor {
             VoterIdentity::invalidate(&self.log_dir)?;
         }
 
-        // A survivor has this file if it was started before its recovery, but after that of another.
+        // Suppose that another survivor was recovered first, and that this node then ran in the former cluster. It may
+        // have learned that this cluster was superseded, and written the file that keeps it from starting.
         if is_superseded(&self.log_dir)? {
             let path = self.log_dir.path(SUPERSEDED_FILE);
             self.log_dir.storage.remove(&path).map_err(|error| Error::io("remove", path, error))?;
@@ -147,7 +151,8 @@ impl Survivor {
     }
 }
 
-/// Rejects the id of the cluster that `recovery` leaves, and of the one that the previous recovery has left.
+/// Checks that the new `cluster_id` is not one that this node has left: neither that of the cluster that it leaves in
+/// `recovery`, nor that of the cluster that it left in its previous recovery, which `state` records.
 fn check_cluster_id(cluster_id: &str, recovery: &Recovery, state: &NodeState) -> Result<()> {
     let leaves_it = |recovery: &Recovery| recovery.former_cluster_id == cluster_id;
     if !leaves_it(recovery) && !state.recovery.as_ref().is_some_and(leaves_it) {
@@ -186,6 +191,7 @@ fn derive_log_id(former: MetadataLogId, cluster_id: &str, survivors: &[NodeId]) 
     for node in survivors {
         hasher.update(&node.0.to_be_bytes());
     }
+    // Adding one ensures that the new id differs from `former`, even if the checksum is zero.
     let step = u128::from(hasher.finalize()) + 1;
     MetadataLogId(u128::from_be_bytes(former.0).wrapping_add(step).to_be_bytes())
 }

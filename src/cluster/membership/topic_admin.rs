@@ -52,8 +52,8 @@ impl TopicAdmin<'_> {
     }
 
     /// Waits until every voter has joined the cluster once, unless `topic` exists. The replicas of a topic would
-    /// otherwise depend on the order in which the nodes of a new cluster start. Only a voter's registration shows
-    /// whether it holds data.
+    /// otherwise depend on the order in which the nodes of a new cluster start. This also waits for client-only voters,
+    /// because a node's registration is the only way to learn that it is client-only.
     async fn wait_for_voters(&self, topic: &str) -> Result<()> {
         let can_proceed = |image: &MetadataImage| image.topic(topic).is_some() || self.missing_voters(image).is_empty();
         if can_proceed(&self.publisher.image()) {
@@ -94,7 +94,8 @@ impl TopicAdmin<'_> {
         voters
     }
 
-    /// Reports too few replicas at once, because a short program may end before maintenance does so.
+    /// Reports a background error if the topic got fewer than the default three replicas, because too few nodes have
+    /// joined. The periodic maintenance reports this too, but a short program may end before it runs.
     fn report_reduced_factor(&self, name: &str) {
         let image = self.publisher.image();
         if let Some(topic) = image.topic(name)

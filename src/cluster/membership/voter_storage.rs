@@ -280,8 +280,9 @@ impl VoterStorage {
     }
 }
 
-/// Syncs every directory to which metadata files were moved. An interrupted attempt used a directory of its own, from
-/// which a power loss could otherwise move the files back, with the votes of the former identity.
+/// Syncs every directory to which `set_aside` has moved metadata files, including those of earlier calls that were
+/// interrupted. Otherwise, a power loss could undo an earlier move, and the metadata log would get back files with the
+/// votes of the former identity.
 fn sync_stray_directories(log_dir: &LogDir) -> Result<()> {
     for entry in list(&*log_dir.storage, &log_dir.directory)? {
         if entry.name.starts_with(METADATA_DIR) && entry.name.ends_with("-stray") {

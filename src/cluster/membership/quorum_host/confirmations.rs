@@ -5,8 +5,9 @@
 //! log. When its own log has reached that end, it *confirms* so by changing the modification time of `meta.properties`.
 //! That needs no space and no sync.
 //!
-//! Each request follows the previous confirmation. After a process has seen two confirmations, the metadata log thus
-//! has everything that was committed when that process began to watch.
+//! A backup waits for two confirmations. The first may answer a request from before the backup began. The voter sends
+//! its next request only after that confirmation, so the second one shows that the metadata log has everything that was
+//! committed when the backup began.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +37,8 @@ pub(in crate::cluster::membership) async fn run(host: Arc<QuorumHost>, publisher
             quorum.is_active && quorum.voters.len() > 1 && quorum.voters.iter().any(|voter| voter.node_id == node_id)
         };
         connection.locator().until(&is_needed).await;
-        // The heartbeats report a controller that does not respond.
+        // An error only skips this confirmation. It is not logged, because failed heartbeats already report a
+        // controller that does not respond.
         let end = committed_end(&host, &publisher).await;
         connection.executor().sleep(INTERVAL).await;
         let stored_end = host.state.lock().committed_end;

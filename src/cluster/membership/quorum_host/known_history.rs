@@ -4,9 +4,12 @@
 //! the right node ids, directory ids and log id, and they may have written other entries under the same indexes and
 //! epochs. Raft would take these entries for the ones that the third voter has.
 //!
-//! Each message therefore carries the latest committed [`MetadataPosition`] that its sender knows, and the node that is
-//! further ahead checks that the other's position is part of its history. If that node is the sender, the recipient
-//! responds with its own position. The sender checks it, and sends the message again together with that position.
+//! Each message therefore carries the latest committed [`MetadataPosition`] that its sender knows. A position is a
+//! metadata version together with the random id of the latest election of a controller, so it belongs to only one
+//! history. The node that is further ahead checks that the other's position is part of its own history.
+//!
+//! For example, a sender at version 90 reaches a recipient at version 70. The recipient cannot check version 90, so it
+//! responds with its own position. The sender checks that position, and sends the message again together with it.
 
 use std::sync::Arc;
 
@@ -36,20 +39,24 @@ impl KnownHistory {
     /// Returns the latest position that this node has ever seen.
     pub(crate) fn position(&self) -> MetadataPosition {
         let image = self.feed.image();
-        // A controller records its election before it accepts a registration, so format 1 has ended by then.
+        // If the metadata log was upgraded from format 1, the nodes can disagree about the id in the latest position,
+        // and `portable_position` returns an earlier one that all accept. The first recorded election ends that
+        // disagreement. A controller records its election before it accepts a registration, so the latest position is
+        // safe once this process has registered.
         let is_registered = image.nodes().any(|node| node.registration.incarnation_id == self.incarnation_id);
         let latest = if is_registered { image.position() } else { image.portable_position() };
         std::cmp::max_by_key(latest, self.applied, |position| position.version)
     }
 
-    /// Compares this history with that of a node that is at `other`, and has found no conflict with `checked`.
+    /// Compares this history with that of a node whose latest position is `other`. `checked` is a position of this node
+    /// that the other node has already checked, without finding a conflict.
     pub(super) fn compare(&self, other: MetadataPosition, checked: Option<MetadataPosition>) -> Comparison {
         let image = self.feed.image();
         if other.version <= image.version() {
             return if image.includes(other) { Comparison::Same } else { Comparison::Different };
         }
         let own = self.position();
-        // A controller writes only one history.
+        // Positions with the same election id were written by one controller, and so belong to one history.
         if other.incarnation_id == own.incarnation_id || checked == Some(own) {
             Comparison::Same
         } else {

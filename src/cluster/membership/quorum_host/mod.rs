@@ -136,8 +136,9 @@ impl QuorumHost {
 
     /// Formats the empty directory of an initial voter, unless this node hears from a node that has joined the cluster.
     ///
-    /// All listed voters and all peers of the transport must respond first, because the cluster may have grown since
-    /// the list was written. This node does not know the others, so it can only give them time to make contact.
+    /// All listed voters and all peers of the transport must respond first. The cluster may also have gained nodes that
+    /// the configuration does not list. This node cannot ask those, so it then waits for [`LISTENING_TIMEOUTS`]
+    /// election timeouts, in which they can make contact.
     pub(super) async fn format_unless_cluster_exists(self: Arc<Self>, log_directory_id: DirectoryId) {
         let connection = &self.connection;
         let config = connection.config();
@@ -297,8 +298,10 @@ impl QuorumHost {
                 limit: MAX_QUORUM_MESSAGE_BYTES,
             }));
         }
-        // A sole voter follows no other node. If it is an old copy, the quorum finds out by asking for the other node's
-        // state, so those messages must pass in both directions.
+        // Two cases skip the check, so that a sole voter can find out whether it runs on an old copy of its directory.
+        // It does so by asking a node that contacts it to describe its log. The sole voter therefore accepts all
+        // messages, which is safe because it follows no other node. The other node accepts the request for that
+        // description, which changes nothing.
         if !self.is_sole_voter() && !is_state_request(message) {
             let checked = request.checked_position.as_ref().map(decode_position);
             match self.history.compare(decode_position(&request.position), checked) {

@@ -1,4 +1,6 @@
-//! Runs the steps that can wait for one replica's disk beside the round that applies metadata.
+//! Opens, reconfigures or closes replicas on worker threads, so that one replica's blocked disk operation does not hold
+//! up the metadata of all others. A *round* is one application of a metadata image. Each round starts jobs, and takes
+//! the results of those that have finished.
 
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -14,8 +16,8 @@ use crate::util::collections::{SortedMap, SortedSet};
 /// The longest that a round waits for the jobs that it has started. A later round takes the results of the others.
 const MAX_WAIT: Duration = Duration::from_millis(250);
 
-/// The jobs of one kind, at most one for each replica. The partition workers run them, in the pool that no write or
-/// role change queues for, because a large topic causes thousands at once.
+/// The jobs of one kind, at most one for each replica. Creating a large topic causes thousands of jobs at once, so they
+/// run in the `Speed::Cold` pool of the partition workers, where they cannot delay a write or a role change.
 pub(super) struct ReplicaJobs<T> {
     scheduler: Arc<Scheduler>,
     /// The jobs whose results have not been taken, with the names of the replicas' directories.

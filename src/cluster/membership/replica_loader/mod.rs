@@ -1,8 +1,9 @@
 //! Opens, reconfigures and deletes this node's replicas to match the cluster metadata.
 //!
-//! The `MetadataPublisher` calls [`ReplicaLoader`] with each new image. An image's *position* identifies that version
-//! in the metadata log. Clients find a partition's leader and its local replica in the partition's *route*.
-//! `node.taffrail` is the file that stores the [`NodeState`].
+//! The `MetadataPublisher` calls [`ReplicaLoader`] with each new image. Applying an image once is a *round*, and the
+//! same image is applied again while work remains. An image's *position* identifies that version in the metadata log.
+//! Clients find a partition's leader and its local replica in the partition's *route*. `node.taffrail` is the file that
+//! stores the [`NodeState`].
 //!
 //! A replica that cannot be opened or has lost data is *withheld*: its route has no replica and it takes no role. The
 //! replica is *released* for use once it is open and the controller has removed it from both the ISR and the eligible
@@ -71,7 +72,8 @@ pub(super) struct ReplicaLoader {
     /// The topics with new replicas that the latest round has left for the next one.
     unfinished_topics: SortedSet<TopicId>,
     strays: Strays,
-    /// The directories that were last seen being removed in the background. One that is left after that is a stray.
+    /// The directories that were handed to the removal thread. When the thread has finished with one, it is checked
+    /// again for being a stray, in case the removal has failed.
     removals: SortedSet<String>,
     opening: ReplicaJobs<Result<Partition>>,
     /// The replicas of the partitions that were created while this node ran, until the first attempt to open each ends.
@@ -102,7 +104,8 @@ struct Withheld {
     opened: Option<Partition>,
     /// Whether the controller has yet to record the replica's current condition.
     needs_report: bool,
-    /// Whether a shortage or a slow disk has held up the creation of this replica, which has no records to lose.
+    /// Whether this is a replica of a new partition, whose creation was held up by a slow disk or by a lack of file
+    /// descriptors or memory. It has had no records to lose, so it is reported as intact once it is open.
     is_new: bool,
 }
 
@@ -138,8 +141,9 @@ impl ReplicaLoader {
     /// these is not an error and is retried later, because a node with a full or broken disk must still delete topics
     /// and learn of new leaders.
     ///
-    /// The first image after a recovery must be recorded too. It may lack topics and moves that the former cluster
-    /// had, so the replicas that it does not assign are set aside first, instead of being deleted as strays.
+    /// A *recovery* moves this node to a new cluster, after the former one has lost its majority. Recording the first
+    /// image after a recovery must succeed too. That image may lack topics and reassignments that the former cluster
+    /// had, so the replicas that it does not assign to this node are first renamed, instead of being deleted as strays.
     pub(super) fn record_metadata_log(&mut self, image: &MetadataImage, contacts: Contacts) -> Result<()> {
         // New replicas cannot be opened until the position is stored. If that failed last time, revisit all topics.
         if self.has_stale_position {
@@ -208,7 +212,8 @@ impl ReplicaLoader {
         &self.replicas
     }
 
-    /// Returns the queue that is not empty if the next round should not wait for [`Self::next_round_in`].
+    /// Returns the queue of the replicas that were opened in the background. If it is not empty, the next round should
+    /// start at once, without waiting for [`Self::next_round_in`].
     pub(super) const fn opened(&self) -> &Arc<WorkQueue> {
         &self.opened
     }
@@ -331,7 +336,8 @@ impl ReplicaLoader {
         self.closing.run_remaining();
         self.finish_closing();
         self.log_manager.finish_removals();
-        // The second pass makes the removals of the first durable.
+        // Each pass syncs the log directory before it starts its removals, so the second pass makes the removals of the
+        // first durable.
         for _ in 0..2 {
             if self.scheduler.env().failure().is_none() && image.is_cluster() {
                 self.remove_strays(image);
@@ -375,7 +381,7 @@ impl ReplicaLoader {
 
     fn finish_closing(&mut self) {
         for (_, directory) in self.closing.take_finished() {
-            self.strays.suspect(directory);
+            self.strays.add_possible(directory);
         }
     }
 
@@ -404,7 +410,7 @@ impl ReplicaLoader {
             }
             self.log_manager.unpublish_topic(&topic.name, topic.id);
             for (index, route) in (0..).zip(&topic.routes) {
-                self.strays.suspect(TopicPartition::from((&*topic.name, index)).to_string());
+                self.strays.add_possible(TopicPartition::from((&*topic.name, index)).to_string());
                 let Some(replica) = &route.replica else { continue };
                 let id = PartitionId::new(topic.id, index);
                 self.start_closing(id, replica.partition().clone(), route.replica.clone(), CloseReason::TopicDeleted);
@@ -412,15 +418,16 @@ impl ReplicaLoader {
         }
     }
 
-    /// Returns the test whether this node may keep or create a directory for a partition.
+    /// Returns a predicate that tells whether this node may keep or create a directory for a partition. It is
+    /// [`Self::position_test`], except that it rejects a replica whose earlier copy is still being deleted.
     fn assignment_test(&self) -> impl Fn(PartitionId, &PartitionImage) -> bool + use<> {
         let is_assigned = self.position_test();
         let earlier_copies: SortedSet<_> = self.state.earlier_copies.iter().copied().collect();
         move |id, partition| is_assigned(partition) && !earlier_copies.contains(&id)
     }
 
-    /// Returns the test whether a partition has a replica on this node. One that was added after the position stored in
-    /// `node.taffrail` does not count yet, because any earlier copy must be deleted first.
+    /// Returns a predicate that tells whether a partition has a replica on this node. A replica that was added after
+    /// the position stored in `node.taffrail` does not count yet, because any earlier copy must be deleted first.
     fn position_test(&self) -> impl Fn(&PartitionImage) -> bool + use<> {
         let node = self.scheduler.env().node_id();
         let stored_version = self.state.applied.version;
@@ -516,8 +523,9 @@ impl ReplicaLoader {
         let finished: Vec<_> = self.removals.iter().filter(|directory| !queue.contains(directory)).cloned().collect();
         for directory in finished {
             self.removals.remove(&directory);
-            self.strays.suspect(directory);
+            self.strays.add_possible(directory);
         }
+        // A removal can rename its directory before deleting it, and the new name is not known here.
         if queue.take_has_renamed() {
             self.strays = Strays::Anywhere;
         }
@@ -564,15 +572,16 @@ impl ReplicaLoader {
         self.strays.is_none().then_some(remaining)
     }
 
-    /// Returns the replicas whose directories are not busy. Notes the topics of the rest, and reports a replica that
-    /// has waited for too long as offline, so that its partition continues without it.
+    /// Returns the replicas whose directories are not busy. Leaves the rest for a later round, by adding their topics
+    /// to `unfinished_topics`. A replica that has waited for too long is reported as offline, so that its partition
+    /// continues without it, provided that another replica has all committed records.
     fn defer_busy<'a>(&mut self, mut unopened: Vec<PartitionToOpen<'a>>) -> Vec<PartitionToOpen<'a>> {
         // Some file systems ignore case.
         let busy: SortedMap<_, _> =
             self.busy_directories().into_iter().map(|directory| (directory.to_ascii_lowercase(), directory)).collect();
         let busy_directory = |request: &PartitionToOpen<'_>| busy.get(&request.name().to_string().to_ascii_lowercase());
         let now = self.scheduler.executor().running_time();
-        // A node whose whole disk hangs is fenced after the same time.
+        // Wait for two thirds of `max_replica_lag`, which is also when a node is fenced if its whole disk hangs.
         let max_wait = self.scheduler.env().cluster().map_or(Duration::MAX, |cluster| cluster.max_replica_lag / 3 * 2);
         let waiting_since = std::mem::take(&mut self.waiting_since);
         for request in &unopened {
@@ -581,7 +590,7 @@ impl ReplicaLoader {
             self.unfinished_topics.insert(request.metadata.id);
             let since = waiting_since.get(&request.id()).copied().unwrap_or(now);
             self.waiting_since.insert(request.id(), since);
-            if now.since(since) >= max_wait && self.has_complete_replica(request) {
+            if now.since(since) >= max_wait && self.has_other_complete_replica(request) {
                 let is_new = self.creating.contains(&request.id());
                 self.withheld.entry(request.id()).or_insert(Withheld { opened: None, needs_report: true, is_new });
             }
@@ -590,8 +599,9 @@ impl ReplicaLoader {
         unopened
     }
 
-    /// Returns the offline replicas and a limited number of new ones, those of small topics first. Notes the topics of
-    /// the rest. To other nodes, a replica that waits for a later round is like one on a node with lagging metadata.
+    /// Returns the replicas to open in this round: the offline ones, and a limited number of new ones, those of small
+    /// topics first. Leaves the rest for a later round, by adding their topics to `unfinished_topics`. The delay is
+    /// harmless, because to other nodes it looks as if this node had not received the image yet.
     fn select_for_round<'a>(&mut self, unopened: Vec<PartitionToOpen<'a>>) -> Vec<PartitionToOpen<'a>> {
         let (mut offline, mut new): (Vec<_>, Vec<_>) =
             unopened.into_iter().partition(|request| self.withheld.contains_key(&request.id()));
@@ -604,7 +614,8 @@ impl ReplicaLoader {
         new
     }
 
-    /// Stores which of the replicas may have lost data, and returns those that may be opened.
+    /// Lists the replicas that show signs of lost data as incomplete in `node.taffrail`. Returns the replicas that may
+    /// be opened, which are all of them unless that write fails.
     fn record_suspects<'a>(&mut self, mut requests: Vec<PartitionToOpen<'a>>) -> Vec<PartitionToOpen<'a>> {
         // Opening a replica recreates its missing files, which hides that it lost data. Persist the loss first.
         let mut suspect = SortedSet::new();
@@ -642,7 +653,8 @@ impl ReplicaLoader {
             let image = sync::Arc::clone(image);
             let log_manager = Arc::clone(&self.log_manager);
             let opened = Arc::clone(&self.opened);
-            // A step after the open can fail too. If each retry started the next round, they would never pause.
+            // A successful open starts the next round at once, except on a retry. A step after the open can fail too,
+            // and the replica would then be opened again and again without a pause.
             let is_retry = self.withheld.contains_key(&id);
             self.opening.start(id, &request.name(), move || {
                 let metadata = image.topic_by_id(id.topic_id).ok_or(Error::Internal { reason: "unknown topic id" })?;
@@ -752,7 +764,7 @@ impl ReplicaLoader {
     fn truncate_for_refetch(&self, request: &PartitionToOpen<'_>, partition: &Partition) -> Result<()> {
         let report = partition.recovery();
         let is_incomplete = self.state.incomplete.contains(&request.id());
-        let can_fetch_again = self.has_complete_replica(request);
+        let can_fetch_again = self.has_other_complete_replica(request);
         let is_replicated = request.metadata.replication_factor() > 1;
         if partition.repair().has_lost_compacted_tail() && can_fetch_again {
             // The other replicas may have losses that they have yet to report, so keep the log until a leader responds.
@@ -760,8 +772,9 @@ impl ReplicaLoader {
             let intact_end = report.first_corrupt_offset().unwrap_or_else(|| partition.log_end_offset());
             partition.replication().lower_tombstone_horizon(intact_end)?;
         }
-        // The disk may recover, and the other replicas may have the same trouble. A repair replaces such a range only
-        // once another replica has supplied it.
+        // Do not truncate a log that has a range that the disk fails to read. The disk may recover, and the other
+        // replicas may be unable to read those records too. The repair of corruption replaces the range instead, and
+        // only once another replica has supplied it.
         let has_unreadable_range = report.corrupt_ranges.iter().any(|range| range.reason == Corruption::Unreadable);
         if partition.corruption().is_discarding_log() {
             partition.discard_log()?;
@@ -774,6 +787,7 @@ impl ReplicaLoader {
             if let Some(first) = report.first_corrupt_offset() {
                 partition.truncate_at_corruption(first)?;
             } else if partition.log_state().local_log_start == partition.log_end_offset() {
+                // No local record is left, so start at offset zero, as above.
                 partition.truncate_fully_and_start_at(Offset::ZERO)?;
             }
         }
@@ -781,7 +795,7 @@ impl ReplicaLoader {
     }
 
     /// Returns `true` if another replica has all committed records.
-    fn has_complete_replica(&self, request: &PartitionToOpen<'_>) -> bool {
+    fn has_other_complete_replica(&self, request: &PartitionToOpen<'_>) -> bool {
         let Some(partition) = request.metadata.partitions.get(request.index as usize) else { return false };
         let mut complete_replicas = partition.state.isr.iter().chain(&partition.state.eligible_leaders);
         complete_replicas.any(|node| *node != self.scheduler.env().node_id())
@@ -798,7 +812,8 @@ impl ReplicaLoader {
         let existing = current.get(metadata.name.as_str());
         let has_new_config = existing.is_none_or(|topic| !topic.has_config_of(metadata));
         let mut is_changed = has_new_config;
-        // The uploads must start even if a replica gets its tier only on a later attempt.
+        // Giving a replica its tiered storage is part of configuring it, and may succeed only on a retry. Publish the
+        // topic again in that case, so that its uploads start.
         if reconfigure && metadata.tier.is_some() {
             is_changed = true;
         }

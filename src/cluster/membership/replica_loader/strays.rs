@@ -1,14 +1,16 @@
-//! Tracks where the directories of deleted topics and removed replicas may be.
+//! Tracks which directories may be *strays*: those of deleted topics, and of replicas that were moved off this node.
 
 use crate::directory::log_dir::LogDir;
 use crate::error::Result;
 use crate::storage::DirEntry;
 use crate::util::collections::SortedSet;
 
+/// The directories that the next search for strays must examine.
 pub(super) enum Strays {
-    /// Only the directories with these names. A deletion then costs the same however many others there are.
+    /// Only the directories with these names. Deleting a topic then takes the same time however many other directories
+    /// the node has.
     Among(SortedSet<String>),
-    /// The state at the start, and after a failure.
+    /// All directories. This is the state at startup, and whenever the names are unknown, for example after a failure.
     Anywhere,
 }
 
@@ -21,7 +23,7 @@ impl Strays {
         matches!(self, Self::Among(names) if names.is_empty())
     }
 
-    pub(super) fn suspect(&mut self, directory: String) {
+    pub(super) fn add_possible(&mut self, directory: String) {
         if let Self::Among(names) = self {
             names.insert(directory);
         }

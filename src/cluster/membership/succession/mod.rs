@@ -1,8 +1,12 @@
-//! Stops the nodes of a cluster that was *superseded*: its survivors were recovered into a new one, or it has
-//! [yielded](rivalry) to another cluster with the same id.
+//! Stops the nodes of a cluster that was *superseded*, that is, replaced by another cluster. This happens in two ways:
 //!
-//! A survivor names its former metadata logs whenever it rejects a frame, and also sends such rejections to the lost
-//! nodes unasked. A node that follows one of those logs marks its directory, stops, and tells the rest of its cluster.
+//! - The cluster has lost its majority, and an operator has *recovered* some of its nodes, the *survivors*, into a new
+//!   cluster. The other nodes are *lost*, but may come back.
+//! - The cluster has met another one with the same cluster id, and has [yielded](rivalry) to it.
+//!
+//! Whenever a survivor rejects a frame from another cluster, it includes the ids of the metadata logs that it has left.
+//! It also sends such rejections to the lost nodes unasked. A node that follows one of those logs *retires*: it marks
+//! its directory, stops, and tells the rest of its cluster.
 
 pub(super) mod rivalry;
 
@@ -22,7 +26,9 @@ use crate::util::trace;
 /// Keeps a node of a superseded cluster from starting. It is empty, so that it fits on a full disk.
 pub(super) const SUPERSEDED_FILE: &str = "superseded.taffrail";
 
-/// Runs on a survivor, and never returns. The lost nodes may have no reason to call it, for example if it was no voter.
+/// Keeps telling the lost nodes that their cluster was superseded. Runs on a survivor, and never returns. The survivor
+/// cannot wait to be contacted, because the lost nodes may have no reason to send it anything, for example if it was
+/// not a voter.
 pub(super) async fn notify_lost_nodes(connection: &ControllerConnection, router: &Router, feed: &MetadataFeed) {
     loop {
         for &node in feed.image().unregistered_nodes().keys() {
@@ -49,7 +55,7 @@ impl Retirement {
         self.connection.locator().log_id().is_some_and(|log_id| self.router.other_clusters().is_superseded(log_id))
     }
 
-    /// Waits until it has, and returns the error with which the node stops.
+    /// Waits until [`Self::is_required`] holds, and returns the error with which the node stops.
     pub(super) async fn until_required(&self) -> Error {
         self.router.other_clusters().superseded_logs_changed().until_true(|| self.is_required()).await;
         self.log_manager.log_dir().error(LogDirProblem::Superseded)

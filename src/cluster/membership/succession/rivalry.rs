@@ -1,12 +1,15 @@
 //! Handles two clusters that have the same cluster id and can reach each other.
 //!
-//! A node that has lost its disk and reaches no other node can create a second cluster. The nodes of the other cluster
-//! are *rivals*. The controller keeps calling the nodes that its cluster lacks, so that rivals notice each other. They
-//! then exchange their [`Membership`], and each applies [`must_yield`] to its own cluster. A cluster that yields is
-//! [superseded](super). If neither does, both report the other.
+//! A node that has lost its disk and reaches no other node can format itself, and so create a second cluster. The nodes
+//! of the other cluster are *rivals*. The controller keeps calling the registered or configured nodes that are not
+//! active, so that rivals notice each other. A rival rejects the call, but answers with its cluster's [`Membership`]:
+//! the voters, the nodes that the cluster has ever had, and those of them that are running.
 //!
-//! Only a node that has registered since it started takes part, because no other node can acknowledge a write. An old
-//! disk that finds no controller therefore stops nothing.
+//! Each node then uses [`must_yield`] to decide whether its own cluster must stop, in which case that cluster is
+//! [superseded](super). If neither cluster yields, both keep running and report an error.
+//!
+//! Only a node that has registered since it started takes part, because an unregistered node cannot acknowledge a
+//! write. A node that starts on an old disk and finds no controller therefore cannot make a cluster stop.
 //!
 //! `src/guide/design/replica_trust.md` explains the design.
 
@@ -34,6 +37,7 @@ impl Rivalry<'_> {
     pub(in crate::cluster::membership) async fn run(&self) {
         loop {
             let own = self.call_nodes().await;
+            // The router sends this membership in its answers to the calls of rivals.
             self.router.other_clusters().rivals().own_membership.clone_from(&own);
             let answers = self.router.other_clusters().rivals().take_answers();
             let Some(own) = own else { continue };
@@ -67,6 +71,7 @@ impl Rivalry<'_> {
         let round_end = executor.now().after(self.connection.config().election_timeout);
         let rivals = self.router.other_clusters().rivals().recent(executor.now());
         let mut nodes = self.missing_nodes();
+        // Call the rivals to get their membership, and this cluster's own nodes to learn which are running.
         if !rivals.is_empty() {
             nodes.extend(&rivals);
             nodes.extend(self.feed.image().nodes().map(|node| node.registration.id));
@@ -116,7 +121,9 @@ impl Rivalry<'_> {
         joined
     }
 
-    /// Leaves out the client-only observers, whose ids may pass from one cluster to the other in either direction.
+    /// Returns the nodes that this cluster has or has had. Leaves out the client-only nodes that are not voters,
+    /// because their ids may pass from one cluster to the other in either direction, and so do not show which cluster
+    /// came first.
     fn members(&self, image: &MetadataImage) -> SortedSet<NodeId> {
         let data_nodes = image.nodes().filter(|node| !node.registration.client_only);
         let mut members: SortedSet<_> = data_nodes.map(|node| node.registration.id).collect();
@@ -135,6 +142,9 @@ fn must_yield(own: &Membership, other: &Membership) -> bool {
 
 /// Returns `true` if `second` looks like the result of formatting some nodes of `first`: `first` has recorded all
 /// voters of `second` as its own nodes, and also has a node that `second` never had.
+///
+/// For example, `first` has the nodes 1, 2 and 3. Node 1 loses its disk, and formats itself as the only voter of
+/// `second`. Then `first` has had that voter, and `second` has never had the nodes 2 and 3.
 fn seems_formatted_from(second: &Membership, first: &Membership) -> bool {
     let had_all_voters = second.voters.iter().all(|voter| first.roster.members.contains(voter));
     let has_other_nodes = first.roster.members.iter().any(|node| !second.roster.members.contains(node));

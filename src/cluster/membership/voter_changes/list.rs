@@ -1,8 +1,9 @@
 //! Compares the voters in this node's configuration with those of the cluster.
 //!
-//! If the active controller has a longer list, it adds the missing voters. A list never removes a voter, because it may
-//! be that of a deploy that was rolled back. For the same reason, it never adds a voter that an operator has removed.
-//! Every node reports a difference that remains.
+//! If the configuration of the active controller lists all current voters and further nodes, the controller adds those
+//! nodes. The configuration may be outdated, for example after a deploy was rolled back. A voter is therefore never
+//! removed for being unlisted, and a voter that an operator has removed is never added again for being listed. Every
+//! node reports a difference that remains.
 
 use std::sync::Arc;
 
@@ -73,7 +74,8 @@ pub(in crate::cluster::membership) fn voters_to_add(
 ) -> Vec<NodeId> {
     let Ok(quorum) = host.leadership() else { return Vec::new() };
     let nodes = awaited_voters(&connection.config().voters, &quorum);
-    // Wait for all of them, because two voters fail more often than one.
+    // Add none until all are active. Growing from one voter to three would otherwise pause at two, and a quorum of two
+    // stops if either voter fails.
     if nodes.iter().all(|node| image.active_node_epoch(*node).is_some()) { nodes } else { Vec::new() }
 }
 
@@ -89,8 +91,8 @@ pub(in crate::cluster::membership) fn awaited_voters(listed: &[NodeId], quorum: 
     nodes
 }
 
-/// Fails if this node has joined a cluster whose voters are not the `listed` ones. Without a controller, nothing can
-/// change the voters, so that is the problem to report.
+/// Fails if this node has joined a cluster whose voters are not the `listed` ones. Succeeds while there is no
+/// controller, because nothing can change the voters then, and the missing controller is the problem to report.
 fn check_list(listed: &[NodeId], quorum: &QuorumState) -> Result<()> {
     if quorum.log_id.is_none() || !quorum.is_active {
         return Ok(());
