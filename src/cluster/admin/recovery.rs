@@ -152,6 +152,7 @@ impl LogBuilder {
             takeover: None,
             clock: Arc::clone(&options.clock),
         };
+        // Only the first survivor becomes a voter. The others get the new metadata from it.
         if survivors.first() != Some(&node) {
             recovery.plan.unchecked_replicas = recovery.survivor.log_dir.list_partitions()?;
             return Ok(recovery);
@@ -163,6 +164,7 @@ impl LogBuilder {
             return Err(Error::InvalidConfig { setting: "survivors", reason });
         }
         recovery.plan.metadata_version = former.version();
+        // The stored metadata already belongs to the new cluster if an earlier attempt has replaced it.
         if former.log_id() == Some(log_id) {
             recovery.plan.is_repeated = true;
             recovery.image = Some(former);
@@ -281,7 +283,8 @@ enum LocalReplica {
     Unreadable,
 }
 
-/// Assumes that the replicas of the other survivors are intact, because `voter` cannot inspect them.
+/// Rates the best surviving replica of a partition. `voter` is this node, and `local` is the condition of its own
+/// replica. The replicas of the other survivors are assumed to be intact, because this node cannot inspect them.
 fn surviving_data(
     former: Option<&PartitionImage>,
     recovered: &PartitionImage,

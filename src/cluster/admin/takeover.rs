@@ -1,4 +1,9 @@
-//! Gives the bucket of a tiered cluster to the cluster that is recovered from it.
+//! Gives the bucket of a tiered cluster to the new cluster that is built from its survivors, after it has lost its
+//! majority.
+//!
+//! The *catalog* is the object that lists the bucket's topics. Its *owner epoch* counts the takeovers of the bucket.
+//! Each partition has a *manifest*, the list of its uploads. Before a leader uploads, it must *claim* the manifest by
+//! recording itself there as the writer.
 //!
 //! Raising the catalog's owner epoch keeps the former cluster from claiming any manifest. The new leaders claim the
 //! manifests with that owner epoch, which ends the uploads of former leaders that are still running.
@@ -35,6 +40,8 @@ impl Takeover {
         if value.log_id != identity.log_id {
             return fail(TierProblem::OtherLog, "the object belongs to another log");
         }
+        // An interrupted attempt of this recovery may have raised the owner epoch already. All its attempts write the
+        // same `recovery_id`.
         let is_from_earlier_attempt = value.write_id == recovery_id;
         if value.owner_epoch > identity.owner_epoch && !is_from_earlier_attempt {
             return fail(TierProblem::Fenced, "a restore or another recovery has taken over the bucket");

@@ -1,5 +1,9 @@
 //! Tracks the replicas whose operations block although the disk passes its test writes. Performs no I/O.
 //!
+//! The disk monitor takes a *sample* of the running operations at a fixed interval, and makes small *test writes* when
+//! one is blocked. It passes an operation to [`Hangs`] once a few test writes have shown that the disk is not to blame.
+//! If the operation stays blocked, its replica *hangs*.
+//!
 //! The times in the comments apply to the default interval of 500 ms.
 
 use super::history::{RECOVERY_SAMPLES, Sample};
@@ -7,9 +11,11 @@ use super::storage::BlockedOperations;
 use crate::types::TopicPartition;
 use crate::util::collections::SortedMap;
 
-/// The number of further test writes that an operation must outlast until its replica hangs: 7 s after its start.
+/// The number of test writes that must pass after [`Hangs::insert`], with the operation still blocked, until its
+/// replica hangs. That is about 7 s after the start of the operation.
 const TESTS_UNTIL_HUNG: u32 = 8;
-/// The number of test writes after that for which the hang is new.
+/// The number of further test writes for which a hang is *new*: 1.5 s. The node closes the connections of Kafka clients
+/// during that time, because their threads may be blocked on the replica.
 const TESTS_WHILE_NEW: u32 = 3;
 
 /// How the disk works for one replica.
@@ -26,7 +32,8 @@ pub(crate) enum ReplicaDisk {
 pub(super) struct Hangs {
     /// The operations for which the disk is not to blame.
     blocked: SortedMap<TopicPartition, Hang>,
-    /// The number of samples since each replica last hung, up to [`RECOVERY_SAMPLES`].
+    /// The number of samples since each replica last hung, or 0 while it hangs. A replica is removed after
+    /// [`RECOVERY_SAMPLES`].
     samples_since_hung: SortedMap<TopicPartition, u32>,
 }
 
@@ -45,6 +52,7 @@ impl Hangs {
         self.blocked.contains_key(name)
     }
 
+    /// Records one sample. `test` is the result of the latest interval's test write.
     pub(super) fn record(&mut self, test: Sample) {
         for count in self.samples_since_hung.values_mut() {
             *count += 1;

@@ -1,5 +1,9 @@
 //! Derives the speed of a disk from its recent samples. Performs no I/O.
 //!
+//! The disk monitor takes a [`Sample`] at a fixed interval. A disk is *stalling* if most recent samples were blocked,
+//! and *responsive* if few were and small test writes finish quickly. The node reports that speed in its heartbeats. If
+//! only its disk is stalling, the controller's *verdict* declares the disk *slow*.
+//!
 //! The times in the comments apply to the default interval of 500 ms.
 
 use std::collections::VecDeque;
@@ -13,9 +17,11 @@ const MIN_STALL_SAMPLES: usize = 2;
 /// The number of blocked samples in the window that make a disk stalling. Operations of up to 1 s cannot reach it.
 const MIN_BLOCKED_IF_STALLING: usize = 8;
 const _: () = assert!(MIN_BLOCKED_IF_STALLING <= WINDOW, "no disk would count as stalling");
+/// The most blocked samples in the window that a responsive disk may have.
 const MAX_BLOCKED_IF_RESPONSIVE: usize = 3;
-/// The number of quick test writes that make a disk responsive. They take longer than another node needs to notice the
-/// end of its stall, so disks that recover together never look different.
+/// The number of quick test writes that make a disk responsive. Suppose that the disks of two nodes stall and recover
+/// together. These tests take longer than the other node needs to stop reporting its disk as stalling, so the
+/// controller never sees one responsive and one stalling disk.
 const REQUIRED_TESTS: usize = 4;
 /// The number of samples that must contain those tests. The slack covers a change of the controller.
 const TEST_WINDOW: usize = 6;
@@ -31,6 +37,7 @@ pub(super) enum Sample {
     Blocked,
     /// A test write started and finished.
     PassedTest,
+    /// No operation was blocked, but no test write has passed either.
     Untested,
 }
 
@@ -39,6 +46,7 @@ pub(super) struct History {
     /// The newest sample comes first.
     samples: VecDeque<Sample>,
     samples_since_stall: u32,
+    /// The controller's answer to the latest heartbeat.
     pub(super) verdict: DiskVerdict,
 }
 
@@ -52,6 +60,7 @@ impl History {
     }
 
     pub(super) fn speed(&self) -> DiskSpeed {
+        // A slow disk keeps being reported as slow until it has gone without a stall for long enough.
         if self.verdict == DiskVerdict::Slow && self.samples_since_stall < RECOVERY_SAMPLES {
             return DiskSpeed::Slow;
         }

@@ -1,7 +1,9 @@
 //! Decides whether the disk of a node in a cluster has failed as a whole. Such a node asks to be fenced.
 //!
 //! All file operations of the node pass through [`DiskMonitor::storage`], so it does not matter which thread or
-//! component runs into the failure.
+//! component runs into the failure. At a fixed interval, 500 ms by default, the monitor takes a *sample*: it checks
+//! whether an operation has been running since the previous sample. To find out whether the rest of the disk works, it
+//! makes a *test write*, which writes and syncs one byte in the log directory.
 //!
 //! - The disk is *broken* if an operation has failed, and a test write in the log directory then fails too. If that
 //!   write succeeds, or the disk is only full, the affected replicas handle the failure (`replica/write_health.rs`).
@@ -10,8 +12,10 @@
 //! - A replica *hangs* if only its own operation does not return, while test writes pass. Just that replica gives up its
 //!   roles. The same may happen on every node, so fencing could stop all other partitions too.
 //!
-//! Shorter stalls are only reported. The controller compares the nodes, and may declare one disk *slow*
-//! (`metadata/state_machine/membership/slow_disks.rs`). Such a node is not fenced.
+//! A disk whose operations do return, but are blocked most of the time, is *stalling*. The node only reports that in
+//! its heartbeats. The controller compares the nodes, and its *verdict* may declare one disk *slow*
+//! (`metadata/state_machine/membership/slow_disks.rs`). Such a node is not fenced, but its replicas leave each ISR that
+//! is large enough without them.
 
 mod hangs;
 mod history;
@@ -43,10 +47,10 @@ pub(crate) use self::hangs::ReplicaDisk;
 const MAX_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(1);
 /// The pause after an error that turned out to be harmless. It limits the rate of test writes.
-const PAUSE_AFTER_PROBE: Duration = Duration::from_millis(250);
-/// The number of test writes that blocked operations of replicas must outlast until they no longer count as a stall of
-/// the disk. That happens before the disk would count as stalling.
-const TESTS_TO_CLEAR_DISK: u32 = 4;
+const PAUSE_AFTER_TEST_WRITE: Duration = Duration::from_millis(250);
+/// If this many test writes pass while only operations of replicas are blocked, the monitor blames those replicas
+/// instead of the disk, and passes the operations to [`Hangs`]. That happens before the disk would count as stalling.
+const TESTS_TO_BLAME_REPLICAS: u32 = 4;
 
 pub(crate) struct DiskMonitor {
     storage: Arc<dyn Storage>,
@@ -56,7 +60,7 @@ pub(crate) struct DiskMonitor {
     /// Held while an error is checked.
     check_lock: Mutex<()>,
     /// Held during a test write.
-    probe_lock: Mutex<()>,
+    test_write_lock: Mutex<()>,
     history: Mutex<History>,
     hangs: Mutex<Hangs>,
     is_broken: AtomicBool,
@@ -73,7 +77,7 @@ impl DiskMonitor {
             node_id,
             activity,
             check_lock: Mutex::new(()),
-            probe_lock: Mutex::new(()),
+            test_write_lock: Mutex::new(()),
             history: Mutex::default(),
             hangs: Mutex::default(),
             is_broken: AtomicBool::new(false),
@@ -96,10 +100,11 @@ impl DiskMonitor {
             test_write: None,
             task: executor.spawn(async {}),
             passed_tests: 0,
-            samples_without_io: 0,
-            samples_without_tasks: 0,
+            samples_with_blocked_io: 0,
+            samples_with_blocked_tasks: 0,
         };
-        // The rest of `max_replica_lag` is left for fencing the node, which may need a new controller.
+        // The node is stalled after two thirds of `max_replica_lag`. The last third is left for fencing the node, which
+        // may need a new controller.
         let max_stall = 8 * twelfth_of_lag;
         executor.spawn_control(Arc::clone(self).watch_stalls(detector, max_stall)).detach();
         executor.spawn(Arc::clone(self).watch_errors(Arc::clone(executor))).detach();
@@ -114,7 +119,7 @@ impl DiskMonitor {
         self.history.lock().speed()
     }
 
-    /// Returns `true` while the controller routes around this node.
+    /// Returns `true` while the controller's verdict is that this node's disk is slow.
     pub(crate) fn is_slow(&self) -> bool {
         self.history.lock().verdict == DiskVerdict::Slow
     }
@@ -151,7 +156,8 @@ impl DiskMonitor {
         self.changed.notify();
     }
 
-    /// Returns `true` if other nodes have taken over from this one, which may be too blocked to tell its clients.
+    /// Returns `true` if other nodes take over this node's partitions while its threads are blocked. Those threads may
+    /// be unable to redirect clients to the new leaders, so the clients must be turned away.
     pub(crate) fn must_refuse_clients(&self) -> bool {
         self.is_stalled() || self.history.lock().is_slow_and_blocked()
     }
@@ -179,7 +185,7 @@ impl DiskMonitor {
         if !has_new_error {
             return;
         }
-        if let Err(error) = self.probe() {
+        if let Err(error) = self.test_write() {
             trace::error!(
                 self,
                 error = &error,
@@ -189,9 +195,9 @@ impl DiskMonitor {
         }
     }
 
-    /// Fails if the disk is broken. A lack of space or of file descriptors does not count.
-    fn probe(&self) -> io::Result<()> {
-        let _guard = self.probe_lock.lock();
+    /// Makes a test write, and fails if the disk is broken. A lack of space or of file descriptors does not count.
+    fn test_write(&self) -> io::Result<()> {
+        let _guard = self.test_write_lock.lock();
         let result = probe_directory(&*self.storage, &self.directory, |file| {
             file.write(0, &[IoSlice::new(&[0])])?;
             file.sync()
@@ -219,13 +225,13 @@ impl DiskMonitor {
             let monitor = Arc::clone(&self);
             executor.run_scan(move || monitor.check_errors()).await;
             if !self.is_broken() {
-                executor.sleep(PAUSE_AFTER_PROBE).await;
+                executor.sleep(PAUSE_AFTER_TEST_WRITE).await;
                 continue;
             }
             executor.sleep_until(backoff.on_failure(executor.now())).await;
             loop {
                 let monitor = Arc::clone(&self);
-                let result = executor.run_scan(move || monitor.probe()).await;
+                let result = executor.run_scan(move || monitor.test_write()).await;
                 if result.is_ok() {
                     break;
                 }
@@ -294,14 +300,16 @@ struct StallDetector {
     executor: Arc<Executor>,
     monitor: Arc<DiskMonitor>,
     interval: Duration,
-    /// The test is passed if the write succeeds within one interval.
+    /// The running test write. It passes if it succeeds within one interval.
     test_write: Option<Task<Sample>>,
     /// An empty task. If it has not finished by the next sample, the executor's ordinary tasks are blocked.
     task: Task<()>,
-    /// The number of test writes that the blocked operations have outlasted.
+    /// The number of test writes that have passed since a sample last found no blocked operation.
     passed_tests: u32,
-    samples_without_io: u32,
-    samples_without_tasks: u32,
+    /// The number of consecutive samples that have found a blocked file operation.
+    samples_with_blocked_io: u32,
+    /// The number of consecutive samples at which `task` had not finished.
+    samples_with_blocked_tasks: u32,
 }
 
 impl StallDetector {
@@ -317,23 +325,24 @@ impl StallDetector {
         let is_io_blocked = self.sample_io(test_result);
         if is_io_blocked {
             self.update_history(Sample::Blocked);
-            self.samples_without_io = self.samples_without_io.saturating_add(1);
+            self.samples_with_blocked_io = self.samples_with_blocked_io.saturating_add(1);
         } else {
             self.update_history(test_result);
             self.passed_tests = 0;
-            self.samples_without_io = 0;
+            self.samples_with_blocked_io = 0;
         }
         let are_tasks_blocked = self.task.try_take().is_none();
         if are_tasks_blocked {
-            self.samples_without_tasks = self.samples_without_tasks.saturating_add(1);
+            self.samples_with_blocked_tasks = self.samples_with_blocked_tasks.saturating_add(1);
         } else {
-            self.samples_without_tasks = 0;
+            self.samples_with_blocked_tasks = 0;
             self.task = self.executor.spawn(async {});
         }
-        self.interval.saturating_mul(self.samples_without_io.max(self.samples_without_tasks))
+        self.interval.saturating_mul(self.samples_with_blocked_io.max(self.samples_with_blocked_tasks))
     }
 
-    /// Returns `true` if an operation is blocked for which the disk may be to blame.
+    /// Returns `true` if an operation is blocked for which the disk may be to blame. Once enough test writes have
+    /// passed, hands the blocked operations of replicas over to [`Hangs`], and ignores them from then on.
     fn sample_io(&mut self, test_result: Sample) -> bool {
         if test_result == Sample::PassedTest {
             self.passed_tests = self.passed_tests.saturating_add(1);
@@ -341,7 +350,7 @@ impl StallDetector {
         let mut hangs = self.monitor.hangs.lock();
         match self.monitor.activity.sample(|name| hangs.contains(name)) {
             Blocked::Nothing => false,
-            Blocked::Replicas(replicas) if self.passed_tests >= TESTS_TO_CLEAR_DISK => {
+            Blocked::Replicas(replicas) if self.passed_tests >= TESTS_TO_BLAME_REPLICAS => {
                 for (name, operations) in replicas {
                     hangs.insert(name, operations);
                 }
@@ -389,8 +398,9 @@ impl StallDetector {
         let monitor = Arc::clone(&self.monitor);
         let deadline = executor.now().after(self.interval);
         self.executor.spawn_control(async move {
-            // A replica that hangs may have blocked all scans.
-            let result = executor.run_blocking(move || monitor.probe()).await;
+            // Do not use `run_scan`. It runs only a limited number of jobs at once, and a hanging replica may have
+            // blocked all of them.
+            let result = executor.run_blocking(move || monitor.test_write()).await;
             if result.is_ok() && executor.now() <= deadline { Sample::PassedTest } else { Sample::Untested }
         })
     }

@@ -14,7 +14,8 @@ use crate::util::random::Random;
 pub(super) const ELECTION_TICKS: u16 = 50;
 const BACKOFF_FACTOR: usize = 3;
 const MAX_BACKOFFS: u32 = 2;
-/// Exceeds every timeout.
+/// An upper bound for the result of [`ElectionTimer::timeout_ticks`], which the `raft` crate needs in its
+/// configuration.
 pub(super) const TIMEOUT_LIMIT_TICKS: usize = 2 * ELECTION_TICKS as usize * BACKOFF_FACTOR.pow(MAX_BACKOFFS);
 
 /// Replaces the `raft` crate's election timeout, which is not deterministic and does not back off.
@@ -24,7 +25,9 @@ pub(super) struct ElectionTimer {
     base_ticks: usize,
     /// The number of this voter's votes since an election last succeeded.
     votes: u32,
-    /// The ticks for which this voter, if it wins, still waits before it checks that a majority responds.
+    /// The rest of the *grace period*. A leader normally steps down if no majority responds within an election timeout.
+    /// A new leader suspends that check for this many ticks, because its followers may be slow to write its first
+    /// entry.
     grace_ticks: usize,
 }
 
@@ -43,7 +46,8 @@ impl ElectionTimer {
 
     /// Returns the ticks after which a voter in this role asks for pre-votes.
     pub(super) fn timeout_ticks(&self, role: raft::StateRole) -> usize {
-        // Asking again interrupts nothing, because the responses to earlier pre-votes still count.
+        // A voter that is already asking for pre-votes needs no backoff. Asking again interrupts no election, because
+        // the responses to its earlier requests still count.
         if role == raft::StateRole::PreCandidate { self.base_ticks } else { self.base_ticks * self.backoff() }
     }
 
@@ -59,13 +63,14 @@ impl ElectionTimer {
         self.grace_ticks = 0;
     }
 
-    /// Counts a tick of a leader. Returns `true` if its followers may still be writing its first entry.
+    /// Counts a tick of a leader. Returns `true` while the grace period lasts.
     pub(super) const fn take_grace_tick(&mut self) -> bool {
         self.grace_ticks = self.grace_ticks.saturating_sub(1);
         self.grace_ticks > 0
     }
 
     fn backoff(&self) -> usize {
+        // The latest vote belongs to the election that is still running.
         let failed_elections = self.votes.saturating_sub(1);
         BACKOFF_FACTOR.pow(failed_elections.min(MAX_BACKOFFS))
     }

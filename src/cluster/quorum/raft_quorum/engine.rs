@@ -159,6 +159,7 @@ impl Engine {
 
     /// Fails if another member's term is too far ahead to be genuine.
     pub(super) fn check_term(&self, term: u64) -> Result<(), String> {
+        // A new member with an empty log starts at term 0, however old the quorum is.
         let is_empty = self.node.raft.raft_log.last_index() == 0;
         require(is_empty || term <= self.term() + MAX_TERM_INCREASE, "the term is implausibly far ahead")
     }
@@ -243,12 +244,15 @@ impl Engine {
     pub(super) fn tick(&mut self, may_lead: bool) -> bool {
         let was_resigning = self.node.raft.lead_transferee.is_some();
         if self.is_leader() {
+            // On a leader, `election_elapsed` counts towards the check that a majority still responds. Hold that check
+            // back while the followers of a new leader may still be writing its first entry.
             let is_in_grace_period = self.timer.take_grace_tick();
             if is_in_grace_period {
                 self.node.raft.election_elapsed = 0;
             }
         }
         let timeout_ticks = self.timer.timeout_ticks(self.node.raft.state);
+        // The `+ 1` is the tick below.
         let times_out = !self.is_leader() && self.node.raft.election_elapsed + 1 >= timeout_ticks;
         self.node.raft.set_randomized_election_timeout(timeout_ticks);
         self.node.tick();

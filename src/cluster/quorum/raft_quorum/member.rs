@@ -10,8 +10,9 @@
 //! - A leader that is the only voter expects no *rival*: another node that campaigns or acts as a leader. If one
 //!   appears, the leader asks for its state. Either the rival has missed its own removal, or this node is *outdated*: a
 //!   copy from before other voters were added. An outdated node stops.
-//! - Such a copy need not be a member any more. A leader therefore keeps sending notices to the removed voters, and the
-//!   copy also takes a message for another directory of its node as the sign of a rival.
+//! - The real quorum may have removed the outdated node, or know it under a newer directory id, and so send it no Raft
+//!   messages. A leader therefore keeps sending notices to the removed voters. A sole voter also treats the sender of
+//!   any message that is addressed to its node id, but not to its directory id, as a rival.
 
 use std::time::Duration;
 
@@ -174,7 +175,8 @@ impl Member {
                 self.engine.finish_snapshot(member);
             }
         }
-        // Nothing else would reach a removed voter that is restored from when it was the only one.
+        // Notify the removed voters once per election timeout. If one of them is restored from a copy in which it was
+        // the only voter, it leads alone and contacts nobody. Only this notice can show it that it is outdated.
         if self.now >= self.next_notice_at {
             self.next_notice_at = self.now.after(self.duration_of(ELECTION_TICKS.into()));
             for &node_id in &voter_set.removed {
@@ -245,6 +247,7 @@ impl Member {
     /// Handles the response to a `StateRequest`, which was sent either to a rival or for the vote guard.
     fn on_voter_state(&mut self, from: ReplicaKey, state: &VoterState) -> Result<(), String> {
         self.engine.check_term(state.term)?;
+        // Ignore a response to a request from before this node restarted.
         if state.round != self.vote_guard.round() {
             return Ok(());
         }
