@@ -108,7 +108,8 @@ impl FetchCall<'_> {
         let spec = FetchSpec { offset, last_epoch: leader_epoch, max_bytes, from_follower: false };
         let query = PartitionQuery::new(self.topic_id, self.partition.partition, spec);
         let mut result = self.node.partitions().fetch(query, isolation_level, max_wait, self.deadline).await;
-        // A request to another node cannot hold an offset above `Offset::MAX`.
+        // A request to another node cannot hold an offset above `Offset::MAX`, so the error may name a different
+        // offset. Report the one that the caller asked for.
         if let Err(Error::OffsetOutOfRange { requested, .. }) = &mut result {
             *requested = offset;
         }
@@ -116,7 +117,8 @@ impl FetchCall<'_> {
         if fetched.next_offset() > offset {
             self.position.offset = fetched.next_offset();
             self.position.leader_epoch = fetched.leader_epoch();
-            // Without this, no call could get past an aborted transaction that takes longer than the timeout to skip.
+            // Progress extends the deadline. Otherwise no call could get past an aborted transaction that takes longer
+            // than the timeout to skip.
             self.deadline = self.deadline.max(self.node.env().api_deadline());
         }
         Ok(fetched)

@@ -190,13 +190,16 @@ pub(crate) async fn commit_offset_async(
     reply.wait_async().await.map_err(explain_commit_error)
 }
 
+/// Sends a commit to the coordinator. A node limits the commits that are in progress for one group, and the returned
+/// *slot* is the permit for this one. The caller must keep it until the reply has arrived.
 async fn begin_commit(
     node: &Node,
     group: &str,
     partition: TopicPartition,
     offset: CommittedOffset,
 ) -> Result<(PendingReply<()>, CommitSlot)> {
-    // The commits that hold the slots have earlier deadlines, so the wait ends in time.
+    // Waiting for a slot needs no timeout. The commits that hold the slots started earlier, so they end before this
+    // deadline.
     let deadline = node.env().api_deadline();
     let slot = node.groups().commit_slots.acquire(group).await;
     let topic_id = find_topic_id(node, &partition, offset.position(), deadline).await?;
@@ -253,7 +256,8 @@ impl PlannedReset {
     }
 }
 
-/// Waits until no cancelled call can still change the offsets of `group`.
+/// Waits until no cancelled call can still change the offsets of `group`. Dropping a future does not stop the request
+/// behind it, so that request could otherwise overwrite what the caller is about to store.
 pub(crate) fn wait_for_cancelled_calls(node: &Node, group: &str) -> Result<()> {
     Turn::take(node.scheduler(), Subject::Group(group.to_owned()))?.wait()
 }

@@ -69,6 +69,8 @@ pub(super) async fn find_topic_id(
     Ok(current_id)
 }
 
+/// Replaces the error for an unknown topic id, which means that the topic was deleted during the call, with one that
+/// has the topic's name.
 pub(super) fn name_deleted_topic(error: Error, name: String) -> Error {
     match error {
         Error::Other(OtherError::UnknownTopicId { .. }) => Error::UnknownTopic { name },

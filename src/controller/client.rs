@@ -39,7 +39,8 @@ pub(crate) enum ControllerMode {
 pub(crate) enum ConfirmationWait {
     /// This node has applied the controller's latest metadata.
     MetadataCurrent,
-    /// The followers have decided, or the deadline has passed. This node's metadata may be outdated.
+    /// The followers' fetches have confirmed the leadership, or it is known to be lost, or the deadline has passed.
+    /// This node's metadata may be outdated.
     FollowersOrDeadline,
 }
 

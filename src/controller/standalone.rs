@@ -6,6 +6,8 @@
 //! therefore be followed by reconciliation. Other modules can reach the controller only through
 //! [`AdminGuard::execute`], which does both. Within this file, `call` runs a command alone, and its callers are
 //! responsible for reconciling.
+//!
+//! Commands and reconciliation run under the *admin lock*, which serializes all changes to the log directory.
 
 use std::sync::Arc;
 
@@ -32,7 +34,8 @@ use crate::util::trace;
 /// The result of the last reconciliation.
 #[derive(Default)]
 struct Reconciled {
-    /// The image whose topics the local partitions match. It is empty after a failure, so that all are examined again.
+    /// The image whose topics the local partitions match. After a failure it is an empty image, so that the next
+    /// reconciliation examines all topics again.
     image: sync::Arc<MetadataImage>,
     /// Whether nothing has failed, and no deletion is pending.
     is_finished: bool,
@@ -101,7 +104,8 @@ impl StandaloneController {
         self.controller.lock().report_snapshot_error(&self.env);
     }
 
-    /// Reopens the metadata log if a shortage has poisoned it.
+    /// Reopens the metadata log if it was poisoned by a *shortage*: the process had run out of file descriptors or
+    /// memory. Unlike other I/O errors, a shortage casts no doubt on the disk.
     pub(crate) fn recover_from_shortage(&self) {
         let mut controller = self.controller.lock();
         if controller.partition().poison_cause().is_some_and(|cause| cause.is_shortage()) {
@@ -132,7 +136,8 @@ impl StandaloneController {
         let removals = self.log_manager.removals();
         loop {
             let mut guard = self.lock()?;
-            // A deletion that returned an error may still be committed. Any command finds it, and starts its removal.
+            // A deletion that returned an error may still be committed. Executing any command reveals such a deletion
+            // and starts to remove its files, so execute one that changes nothing.
             let (reply, _) = guard.execute(Command::CountPartitions { name: topic.to_owned() });
             reply?;
             if !removals.contains_topic(topic) {
@@ -152,7 +157,7 @@ impl StandaloneController {
         let image = self.metadata.image();
         let failures = self.lock()?.reconcile();
         for (topic, error) in failures {
-            // A failed deletion is retried later.
+            // If the metadata no longer has the topic, what failed was its deletion, which is retried later.
             let Some(metadata) = image.topic(&topic) else { continue };
             // Requests for an unavailable topic already fail.
             if self.log_manager.topics().check_available(&topic).is_err() {
@@ -162,7 +167,8 @@ impl StandaloneController {
                 return Err(error);
             }
             trace::warn!(self.env, topic = &topic, error = &error, "failed to create topic {topic}, will retry");
-            // The journal may have records of the topic, so it must not pass for deleted.
+            // A topic that is simply absent from the local topics looks deleted, but this one may have records in the
+            // journal. Make its requests fail with the disk's error until a later reconciliation opens it.
             self.log_manager.topics().mark_unavailable(&topic, metadata.id, error);
             // Until the topic's partitions are open, closing the log must not mark the shutdown as clean.
             self.log_manager.set_needs_recovery(true);
@@ -171,9 +177,16 @@ impl StandaloneController {
     }
 
     /// Returns whether the log can start without a topic that a full disk has kept from opening.
+    ///
+    /// It can if the topic's segments have never held a record, as after a creation that ran out of space. Such a topic
+    /// may still have records in the journal: a power loss can discard all that was written to the segments, and the
+    /// full disk then keeps the journal from restoring it.
+    ///
+    /// For an ordinary topic that does no harm, because its requests fail until it opens. An internal topic is
+    /// different. Its coordinator would start without any state, and report for example that a group has no committed
+    /// offsets.
     fn can_open_later(&self, topic: &str) -> Result<bool> {
         let log_dir = self.log_manager.log_dir();
-        // Without its topic, a coordinator would appear to have no state.
         if is_internal(topic) && log_dir.needs_journal(topic)? {
             return Ok(false);
         }
@@ -204,7 +217,12 @@ impl StandaloneController {
         Ok(())
     }
 
-    /// Starts another history, if this is the first start of a log that was restored from a backup.
+    /// On the first start after a restore from a backup, skips far ahead in the leader epochs and the producer ids.
+    ///
+    /// The original log may have kept running after the backup, and clients may remember the epochs and ids that it
+    /// used. Suppose that the backup ends at offset 100, and a consumer has read the original up to offset 150 in epoch
+    /// 3. If the restored log continued in epoch 3, it could grow past offset 150, and the consumer would not notice
+    /// that those are other records.
     fn finish_restore(&self) -> Result<()> {
         let image = self.metadata.image();
         let Some(highest_epoch) = image.backed_up_epoch() else { return Ok(()) };
@@ -255,7 +273,8 @@ impl StandaloneController {
         reply
     }
 
-    /// Waits for the removals in progress, or else evicts uploaded segments. Returns whether that freed any space.
+    /// Tries to free disk space, and returns whether it did. If the files of deleted topics are being removed, waits
+    /// for that. Otherwise removes local segments whose records are in the object store.
     fn free_space(&self, disk_full: &Error) -> bool {
         let has_removed_files = self.log_manager.removals().wait_for_all();
         if has_removed_files {
@@ -287,7 +306,8 @@ impl StandaloneController {
         failures
     }
 
-    /// Leaves the deletion pending while the files are being removed in the background.
+    /// Takes a topic's deletion as far as it can go now. The first call closes the topic, and starts to remove its
+    /// files in the background. The call that finds the removal finished records the deletion as complete.
     fn continue_deletion(&self, name: &str, id: TopicId, partitions: u32) -> Result<()> {
         self.log_manager.close_topic(name, id);
         let in_progress = self.log_manager.removals_in_progress(&self.metadata.image());

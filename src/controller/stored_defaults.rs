@@ -1,10 +1,16 @@
-//! Makes the topics of earlier releases store their defaults, so that those releases apply them too.
+//! Writes today's defaults into the configuration of topics that an earlier release has created.
 //!
-//! A log does that as soon as it opens, because a release that crashes early is the one that gets rolled back.
+//! Some defaults were different up to release `c2674e2a`. For example, `retention.ms` was seven days, and now there is
+//! no age limit. That release applies its own default to a topic that stores no value, so after a rollback it would
+//! delete records that this release keeps. A stored value means the same to both releases.
 //!
-//! An earlier release did not store a named value that equalled its default, such as an age of seven days. The log
-//! therefore remembers each topic's former configuration while it runs, and `Log::ensure_topic` can name such a value
-//! again.
+//! A log stores the defaults as soon as it opens, because a release that crashes early is the one that gets rolled
+//! back.
+//!
+//! The earlier release did not store a value that equalled its default, even if the application had set it. A topic
+//! whose retention was set to seven days therefore looks like one without a setting, and loses its age limit. To undo
+//! that, the log remembers each topic's former configuration while it runs. If the application passes the same value to
+//! `Log::ensure_topic`, the topic gets it back.
 
 use super::client::ControllerClient;
 use crate::clock::MonotonicTime;
@@ -19,7 +25,8 @@ use crate::util::trace;
 
 /// Returns the topics that do not store their defaults yet.
 pub(crate) fn outdated_topics(image: &MetadataImage) -> impl Iterator<Item = &TopicImage> {
-    // A read replica takes its settings from the bucket. An imported topic already stores that it has no limits.
+    // A read replica (a log that only reads another log's bucket) takes its settings from the bucket. An imported topic
+    // already stores that it has no limits.
     let is_read_replica = image.bucket().is_some_and(|identity| identity.access == BucketAccess::ReadReplica);
     image.topics().filter(move |topic| topic.config.has_unstored_defaults() && !topic.imported && !is_read_replica)
 }
@@ -77,8 +84,9 @@ impl FormerConfigs {
         }
     }
 
-    /// Returns the command that gives the topic `name` back the former defaults which `requested` names. Once there is
-    /// nothing to give back, or the application has changed the topic, this forgets the topic and returns `None`.
+    /// Returns the command that restores those former defaults of the topic `name` that `requested` sets explicitly. If
+    /// there is nothing left to restore, or the application has changed the topic since, forgets the topic and returns
+    /// `None`.
     pub(crate) fn next_update(
         &self,
         image: &MetadataImage,
