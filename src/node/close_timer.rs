@@ -3,6 +3,9 @@
 //! A fixed timeout would be either too short for a backlog or a failover, or too long for the last node of a cluster.
 //! The timer therefore restarts whenever the close makes progress, and is short only during an *outage*: while there is
 //! no active controller, or a topic that the close waits for lacks the replicas to commit records.
+//!
+//! In an outage, the timer expires after `shutdown_timeout` without progress. Otherwise it expires after `api_timeout`,
+//! or after `shutdown_timeout` if that is longer.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -18,8 +21,9 @@ use crate::util::sync::Mutex;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The time for which a close waits for its first progress in an outage that another close has just waited for. An
-/// application that closes ten clients in turn then does not wait for ten shutdown timeouts.
+/// If another close has just given up, the outage probably continues, and this close waits in it for only this long
+/// unless it makes progress. An application that closes ten clients in turn then does not wait for ten shutdown
+/// timeouts.
 const REPEATED_WAIT: Duration = Duration::from_secs(1);
 
 /// The timer that the steps of one close share. It runs only while a step waits for [`Self::expired`].
@@ -30,7 +34,8 @@ pub(crate) struct CloseTimer {
     deadline: Option<MonotonicTime>,
 }
 
-/// The time since the last progress. It is counted in checks, which excludes pauses of this process.
+/// The time since the last progress. Each check adds [`CHECK_INTERVAL`] instead of reading the clock, so a pause of
+/// this process does not count.
 #[derive(Clone, Copy, Default)]
 struct Waited {
     total: Duration,

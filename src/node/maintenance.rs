@@ -1,10 +1,13 @@
 //! Runs a node's periodic jobs. They update the local partitions to match the metadata, apply retention, refill the
-//! disk reserve (a file that sets space aside for recovering from a full disk), report metrics, save checkpoints,
-//! erase the journal and scrub.
+//! disk reserve (a file that sets space aside for recovering from a full disk), report metrics, save checkpoints, erase
+//! the journal's copies of records, and scrub (verify stored records).
 //!
-//! A process can end before retention is first due. Retention therefore *catches up* when a log closes after a short
-//! run, and early in the next run if the log was not closed. It never runs while the log opens, because the application
-//! cannot set its pins and change its retention until then. Compaction catches up at the same close.
+//! A process can end before retention is first due. Retention therefore *catches up*, which means that it runs outside
+//! its schedule. It does so when a log closes after a *short run* of less than [`SHORT_RUN`], and soon after opening if
+//! the previous process did not close the log. Compaction also catches up at the close of a short run.
+//!
+//! Retention never runs while the log opens. Until the open has returned, the application can neither change its
+//! retention settings nor set its pins, which protect records from deletion.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,13 +41,17 @@ const _: () = assert!(CHECKPOINT_INTERVAL.as_millis() < ERROR_LIFETIME.as_millis
 const METRICS_INTERVAL: Duration = Duration::from_secs(10);
 /// The time after opening at which retention catches up, if the log was not closed.
 const CATCH_UP_DELAY: Duration = Duration::from_millis(250);
-/// A longer run has had time to join its cluster and to apply retention, whatever the check interval is.
+/// A log that closes sooner than this after opening may not have applied retention yet. A longer run has had time to
+/// join its cluster and to apply retention, whatever the check interval is.
 const SHORT_RUN: Duration = Duration::from_secs(60);
 const _: () =
     assert!(SHORT_RUN.as_millis() > MAX_INITIAL_DELAY.as_millis(), "a run could end without applying retention");
-/// The time between attempts to store defaults. During a deploy, a node of an earlier release can still create topics.
+/// The time between the attempts of [`Maintenance::start_storing_defaults`]. One success is not enough, because during
+/// a deploy a node of an earlier release can still create topics.
 const DEFAULTS_INTERVAL: Duration = Duration::from_secs(5);
 const _: () = assert!(DEFAULTS_INTERVAL.as_millis() < ERROR_LIFETIME.as_millis(), "a lasting error would expire");
+/// How long one of those attempts waits for the controller.
+const DEFAULTS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs each periodic job at its own interval.
 pub(crate) struct Maintenance {
@@ -136,7 +143,8 @@ impl Maintenance {
         *self.catch_up_at.lock() = Some(self.env.clock().monotonic().after(CATCH_UP_DELAY));
     }
 
-    /// Returns the offsets for [`Self::finish_short_run`], or `None` unless the log is open and its run was short.
+    /// Prepares retention to catch up at the close, and returns the offsets for [`Self::finish_short_run`]. Returns
+    /// `None` if the run was not short, or if the log has already closed or failed.
     pub(crate) fn prepare_close(&self) -> Option<HeldGroupOffsets> {
         let is_short = self.env.clock().monotonic() < self.opened_at.after(SHORT_RUN);
         if !is_short || self.env.check_open().is_err() {
@@ -223,7 +231,8 @@ impl Maintenance {
         }
     }
 
-    /// Makes the topics of an earlier release store their defaults. In a cluster, this does not wait for it.
+    /// Writes today's defaults into the topics that an earlier release has created, so that a rollback to that release
+    /// does not change their settings. In a cluster, this does not wait for the controller.
     pub(crate) fn start_storing_defaults(&self) {
         let image = self.metadata.image();
         let mut next_attempt = self.next_defaults_attempt.lock();
@@ -231,7 +240,7 @@ impl Maintenance {
         if stored_defaults::outdated_topics(&image).next().is_none() || now < *next_attempt {
             return;
         }
-        let deadline = now.after(SHORT_RUN);
+        let deadline = now.after(DEFAULTS_TIMEOUT);
         *next_attempt = now.after(DEFAULTS_INTERVAL);
         drop(next_attempt);
         self.former_configs.remember(&image);
@@ -249,7 +258,8 @@ impl Maintenance {
         }
     }
 
-    /// Stores what the next run needs. A failure is only logged, because nothing is lost by it.
+    /// Stores the defaults of old topics, and the current time, against which the next run checks its clock. A failure
+    /// is only logged, because it loses no data.
     pub(crate) fn store_before_close(&self) {
         let image = self.metadata.image();
         let deadline = self.env.request_deadline();

@@ -18,7 +18,7 @@
 //! | [`LogManager`] | the log directory, checkpoints, the journal, flushes, writeback, the log cleaner and metrics |
 //! | `ReplicaManager` | in a cluster, the roles of the local replicas, fetch sessions and ISR changes |
 //! | [`ControllerClient`] | the controller and applying its metadata: `StandaloneController` or `ClusterMember` |
-//! | [`ReadService`] | offset lookups and statistics for the partitions that this node leads |
+//! | [`ReadService`] | fetches, offset lookups and statistics for the partitions that this node leads |
 //! | [`PartitionClient`] | the same requests for any partition, routed to its leader |
 //! | [`ProducerIdManager`] | the current block of producer ids |
 //! | [`GroupCoordinator`] | consumer groups and their offsets, on a `CoordinatorRuntime` |
@@ -40,24 +40,28 @@
 //! 1. The close lock, `Node::close_lock`.
 //! 2. The lock that serializes a producer's sends to one partition. In a standalone log, this is
 //!    `StandaloneSender::send_state`, and its holder may allocate a producer id or call the transaction coordinator. In
-//!    a cluster, it is the partition queue's `send_lock`, and executor tasks make those calls instead. Its holder may
-//!    then lock the partition's in-flight batches. The `send_lock` in `consumer/membership.rs`, which serializes a
-//!    group member's requests, is at the same level.
+//!    a cluster, it is `ClusterSender::send_lock`, and executor tasks make those calls instead. Its holder may then
+//!    lock the partition's in-flight batches. The `send_lock` in `consumer/membership.rs`, which serializes a group
+//!    member's requests, is at the same level.
 //! 3. The `available` ids of the [`ProducerIdManager`].
 //! 4. The admin lock, `StandaloneController::admin_lock`, which serializes changes to the log directory. In a cluster,
 //!    the `loader` lock in `cluster/membership/publisher.rs` takes its place, and is held while metadata is applied.
 //! 5. The `QuorumController`, the log cleaner, the flush queue, the metrics, or one transaction context (a shard of the
 //!    transaction coordinator). The list of open transactions that have not been checked since startup (`unchecked` in
-//!    `startup_check.rs`) is locked before a transaction context.
+//!    `transaction/standalone/startup_check.rs`) is locked before a transaction context.
 //! 6. One group context (a shard of the group coordinator). Both kinds of context are in
 //!    `CoordinatorRuntime::contexts`.
 //! 7. In a cluster, one replica's `ReplicaCore::write_gate`, which is held during a follower's writes and during
 //!    role changes.
 //! 8. That replica's role (`ReplicaCore::state`).
-//! 9. A decompression slot of the `LeaderAppender`, `SpaceReclaimer::pass_lock` or `SourceScrubber::running` in
-//!    `cluster/replica_manager/repairer.rs`, and then a partition's locks. No thread waits for `running`.
-//!    `RetentionManager::quota_lock` comes before `pass_lock`.
-//! 10. `DiskReserve::resize_lock`.
+//! 9. One of these:
+//!    - A permit to decompress a batch, from the `LeaderAppender`'s `DecompressionSlots`.
+//!    - `RetentionManager::quota_lock`, and then `SpaceReclaimer::pass_lock`.
+//!    - `Evictor::pass_lock`.
+//!    - `Scrubber::state`, or `SourceScrubber::running` in `cluster/replica_manager/repairer.rs`. No thread waits for
+//!      either of them.
+//! 10. A partition's locks, in the order that `partition/mod.rs` gives.
+//! 11. `DiskReserve::resize_lock`.
 //!
 //! The remaining locks are held only briefly, and never while acquiring one of these. The only exception to the order
 //! is at startup, before other threads exist: the transaction coordinator locks the available producer ids while it
@@ -332,7 +336,12 @@ impl Node {
         if let Some(peers) = self.peers() {
             peers.drain();
         }
-        // A background thread may be closing the log from within the work that retention would wait for.
+        // If the log was open for only a short time, retention and compaction may never have run, so they run during
+        // the close. Retention needs the committed offsets of the groups with holds, which are fetched now, while the
+        // coordinators still answer.
+        //
+        // A background thread skips all this. It may be closing the log from within the work that retention would wait
+        // for.
         let group_offsets = if self.scheduler.is_background_thread() { None } else { self.maintenance.prepare_close() };
         if !self.scheduler.is_background_thread() && self.env.check_open().is_ok() {
             self.maintenance.store_before_close();
@@ -343,7 +352,7 @@ impl Node {
             }
         };
         if let Some(member) = self.controller.cluster() {
-            // Only leaders apply retention.
+            // Only leaders apply retention, so it must run before this node gives up its leaderships.
             apply_retention();
             member.leave();
         }
@@ -352,7 +361,8 @@ impl Node {
             return close_result.clone();
         }
         self.scheduler.close();
-        // The producers of a standalone log have only now written their last batches.
+        // A standalone log applies retention here instead, because closing the scheduler has made its producers write
+        // their last batches.
         if self.controller.cluster().is_none() {
             apply_retention();
         }

@@ -1,4 +1,6 @@
 //! Applies retention to the open partitions, and deletes the oldest records of a log that exceeds its disk quota.
+//!
+//! One run over all partitions is called a *pass*.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -47,7 +49,8 @@ impl RetentionManager {
         }
     }
 
-    /// Returns the maintenance threads. A pass skips the partitions in which an earlier one is blocked.
+    /// Returns the maintenance threads. If a thread is blocked on the disk in one partition, another thread runs the
+    /// next pass, and skips that partition.
     pub(crate) const fn threads(&self) -> &ThreadGroup {
         &self.threads
     }
@@ -92,7 +95,8 @@ impl RetentionManager {
         let now = self.env.now();
         let topics = self.topics.snapshot();
         let pass = Pass { manager: self, topics: &topics, group_offsets, now };
-        // An application drops its pins when it exits, even if its next run needs the records.
+        // A pin protects records from deletion until the application drops it. An application that exits drops all its
+        // pins, even if its next run needs the records, so put the dropped pins back for this pass.
         let mut renewed_pins = Vec::new();
         for topic in topics.values() {
             for partition in topic.local_partitions() {
@@ -228,7 +232,8 @@ impl Pass<'_> {
     fn quota_candidates(&self, bytes: u64) -> Vec<QuotaCandidate<'_>> {
         let mut candidates = Vec::new();
         for topic in self.topics.values().filter(|topic| topic.config.partition.cleanup_policy.deletes()) {
-            // The records of a tiered topic leave the disk only by eviction, even before it has a tier id.
+            // A tiered topic's segments leave the disk only by eviction, after their records are uploaded. That holds
+            // from the moment that tiering is enabled, even if no upload can start yet.
             if topic.config.tiering.is_enabled {
                 continue;
             }

@@ -45,7 +45,8 @@ impl HoldingGroups for LocalHoldingGroups {
     fn take_offsets(&self, groups: &SortedSet<&String>, _now: MonotonicTime) -> HeldGroupOffsets {
         let mut fetched = Vec::new();
         for &group in groups {
-            // A skipped commit may have moved the group back, so an earlier one does not justify a deletion.
+            // A coordinator skips corrupt records when it loads. A skipped commit may have moved the group back to a
+            // lower offset, so the commits that remain do not justify a deletion. Such a group is left out.
             if let Ok(offsets) =
                 self.groups.fetch_offsets(group, None, /* require_stable */ false, MonotonicTime(u64::MAX))
                 && self.groups.local_coordinator().has_all_commits(group)
@@ -116,8 +117,10 @@ impl HeldGroupOffsets {
     /// Returns the part of the `deleted` segments that each group with a hold had not read.
     pub(super) fn losses(&self, topic: &Topic, partition: &Partition, deleted: &[DeletedSegment]) -> LossesByGroup {
         let mut losses = LossesByGroup::new();
+        // A segment that was deleted for the disk quota is not marked as unread, but may have unread records too.
         for segment in deleted.iter().filter(|segment| segment.is_unread() || segment.reason == DeletionReason::Quota) {
             for group in &topic.config.partition.retention.held_groups {
+                // A group counts as having read nothing if its offset is unknown, or is beyond the end of this log.
                 let committed = match self.committed_offset(group, topic, partition.name()) {
                     Some(committed) if committed <= partition.high_watermark() => committed,
                     _ => Offset::ZERO,

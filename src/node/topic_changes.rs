@@ -75,7 +75,8 @@ impl Admin<'_> {
             return Err(deletion_error.unwrap_or(conflict));
         }
         // Check the disk space first, because a committed partition count cannot be reduced. If the topic has records
-        // and its new partitions cannot be created, the log would fail to open.
+        // and its new partitions cannot be created, the log would fail to open. A count above the maximum needs no
+        // check, because the controller rejects it.
         let grows_existing_topic = matches!(command, Command::AddPartitions { .. });
         if grows_existing_topic && total <= MAX_PARTITIONS {
             self.log_dir.check_space_for_partitions(total - current_count)?;

@@ -33,7 +33,8 @@ pub(crate) trait Prefetcher: Send + Sync {
     /// Starts the requests that `assignment` needs and cancels the others. Call [`Self::receive`] before waiting.
     fn send(&mut self, assignment: &dyn Assignment);
 
-    /// Fetches only for some partitions, or again for all. The buffered results of the others then delay no request.
+    /// Fetches only for `partitions`, or for all partitions again if it is `None`. The buffered results of the excluded
+    /// partitions do not delay any request.
     fn restrict_to(&mut self, partitions: Option<SortedSet<PartitionId>>);
 
     /// Returns when an idle poll must check its partitions even if nothing wakes it. Never later than `deadline`.

@@ -45,7 +45,8 @@ impl StandaloneLeader {
         let preconditions = AppendPreconditions { condition: Some(condition), ..AppendPreconditions::default() };
         match self.0.seal_and_append(batch, AppendOrigin::VerifiedClient, preconditions) {
             Err(Error::LogEndOffsetMismatch { expected, actual }) => {
-                // Commit the records that are in the way, so that the application can read them.
+                // The log has records that the appender did not expect. Make them durable, and thus visible, so that
+                // the application can read them when it handles the conflict.
                 self.0.flusher().wait_durable(self.0.log_end_ticket())?;
                 Err(Error::AppendConflict { partition: self.0.name().clone(), expected, log_end_offset: actual })
             }
@@ -93,7 +94,8 @@ impl StandaloneLeader {
 
     /// Returns the current leader epoch, unless the append may have been lost.
     pub(crate) fn epoch_if_kept(&self, ticket: AppendTicket) -> Option<LeaderEpoch> {
-        // Read the epoch first, so that a loss after the check starts a later one.
+        // Read the epoch before the check. If the append is lost after the check, the partition then starts a later
+        // epoch than the one that is returned.
         let epoch = self.0.leader_epoch();
         let was_reset = ticket.is_independent_of(self.0.log_end_ticket());
         let is_kept = !was_reset || self.0.flusher().was_recovered(ticket);

@@ -90,8 +90,9 @@ pub(crate) enum OffsetSpec {
 /// What the result of an offset lookup depends on.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LookupSource {
-    /// An offset that is valid even on a leader that has been replaced.
+    /// The log start offset or the progress of uploads. These are valid even on a leader that has been replaced.
     Start,
+    /// The high watermark or the last stable offset.
     End,
     /// The records, up to the end of the log.
     Records,
@@ -307,8 +308,9 @@ impl ReadService {
         }
         let read_at = self.executor.now();
         let is_confirmed = |leader: &Arc<Replica>| {
-            // The clock only orders this node's own events, and equal readings prove no order. A leader that no other
-            // replica can replace is confirmed for any time.
+            // A leader that no other replica can replace returns the time that is passed in, so passing the maximum
+            // confirms it at once. Any other confirmation must be strictly later than the read, because two equal clock
+            // readings do not show which event came first.
             let confirmed_at = leader.leadership_confirmed_at(MonotonicTime(u64::MAX));
             confirmed_at.is_some_and(|confirmed_at| confirmed_at > read_at)
         };

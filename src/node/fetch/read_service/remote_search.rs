@@ -10,8 +10,9 @@ use crate::types::Offset;
 pub(crate) type RemoteSearch = BoxFuture<'static, Result<Option<OffsetAndTimestamp>>>;
 
 impl ReadService {
-    /// Replaces each result of a local lookup for which a search finds a remote record. `start_search` returns
-    /// `None` if a query needs none. The searches run concurrently, and occupy no thread while they wait.
+    /// Searches the object store for each query whose local lookup has succeeded. If a search finds a record, that
+    /// record replaces the local result. `start_search` returns `None` if a query needs no search. The searches run
+    /// concurrently, and occupy no thread while they wait.
     pub(crate) async fn search_remote<T: Copy + Sync, R: Send>(
         &self,
         queries: &[PartitionQuery<T>],

@@ -34,7 +34,7 @@ pub(crate) struct LeaderStats {
     pub(crate) leader_epoch: Option<LeaderEpoch>,
     pub(crate) compaction_error: Option<Error>,
     pub(crate) upload_error: Option<Error>,
-    /// Whether the leader has yet to compare its log with its manifest.
+    /// Whether the leader has yet to compare its log with the partition's manifest, which lists the uploaded objects.
     pub(crate) awaits_manifest: bool,
     /// The records that retention recently deleted although a group in `hold_for_groups` had not consumed them.
     pub(crate) losses: Vec<RecentLoss>,
