@@ -172,7 +172,8 @@ pub(crate) struct FileList {
     pub(crate) created: Timestamp,
     pub(crate) files: Vec<BackupFile>,
     pub(crate) metadata_version: u64,
-    /// Identifies the log's history, because each restore chooses another epoch. `None` if it was never restored.
+    /// The leader epoch with which the log continued after its last restore, or `None` if it was never restored. Each
+    /// restore chooses a different epoch, so this tells apart two logs that were restored from the same backup.
     pub(crate) restore_epoch: Option<LeaderEpoch>,
     pub(crate) partitions: Vec<PartitionEnd>,
 }
@@ -203,7 +204,8 @@ impl FileList {
         for _ in 0..file_count {
             files.push(BackupFile::decode(&mut reader)?);
         }
-        // Up to commit dd756976, the list ended here. An update has no history to compare such a backup with.
+        // In releases up to `dd756976`, the list ended here. Such a backup does not say which metadata version and
+        // offsets it had reached, so the next update cannot compare them with the log's.
         if reader.remaining().is_empty() {
             return Ok(Self {
                 cluster_id,
@@ -286,7 +288,7 @@ impl BackupDir {
         Ok((dir, previous))
     }
 
-    /// Keeps the users who cannot read `source`, whose files are about to be copied, from the backup's files.
+    /// Restricts access to the backup, so that a user who cannot read `source` cannot read the copies of its files.
     pub(crate) fn restrict_access(&self, source: &Path) -> Result<()> {
         restrict_access(&*self.storage, &self.root, source)
     }
@@ -320,6 +322,7 @@ impl BackupDir {
         let content = new.encode();
         check_readable_size(&pending, &content, MAX_LIST_BYTES)?;
         let mut names = DirectoryNames::read(&*self.storage, &self.root)?;
+        // On a file system that ignores case, fail before the commit point if two directory names differ only in case.
         for name in &new.partition_directories() {
             names.insert(name)?;
         }
@@ -413,7 +416,10 @@ impl BackupDir {
     }
 
     /// Renames each staged file into place, or appends it to the segment that it extends. Returns the directories of
-    /// those files. An earlier attempt to extend a linked segment may have replaced it, and failed to sync that change.
+    /// those files, which the caller must sync.
+    ///
+    /// An append normally changes no directory entry. But a segment that has hard links is replaced with a copy before
+    /// it is extended, and an earlier attempt may have failed to sync that replacement.
     fn move_staged_files<'a>(&self, new: &'a FileList) -> Result<SortedSet<&'a str>> {
         let storage = &*self.storage;
         let mut changed_directories = SortedSet::new();
@@ -466,7 +472,8 @@ impl BackupDir {
             }
             let inserted = names.insert(name);
             if inserted.is_err() {
-                // The old directory is gone, and its path leads to a new one whose name differs in case.
+                // The file system ignores case, and a directory such as `Orders-0` has replaced `orders-0`. The old
+                // path now leads to the new directory, whose files must stay.
                 continue;
             }
             let directory = self.root.join(name);
@@ -522,7 +529,7 @@ pub(crate) fn restore(storage: &Arc<dyn Storage>, root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Rejects a backup whose files are not all in place, or lead elsewhere.
+/// Rejects a backup whose files are not all in place, or that contains a symbolic link or a special file.
 pub(crate) fn check_readable(storage: &dyn Storage, root: &Path, entries: &[DirEntry]) -> Result<()> {
     if is_backup(entries) {
         check_no_links(storage, root)?;

@@ -14,6 +14,8 @@ pub(crate) struct BaseComponents {
     pub(crate) scheduler: Arc<Scheduler>,
     pub(crate) metadata: Arc<MetadataCache>,
     pub(crate) log_manager: Arc<LogManager>,
+    /// The content of `meta.properties`, or `None` if the directory had no usable one.
     pub(crate) meta: Option<MetaProperties>,
+    /// Whether the previous shutdown was clean.
     pub(crate) was_clean: bool,
 }

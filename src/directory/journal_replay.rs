@@ -21,7 +21,9 @@ use crate::util::trace;
 /// With a `scheduler`, the partitions are restored in parallel.
 ///
 /// After an error the journal is kept, and each partition that still has a stamp repeats the replay when it is opened.
-/// It is an error if the directory of an `expected` partition is lost, because it may return with a stamp.
+///
+/// It is an error if the directory of an `expected` partition is missing or empty. The directory may be on a disk that
+/// is not mounted yet, and may have a stamp. Removing the journal would then destroy the only copy of its last records.
 pub(crate) fn replay_journal(
     log_dir: &LogDir,
     expected: &[TopicPartition],
@@ -96,8 +98,11 @@ fn for_each<T: Sync>(
     Ok(())
 }
 
-/// Records a failure as a failed sync. If it was an fsync that failed, bytes that are not in the journal may be lost
-/// too, and repeating the replay cannot restore those.
+/// Creates the file that tells a partition's next recovery that a sync has failed.
+///
+/// The callers cannot tell which step has failed, so they assume that it was an fsync. In that case, bytes that are not
+/// in the journal may be lost too, and repeating the replay cannot restore those. The exception is a *shortage* of file
+/// descriptors or memory, which casts no doubt on the disk.
 fn mark_failed_sync(storage: &dyn Storage, partition: &Path) {
     // The file may exist already, and the caller reports the failure in any case.
     let _ = storage.create(&partition.join(SYNC_FAILED_FILE), 0);

@@ -55,7 +55,8 @@ pub(crate) struct LogCleaner {
     in_progress: Mutex<Option<PartitionId>>,
     /// Has a lock of its own, so that `Log::next_tick` does not wait for a step.
     next_run: Mutex<NextRun>,
-    /// A backoff that starts before this time ends at it. See [`RECHECK_DELAY`].
+    /// [`RECHECK_DELAY`] after the last roll of an internal topic. A backoff that starts before this time ends no
+    /// later.
     recheck_at: Mutex<MonotonicTime>,
     /// The bytes that the coordinators have appended since the cleaner last looked for work.
     internal_bytes: AtomicU64,
@@ -101,7 +102,9 @@ impl LogCleaner {
         self.internal_bytes.load(Ordering::Relaxed) >= max_internal_bytes
     }
 
-    /// Rolls each partition of an internal topic that has enough new records for a compaction to halve it.
+    /// Rolls each partition of an internal topic whose active segment is worth compacting. The segment must have
+    /// reached [`internal_roll_bytes`], and be larger than the compacted part, so that a compaction can halve the
+    /// partition.
     fn roll_internal_partitions(&self, topics: &Topics, now: ClockReading) {
         let min_bytes = internal_roll_bytes(topics);
         let internal_topics = topics.values().filter(|topic| is_internal(&topic.name));
@@ -135,7 +138,8 @@ impl LogCleaner {
         Ok(report)
     }
 
-    /// Compacts the partitions of `topics` that need it, for as long as a close may. The cleaner's thread has stopped.
+    /// Compacts the partitions of `topics` that need it while the log closes, until the time for that is used up. The
+    /// cleaner's thread has already stopped.
     pub(crate) fn catch_up(&self, topics: &Topics) {
         let budget = CloseBudget::start(&**self.env.clock());
         let now = self.env.now();
@@ -148,7 +152,8 @@ impl LogCleaner {
             if !budget.allows_new_work() {
                 break;
             }
-            // An application drops its pins when it exits, even if its next run needs the records.
+            // A pin protects records until the application drops it. An application that exits drops all its pins, even
+            // if its next run needs the records, so put the dropped pins back for this compaction.
             let _pin = partition.retention().pins.renew_released();
             if partition.cleaner().dirty_ratio(now).is_none() {
                 continue;
@@ -159,7 +164,10 @@ impl LogCleaner {
         }
     }
 
-    /// A node of a cluster opens its partitions after the cleaner has started, so its backoff grows with its uptime.
+    /// Returns how long to wait after finding no work.
+    ///
+    /// A node of a cluster opens its partitions after the cleaner has started, so the first searches find nothing. Its
+    /// backoff therefore equals its uptime, until that reaches the configured backoff.
     fn backoff(&self, now: MonotonicTime) -> Duration {
         let recheck_at = *self.recheck_at.lock();
         if now < recheck_at {
@@ -259,8 +267,10 @@ impl fmt::Debug for LogCleaner {
     }
 }
 
-/// Returns the size from which the active segment of an internal topic is rolled. It grows with the log, because each
-/// compaction follows a search of all partitions, and makes a running backup repeat its last passes over them.
+/// Returns the size from which the active segment of an internal topic is rolled.
+///
+/// The size grows with the number of partitions, because so does the cost of each compaction. The cleaner searches all
+/// partitions before it compacts, and a running backup has to go over them again afterwards.
 fn internal_roll_bytes(topics: &Topics) -> u64 {
     let count = topics.values().flat_map(|topic| topic.local_partitions()).count();
     MIN_INTERNAL_ROLL_BYTES.max(count as u64 * INTERNAL_ROLL_BYTES_PER_PARTITION)

@@ -256,13 +256,15 @@ impl LogDir {
         list(&*self.storage, &self.directory)
     }
 
-    /// Like [`Self::list`], but may omit the entries that are not among `names`.
+    /// Returns at least those entries whose names are in `names`. If there are few names, looks up each one instead of
+    /// listing the whole directory.
     pub(crate) fn list_at_least(&self, names: &SortedSet<String>) -> Result<Vec<DirEntry>> {
         if names.len() > MAX_LOOKUPS {
             return self.list();
         }
         let mut entries = Vec::new();
         for name in names.iter().filter(|name| !self.is_free(name)) {
+            // The entry exists, but is not a readable directory. Only a listing tells what it is.
             if self.storage.list(&self.path(name)).is_err() {
                 return self.list();
             }
@@ -288,7 +290,8 @@ impl LogDir {
         names
     }
 
-    /// Returns `true` if the journal may have records of `topic` that have not been replayed.
+    /// Returns `true` if the journal may have records of `topic` that have not been replayed. A partition shows that
+    /// with a *stamp*, an empty file in its directory.
     pub(crate) fn needs_journal(&self, topic: &str) -> Result<bool> {
         for name in self.list_partitions()?.iter().filter(|name| name.topic == topic) {
             let directory = self.path(&name.to_string());
@@ -300,7 +303,8 @@ impl LogDir {
         Ok(false)
     }
 
-    /// Returns `true` if no segment of `topic` has ever held a record. The journal may still have some.
+    /// Returns `true` if no partition of `topic` has any segment other than an empty one at offset 0. The journal may
+    /// still have records of the topic, if a power loss has discarded them from the segments.
     pub(crate) fn is_unwritten(&self, topic: &str) -> Result<bool> {
         let first_segment = SegmentFileName::log(Offset::ZERO).to_string();
         let is_written =
@@ -364,7 +368,8 @@ impl LogDir {
             let path = self.path(&entry.name);
             let is_in_use = entry.is_directory && self.is_in_use(&name)?;
             if name.topic != topic {
-                // If the directory belongs to an existing topic, the controller rejects the new name.
+                // The two topic names differ only in case. If the directory belongs to an existing topic, the
+                // controller rejects the new name. Otherwise, `insert` fails if the file system ignores case.
                 if !is_in_use {
                     let wanted = TopicPartition { topic: topic.to_owned(), partition: name.partition };
                     DirectoryNames::read(&*self.storage, &self.directory)?.insert(&wanted.to_string())?;
@@ -453,8 +458,8 @@ impl LogDir {
         }
     }
 
-    /// Like [`Self::remove_partition`], but returns early once `should_pause` does. Deletes `partition.metadata` last,
-    /// so that a crash cannot leave records whose topic is unknown.
+    /// Like [`Self::remove_partition`], but stops as soon as `should_pause` returns `true`. Deletes
+    /// `partition.metadata` last, so that a crash cannot leave records whose topic is unknown.
     pub(crate) fn remove_obsolete_partition(
         &self,
         name: &TopicPartition,
@@ -501,7 +506,7 @@ impl LogDir {
         Ok(names)
     }
 
-    /// Deletes one of the directories of [`Self::renamed_among`]. Returns early once `should_pause` does.
+    /// Deletes one of the directories of [`Self::renamed_among`]. Stops as soon as `should_pause` returns `true`.
     pub(crate) fn remove_renamed(&self, name: &str, should_pause: &dyn Fn() -> bool) -> Result<()> {
         let directory = self.path(name);
         let entries = list_if_exists(&*self.storage, &directory)?;
@@ -614,6 +619,8 @@ impl LogDir {
             // The topic name is shortened so that the whole name fits in 255 bytes.
             let target = parent.join(format!("{:.200}-{}.{id:032x}{suffix}", name.topic, name.partition));
             let entries = list_or_create(storage, &target)?;
+            // A directory with `partition.metadata` holds the result of an earlier move, so try another name. One
+            // without it is new, or was left by an interrupted move that this call continues.
             let is_taken = entries.iter().any(is_topic_id_file);
             if !is_taken {
                 break target;

@@ -49,7 +49,8 @@ pub(crate) type TopicErrors = SortedMap<String, Error>;
 /// Owns the log directory and the partitions in it, like Kafka's `LogManager`.
 ///
 /// After startup, callers must hold the admin lock (see `ControllerClient::exclusively`) to call a method that changes
-/// the directory. Only the opening and removal of one partition, which were started under it, continue without it.
+/// the directory. The exceptions are the opening and the removal of single partitions, which start under that lock and
+/// can continue in the background without it.
 pub(crate) struct LogManager {
     env: Arc<Environment>,
     scheduler: Arc<Scheduler>,
@@ -230,6 +231,7 @@ impl LogManager {
         for topic in image.into_iter().flat_map(MetadataImage::topics) {
             expected.extend((0..topic.config.partitions).map(|index| TopicPartition::from((&*topic.name, index))));
         }
+        // A partition without a checkpoint entry may never have been created, so its directory need not exist.
         expected.retain(|name| self.checkpoints.contains(name));
         let reserve = Some(&*self.reserve);
         match replay_journal(&self.log_dir, &expected, reserve, Some(&self.scheduler)) {
@@ -241,7 +243,8 @@ impl LogManager {
         }
     }
 
-    /// Fails if a shortage has prevented the replay, which would leave the journal disabled long after it has ended.
+    /// Fails if the replay has failed because the process ran out of file descriptors or memory. The log should then
+    /// not open, because the journal would stay disabled for the whole run, long after that shortage has ended.
     pub(crate) fn check_journal_replay(&self) -> Result<()> {
         match self.replay_error.get() {
             Some(error) if error.is_shortage() => Err(error.clone()),
@@ -277,9 +280,10 @@ impl LogManager {
         for partition in self.all_partitions(&topics) {
             partition.maintenance().stage_checkpoints()?;
         }
-        if !self.all_partitions(&topics).into_iter().any(|partition| partition.dir().checkpoints.has_unmanaged_files())
-        {
-            // Maintenance saves the checkpoints once there is space.
+        let has_files_to_delete =
+            self.all_partitions(&topics).into_iter().any(|partition| partition.dir().checkpoints.has_unmanaged_files());
+        if !has_files_to_delete {
+            // Nothing depends on this save, so on a full disk it is left to the maintenance.
             skip_if_disk_full(self.checkpoints.save())?;
             return Ok(());
         }
@@ -290,7 +294,8 @@ impl LogManager {
         Ok(())
     }
 
-    /// Saves the checkpoints. If that fails, the partitions' inventories stand in for their recovery points.
+    /// Saves the checkpoints. If that fails, syncs each partition's inventory file instead. That file also records how
+    /// far the partition is synced, which recovery needs to tell damage from an incomplete last write.
     pub(crate) fn save_checkpoints(&self) -> Result<()> {
         let Err(error) = self.checkpoints.save() else { return Ok(()) };
         for partition in self.all_partitions(&self.topics.snapshot()) {
@@ -324,12 +329,14 @@ impl LogManager {
     }
 
     /// Opens and reconfigures partitions to match `image`. Skips the topics in `failures`, and adds those that fail or
-    /// are unreachable. `applied` is an earlier image that had no failures. The topics that it shares are not examined.
+    /// are unreachable. `applied` is an earlier image that had no failures. Topics that have not changed since then are
+    /// not examined.
     ///
     /// The caller must have closed the deleted topics.
     pub(crate) fn apply_image(&self, image: &MetadataImage, applied: &MetadataImage, failures: &mut TopicErrors) {
         let changed = image.topic_changes_since(applied).inserted;
         for topic in &changed {
+            // A topic that a full disk has made unavailable gets another attempt. An unreachable one does not.
             if let Err(error) = self.topics.check_available(&topic.name)
                 && !error.is_disk_full()
             {
@@ -365,6 +372,7 @@ impl LogManager {
         }
     }
 
+    /// Queues directories for removal, and starts to work through the queue unless that is already happening.
     fn start_removals(self: &Arc<Self>, removals: Vec<(String, Removal)>) {
         let needs_thread = self.removals.add(removals);
         if !needs_thread {
@@ -377,7 +385,8 @@ impl LogManager {
         } else if has_threads {
             let spawned = self.scheduler.spawn("taffrail-remove", move |_| manager.run_removals());
             if spawned.is_err() {
-                // The caller finds the directories again.
+                // Nothing would drain the queue. The metadata still shows that the directories are obsolete, so a later
+                // attempt finds them again.
                 self.removals.clear();
             }
         } else {
@@ -442,9 +451,13 @@ impl LogManager {
         self.checkpoints.save()
     }
 
-    /// Starts to remove the partition directories among `entries` that are neither open nor `busy`, and satisfy
-    /// `is_stray`. Adds their names to `removals`. A directory that was copied in from another log is moved to a
-    /// `*-stray` directory instead. Makes the earlier removals durable, and continues after an error.
+    /// Starts to remove the strays among `entries`: the partition directories that satisfy `is_stray`, and the
+    /// `*-delete` directories of earlier removals. Adds their names to `removals`. Skips the partitions that are open,
+    /// and the directories whose names are in `busy`. A directory that was copied in from another log is set aside
+    /// instead.
+    ///
+    /// Also syncs the log directory, which makes the removals that have already finished durable. After an error,
+    /// continues with the other directories, and returns the first error.
     ///
     /// A corrupt topic id is first corrected from `image`, so that it is not mistaken for that of another topic.
     pub(crate) fn remove_strays(
@@ -506,8 +519,9 @@ impl LogManager {
         result
     }
 
-    /// Sets aside all directories but those of the partitions in `image` that satisfy `is_kept`. No partition may be
-    /// open. Directories without a topic id are left to [`Self::remove_strays`], which never deletes their records.
+    /// Sets aside every partition directory, unless `image` lists the partition and `is_kept` accepts it. No partition
+    /// may be open. Directories without a topic id are left to [`Self::remove_strays`], which never deletes their
+    /// records.
     pub(crate) fn set_aside_unless(
         &self,
         image: &MetadataImage,
@@ -519,7 +533,8 @@ impl LogManager {
             match self.read_corrected_topic_id(image, &name) {
                 Ok(Some(id)) if !is_kept_as(id) => unassigned.push((name, id)),
                 Ok(_) => {}
-                // Opening the replica reports the error, without holding up the others.
+                // The topic id is unreadable, but the name is that of a replica to keep. Opening that replica reports
+                // the error later, without holding up the others.
                 Err(_) if image.topic(&name.topic).is_some_and(|topic| is_kept_as(topic.id)) => {}
                 Err(error) => return Err(error),
             }
@@ -610,6 +625,7 @@ impl LogManager {
     /// and another node leads the partition, the directory is set aside, and the records are fetched from the leader
     /// again. Otherwise the directory is kept as the replica, because it may be the last copy.
     fn adopt_or_set_aside(&self, image: &MetadataImage, name: &TopicPartition, topic: &TopicImage) -> Result<()> {
+        // Nothing can be left over if no topic has been deleted.
         let may_be_left_over = self.was_replica(name)? && !image.recently_deleted().is_empty();
         let leader = image.partition(topic.id, name.partition).and_then(|partition| partition.state.leader);
         let has_other_leader = leader.is_some_and(|leader| leader != self.env.node_id());
@@ -891,8 +907,11 @@ impl LogManager {
     }
 }
 
-/// Keeps a partition of a restored log from using the leader epochs of the history that was lost. That includes a new
-/// partition, which the lost history may have added too.
+/// Raises a partition's leader epoch to `epoch`, the first one of a log that was restored from a backup.
+///
+/// The original log may have used the lower epochs for other records after the backup, and a consumer notices the
+/// difference only if the epochs differ. This applies to a new partition too, because the original may have added it as
+/// well.
 fn skip_epochs_below(partition: Partition, epoch: LeaderEpoch) -> Result<Partition> {
     if partition.leader_epoch() < epoch {
         partition.begin_leader_epoch(epoch)?;

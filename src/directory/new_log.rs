@@ -1,6 +1,7 @@
 //! Writes the directory of a new standalone log without running it, for an import or a restore.
 //!
-//! A marker file keeps the directory from being opened until it is complete. A repeated attempt starts over.
+//! A marker file keeps the directory from being opened until it is complete. A repeated attempt starts over. If a
+//! restore rejects its source after it has begun to write, [`TargetListing`] removes what the restore has added.
 
 use std::path::Path;
 use std::sync::Arc;

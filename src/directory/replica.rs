@@ -95,8 +95,8 @@ impl Replica {
         role.check_readable_follower(expected)
     }
 
-    /// Fails unless this replica is the leader and its ISR is large enough to commit records. A leader that is cut
-    /// from its peers fails too.
+    /// Fails unless this replica is the leader and its ISR is large enough to commit records. Also fails if the leader
+    /// is so cut off from its peers that one of them may have replaced it.
     #[inline]
     pub(crate) fn check_min_isr(&self) -> Result<()> {
         let Some(role) = self.role() else { return Ok(()) };

@@ -1,12 +1,16 @@
 //! Verifies the records of all local partitions in the background, at a bounded rate.
 //!
-//! A *pass* visits the partitions in the order of their names. The maintenance thread continues it once per second.
-//! Its progress is kept in `scrub.taffrail`, which is only a hint: without that file, a new pass starts.
+//! A *pass* visits all partitions, in the order of their names. The maintenance thread continues the pass in one *run*
+//! per second, and a run verifies a part of one segment in each *step*. The progress is kept in `scrub.taffrail`, which
+//! is only a hint: without that file, a new pass starts.
 //!
-//! In version 1 of that file, the first byte is 1 if scrubbing has found errors that another pass must report again. If
-//! the second byte is 0, the time at which the last pass ended (8) follows. Otherwise a pass is running, and its place
-//! follows: the topic as a string, the partition (4), the last offset (8) and the position (8) of the next batch, and
-//! the offset at which to stop (8).
+//! Version 1 of that file has these fields, with their sizes in bytes:
+//!
+//! - A flag (1): whether scrubbing has found errors that another pass must report again.
+//! - A flag (1): whether a pass is running.
+//! - If no pass is running, the time at which the last one ended (8).
+//! - Otherwise the topic (a string), the partition (4), the last offset (8) and the byte position (8) of the next
+//!   batch, and the offset at which to stop (8).
 
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -70,7 +74,8 @@ struct State {
     progress: Progress,
     /// Set if the previous process had errors. They are not stored, so another whole pass must find them again.
     must_repeat: bool,
-    /// The bytes that count against the current run. A large batch can use up several runs.
+    /// The bytes that count against the current run. Each run subtracts one second's worth. At 4 MiB per second, a
+    /// batch of 12 MiB thus uses up its own run and the next two.
     spent_bytes: u64,
     failed_attempts: u32,
     /// Each error stays listed until its segment is removed or scrubbed again.
@@ -110,6 +115,7 @@ impl Scrubber {
         let interval = self.options.interval?;
         let state = &mut *self.state.try_lock()?;
         state.runs += 1;
+        // If the interval is shorter than the startup delay, the first pass starts after one interval instead.
         let first_run = interval.as_secs().clamp(1, STARTUP_RUNS);
         if state.runs < first_run {
             return None;
@@ -194,6 +200,7 @@ impl Scrubber {
             *cursor = next;
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
             metrics::SCRUBBED_BYTES.increment(&[], bytes);
+            // Position 0 means that the step has finished its segment. This result replaces any earlier error.
             if cursor.next.position == 0 {
                 state.errors.retain(|(listed, ..)| !ptr::eq(listed.as_ptr(), Arc::as_ptr(&segment)));
             }
@@ -227,7 +234,7 @@ impl Scrubber {
 impl State {
     fn is_due(&self, now: Timestamp, interval: Duration) -> bool {
         let Progress::FinishedAt(finished_at) = self.progress else { return true };
-        // The clock may have been set back.
+        // Use the absolute difference, so that a clock that was set far back does not postpone the next pass.
         let elapsed = Duration::from_millis(now.0.abs_diff(finished_at.0));
         self.must_repeat || elapsed >= interval
     }

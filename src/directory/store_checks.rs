@@ -1,5 +1,5 @@
-//! Keeps a node without an object store from using tiered topics, whose older records it could not read. Also
-//! keeps the application from changing the topics of a read replica.
+//! Keeps a node without an object store from using tiered topics, whose older records it could not read. Also keeps the
+//! application from changing the topics of a *read replica*, a log that only reads another log's bucket.
 
 use std::path::Path;
 
@@ -31,7 +31,8 @@ impl LogManager {
     }
 }
 
-/// Fails if a node without an object store has a tiered replica. Its metadata is not available yet when it opens.
+/// Fails if the directory has a tiered replica. A node without an object store calls this when it opens. It has no
+/// metadata at that point, so this looks at the partitions' files.
 pub(crate) fn check_no_tiered_replica(log_dir: &LogDir) -> Result<()> {
     // An unreadable directory must not stop the whole node. It is reported when the replicas are opened.
     for name in log_dir.list_partitions().unwrap_or_default() {

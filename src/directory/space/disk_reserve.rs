@@ -153,6 +153,7 @@ impl DiskReserve {
         };
         // Shrinking a file that has other links would free no space.
         file.unshare()?;
+        // A sparse file has the right length without occupying the space, so allocate it again from the start.
         if let Some(storage) = self.storage.as_file_storage()
             && storage.is_sparse(&self.path())?
         {
@@ -382,6 +383,7 @@ struct ReservingFile {
 impl ReservingFile {
     #[inline(never)]
     fn write_with_reserve(&self, priority: Priority, position: u64, slices: &[IoSlice<'_>]) -> io::Result<()> {
+        // The reserve is too small for this priority. Refill it first if the write makes the file longer.
         if !self.reserve.allows_growth(priority) {
             let end = slices.iter().fold(position, |end, slice| end.saturating_add(slice.len() as u64));
             if end > self.inner.len()? {

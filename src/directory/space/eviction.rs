@@ -35,8 +35,9 @@ pub(crate) struct Evictor {
     evictions: AtomicU64,
     /// Held during a pass, so that only one runs at a time.
     pass_lock: Mutex<()>,
-    /// The segment that a pass could not evict because of an outage. Until a background task has evicted it, the store
-    /// is taken to be still unavailable, so that not every rejected write waits for a store that hangs.
+    /// The partition and first offset of the segment that a pass could not evict because the store was unavailable.
+    /// While that segment is still the first to evict, later passes assume that the outage continues, and leave the
+    /// eviction to a background task. Otherwise each write that does not fit would wait for a store that hangs.
     stalled_segment: Mutex<Option<(TopicPartition, Offset)>>,
 }
 
@@ -156,6 +157,7 @@ impl Evictor {
         let topics = self.topics.snapshot();
         let plan = self.plan(&topics, bytes, now);
         let first_segment = plan.first_segment();
+        // An earlier pass found an outage, and the background task has not evicted this segment since.
         if first_segment.is_some() && *self.stalled_segment.lock() == first_segment {
             plan.request_all();
             return false;

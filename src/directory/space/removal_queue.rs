@@ -1,14 +1,14 @@
 //! The directories of deleted topics and removed replicas that a background thread has yet to remove.
 //!
-//! That thread does not hold the admin lock, so nothing else may use a queued directory. It removes the topic id last.
-//! A crash or an error thus leaves a directory that the metadata shows to be obsolete, and the queue itself need not be
-//! stored.
+//! That thread does not hold the admin lock, which serializes the other changes to the log directory, so nothing else
+//! may use a queued directory. The thread removes `partition.metadata`, which holds the topic id, last. After a crash
+//! or an error, the id still shows that the directory is obsolete, so the queue itself need not be stored.
 //!
 //! If a new replica needs the name of a directory, the thread first moves the remaining files to a `*-delete`
 //! directory. Kafka always does so, but it can rename a whole directory in one step.
 //!
-//! In a standalone log, the caller that creates a topic again removes that topic's directories itself, also without
-//! the admin lock. It therefore neither waits for another topic nor delays one.
+//! In a standalone log, a caller that creates a topic again removes the old topic's directories itself, also without
+//! the admin lock. The caller therefore neither waits for the removal of other topics, nor delays their creation.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
@@ -21,6 +21,7 @@ use crate::util::sync::{Condvar, Mutex, MutexGuard};
 #[derive(Default)]
 pub(crate) struct RemovalQueue {
     state: Mutex<State>,
+    /// Notified when a directory leaves the queue.
     shortened: Condvar,
 }
 
@@ -32,6 +33,7 @@ struct State {
     needed_names: SortedSet<String>,
     /// The keys of `removals` that a thread is working on.
     in_progress: SortedSet<String>,
+    /// Whether a thread or task is calling [`RemovalQueue::remove_next`] until the queue is empty.
     has_thread: bool,
     /// Whether a `*-delete` directory may have been created since [`RemovalQueue::take_has_renamed`] was last called.
     has_renamed: bool,
@@ -69,7 +71,8 @@ impl RemovalQueue {
         self.state.lock().removals.values().any(|removal| removal.belongs_to(topic))
     }
 
-    /// Has a queued directory renamed before any more files are removed.
+    /// Asks for the name of a queued directory, which a new replica needs. The thread pauses its other removals, and
+    /// first moves this directory's files to a `*-delete` directory.
     pub(crate) fn free_name(&self, directory: &str) {
         let mut state = self.state.lock();
         if state.removals.contains_key(directory) {
@@ -120,6 +123,7 @@ impl RemovalQueue {
         state.in_progress.insert(directory.to_owned());
         drop(state);
 
+        // A directory whose name is needed goes first. The paused removal stays in the queue, and continues later.
         let should_pause = || !is_needed && !self.state.lock().needed_names.is_empty();
         let remove = || match &removal {
             // Renaming needs disk space, and fails across file systems. The files are then removed in place.
@@ -143,7 +147,7 @@ impl RemovalQueue {
         Some(result)
     }
 
-    /// Releases the waiting threads if no thread can drain the queue.
+    /// Empties the queue and wakes the threads that wait for it. Call this if no thread is left to drain the queue.
     pub(crate) fn clear(&self) {
         *self.state.lock() = State::default();
         self.shortened.notify_all();

@@ -1,4 +1,7 @@
-//! Compacts partitions early when the log is short of space.
+//! Frees disk space when the log is short of it, mainly by compacting partitions early.
+//!
+//! There are two cheaper ways, which come first. [`Evictor`] removes segments whose records are in an object store, and
+//! an append that does not fit waits for the files of deleted topics to be removed.
 //!
 //! The log cleaner compacts only sealed segments, so obsolete records in the active segments could fill the disk or the
 //! quota for good. When space is short, this module rolls those segments and compacts them, regardless of the dirty
@@ -21,7 +24,7 @@
 //!
 //! A pass includes a partition only if its dirty bytes are at least a sixteenth of its clean bytes. The first
 //! maintenance after a failed append includes every partition with dirty bytes, because even a small record can make a
-//! large one obsolete.
+//! large one obsolete. If the log has a quota, a single dirty byte is enough to start that pass.
 //!
 //! `src/guide/design/full_disk.md` explains the design.
 
@@ -205,8 +208,8 @@ impl SpaceReclaimer {
 
     /// Returns the dirty bytes that the next pass is expected to compact.
     ///
-    /// `rolled` holds the partitions that the last pass has rolled. Their segments count even if they are still
-    /// blocked, for example by an open transaction, because they are likely to be cleanable by the next pass.
+    /// `rolled` holds the partitions that the last pass has rolled. Their segments count even if they cannot be
+    /// compacted yet, for example because of an open transaction, since they probably can be by the next pass.
     fn pending_bytes(&self, now: ClockReading, rolled: &RolledPartitions) -> u64 {
         let mut cleanable_bytes = 0;
         let mut waiting_bytes = 0;

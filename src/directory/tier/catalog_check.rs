@@ -1,4 +1,10 @@
 //! Compares the catalog with the metadata.
+//!
+//! The *catalog* is the object that lists the bucket's topics as of one metadata version. It also identifies the
+//! bucket's owner by a log id and an *owner epoch*, which increases whenever a restored log takes over the bucket.
+//!
+//! A topic's objects are stored under a random *tier id*. When the topic is deleted or stops being tiered, the id is
+//! *retired*: the metadata keeps it until the catalog lists it as deleted.
 
 use crate::directory::tier::remote::Remote;
 use crate::error::{Result, TierProblem};
@@ -41,15 +47,17 @@ pub(crate) fn describe_topics(image: &MetadataImage) -> Vec<CatalogTopic> {
     let mut topics = Vec::new();
     for topic in image.topics().filter(|topic| topic.belongs_in_catalog()) {
         let mut config = topic.config.clone();
-        // The catalog does not store how the factor was chosen, because a restored log chooses its own.
+        // The catalog does not store whether the default replication factor was reduced for lack of nodes, because a
+        // restored log chooses its own factor.
         config.has_reduced_default_factor = false;
         topics.push(CatalogTopic { name: topic.name.clone(), id: topic.id, tier: topic.tier, config });
     }
     topics
 }
 
-/// Returns why `image` cannot have developed from the metadata that the catalog describes. A newer catalog cannot be
-/// judged.
+/// Checks that `image` is the metadata that the catalog describes, or a later version of it. If not, returns the
+/// reason. Returns `None` for a catalog that is newer than `image`, because any difference may be a change that `image`
+/// lacks.
 pub(crate) fn find_contradiction(catalog: &Catalog, image: &MetadataImage) -> Option<String> {
     if catalog.metadata_version > image.catalog_version() {
         return None;

@@ -1,4 +1,15 @@
 //! Checks that the bucket is this log's before a leader writes to it.
+//!
+//! The *catalog* is the object that names the bucket's owner and lists its topics. A leader may write a partition's
+//! objects once all of these hold:
+//!
+//! - The catalog has this log's id and *owner epoch*, which increases whenever a restored log takes over the bucket.
+//! - The catalog lists the partition, and the metadata records that the catalog exists.
+//! - The *startup barrier* is open: since this node started, the log has been compared with the bucket. Each leader
+//!   takes part by comparing its log with its *manifest*, the object that lists the partition's uploads.
+//! - No *conflict* of the whole log is known. A conflict is an object which shows that the log may be an old or second
+//!   copy.
+//! - The store has passed the *probe*, a test that it honours the conditions of conditional writes.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -33,8 +44,11 @@ pub(crate) struct CatalogGate {
     reads: SharedRequest<CatalogRead>,
     /// Counts the calls to [`Self::invalidate`].
     invalidations: AtomicU64,
-    /// The highest metadata version that a standalone log may have written to the catalog. Unlike the version of its
-    /// image, this does not catch up with another copy's catalog when the topics change.
+    /// The highest metadata version that a standalone log may have written to the catalog.
+    ///
+    /// The version of the current image cannot replace this. Suppose that this directory is an old copy at version 5,
+    /// and the original has written a catalog with version 7. Once changes to the topics have brought the image to
+    /// version 8, that catalog would no longer look newer than the image.
     own_version: AtomicU64,
     probes: SharedRequest<Result<()>>,
     has_passed_probe: AtomicBool,
@@ -52,7 +66,8 @@ pub(crate) trait Leaders: Send + Sync {
 pub(crate) enum LeaderProgress {
     Pending,
     /// No replica leads yet, and the partition has had an unclean election or an acknowledged loss. The elected replica
-    /// may have to claim and adopt the manifest first. It may not have read the manifest yet.
+    /// may lack uploaded records, and must then take over the manifest and make its log match before it leads. It may
+    /// not have read the manifest yet.
     MayAdopt,
     Compared,
 }
@@ -62,7 +77,7 @@ pub(crate) enum Authorization {
     Granted {
         owner_epoch: u64,
     },
-    /// The catalog does not list the partition, or this node has yet to learn the catalog's settings.
+    /// The catalog does not list the partition yet, or is newer than this node's metadata. Try again later.
     Pending,
 }
 
@@ -248,8 +263,10 @@ impl CatalogGate {
         Ok(())
     }
 
-    /// Returns the catalog once the metadata records its existence. If uploads began earlier, a restart with the wrong
-    /// bucket would not be noticed.
+    /// Returns the catalog, or `None` until the metadata records that it exists.
+    ///
+    /// Uploads must wait for that record. Without it, a log that restarts with the wrong, empty bucket would assume
+    /// that it had never written the catalog.
     async fn published_catalog(&self, max_age: Duration) -> Result<Option<Arc<Catalog>>> {
         self.check_may_write()?;
         let catalog = self.catalog(max_age).await?;
@@ -274,7 +291,9 @@ impl CatalogGate {
 
     /// Reads the catalog, and fails if it contradicts `image`. Returns `None` if the catalog was never written.
     ///
-    /// The image must precede the request. A later one may have forgotten a retired tier that the response still lists.
+    /// The caller must take `image` before this request starts. The metadata keeps the tier id of a deleted topic only
+    /// until the catalog lists it as deleted. A later image may thus have forgotten an id that the response still shows
+    /// in use, which would look like a contradiction.
     pub(crate) async fn load(&self, image: &MetadataImage) -> Result<Option<Stored<Catalog>>> {
         let result = catalog_check::load(&self.remote, image).await;
         let has_answered = result.is_ok() || result.as_ref().is_err_and(is_fault);
@@ -298,7 +317,7 @@ impl CatalogGate {
             return Ok(None);
         }
         let stored = self.load(&image).await?;
-        // The probe writes an object.
+        // The probe writes an object, so it must wait for the startup barrier like any other write.
         if self.startup.is_open() {
             self.probe().await?;
         }

@@ -38,7 +38,7 @@ impl NodeTier {
         partition.remote().set_chunk_source(Arc::downgrade(&self.downloader) as _);
     }
 
-    /// See [`Remote::inspections`].
+    /// Wakes the task that verifies uploaded records before their segments are removed from the disk.
     pub(crate) fn request_inspections(&self) {
         self.gate.remote.inspections.fire();
     }

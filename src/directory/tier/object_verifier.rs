@@ -1,5 +1,8 @@
 //! Downloads uploaded records and verifies them, before a replica gives up its own copy.
 //!
+//! A partition's *manifest* lists its data objects. Each data object has an index, a producer snapshot, and batches
+//! that are downloaded in *chunks*.
+//!
 //! `src/guide/design/tiering.md` explains the design.
 
 use std::ops::Range;
@@ -25,7 +28,8 @@ const MAX_SILENCE: Duration = Duration::from_secs(5);
 /// The number of times that the store must fail the test for an outage.
 const OUTAGE_ATTEMPTS: u32 = 3;
 
-/// Verifies objects for all partitions of a node. The bucket reports any fault to the partition that it concerns.
+/// Verifies objects for all partitions of a node. If an object is missing or corrupt, the [`Bucket`] also tells the
+/// affected partition, which then stops removing segments from its disk.
 pub(crate) struct ObjectVerifier {
     scheduler: Arc<Scheduler>,
     bucket: Bucket,
@@ -40,7 +44,7 @@ impl ObjectVerifier {
         Self { scheduler: Arc::clone(scheduler), bucket, pool, threads, verified_chunks: Arc::default() }
     }
 
-    /// Fails unless the bucket has intact records at those offsets from `verified_end` to `end` that have not expired.
+    /// Fails unless the bucket has intact records from `verified_end` to `end`. Offsets that have expired are skipped.
     ///
     /// Advances `verified_end` as it goes, so that a caller continues there after an error.
     pub(crate) async fn verify(
@@ -149,6 +153,7 @@ fn check_available(bucket: &Bucket, prefix: PartitionPrefix) -> Result<()> {
         Err(error) if is_unavailable(&error) => bucket.catalog().map(drop),
         result => result.map(drop),
     };
+    // The last attempt follows the loop.
     for _ in 1..OUTAGE_ATTEMPTS {
         match test() {
             Err(error) if is_unavailable(&error) => {}

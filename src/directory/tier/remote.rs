@@ -1,4 +1,7 @@
 //! A node's connection to its object store.
+//!
+//! The store's requests block, so they run on pools of threads. A partition's *copy* is its uploaded records, and its
+//! *manifest* is the object that lists them.
 
 use std::fmt;
 use std::ops::Range;
@@ -25,7 +28,7 @@ use crate::tiering::retries::{MAX_BACKOFF, Pause, RetryMode, StoreBackoff};
 use crate::tiering::store::{ObjectStore, ObjectVersion};
 use crate::types::{Offset, TopicPartition};
 
-/// A request is reported once its pauses have grown to this length.
+/// A request that keeps failing is added to the background errors once the pause between its attempts is this long.
 const REPORTED_PAUSE: Duration = Duration::from_secs(1);
 const _: () = assert!(REPORTED_PAUSE.as_millis() <= MAX_BACKOFF.as_millis() / 2, "jitter would hide a lasting error");
 const _: () = assert!(MAX_BACKOFF.as_millis() < ERROR_LIFETIME.as_millis(), "a lasting error would expire");
@@ -54,15 +57,18 @@ pub(crate) struct Remote {
     pub(crate) bucket: Bucket,
     /// Repeats a failed request at once, for a series of requests on threads that must not sleep.
     pub(crate) retrying_bucket: Bucket,
-    /// Also outlasts a short outage, if the log has background threads. For [`Self::read_copy`] and for attaching.
+    /// Repeats a failed request with pauses, and so outlasts a short outage. Without background threads, it is the same
+    /// as `retrying_bucket`. For [`Self::read_copy`] and `Log::attach_store`.
     pub(crate) waiting_bucket: Bucket,
     pub(crate) config: TieringConfig,
-    /// `None` in a cluster, where elections decide which copy of a partition is current.
+    /// Remembers the last version of each manifest that this directory has written. `None` in a cluster, where
+    /// elections decide which replica of a partition is current.
     pub(crate) sequences: Option<Arc<SequenceFiles>>,
     metadata: Arc<MetadataCache>,
     pub(crate) conflicts: Conflicts,
     pub(crate) faults: Arc<FaultRouter>,
-    /// Fires after each maintenance, which may have requested evictions.
+    /// Wakes the task that verifies uploaded records before their segments are removed from the disk. It fires after
+    /// each maintenance, which may have requested such removals.
     pub(crate) inspections: Trigger,
     pub(crate) verifier: ObjectVerifier,
     /// Runs the small requests, so that they do not queue behind uploads or downloads.
@@ -147,7 +153,8 @@ impl Remote {
         self.repair_pool.call(move || work(&partition)).await
     }
 
-    /// Fails if the log may be an old or second copy. Every change to the bucket follows this check.
+    /// Fails if an object has shown that this log's directories may be an old or second copy. Call this before every
+    /// change to the bucket.
     pub(crate) fn check_no_conflict(&self) -> Result<()> {
         let Some(key) = self.conflicts.blocking_key() else { return Ok(()) };
         let detail = "the object contradicts this log, which therefore changes nothing in the bucket";

@@ -1,4 +1,4 @@
-//! Decides which chunks are in memory.
+//! Decides which chunks are in memory. A *chunk* is a run of uploaded batches that are downloaded together.
 //!
 //! A chunk counts against the capacity from before its download starts. It is *reserved* until a reader has reached its
 //! end, or has stayed away for too long. Only unreserved chunks are evicted, so many readers take turns instead of
@@ -21,7 +21,7 @@ pub(super) const RESERVATION: Duration = Duration::from_secs(30);
 /// The time for which a prefetched chunk stays reserved after a chunk before it was last read.
 pub(super) const PREFETCH_RESERVATION: Duration = Duration::from_secs(5);
 
-/// An offset in a partition's tier.
+/// An offset in one partition's uploaded records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Position {
     pub(super) log: RemoteLog,
@@ -50,7 +50,7 @@ pub(super) struct ChunkCache {
 pub(super) struct Entry {
     pub(super) location: ChunkLocation,
     pub(super) content: Content,
-    /// The number of chunks that were being prefetched when this one was, or else zero.
+    /// How many chunks the prefetch that last covered this one was reading ahead, or zero if none has covered it.
     pub(super) window: usize,
     /// Whether a reader has reached the end of this chunk, and has yet to ask for the next one.
     pub(super) expects_next_read: bool,
@@ -103,7 +103,7 @@ impl ChunkCache {
     /// Adds an entry for a chunk that a reader waits for. Returns `false` if there is no room yet.
     pub(super) fn admit(&mut self, location: &ChunkLocation, now: MonotonicTime) -> bool {
         let reserved = self.reserved_bytes(now);
-        // One chunk is always allowed.
+        // If nothing is reserved, admit even a chunk that exceeds the capacity, which could otherwise never be read.
         if reserved > 0 && reserved.saturating_add(self.size_of(location)) > self.capacity {
             return false;
         }
@@ -135,7 +135,7 @@ impl ChunkCache {
 
     fn insert(&mut self, location: &ChunkLocation, now: MonotonicTime) -> bool {
         let start = Position::start_of(location);
-        // Offsets that were uploaded again can be divided differently.
+        // If offsets were uploaded again, their new chunks can have other boundaries. Remove any that overlap this one.
         while let Some((&other, entry)) = self.entries.range(..Position::end_of(location)).next_back()
             && Position::end_of(&entry.location) > start
         {

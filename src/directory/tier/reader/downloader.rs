@@ -1,4 +1,7 @@
 //! Connects the partitions to the download queue, and runs its jobs.
+//!
+//! A job either finds or downloads a *chunk*, a run of uploaded batches. The third kind of job, a *stall check*, waits
+//! for a moment and then lets the queue check whether the cache is full of chunks that nobody reads.
 
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
@@ -19,7 +22,7 @@ use crate::runtime::scheduler::Scheduler;
 use crate::types::{Offset, Timestamp, TopicPartition};
 use crate::util::sync::{self, Mutex, Signal, signal_waker};
 
-/// Manifests, pages and indexes get this fraction of the cache.
+/// The objects that are needed to find a chunk (manifests, pages and indexes) get a sixteenth of the cache.
 const METADATA_SHARE: u64 = 16;
 /// The duration of a stall check. It is real time, so that a stopped clock cannot block readers forever.
 const STALL_CHECK_TIME: Duration = Duration::from_millis(500);

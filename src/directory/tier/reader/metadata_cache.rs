@@ -1,4 +1,5 @@
-//! Keeps the manifests, pages and indexes that were used last. No read depends on an entry staying here.
+//! Keeps the most recently used objects that tell where uploaded records are: manifests, their pages, and the indexes
+//! of data objects. No read depends on an entry staying here.
 
 use std::any::Any;
 use std::sync::Arc;

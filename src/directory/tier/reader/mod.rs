@@ -1,5 +1,8 @@
 //! Downloads the records that have left the disk, for all partitions of a node.
 //!
+//! Records are downloaded in *chunks* of consecutive batches. To find a chunk, a node reads the partition's *manifest*,
+//! which lists the data objects either directly or in *pages*, and then the *index* of one data object.
+//!
 //! | Module | Job |
 //! |---|---|
 //! | `downloader` | serves the partitions, and runs jobs on its threads |

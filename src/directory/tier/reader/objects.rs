@@ -1,4 +1,9 @@
-//! Finds and downloads chunks. A chunk takes up to four requests: the manifest, a page, an index and its batches.
+//! Finds and downloads *chunks*, which are runs of uploaded batches. A chunk takes up to four requests:
+//!
+//! - The partition's *manifest*, which lists its data objects, some of them indirectly through pages.
+//! - A *page*, if the manifest does not list the data object itself.
+//! - The *index* of the data object, which lists its chunks.
+//! - The chunk's batches.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,7 +25,7 @@ pub(super) struct ObjectReader {
 /// Asks for the first chunk that overlaps `range` and may have a timestamp at or after `min_timestamp`.
 #[derive(Clone)]
 pub(super) struct ChunkQuery {
-    /// A hung request must not keep the partition open.
+    /// The reference is weak, so that a hung request does not keep the partition open.
     pub(super) partition: WeakPartition,
     pub(super) range: RemoteRange,
     pub(super) min_timestamp: Timestamp,
@@ -197,7 +202,8 @@ impl ObjectReader {
     }
 }
 
-/// Returns the partition's manifest, unless it has another tier by now.
+/// Returns the manifest that the partition holds in memory. Returns `None` if the topic's remote storage has been
+/// disabled or enabled again since, because the manifest is then not the one under `prefix`.
 fn manifest_of(partition: &Partition, prefix: PartitionPrefix) -> Option<Arc<Manifest>> {
     let manifest = partition.tier().manifest();
     if partition.tier().config()?.id == prefix.tier { manifest } else { None }

@@ -1,14 +1,21 @@
 //! Decides which job runs next, and which readers to wake.
 //!
+//! Uploaded records are downloaded and cached in *chunks* of consecutive batches. A cached chunk is *reserved*, and
+//! cannot be evicted, until a reader has reached its end or has stayed away for too long.
+//!
 //! A read that misses the cache leaves a *request* for its offset. One job locates the chunk, the request waits for
-//! room in the cache, and another job downloads the chunk. After a failure, the request starts over. Readers are
-//! anonymous: they are woken through their partition, and then ask again. A request is never removed without that.
+//! room in the cache, and another job downloads the chunk. After a failure, the request starts over. The queue does not
+//! know the individual readers. It wakes all readers of a partition, which then ask again. It does so whenever it
+//! removes a request that a reader has asked for.
+//!
+//! A reader that continues from one chunk into the next starts a *prefetch* of the following chunks. Their number, the
+//! *window*, grows with each chunk. With 4 threads, it is first 4, then 8, and from then on 12.
 //!
 //! # Stalls
 //!
-//! The cache can be full of chunks whose readers have left. While requests wait for room, periodic *stall checks* wake
-//! their readers. If those keep asking while no chunk is read or downloaded, all reservations end. A consumer that is
-//! merely slow does not cause this, because each of its polls also reads a chunk.
+//! The cache can be full of reserved chunks whose readers have left. While requests wait for room, periodic *stall
+//! checks* wake the waiting readers. If those readers keep asking while no chunk is read or downloaded, all
+//! reservations end. A consumer that is merely slow does not cause this, because each of its polls also reads a chunk.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -85,7 +92,8 @@ struct Request {
     /// The prefetch that continues once the chunk is located.
     prefetch: Option<Prefetch>,
     retry: Retry,
-    /// The error for the next reader. The attempts continue meanwhile, so that it is never out of date for long.
+    /// The error to return to the next reader. The attempts continue meanwhile, so the error is never out of date for
+    /// long.
     error: Option<Error>,
 }
 
@@ -96,17 +104,19 @@ enum NeededBy {
 }
 
 enum Stage {
+    /// A job will locate the chunk at this time, or as soon afterwards as a thread is free.
     Due(MonotonicTime),
     Locating,
+    /// The chunk waits for room in the cache, or for its download.
     Located(ChunkLocation),
 }
 
 struct Prefetch {
     partition: WeakPartition,
-    /// The number of chunks from the reader's position.
+    /// The number of chunks to prefetch in all, counted from the reader's position.
     window: usize,
     remaining: usize,
-    /// The local log start offset.
+    /// The offset at which to stop: the local log start offset, from which the records are on the disk.
     end: Offset,
 }
 
@@ -393,7 +403,8 @@ impl DownloadQueue {
 
     fn admit_or_check_stall(&mut self, now: MonotonicTime) {
         self.admit_requests(now);
-        // If downloads occupy the whole cache, the first of them to end comes here again.
+        // A stall check can release only chunks that are downloaded. If unfinished downloads occupy the whole cache,
+        // this method runs again when the first of them ends.
         if !self.waiting_for_room.is_empty() && !self.stall.is_check_pending && self.cache.has_unread_chunks(now) {
             self.stall.is_check_pending = true;
             self.effects.jobs.push(Job::CheckStall);

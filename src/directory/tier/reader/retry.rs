@@ -19,7 +19,8 @@ pub(super) struct Retry {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Runner {
     Background,
-    /// The blocked reader. It waits for no timer, because the clock may be a manual one that only it advances.
+    /// The blocked reader itself, in a log without background threads. It must not wait for a timer, because the clock
+    /// may be a manual one that only the reader's thread advances.
     Reader,
 }
 
@@ -34,6 +35,8 @@ impl Retry {
         Self { runner, started_at: now, corrupt_attempts: 0, backoff: StoreBackoff::default() }
     }
 
+    /// Returns whether an object has seemed missing or corrupt. The cause can be an outdated manifest in the cache,
+    /// which lists objects that have been deleted since.
     pub(super) const fn should_reload_manifest(&self) -> bool {
         self.corrupt_attempts > 0
     }

@@ -1,7 +1,10 @@
-//! Remembers the objects that contradict this log, because its directories are old or second copies.
+//! Remembers *conflicts*: objects in the bucket that contradict this log. A conflict means that the log has lost
+//! records, that its directories are an old copy, or that a second copy is writing to the same bucket. The object is
+//! either the catalog, which lists the topics, or a manifest, which lists one partition's uploads.
 //!
-//! The metadata stores them as settings. They therefore reach the controller, and outlast restarts, elections and the
-//! deletion of the records or topics that showed the contradiction. A takeover starts an owner epoch without conflicts.
+//! The metadata stores conflicts as settings. They therefore reach the controller, and outlast restarts, elections and
+//! the deletion of the records or topics that showed the contradiction. Each conflict applies only to one *owner
+//! epoch*. A restored log that takes over the bucket starts a new epoch, and so has no conflicts.
 
 use std::sync::Arc;
 
@@ -10,13 +13,14 @@ use crate::metadata::state_machine::{SettingChange, SettingName};
 use crate::util::collections::SortedMap;
 use crate::util::sync::{Mutex, Notify};
 
-/// Its entity is `<owner_epoch>/<key of the object>`, and its value is the scope.
+/// The setting has one entry for each conflict. The entry's name (its *entity*) is `<owner_epoch>/<key of the object>`,
+/// and its value is the scope.
 const SETTING: SettingName = SettingName("tier.conflict");
 
 /// The part of the log that may be an old copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Scope {
-    /// This log wrote the manifest, but the partition has lost records since.
+    /// Only the partition's files are in doubt. This log wrote the manifest, but the partition has lost records since.
     Files,
     /// The disk of a single replica may be old. The log must not change the objects of that partition.
     Partition,

@@ -1,9 +1,12 @@
 //! Lets a standalone log notice that its directory is an old or second copy, even after it has deleted the records that
 //! it could compare with the bucket.
 //!
-//! Before the log writes a manifest, it stores that version's sequence number in the name of an empty file,
-//! `upload-<tier id>-<partition>-<sequence>.taffrail`. A manifest with a higher number comes from another copy. The files
-//! are in the log's directory, so that they outlast a deleted topic. A missing file only omits the check.
+//! A partition's *manifest* is the object that lists its uploads, and each version of it has a sequence number. Before
+//! the log writes a version, it stores the number in the name of an empty file, `upload-<tier
+//! id>-<partition>-<sequence>.taffrail`. A manifest with a higher number comes from another copy of the log.
+//!
+//! The files are in the log's directory, so that they outlast a deleted topic. If a partition has no file, its manifest
+//! is not checked.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -41,7 +44,8 @@ impl SequenceFiles {
                 Ok(()) => {
                     sequences.insert(prefix, manifest.sequence);
                 }
-                // Uploads must continue on a full disk, because they free it.
+                // Uploads must continue on a full disk, because they free it. Remove the old file, whose lower number
+                // would make the new manifest look like that of another copy.
                 Err(error) if error.is_disk_full() => self.remove(sequences, prefix)?,
                 Err(error) => return Err(error),
             }
@@ -74,7 +78,7 @@ impl SequenceFiles {
         self.with_sequences(|sequences| Ok(sequences.keys().copied().filter(|prefix| prefix.tier == tier).collect()))
     }
 
-    /// Removes the files of all other tiers.
+    /// Removes the files whose tier id is not among `tiers`.
     pub(crate) fn retain(&self, tiers: &[TierId]) -> Result<()> {
         self.with_sequences(|sequences| {
             let unused: Vec<_> = sequences.keys().copied().filter(|prefix| !tiers.contains(&prefix.tier)).collect();

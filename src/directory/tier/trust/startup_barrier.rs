@@ -1,4 +1,9 @@
 //! Holds back a node's first change to the bucket until the whole log has been compared with it.
+//!
+//! An old copy of a log, such as a restored backup, must not write to the bucket if the original has uploaded more
+//! records since. Checking one partition is not enough, because a partition that has been idle still matches its
+//! uploads. The *barrier* therefore opens only after the leaders of all tiered partitions have compared their logs with
+//! their manifests, the objects that list their uploads.
 
 use std::time::Duration;
 

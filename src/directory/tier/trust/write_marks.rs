@@ -1,15 +1,20 @@
 //! Records in the metadata what this log is about to write to the bucket, so that it recognizes other versions later.
+//!
+//! The *mark* of an object is a number that identifies a version of it, and that never decreases. Marks apply only to
+//! the current *owner epoch*, which changes when a restored log takes over the bucket.
 
 use crate::metadata::state_machine::{Command, MetadataImage, SettingChange, SettingName};
 
-/// Its entity is `<owner_epoch>/<key of the object>/<number>`. The highest number counts, so a late command is
-/// harmless.
+/// The setting has an entry for each mark, whose name (its *entity*) is `<owner_epoch>/<key of the object>/<number>`.
+/// The number is part of the name, and the highest one counts, so a command that arrives late cannot lower the mark.
 const SETTING: SettingName = SettingName("tier.mark");
 
 /// Returns the mark of an object:
 ///
-/// - For a cluster's catalog, the highest metadata version that this log may have written.
-/// - For a manifest, the claim with which attaching the store last gave up records.
+/// - For a cluster's catalog (the list of its topics), the highest metadata version that this log may have written.
+/// - For a partition's manifest (the list of its uploads), the claim number of the version that `Log::attach_store`
+///   wrote when it last gave up lost records. Each leader that takes over a manifest increments that number, so a
+///   manifest with a lower one predates the loss.
 pub(crate) fn get(image: &MetadataImage, key: &str) -> Option<u64> {
     stored(image, &entity_prefix(image, key)).max()
 }
