@@ -1,4 +1,7 @@
-//! Helpers shared by the handlers of admin requests for topics, topic settings and groups.
+//! Helpers shared by the handlers of admin requests.
+//!
+//! They send commands to the controller, bring this node's metadata up to date, and deal with the many entries that one
+//! request can have.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -59,6 +62,8 @@ pub(super) async fn execute(context: &RequestContext, topic: &str, command: Comm
 }
 
 /// Like [`execute`], but returns the controller's reply.
+///
+/// The command counts against the user's limit on the state of topics, and is recorded in the audit log.
 pub(super) async fn call(context: &RequestContext, topic: &str, command: Command) -> Result<Reply> {
     context.check_deadline()?;
     let growth = reserve_growth(context, topic, &command)?;
@@ -70,6 +75,8 @@ pub(super) async fn call(context: &RequestContext, topic: &str, command: Command
     } else {
         change.finish(&result);
     }
+    // After an error such as a timeout, the controller may still apply the command, so its growth must stay reserved.
+    // Otherwise the outcome is final, and measuring the topic shows its real size.
     let may_apply_later = result.as_ref().is_err_and(|error| error.kind() != ErrorKind::NonRetriable);
     if let Some(growth) = growth
         && !may_apply_later
@@ -77,10 +84,12 @@ pub(super) async fn call(context: &RequestContext, topic: &str, command: Command
         context.session.server.user_state.release(context.principal(), &growth);
     }
     match result.map_err(|error| error.last_attempt().clone()) {
+        // The code of this error is BROKER_NOT_AVAILABLE, after which Kafka's Java client does not retry.
         Err(error @ Error::Other(OtherError::NodeUnavailable { .. })) => {
             Err(codes::with_message(&codes::REQUEST_TIMED_OUT, error))
         }
-        // As a storage error, this would be retried.
+        // The topic enables remote storage, but the log has no object store. Report an invalid setting, because clients
+        // would retry after a storage error.
         Err(Error::Tier { problem: TierProblem::NoStore, detail, .. }) => {
             Err(Error::InvalidConfig { setting: "remote.storage.enable", reason: detail })
         }
@@ -107,7 +116,8 @@ fn describe_setting(change: &SettingChange) -> String {
     format!("{verb} {:?}", change.key)
 }
 
-/// Counts what `command` adds to a topic against the user's limit. Returns `None` if it adds nothing.
+/// Counts the memory that `command` adds to a topic against the user's limit (`max_state_bytes`). Returns the item that
+/// stands for this growth until the command's outcome is known, or `None` if the command adds nothing.
 fn reserve_growth(context: &RequestContext, topic: &str, command: &Command) -> Result<Option<Item>> {
     let image = context.node().metadata().image();
     let current = image.topic(topic).map(|topic| &topic.config);
@@ -127,6 +137,7 @@ fn reserve_growth(context: &RequestContext, topic: &str, command: &Command) -> R
         return Ok(None);
     }
     let change = Item::TopicChange { id: context.node().env().next_seed(), bytes };
+    // `Item::Topic` charges the user for the topic's real size from now on. `change` covers the growth in advance.
     for item in [Item::Topic(topic.to_owned()), change.clone()] {
         let reserved = context.reserve_state(item, /* growth */ 0);
         if reserved.is_err() && creates_existing_topic {
@@ -191,7 +202,8 @@ pub(super) fn topic_config(context: &RequestContext, operation: Operation, name:
     Ok(topic.config.clone())
 }
 
-/// Merges the entries of a request by topic and removes duplicates, so that it cannot cause a huge response.
+/// Merges the entries of a request by topic and removes duplicates, so that a small request cannot cause a huge
+/// response.
 pub(super) fn distinct_partitions(
     topics: impl Iterator<Item = (String, Vec<u32>)>,
 ) -> SortedMap<String, SortedSet<u32>> {

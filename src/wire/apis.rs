@@ -142,7 +142,8 @@ impl Api {
         })
     }
 
-    /// Like [`Self::new`], for a request whose response can list much of the log's state.
+    /// Like [`Self::new`], for a request whose response can list much of the log's state. Such a request needs much
+    /// memory, so it first waits for a *scan permit*, of which the server has only a few.
     fn with_scan_permit<R: Request, F>(handler: fn(RequestContext, R) -> F) -> Self
     where
         F: Future<Output = R::Response> + Send + 'static,

@@ -1,5 +1,8 @@
 //! Chooses the error codes that Kafka clients expect.
 //!
+//! Clients retry only after certain codes, which depend on the request. Each `for_*` function therefore replaces the
+//! codes that a client would not expect in one kind of response. "Java" stands for Kafka's Java clients.
+//!
 //! A *bare* error has a code and no strings. Use one for each partition of a request, so that a long name in the
 //! request is not copied many times.
 
@@ -141,7 +144,7 @@ pub(super) fn for_partition(error: &Error) -> Error {
     match error.last_attempt() {
         // The partition was deleted or moved, or the node is shutting down.
         Error::Closed { .. } | Error::ReplicaUnderRepair { .. } => NOT_LEADER_OR_FOLLOWER,
-        // Java does not retry after BROKER_NOT_AVAILABLE.
+        // Code 8 is BROKER_NOT_AVAILABLE, after which Java does not retry.
         _ if of(error) == 8 => NOT_LEADER_OR_FOLLOWER,
         _ => bare(error),
     }

@@ -14,7 +14,7 @@ use super::codes;
 use super::context::RequestContext;
 use super::context::quotas::{Quota, QuotaType};
 use super::outcome::Outcome;
-use super::pool::{FREE_BYTES, Reservation};
+use super::pool::{Reservation, UNPOOLED_BYTES};
 use super::security::Operation;
 use crate::cluster::rpc::consumer_sessions::{FetchSession, ReportedOffsets, SessionError, SessionTopic, TopicKey};
 use crate::directory::local_topics::Topic;
@@ -27,8 +27,8 @@ use crate::types::{IsolationLevel, Offset};
 
 /// The size limit of the records in a response, which a single batch can exceed. Kafka: `fetch.max.bytes`.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
-/// A response may take one part in this many of the memory that its user has left, so that many can be unsent at once.
-const MEMORY_PARTS: usize = 8;
+/// A response may take an eighth of the memory that its user has left, so that the user can have many unsent responses.
+const MEMORY_SHARE_DIVISOR: usize = 8;
 /// The delay of a response that has no records for lack of memory.
 pub(super) const MEMORY_BACKOFF: Duration = Duration::from_millis(100);
 const FIRST_VERSION_WITH_TOPIC_IDS: i16 = 13;
@@ -52,6 +52,7 @@ pub(super) async fn fetch(context: RequestContext, mut request: FetchRequest) ->
     let mut responses = Vec::new();
     for (slot, result) in results {
         let Some(partition) = session.partition(slot) else { continue };
+        // Remember the offsets that the client gets, so that later responses can omit the partition until they change.
         partition.reported = result.as_ref().ok().map(reported_offsets);
         let data = to_response(partition.request.partition, result);
         session.respond(slot, data, &mut responses);
@@ -103,14 +104,17 @@ async fn wait_for_records(
     }
 }
 
-/// Returns the size of the records for which the user has memory.
+/// Returns how many bytes of records the next response may have, given the memory that the user has left.
 pub(super) fn affordable_bytes(context: &RequestContext) -> usize {
-    FREE_BYTES + context.session.server.record_memory.available(context.session.user()) / MEMORY_PARTS
+    UNPOOLED_BYTES + context.session.server.record_memory.available(context.session.user()) / MEMORY_SHARE_DIVISOR
 }
 
-/// Returns the size limit of the records. It is zero for a client that is already above its quota, so that opening
-/// another connection gains nothing.
+/// Returns the size limit of the records in a response.
+///
+/// The limit is zero for a client that is already above its quota. A throttle pauses only one connection, so the client
+/// could otherwise evade it by opening another.
 pub(super) fn response_limit(context: &RequestContext, requested: usize, quota: Option<Quota>) -> usize {
+    // A limit of zero would return no records, but a client that asks for zero bytes must still get one batch.
     let limit = requested.clamp(1, MAX_RESPONSE_BYTES);
     let Some(quota) = quota else { return limit };
     let throttle_time = context.charge(quota, /* bytes */ 0);
@@ -235,6 +239,7 @@ impl PartitionReader {
     fn read(&mut self, topic: &Topic, query: &FetchPartition) -> Result<PartitionRead> {
         let replica = topic.replica(query.partition)?;
         replica.check_leader(query.current_leader_epoch)?;
+        // Send the client elsewhere if this replica's disk hangs, or if another node may have taken over as leader.
         replica.check_serves_kafka_clients()?;
         let offset = Offset::from_i64(query.fetch_offset).ok_or(codes::OFFSET_OUT_OF_RANGE)?;
         let partition = replica.partition();
@@ -258,6 +263,7 @@ impl PartitionReader {
             IsolationLevel::ReadCommitted => fetched.last_stable_offset,
             IsolationLevel::ReadUncommitted => fetched.high_watermark,
         };
+        // If the read has found only a gap in the offsets, return an empty batch that moves the client past the gap.
         fetched.fill_gap(offset..end);
         let size = fetched.records.len();
         if size > 0 && fetched.next_offset < end {

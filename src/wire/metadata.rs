@@ -139,6 +139,7 @@ async fn find_or_create(context: &RequestContext, name: &str, creations: Option<
         return Err(codes::UNKNOWN_TOPIC_OR_PARTITION);
     }
     topics::authorize_creation(context, name)?;
+    // This request has created enough topics. The error makes the client ask again for the remaining ones.
     if !creations.try_take(1) {
         return Err(codes::LEADER_NOT_AVAILABLE);
     }
@@ -176,13 +177,17 @@ fn to_metadata_broker(broker: DescribeClusterBroker) -> MetadataResponseBroker {
 
 /// Returns the node to which the clients of a partition should go.
 ///
-/// A stranded leader names a random replica that may have replaced it. Naming none would not help: a client without
-/// another connection keeps asking this node. If the guess is wrong, the client has a second node to ask.
+/// That is normally the leader in this node's metadata. However, this node may be a *stranded* leader: it hears neither
+/// from a controller nor from a follower that could replace it, so it may have been replaced without knowing. It then
+/// names one of the silent followers at random.
+///
+/// Naming no leader would not help, because a client without another connection would keep asking this node. Even if
+/// the guess is wrong, the client has a second node to ask.
 fn leader_for_clients(context: &RequestContext, route: &Route) -> Option<NodeId> {
     let replica = route.replica.as_deref().and_then(Replica::cluster);
     let successors = replica.map_or_default(|replica| replica.as_leader().successors());
-    let guess = successors.into_iter().max_by_key(|_| context.node().env().next_seed());
-    guess.or(route.state.leader)
+    let random_successor = successors.into_iter().max_by_key(|_| context.node().env().next_seed());
+    random_successor.or(route.state.leader)
 }
 
 fn describe_partition(
@@ -308,8 +313,8 @@ fn all_brokers(context: &RequestContext) -> Vec<DescribeClusterBroker> {
     brokers
 }
 
-/// Returns the node to which clients send administrative requests. Every node forwards them to the controller, so this
-/// node is returned if clients cannot reach the controller.
+/// Returns the node to which clients send administrative requests. That is the controller if clients can reach it.
+/// Otherwise it is this node, because every node forwards such requests to the controller.
 fn controller(context: &RequestContext, brokers: &[DescribeClusterBroker]) -> NodeId {
     if let Some(member) = ClusterMember::of(context.node().controller()) {
         let controller = member.controller();

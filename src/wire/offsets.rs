@@ -1,4 +1,7 @@
 //! Handles `ListOffsets`, `OffsetForLeaderEpoch` and `DeleteRecords`.
+//!
+//! A search by timestamp may have to decompress batches. It holds a *decompression slot* while it does so. The server
+//! has a fixed number of these slots, which bounds the memory for decompression.
 
 #[cfg(feature = "tiering")]
 use std::future::poll_fn;
@@ -87,24 +90,29 @@ pub(super) async fn list_offsets(context: RequestContext, request: ListOffsetsRe
     ListOffsetsResponse { topics, ..ListOffsetsResponse::default() }
 }
 
+/// Returns one result for each query. A query's `spec` is the `timestamp` field of the request: either a time, or a
+/// negative constant such as [`MAX_TIMESTAMP`].
 async fn look_up(
     context: &RequestContext,
     queries: &[PartitionQuery<i64>],
     isolation: IsolationLevel,
 ) -> Vec<Result<Option<OffsetAndTimestamp>>> {
     let reads = context.node().reads();
-    let pinned: Vec<_> = queries.iter().map(|query| with_leader_epoch(context, *query)).collect();
+    let queries_with_epoch: Vec<_> = queries.iter().map(|query| with_leader_epoch(context, *query)).collect();
     let mut results = Vec::with_capacity(queries.len());
-    for query in &pinned {
+    for query in &queries_with_epoch {
         let result = match query.spec {
             MAX_TIMESTAMP => find_max_timestamp(context, *query, isolation).await,
             _ => find_local(context, *query, isolation).await,
         };
         results.push(result);
     }
-    reads.confirm_lookups(&pinned, &mut results, lookup_source).await;
+    // This node may have been replaced as leader without knowing. Unless its leadership is confirmed, fail the results
+    // that depend on the end of the log.
+    reads.confirm_lookups(&queries_with_epoch, &mut results, lookup_source).await;
     for (query, result) in queries.iter().zip(&mut results) {
-        // A client that sent no epoch may not know these errors.
+        // These errors concern the epoch that `with_leader_epoch` has added. A client that sent no epoch may not know
+        // them.
         if query.leader_epoch.is_none()
             && let Err(Error::Other(OtherError::FencedLeaderEpoch { .. } | OtherError::UnknownLeaderEpoch { .. })) =
                 result
@@ -114,6 +122,7 @@ async fn look_up(
     }
     #[cfg(feature = "tiering")]
     let results = {
+        // Tiered storage has the older records, so a match there takes precedence over the local result.
         let start_search = |partition, timestamp, local: &Option<OffsetAndTimestamp>| -> Option<RemoteSearch> {
             let search = remote_search(partition, timestamp, *local)?;
             Some(Box::pin(poll_in_slots(context.clone(), search)))
@@ -123,7 +132,10 @@ async fn look_up(
     results
 }
 
-/// Gives a query without a leader epoch the current one, so that a later leadership cannot confirm its result.
+/// Gives a query without a leader epoch the current one.
+///
+/// Suppose that this node reads an offset in epoch 5, loses its leadership, and leads again in epoch 7. Confirming the
+/// leadership of epoch 7 says nothing about that offset. With epoch 5 in the query, the confirmation fails.
 fn with_leader_epoch(context: &RequestContext, mut query: PartitionQuery<i64>) -> PartitionQuery<i64> {
     if query.leader_epoch.is_none()
         && let Ok(topic) = context.node().local_topics().get_by_id(query.topic_id)
@@ -134,6 +146,7 @@ fn with_leader_epoch(context: &RequestContext, mut query: PartitionQuery<i64>) -
     query
 }
 
+/// Returns the part of the log on which the result of a lookup depends.
 const fn lookup_source(timestamp: i64) -> LookupSource {
     match timestamp {
         EARLIEST_TIMESTAMP | EARLIEST_LOCAL_TIMESTAMP => LookupSource::Start,
@@ -142,7 +155,10 @@ const fn lookup_source(timestamp: i64) -> LookupSource {
     }
 }
 
-/// Looks up an offset on the connection's thread. The node's own work needs its few threads for scans.
+/// Looks up an offset in the local segments.
+///
+/// This runs on the thread that polls the connection. The node has only a few threads for scans, and needs them for its
+/// own work.
 async fn find_local(
     context: &RequestContext,
     query: PartitionQuery<i64>,
@@ -169,9 +185,11 @@ fn find_offset(partition: &Partition, timestamp: i64, isolation: IsolationLevel)
         LATEST_TIMESTAMP if isolation == IsolationLevel::ReadCommitted => state.last_stable.max(state.log_start),
         LATEST_TIMESTAMP => state.high_watermark.max(state.log_start),
         LATEST_TIERED_TIMESTAMP => match partition.tiered_offset() {
+            // `end` is the offset after the last uploaded record.
             Some(end) if end > state.log_start => Offset(end.0 - 1),
             _ => return Ok(None),
         },
+        // Any other negative value is a kind of lookup that this server does not know.
         ..0 => return Err(codes::UNSUPPORTED_VERSION),
         _ => return partition.offset_for_timestamp_with(Timestamp(timestamp), isolation),
     };
@@ -206,13 +224,16 @@ fn remote_search(partition: Partition, timestamp: i64, local: Option<OffsetAndTi
     }
 }
 
-/// Holds a decompression slot during each poll of `search`, but not while it waits for a download.
+/// Runs `search`, and holds a decompression slot during each poll of it, but not while it waits for a download.
+///
+/// Each iteration acquires a slot, polls `search` once, and releases the slot. If `search` is pending, the iteration
+/// ends when the task is woken.
 #[cfg(feature = "tiering")]
 async fn poll_in_slots(context: RequestContext, mut search: RemoteSearch) -> Result<Option<OffsetAndTimestamp>> {
     loop {
         let mut slot = Some(context.acquire_large_slot().await?);
         let step = poll_fn(|task| {
-            // Without a slot, this is the poll after a wake-up.
+            // The first call takes the slot. A second call means that the task was woken, and needs a new slot.
             let Some(_slot) = slot.take() else { return Poll::Ready(None) };
             search.as_mut().poll(task).map(Some)
         });
@@ -225,7 +246,8 @@ async fn poll_in_slots(context: RequestContext, mut search: RemoteSearch) -> Res
 /// Finds the first remote record with the largest timestamp, if that is at least `min`.
 #[cfg(feature = "tiering")]
 async fn find_remote_max_timestamp(partition: Partition, min: Timestamp) -> Result<Option<OffsetAndTimestamp>> {
-    // The manifest usually has the answer. Trying it first saves the downloads of the other steps.
+    // The manifest of the uploaded records usually lists their largest timestamp. Trying that timestamp first saves the
+    // downloads that a bisection would need.
     let listed = partition.tier().manifest().and_then(|manifest| manifest.max_timestamp());
     let likely = listed.unwrap_or(min).max(min);
     let mut search = MaxTimestampSearch::at_least(min);
@@ -236,12 +258,16 @@ async fn find_remote_max_timestamp(partition: Partition, min: Timestamp) -> Resu
     Ok(search.best)
 }
 
-/// Finds the largest timestamp by bisecting the range of timestamps. The steps that try a timestamp above the largest
-/// one are cheap, because they read no records.
+/// Finds the largest timestamp by bisecting the range of timestamps.
+///
+/// Each step looks up the first record whose timestamp is at or after a target. If there is one, the search continues
+/// above that record's timestamp, and otherwise below the target. A step that finds no record is cheap, because it
+/// reads none.
 struct MaxTimestampSearch {
     /// The timestamps above this one, up to and including `high`, remain to be tried.
     low: i64,
     high: i64,
+    /// The record with the largest timestamp so far.
     best: Option<OffsetAndTimestamp>,
 }
 
@@ -370,8 +396,11 @@ fn delete_before(topic: &str, partition: &Partition, offset: i64) -> Result<Offs
         return Err(codes::INVALID_TOPIC_EXCEPTION);
     }
     if offset == -1 {
-        // The high watermark of a single Kafka broker does not wait for a sync. If a full disk prevents the sync, the
-        // records that are committed must still be deleted. The deletion reports any other failure.
+        // On a single Kafka broker, the high watermark includes unsynced records, so the client expects all records to
+        // be deleted. Sync first, which raises the high watermark of a standalone log to its end.
+        //
+        // Ignore a failed sync. On a full disk, the records that are already committed must still be deleted. The
+        // deletion itself reports any other failure.
         let _ = partition.commit_up_to(partition.log_end_offset());
         return partition.delete_records_if_policy_allows(partition.high_watermark());
     }

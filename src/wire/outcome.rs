@@ -19,7 +19,8 @@ pub(super) enum Outcome {
     },
     /// Send nothing.
     NoResponse,
-    /// Wait for this future, but let later produce requests and offset commits start in the meantime.
+    /// The request's records or offsets are appended, and this future waits for their acknowledgement. The connection
+    /// may start later produce requests and offset commits in the meantime.
     Appended(BoxFuture<'static, Outcome>),
     Close(Disconnect),
 }

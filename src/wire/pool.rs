@@ -1,7 +1,9 @@
 //! Divides a limited amount, such as bytes of memory, among the users of a server.
 //!
-//! A user may hold seven eighths of what the other users leave. A server with one user therefore wastes little, and
-//! another user still finds room.
+//! A *user* is the name with which a client has authenticated, or the host of an anonymous client. A user's *share* is
+//! seven eighths of what the other users leave. In a pool of 64 MiB, the first user can reserve 56 MiB. A second user
+//! can then reserve 7 of the remaining 8 MiB. A server with one user therefore wastes little, and another user still
+//! finds room.
 
 use std::sync::Arc;
 use std::task::Waker;
@@ -11,7 +13,7 @@ use crate::util::invariant::debug_invariant;
 use crate::util::sync::{Mutex, Notify, NotifyGuard};
 
 /// The memory that a connection may use without drawing on a pool. Small requests therefore never wait for large ones.
-pub(super) const FREE_BYTES: usize = 64 << 10;
+pub(super) const UNPOOLED_BYTES: usize = 64 << 10;
 
 pub(super) struct Pool {
     limit: usize,
@@ -30,6 +32,7 @@ impl Usage {
     fn available(&self, user: &str, limit: usize) -> usize {
         let own = self.by_user.get(user).copied().unwrap_or(0);
         let left_by_others = limit - (self.total - own);
+        // The last unit is not kept free, because nobody could ever reserve it.
         let kept_free = if left_by_others > 1 { left_by_others.div_ceil(8) } else { 0 };
         (left_by_others - kept_free).saturating_sub(own)
     }
@@ -54,7 +57,8 @@ impl Pool {
         self.usage.lock().available(user, self.limit)
     }
 
-    /// Returns `true` if so much is reserved that a user may be unable to get half of the pool.
+    /// Returns `true` if more than three eighths of the pool are reserved. Up to that point, another user can still
+    /// reserve half of the pool, which is the most that one message costs.
     pub(super) fn is_scarce(&self) -> bool {
         self.usage.lock().total > self.limit / 8 * 3
     }
@@ -64,9 +68,10 @@ impl Pool {
         self.released.subscribe(waker)
     }
 
-    /// Returns the amount to reserve for messages of `bytes`. Even the largest message must fit in an empty pool.
+    /// Returns the amount to reserve for messages of `bytes`. The first [`UNPOOLED_BYTES`] cost nothing. The cost is at
+    /// most half of the pool, so that even the largest message fits in a user's share of an empty pool.
     pub(super) fn message_cost(&self, bytes: usize) -> usize {
-        bytes.saturating_sub(FREE_BYTES).min(self.limit / 2)
+        bytes.saturating_sub(UNPOOLED_BYTES).min(self.limit / 2)
     }
 }
 

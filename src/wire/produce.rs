@@ -48,7 +48,8 @@ const FIRST_VERSION_WITH_BATCHES: i16 = 3;
 /// The first version in which a batch adds its partition to the transaction (KIP-890).
 const FIRST_VERSION_WITH_IMPLICIT_ADD: i16 = 12;
 const FIRST_VERSION_WITH_TOPIC_IDS: i16 = 13;
-/// Limits the work and the response size of listing the invalid records in a batch.
+/// These three limit the work and the response size of [`list_invalid_records`]: the decompressed size of a batch that
+/// it searches, the number of such batches, and the number of records that it lists.
 const MAX_LISTED_BATCH_BYTES: usize = 1 << 20;
 const MAX_LISTED_BATCHES: usize = 100;
 const MAX_RECORD_ERRORS: usize = 10_000;
@@ -75,7 +76,8 @@ struct Target {
 
 impl Target {
     fn new(topic: Arc<Topic>, requested: Acks) -> Self {
-        // Only `Acks::All` waits for a sync.
+        // With `flush.messages=1` or `flush.ms=0`, Kafka syncs a batch before it acknowledges it, even for `acks=1`.
+        // Here only `Acks::All` waits for a sync, so use that instead.
         let expects_sync = requested == Acks::Leader && topic.config.flushes_every_append();
         let acks = if expects_sync { Acks::All } else { requested };
         Self { topic, acks }
@@ -117,6 +119,7 @@ pub(super) async fn produce(context: RequestContext, request: ProduceRequest) ->
     Outcome::Appended(Box::pin(acknowledge(context, response, attempts, deadline)))
 }
 
+/// Applies the limits of the request and of its user while [`append_request`] runs.
 impl AppendLimits for RequestContext {
     fn admit(&self, replica: &Replica, batch: &[u8], options: &AppendOptions) -> Result<()> {
         self.check_deadline()?;
@@ -136,6 +139,8 @@ impl AppendLimits for RequestContext {
         max_bytes: usize,
         decode: impl Fn(usize) -> Result<T> + Send + Sync,
     ) -> Result<T> {
+        // A slot is the permission to decompress one batch. The decompressed size is not known in advance, so try one
+        // of the many slots for small batches first. If the batch exceeds that size, start again in a large slot.
         let small_slot = self.acquire_small_slot().await?;
         if let Some(result) = DecompressionSlots::decode_if_small(max_bytes, &decode) {
             return result;
@@ -151,6 +156,9 @@ impl AppendLimits for RequestContext {
 }
 
 /// Counts another segment against the user's limit, if the latest sealed segment of `partition` is small.
+///
+/// Every segment takes memory, and settings or timestamps can make each batch start a new one. A small sealed segment
+/// is a sign that the next append may do so too. Large segments do not count, because the disk limits their number.
 pub(super) fn reserve_segment(context: &RequestContext, topic_id: TopicId, partition: &Partition) -> Result<()> {
     let latest_segment_bytes = partition.log_state().sealed_segment_sizes().next();
     if latest_segment_bytes.is_some_and(|size| size <= MAX_SMALL_SEGMENT_BYTES) {
@@ -212,7 +220,7 @@ fn check_batches<'a>(
     CheckedRequest { response, batches, submitted }
 }
 
-/// Returns the topic's codec, if it has one and the batch has another.
+/// Returns how to convert `batch`, if the topic requires a codec and the batch has a different one.
 fn recompression(topic: &Topic, batch: &[u8]) -> Option<Recompression> {
     let codec = topic.config.compression?;
     let header = BatchHeader::parse(batch).ok()?;
@@ -239,6 +247,7 @@ fn check_batch<'a>(
 ) -> Result<(&'a Target, &'a Arc<Replica>)> {
     let target = target.as_ref().map_err(Clone::clone)?;
     let replica = target.topic.replica(key.index)?;
+    // Send the client elsewhere if this replica's disk hangs, or if another node may have taken over as leader.
     replica.check_serves_kafka_clients()?;
     check_order(context, key, replica, batch)?;
     Ok((target, replica))
@@ -256,6 +265,7 @@ fn check_order(context: &RequestContext, key: PartitionKey<'_>, replica: &Replic
     if !is_unknown_producer {
         return Ok(());
     }
+    // If this node is not the leader, report that instead, so that the client looks for the leader.
     replica.check_leader(None)?;
     // This error is retriable, and an idempotent producer retries its batches in order.
     Err(codes::NOT_ENOUGH_REPLICAS)
@@ -365,7 +375,7 @@ async fn acknowledge(
                 }
                 Err(error) => {
                     partition.error = Some(to_code(&error));
-                    partition.error_message = describe(&error);
+                    partition.error_message = invalid_batch_message(&error);
                 }
             }
         }
@@ -388,7 +398,7 @@ fn to_code(error: &Error) -> Error {
 }
 
 /// Returns a message if the batch itself is invalid. The code describes the other errors well enough.
-fn describe(error: &Error) -> Option<String> {
+fn invalid_batch_message(error: &Error) -> Option<String> {
     let is_invalid = matches!(
         error,
         Error::InvalidBatch { .. }

@@ -89,7 +89,8 @@ impl RejectedBatches {
     }
 }
 
-/// Compares two sequences, which wrap from `i32::MAX` to 0.
+/// Returns `true` if `first` comes before `second`. Sequences wrap from `i32::MAX` to 0, so `second` counts as later if
+/// it is less than half of that range ahead.
 const fn precedes(first: Sequence, second: Sequence) -> bool {
     let distance = second.0.wrapping_sub(first.0) & i32::MAX;
     distance != 0 && distance < i32::MAX / 2

@@ -28,7 +28,7 @@ use crate::runtime::environment::Environment;
 use crate::transaction::state_machine::ConnectionId;
 use crate::util::sync::{Mutex, RwLock};
 
-/// The number of requests that may copy or search the log's state at once.
+/// The number of requests that may copy or search the log's state at once, for example to list all groups.
 const SCAN_PERMITS: usize = 9;
 pub(super) const DEFAULT_CONNECTIONS: usize = 1024;
 
@@ -287,8 +287,8 @@ impl ServerBuilder {
             fetch_sessions,
             record_memory: Pool::new(config.max_buffered_bytes),
             scan_permits: Pool::new(SCAN_PERMITS),
-            small_slots: Pool::new(SMALL_SLOTS),
-            large_slots: Pool::new(LARGE_SLOTS),
+            small_decompression_slots: Pool::new(SMALL_SLOTS),
+            large_decompression_slots: Pool::new(LARGE_SLOTS),
             quota_usage: QuotaUsage::default(),
             user_state: UserState::new(config.max_state_bytes),
             offset_connections: Mutex::new(OffsetConnections::new(config.idle_timeout)),

@@ -133,7 +133,8 @@ fn describe_created(
 /// Returns the configuration of a new topic, and the replicas of each partition if the client chose them.
 fn new_config(context: &RequestContext, topic: &CreatableTopic) -> Result<(TopicConfig, Vec<Vec<NodeId>>)> {
     let mut config = context.config().topic_defaults.clone();
-    // The settings depend on the replication factor, but Kafka reports their errors first.
+    // Apply the counts first, because the settings depend on the replication factor. Return an error about the counts
+    // only at the end, because Kafka reports invalid settings first.
     let assignments = apply_counts(context, topic, &mut config);
     let mut editor = ConfigEditor::new(context, &config);
     // As in Kafka, only the last value of a repeated setting counts.
@@ -145,7 +146,7 @@ fn new_config(context: &RequestContext, topic: &CreatableTopic) -> Result<(Topic
         editor.set(name, value)?;
     }
     let config = editor.finish()?;
-    // Too many partitions have an error code of their own.
+    // Validate everything but the number of partitions. That is checked later, and has an error code of its own.
     config.clone().partitions(1).validate()?;
     Ok((config, assignments?))
 }

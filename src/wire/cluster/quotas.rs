@@ -128,7 +128,8 @@ fn to_change(entity: Entity<'_>, operation: &QuotaOperation) -> Result<SettingCh
     if operation.remove {
         return Ok(SettingChange::new(name, &entity.encode(), None));
     }
-    // A whole number is formatted without a fraction or an exponent.
+    // The value is an `f64`. A whole number is formatted without a fraction or an exponent, so only such a number
+    // parses as an integer.
     let rate = operation.value.to_string();
     if rate.parse::<NonZeroU64>().is_err() {
         return Err(Error::invalid_request(format!("{} must be a positive 64-bit integer", name.0)));

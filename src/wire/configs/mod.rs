@@ -1,6 +1,7 @@
 //! Handles `DescribeConfigs`, `AlterConfigs` and `IncrementalAlterConfigs`.
 //!
-//! For a broker, only the replication throttles and the read-only settings that tools ask for are reported.
+//! For a broker, only the replication throttles can be changed. It also reports the read-only settings that tools ask
+//! for.
 
 mod node;
 mod throttles;

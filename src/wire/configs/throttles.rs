@@ -8,7 +8,8 @@ use crate::protocol::{AlterableConfig, DescribedConfig, IncrementalAlterConfigsR
 use crate::wire::context::RequestContext;
 use crate::wire::{admin, codes};
 
-/// The last one is only stored, because a node has a single log directory.
+/// The settings that can be changed. The last one limits moves between log directories. It is stored, but has no
+/// effect, because a node has a single log directory.
 const NAMES: [SettingName; 3] =
     [LEADER_RATE, FOLLOWER_RATE, SettingName("replica.alter.log.dirs.io.max.bytes.per.second")];
 
@@ -51,8 +52,8 @@ pub(super) async fn alter(
         };
         changes.push(SettingChange::new(name, &node, value));
     }
-    // The tool deletes the limits after every reassignment. If none was set, that must also work with a controller that
-    // is too old to store them.
+    // Send no command if nothing would change. `kafka-reassign-partitions.sh` deletes the limits after every
+    // reassignment, even if it has set none. That must also succeed with a controller that is too old to store them.
     let image = admin::latest_image(context).await?;
     if changes.iter().all(|change| image.settings().reflects(change)) {
         return Ok(());

@@ -23,7 +23,8 @@ const STRING_TYPE: i8 = 2;
 /// The longest string in Kafka's protocol.
 const MAX_VALUE_BYTES: usize = i16::MAX as usize;
 
-/// A client's changes to the overrides of one topic.
+/// A client's changes to the *overrides* of one topic: the settings that were set for the topic itself, as opposed to
+/// the defaults with which it was created.
 pub(in crate::wire) struct ConfigEditor<'a> {
     context: &'a RequestContext,
     /// The configuration before the changes. For a new topic, it has the server's defaults.
@@ -43,12 +44,15 @@ impl<'a> ConfigEditor<'a> {
         }
         let value = match &setting.kafka_type {
             Some(kafka_type) => kafka_type.normalize(value).map_err(|reason| invalid_setting(setting.key, reason))?,
+            // This is one of this crate's own settings. Parsing and formatting the value normalizes it.
             None => setting.value_in(&TopicConfig::new().set(key, value)?),
         };
+        // A setting that this crate does not implement accepts only its default.
         if let Support::Nobody(reason) = setting.support {
             setting.require_default(&value, reason)?;
         }
-        // A client may repeat a value that the application has chosen.
+        // Some values could harm the server, so only the application may choose them. A client may still repeat the
+        // current value.
         if value != setting.value_in(self.current) {
             self.check_client_range(setting, &value)?;
         }
@@ -112,7 +116,10 @@ impl<'a> ConfigEditor<'a> {
         Ok(self.overrides.get(key).cloned().unwrap_or_else(|| self.current.default_value(setting)))
     }
 
-    /// Returns the changed configuration. As in Kafka, the minimum ISR size in effect is at most the replica count.
+    /// Returns the changed configuration.
+    ///
+    /// The requested `min.insync.replicas` is stored as it is. As in Kafka, the minimum in effect is at most the number
+    /// of replicas. A topic with 2 replicas that requests 3 has a minimum of 2.
     pub(in crate::wire) fn finish(self) -> Result<TopicConfig> {
         let Self { context, current, overrides } = self;
         let mut config = current.with_overrides(overrides)?;
@@ -120,13 +127,16 @@ impl<'a> ConfigEditor<'a> {
         let is_cluster = context.node().env().cluster().is_some();
         let requested = config.requested_min_insync_replicas();
         if requested == current.requested_min_insync_replicas() {
+            // The setting is unchanged, so keep the minimum in effect, which the controller may have chosen.
             config.min_insync_replicas = current.min_insync_replicas;
         } else if requested.is_none() && is_cluster {
             config.min_insync_replicas = Some(default_min_isr(replicas));
         }
         if config.min_insync_replicas.is_some_and(|min_isr| min_isr > replicas) {
             config.min_insync_replicas = Some(replicas);
-            // The controller may know more nodes. It must not choose more replicas than the minimum ISR was limited to.
+            // For a new topic without a replication factor, `replicas` is the number of nodes that this node knows. The
+            // controller may know more. Fix the factor, so that the controller cannot choose more replicas than the
+            // minimum was lowered to.
             if is_cluster {
                 config.replication_factor = Some(replicas);
             }
@@ -138,6 +148,7 @@ impl<'a> ConfigEditor<'a> {
 pub(in crate::wire) fn describe(context: &RequestContext, config: &TopicConfig) -> Vec<DescribedConfig> {
     let mut entries = Vec::new();
     for setting in SETTINGS {
+        // Like Kafka, describe `internal.segment.bytes` only while it is set.
         if setting.key != INTERNAL_SEGMENT_BYTES || config.overrides().contains_key(setting.key) {
             entries.push(describe_setting(context, config, setting));
         }
@@ -186,6 +197,7 @@ pub(super) fn check_internal_topic(
 ) -> Result<()> {
     context.authorize(Operation::AlterConfigs, Resource::Cluster).map_err(|_| codes::TOPIC_AUTHORIZATION_FAILED)?;
     let standard = internal_topic_config(name, None);
+    // A setting that could harm the coordinators may only keep its value, or return to the standard one.
     for setting in SETTINGS.iter().filter(|setting| !setting.safe_for_internal_topics) {
         let value = setting.value_in(requested);
         if value != setting.value_in(current) && value != setting.value_in(&standard) {

@@ -1,8 +1,8 @@
 //! Buffers a client's bytes until they form a *frame*, which is one request with a four-byte size in front.
 //!
-//! Every connection may buffer [`FREE_BYTES`]. Larger buffers draw on a [`Pool`], so clients that exhaust their share
-//! delay only the large requests of the same user. A buffer grows as the bytes of a frame arrive, and not merely
-//! because a client has announced a size.
+//! Every connection may buffer [`UNPOOLED_BYTES`] (64 KiB). Larger buffers reserve memory from the server's [`Pool`],
+//! of which each user has a share. Clients that exhaust their share therefore delay only the large requests of the same
+//! user. A buffer grows as the bytes of a frame arrive, and not merely because a client has announced a size.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use bytes::{Bytes, BytesMut};
 
 use crate::util::sync::NotifyGuard;
 use crate::wire::disconnect::Disconnect;
-use crate::wire::pool::{FREE_BYTES, Pool, Reservation};
+use crate::wire::pool::{Pool, Reservation, UNPOOLED_BYTES};
 
 const INITIAL_BYTES: usize = 8 << 10;
 /// A buffer may grow to this size with a single reservation from the pool, and may keep this size between requests. A
@@ -86,14 +86,14 @@ impl InputBuffer {
             let new_capacity = self.grown_capacity(needed);
             // Subscribe first, so that no release is missed.
             self.subscription = Some(self.reservation.pool().subscribe(context.waker().clone()));
-            let is_reserved = self.reservation.try_resize(user, new_capacity.saturating_sub(FREE_BYTES));
+            let is_reserved = self.reservation.try_resize(user, new_capacity.saturating_sub(UNPOOLED_BYTES));
             if !is_reserved {
                 return Poll::Pending;
             }
             self.subscription = None;
             self.reallocate(new_capacity);
         } else if self.should_shrink(needed) {
-            self.reallocate(FREE_BYTES);
+            self.reallocate(UNPOOLED_BYTES);
             self.reservation.release();
         }
         Poll::Ready(())
@@ -126,21 +126,22 @@ impl InputBuffer {
 
     /// Returns the next capacity of a full buffer, for a frame of `needed` bytes.
     fn grown_capacity(&self, needed: usize) -> usize {
-        let wanted = if needed <= STEP_BYTES { needed.next_power_of_two().max(FREE_BYTES) } else { needed };
+        let wanted = if needed <= STEP_BYTES { needed.next_power_of_two().max(UNPOOLED_BYTES) } else { needed };
+        // Beyond `STEP_BYTES`, only double the buffer, so that a client must send the bytes for which it takes memory.
         let step_limit = STEP_BYTES.max(2 * self.capacity());
         // One buffer may use at most half of the pool.
-        let pool_limit = self.reservation.pool().limit() / 2 + FREE_BYTES;
+        let pool_limit = self.reservation.pool().limit() / 2 + UNPOOLED_BYTES;
         wanted.min(step_limit).min(pool_limit)
     }
 
     /// Returns `true` if the buffer should return its memory to the pool before a frame of `needed` bytes.
     fn should_shrink(&self, needed: usize) -> bool {
-        let fits_free_buffer = self.start == 0 && needed <= FREE_BYTES && self.end <= FREE_BYTES;
-        if !fits_free_buffer {
+        let fits_unpooled_buffer = self.start == 0 && needed <= UNPOOLED_BYTES && self.end <= UNPOOLED_BYTES;
+        if !fits_unpooled_buffer {
             return false;
         }
         let capacity = self.capacity();
-        capacity > STEP_BYTES || (capacity > FREE_BYTES && self.reservation.pool().is_scarce())
+        capacity > STEP_BYTES || (capacity > UNPOOLED_BYTES && self.reservation.pool().is_scarce())
     }
 
     fn reallocate(&mut self, capacity: usize) {

@@ -4,7 +4,9 @@
 //! offset commits are *pipelined*: the next one starts as soon as the previous one is appended, so that they can share
 //! an fsync. A *frame* is the bytes of one request or response, with their size in front.
 //!
-//! Large messages draw on three pools, so that no request waits for memory that another holds while waiting for it:
+//! Beyond their first 64 KiB, the messages of a connection reserve memory from the server's pools, of which each user
+//! has a share. There are three separate pools, so that requests cannot deadlock by each holding memory that the other
+//! waits for:
 //!
 //! | Pool | Contents | When the user's share is exhausted |
 //! |---|---|---|
@@ -33,7 +35,7 @@ use super::context::{RequestContext, ServerConfig, Session};
 use super::disconnect::Disconnect;
 use super::header::{RequestHeader, read_client_id};
 use super::outcome::Outcome;
-use super::pool::{FREE_BYTES, Pool, Reservation};
+use super::pool::{Pool, Reservation, UNPOOLED_BYTES};
 use super::sasl::SaslState;
 use super::sasl::accounts::Login;
 use crate::clock::MonotonicTime;
@@ -95,6 +97,7 @@ impl Shared {
 pub struct Connection {
     shared: Arc<Shared>,
     session: ProcessLocal<Arc<Session>>,
+    /// Counts this connection towards `max_connections`. Until the connection is established, a new one can evict it.
     slot: ProcessLocal<Slot>,
     sasl: SaslState,
     login: Option<Login>,
@@ -105,11 +108,12 @@ pub struct Connection {
     message_memory: ProcessLocal<Reservation>,
     /// The time of the latest complete request or response. It does not advance until the client has authenticated.
     active_at: MonotonicTime,
-    /// The time at which the incomplete request began to need shared memory.
+    /// The time at which the request that is arriving began to need memory from the input pool.
     large_frame_since: Option<MonotonicTime>,
     /// Whether the client is waiting for the server, and is therefore not idle.
     is_handling: bool,
-    /// The end of the latest pause that a quota has imposed.
+    /// The end of the latest pause that a quota has imposed. Until then the connection is *muted*, and starts no
+    /// request.
     muted_until: Option<MonotonicTime>,
     /// Wakes the application when the log is closed.
     shutdown: ProcessLocal<Option<ShutdownSubscription>>,
@@ -199,6 +203,7 @@ impl Connection {
     pub fn poll_output(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Output>, Disconnect>> {
         self.check_open(context)?;
         self.start_requests(context);
+        // The application calls this only after it has sent the previous output, so release that output's memory.
         *self.unsent = Unsent::default();
         let mut output = None;
         while let Some(request) = self.in_flight.front_mut() {
@@ -259,7 +264,7 @@ impl Connection {
         self.session.server.node.clock().monotonic()
     }
 
-    /// Starts or stops the time limit for receiving a request that uses the shared memory pool.
+    /// Starts or stops the time limit for receiving a request that needs memory from the input pool.
     fn track_large_frame(&mut self, is_receiving_large_frame: bool) {
         if !is_receiving_large_frame {
             self.large_frame_since = None;
@@ -280,10 +285,11 @@ impl Connection {
         self.in_flight.iter().map(|request| request.bytes).sum()
     }
 
-    /// Accounts for the memory that stays allocated after a poll.
+    /// Resizes `message_memory` to what the requests in progress and the unsent responses hold after a poll. Fails if
+    /// that exceeds the user's share.
     fn reserve_message_memory(&mut self) -> Result<(), Disconnect> {
         let bytes = self.in_flight_bytes() + self.unsent.bytes;
-        if bytes <= FREE_BYTES && self.message_memory.is_empty() {
+        if bytes <= UNPOOLED_BYTES && self.message_memory.is_empty() {
             return Ok(());
         }
         let cost = self.message_memory.pool().message_cost(bytes);
@@ -291,7 +297,8 @@ impl Connection {
         if is_reserved { Ok(()) } else { Err(Disconnect::MemoryLimit) }
     }
 
-    /// Counts the connection towards its user's share, once the user is known.
+    /// Establishes the connection, once its user is known: counts it towards the user's share of the connections, and
+    /// protects it from eviction. Fails if that share is exhausted, or if the connection was already evicted.
     fn establish(&mut self) -> Result<(), Disconnect> {
         if self.slot.is_established() || self.sasl != SaslState::Complete {
             return Ok(());
@@ -320,29 +327,35 @@ impl Connection {
 
     /// Returns `true` if the connection stays open and its next request is incomplete.
     fn needs_input(&self) -> bool {
-        // A muted connection must not take more of the shared memory. An empty buffer can only shrink.
+        // A muted connection must not take more memory from the input pool. Only a buffer that holds part of a request
+        // can grow, so an empty one may still receive bytes.
         if self.is_muted() && !self.input.is_empty() {
             return false;
         }
-        // A new buffer would take over the reservation of one that is still in use. Also, a client with `acks=0` may
-        // have closed its socket, which the application must not notice before the batches are appended.
+        // A pipelined request that is still appending refers to the input buffer. Read nothing until it has finished,
+        // for two reasons:
+        // - Reading would copy the buffer, and the one reservation would not cover both copies.
+        // - A client with `acks=0` may already have closed its socket. If the application noticed that, it would drop
+        //   the connection before the batches are appended.
         if self.in_flight.back().is_some_and(InFlight::shares_input_buffer) {
             return false;
         }
         !self.is_closing() && matches!(self.input.peek_frame(self.max_frame_bytes()), Ok(None))
     }
 
-    /// Returns the size limit of a request. Before authentication, it is too low to need the shared memory pool.
+    /// Returns the size limit of a request. Before authentication, the limit is so low that a request never needs
+    /// memory from the input pool.
     fn max_frame_bytes(&self) -> usize {
         let limit = self.session.server.config.max_request_bytes;
-        if self.sasl == SaslState::Complete { limit } else { limit.min(FREE_BYTES / 2) }
+        if self.sasl == SaslState::Complete { limit } else { limit.min(UNPOOLED_BYTES / 2) }
     }
 
     fn is_muted(&self) -> bool {
         self.muted_until.is_some_and(|until| self.now() < until)
     }
 
-    /// Queues a pause if a request has exceeded a quota. Later requests wait for it as they would for a request.
+    /// Mutes the connection if a handler has set a new throttle time. The pause is queued like a request without a
+    /// response, so the later requests wait for it.
     fn mute_if_throttled(&mut self) {
         let until = MonotonicTime(self.session.throttled_until.load(Ordering::Relaxed));
         if until <= self.muted_until.unwrap_or_default() {
@@ -365,6 +378,7 @@ impl Connection {
     /// an offset commit can start before the earlier ones have finished, and only once those have been appended.
     fn start_requests(&mut self, context: &mut Context<'_>) {
         while !self.is_closing() {
+            // The connection's transactional producer has moved to a newer connection, so further requests are stale.
             if self.session.is_replaced.load(Ordering::Relaxed) {
                 self.close(Disconnect::Replaced);
                 return;
@@ -404,7 +418,8 @@ impl Connection {
             if self.sasl == SaslState::Failed {
                 self.close(Disconnect::Unauthenticated);
             }
-            // The response to a login is sent in any case, because clients do not retry after a failed one.
+            // If this request has completed a login, the user is now known. Even if the user has too many connections,
+            // the login's response is sent before the connection closes, because clients do not retry a failed login.
             if let Err(reason) = self.establish() {
                 self.close(reason);
             }
@@ -429,12 +444,13 @@ impl Connection {
 
     /// Parses a request. Handles `ApiVersions` and SASL requests at once, and creates the handler's future for others.
     fn start(&mut self, mut frame: Bytes) -> Result<InFlight, Disconnect> {
+        // The users can have changed since the client connected or logged in.
         if self.sasl == SaslState::Complete && !self.session.accounts().admits(self.login.as_ref()) {
             return Err(Disconnect::Unauthenticated);
         }
         self.establish()?;
         // After version 0 of the SASL handshake, the credentials and their response have no headers.
-        if matches!(self.sasl, SaslState::ExpectToken { is_bare: true, .. }) {
+        if matches!(self.sasl, SaslState::ExpectToken { is_headerless: true, .. }) {
             let response = self.authenticate(&frame);
             let outcome = match response.error {
                 Some(_) => Outcome::NoResponse,
@@ -512,7 +528,9 @@ struct ShutdownSubscription {
 struct Unsent {
     /// The size of the responses without their records.
     bytes: usize,
+    /// The memory of the fetched records.
     records: Option<Reservation>,
+    /// The time by which the client must have read the output, if memory was scarce when the output was returned.
     deadline: Option<MonotonicTime>,
 }
 

@@ -1,7 +1,10 @@
 //! Limits the number of connections, without letting one client lock out the others.
 //!
-//! A connection is *pending* until its client has logged in or, on a server without passwords, has sent a request. It
-//! is then *established*, and counts towards its user's share. On a full server, a new connection evicts a pending one.
+//! Each open connection holds one [`Slot`]. A connection is *pending* until its client has logged in or, on a server
+//! without passwords, has sent a request. It is then *established*, and counts towards its user's share of the slots.
+//!
+//! On a full server, a new connection *evicts* a pending one: it takes the slot, and wakes the evicted connection,
+//! whose next poll fails.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -39,7 +42,8 @@ impl Slots {
         let mut state = self.state.lock();
         let mut evicted = None;
         if state.open_count == limit {
-            // An evicted connection still has a socket, and perhaps a thread.
+            // An evicted connection keeps its socket, and perhaps a thread, until the application drops it. Limit the
+            // number of those connections too.
             if state.evicted_count == limit {
                 return Err(Disconnect::TooManyConnections);
             }
@@ -106,7 +110,7 @@ impl Slot {
         Ok(())
     }
 
-    /// Protects the connection from eviction. Fails if it is too late for that, or if `user` has too many connections.
+    /// Protects the connection from eviction. Fails if it was already evicted, or if `user` has too many connections.
     pub(super) fn establish(&mut self, user: &str) -> Result<(), Disconnect> {
         let mut share = Reservation::empty(&self.slots.established);
         let has_room = share.try_resize(user, 1);
@@ -133,7 +137,7 @@ impl Drop for Slot {
             state.open_count -= 1;
         }
         self.share.release();
-        // Dropping the waker runs the application's code.
+        // Unlock before `waker` is dropped, because dropping it runs the application's code.
         drop(state);
     }
 }

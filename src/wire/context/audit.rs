@@ -17,7 +17,8 @@ use crate::util::trace::{self, Fields};
 use crate::wire::security::{Operation, Resource};
 
 const INTERVAL: Duration = Duration::from_secs(10);
-/// The number of separate limits in an interval. Further users share theirs.
+/// The number of pairs of user and kind that are counted separately in an interval. All further users share one count
+/// for each kind.
 const MAX_LIMITS: usize = 100;
 /// The length limit of each part of an event that a client can choose.
 const MAX_CHARACTERS: usize = 500;
@@ -113,6 +114,8 @@ pub(super) fn log_denial(context: &RequestContext, operation: Operation, resourc
     log(context, Kind::Denial, scope.fields(), &format_args!("{operation:?} on {resource:?}"), "denied");
 }
 
+/// Logs an event if the user is within the limit for its kind. The first event beyond the limit is replaced with a
+/// notice, and the rest of the interval's events are only counted.
 fn log(context: &RequestContext, kind: Kind, fields: Fields<'_>, action: &dyn Display, outcome: &str) {
     let now = context.node().clock().monotonic();
     let mut limits = context.config().audit_limits.lock();
@@ -156,7 +159,8 @@ fn schedule_summary(context: &RequestContext, interval_end: MonotonicTime) {
     }));
 }
 
-/// Ends an interval when it is dropped, unless that has already ended. Closing the log drops all tasks.
+/// Ends the interval and logs its summary when it is dropped, unless a later event has already done so. Closing the log
+/// drops all tasks, so the summary is logged in that case too.
 struct PendingSummary {
     node: Option<NodeId>,
     limits: Arc<Mutex<AuditLimits>>,

@@ -13,31 +13,32 @@ const MAX_CALLS: usize = 16;
 
 /// A server's threads for blocking calls, which start on demand.
 pub(in crate::wire) struct BlockingCalls {
-    /// One for each thread, so that every user has a share of them.
-    pub(super) slots: Arc<Pool>,
+    /// A call needs a permit, and there is one for each thread. The pool gives every user a share of them.
+    pub(super) permits: Arc<Pool>,
     threads: Arc<RequestPool>,
 }
 
 impl BlockingCalls {
     pub(in crate::wire) fn new(node: &Node) -> Self {
-        Self { slots: Pool::new(MAX_CALLS), threads: RequestPool::new(node.scheduler(), "taffrail-admin", MAX_CALLS) }
+        Self { permits: Pool::new(MAX_CALLS), threads: RequestPool::new(node.scheduler(), "taffrail-admin", MAX_CALLS) }
     }
 
-    /// Runs `call`, which keeps its `slot` until it returns, even if the client disconnects.
+    /// Runs `call`, which keeps its `permit` until it returns, even if the client disconnects.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         node: &Arc<Node>,
-        slot: Reservation,
+        permit: Reservation,
         call: impl FnOnce(&Arc<Node>) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         if !node.scheduler().has_background_threads() {
-            // Such a log starts no thread. Its blocking calls run the work that they wait for.
+            // A log without background threads must not start one here either. In such a log, a blocking call itself
+            // runs the work that it waits for.
             return call(node);
         }
         let node = Arc::clone(node);
         let job = move || {
             let result = call(&node);
-            drop(slot);
+            drop(permit);
             result
         };
         self.threads.call(job).await

@@ -1,4 +1,11 @@
-//! The server, client and request state that is passed to a handler.
+//! The state that is passed to a handler.
+//!
+//! A [`RequestContext`] belongs to one request. It refers to the [`Session`] of its connection, which refers to the
+//! [`ServerState`] of all connections.
+//!
+//! A client's *principal* is the name with which it has authenticated, or [`ANONYMOUS`]. Permissions, quotas and the
+//! limits on stored state apply to the principal. Each [`Pool`], such as that of memory, is instead divided among
+//! *users*. The user is the same as the principal, except that each host of anonymous clients is a separate user.
 
 pub(super) mod audit;
 pub(super) mod blocking_calls;
@@ -74,14 +81,17 @@ pub(super) struct ServerState {
     pub(super) node: Arc<Node>,
     pub(super) config: ServerConfig,
     pub(super) fetch_sessions: Arc<SessionCache>,
-    /// The memory for the records in fetch responses.
+    /// The memory for the records in fetch responses, and for the buffers of each connection's [`TopicProducer`].
     pub(super) record_memory: Arc<Pool>,
     /// See [`RequestContext::acquire_scan_permit`].
     pub(super) scan_permits: Arc<Pool>,
-    /// Like the node's `DecompressionSlots`, but each user has a share, and a request that waits occupies no thread.
+    /// A request holds a *slot* while it decompresses a batch, which bounds the memory for decompression. There are
+    /// many slots for small batches, and a few for batches of any size. Unlike with the node's own
+    /// `DecompressionSlots`, each user has a share, and a request that waits occupies no thread.
+    ///
     /// No slot is held across an `await`, because a client can keep its connection from being polled.
-    pub(super) small_slots: Arc<Pool>,
-    pub(super) large_slots: Arc<Pool>,
+    pub(super) small_decompression_slots: Arc<Pool>,
+    pub(super) large_decompression_slots: Arc<Pool>,
     pub(super) blocking_calls: BlockingCalls,
     pub(super) quota_usage: QuotaUsage,
     pub(super) user_state: UserState,
@@ -95,7 +105,7 @@ pub(super) struct Session {
     pub(super) connection: ConnectionId,
     /// Set once a request has been refused because its producer has moved to a newer connection.
     pub(super) is_replaced: Arc<AtomicBool>,
-    /// The [`MonotonicTime`] at which the connection's latest throttle ends.
+    /// The [`MonotonicTime`] until which a quota keeps the connection from starting further requests.
     pub(super) throttled_until: Arc<AtomicU64>,
     pub(super) principal: String,
     pub(super) host: String,
@@ -118,8 +128,9 @@ impl Session {
         }
     }
 
-    /// Makes the connection close after the current request, and returns the retriable error for that request. A client
-    /// that still uses the connection then retries on a new one, which is accepted.
+    /// Refuses a transactional request that has arrived after its producer moved to a newer connection. Makes this
+    /// connection close after that request, and returns a retriable error for it. If the client does still use this
+    /// connection, it then retries on a new one, where the request is accepted.
     pub(super) fn close_as_replaced(&self) -> Error {
         self.is_replaced.store(true, Ordering::Relaxed);
         codes::COORDINATOR_NOT_AVAILABLE
@@ -218,26 +229,30 @@ impl RequestContext {
         self.run_step(with_client_timeout(self.executor(), call)).await
     }
 
-    /// Runs a blocking call of the library as one [step](Self::run_step). The call continues after the deadline.
+    /// Runs a blocking call of the library on another thread, as one [step](Self::run_step). At the deadline, the step
+    /// fails, but the call keeps running.
     pub(super) async fn call_blocking<T: Send + 'static>(
         &self,
         call: impl FnOnce(&Arc<Node>) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        self.run_step(self.finish_blocking(call)).await
+        self.run_step(self.call_blocking_to_completion(call)).await
     }
 
-    /// Like [`Self::call_blocking`], but waits for the result of a call that has started. The call must limit its time.
-    pub(super) async fn finish_blocking<T: Send + 'static>(
+    /// Like [`Self::call_blocking`], but once the call has started, waits for its result even beyond the deadline. The
+    /// call must therefore have its own time limit.
+    pub(super) async fn call_blocking_to_completion<T: Send + 'static>(
         &self,
         call: impl FnOnce(&Arc<Node>) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let calls = &self.session.server.blocking_calls;
-        let slot = self.acquire_one(&calls.slots).await?;
-        calls.run(self.node(), slot, call).await
+        let permit = self.acquire_one(&calls.permits).await?;
+        calls.run(self.node(), permit, call).await
     }
 
-    /// Waits until few other requests copy or search the log's state, and counts this one among them until it ends.
-    /// Such a request can need far more memory than its size suggests. Fails only at the deadline.
+    /// Waits for a *scan permit*, which the request keeps until it ends. Fails only at the deadline.
+    ///
+    /// A request that copies or searches the log's state, such as `ListGroups`, can need far more memory than its size
+    /// suggests. It needs one of the few permits, so that only a few such requests run at once.
     pub(super) async fn acquire_scan_permit(&self) -> Result<()> {
         if self.scan_permit.get().is_none() {
             let permit = self.acquire_one(&self.session.server.scan_permits).await?;
@@ -248,13 +263,13 @@ impl RequestContext {
 
     /// Waits until the user may decompress a small batch. Fails only at the deadline.
     pub(super) async fn acquire_small_slot(&self) -> Result<Reservation> {
-        self.acquire_one(&self.session.server.small_slots).await
+        self.acquire_one(&self.session.server.small_decompression_slots).await
     }
 
     /// Like [`Self::acquire_small_slot`], for a batch of any size.
     pub(super) async fn acquire_large_slot(&self) -> Result<Reservation> {
         self.check_deadline()?;
-        self.acquire_one(&self.session.server.large_slots).await
+        self.acquire_one(&self.session.server.large_decompression_slots).await
     }
 
     async fn acquire_one(&self, pool: &Arc<Pool>) -> Result<Reservation> {
@@ -262,7 +277,8 @@ impl RequestContext {
         self.executor().timeout_at(self.deadline(), reservation).await.ok_or(Error::timed_out())
     }
 
-    /// Fails unless the user has room for `item`, and for it to grow by `growth` bytes.
+    /// Counts `item`, and `growth` further bytes, against the principal's limit on stored state (`max_state_bytes`).
+    /// Fails if they do not fit.
     pub(super) fn reserve_state(&self, item: Item, growth: usize) -> Result<()> {
         self.session.server.user_state.reserve(self.node(), self.principal(), item, growth)
     }
@@ -296,7 +312,8 @@ impl RequestContext {
     pub(super) fn charge(&self, quota: Quota, bytes: usize) -> Duration {
         let clock = self.node().clock();
         let excess = self.session.server.quota_usage.record(quota, bytes, clock.as_ref());
-        // A muted connection may not notice that its client has left, so limit how long it can stay open.
+        // A throttled connection may stop reading, and then does not notice that its client has left. Limit the
+        // throttle time, so that such a connection does not stay open for long.
         let throttle_time = excess.min(self.config().idle_timeout);
         if !throttle_time.is_zero() {
             let until = clock.monotonic().after(throttle_time);

@@ -1,7 +1,12 @@
 //! Recognizes a delayed `TxnOffsetCommit` of a client that keeps its epoch between transactions.
 //!
-//! Such a request would replace the offsets of the producer's next transaction with older ones. It goes to the group's
-//! coordinator, so the transaction coordinator, which recognizes the other delayed requests, never sees its connection.
+//! Suppose that a producer sends a commit, gives up on the connection, and repeats the commit on a new one. The first
+//! copy can then arrive during the producer's next transaction, which has the same epoch, and replace that
+//! transaction's offsets with older ones. The server therefore refuses a commit if the producer has already committed
+//! on a newer connection.
+//!
+//! The transaction coordinator recognizes the other delayed requests in the same way. It cannot recognize this one,
+//! because `TxnOffsetCommit` goes to the group's coordinator.
 
 use std::time::Duration;
 
@@ -13,7 +18,7 @@ use crate::util::collections::SortedMap;
 
 /// The newest connection on which each producer has committed offsets.
 pub(in crate::wire) struct OffsetConnections {
-    /// The server closes a replaced connection after this time, so its successor can then be forgotten.
+    /// The time for which a commit is remembered. By then, the server has closed an abandoned connection as idle.
     idle_timeout: Duration,
     latest: SortedMap<ProducerId, Commit>,
     next_expiry: MonotonicTime,

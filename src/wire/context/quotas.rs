@@ -1,7 +1,8 @@
 //! Finds a client's quota, and measures the client's traffic on this node (KIP-13, KIP-55).
 //!
-//! The clients that share a quota fill one leaky bucket. A client that overfills it gets its response at once, along
-//! with a throttle time, for which its connection is then muted (KIP-219).
+//! The clients that share a quota fill one leaky bucket, which drains at the quota's rate. A client that overfills it
+//! gets its response at once, along with a throttle time. Its connection starts no other request during that time
+//! (KIP-219).
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::num::NonZeroU64;

@@ -1,9 +1,12 @@
 //! Limits the state that each user makes the log keep: topics, groups, producers and so on.
 //!
 //! Kafka's records name no owner, so the server remembers which [`Item`]s each user has created or enlarged since it
-//! started. A request first adds the most that it can store to its user's [`Account`]. Nothing is subtracted when the
-//! request fails, or when state is deleted or expires. Instead, the items are measured again whenever the account has
-//! doubled or seems full. A request that stores nothing new is never refused.
+//! started. A *user* is a principal here, so all anonymous clients are one user. Sizes are estimated bytes of memory.
+//!
+//! Before a request stores anything, it *reserves* the most that it can store, by adding that to its user's
+//! [`Account`]. Nothing is subtracted when the request fails, or when state is deleted or expires, so the account
+//! overestimates. Whenever it has doubled or seems full, it is *measured*: its total is computed anew from the current
+//! size of each item. A request that stores nothing new is never refused.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,9 +23,11 @@ use crate::util::sync::Mutex;
 use crate::util::trace;
 use crate::wire::codes;
 
+/// The estimated memory of one partition.
 const PARTITION_BYTES: usize = 8 << 10;
 /// The size of the settings of a topic that [`PARTITION_BYTES`] includes.
 const FREE_SETTINGS_BYTES: usize = 1 << 10;
+/// The estimated memory of one segment.
 pub(in crate::wire) const SEGMENT_BYTES: usize = 1 << 10;
 /// A larger segment does not count, because the disk limits their number.
 pub(in crate::wire) const MAX_SMALL_SEGMENT_BYTES: u64 = 64 << 10;
@@ -54,20 +59,23 @@ impl UserState {
     /// Counts `item` for `user` unless it already counts, and `growth` bytes in addition. Fails if that does not fit.
     pub(super) fn reserve(&self, node: &Node, user: &str, item: Item, growth: usize) -> Result<()> {
         let kind = item.kind();
-        // The coordinator's timers visit every member, and classic groups share 64 MiB.
+        // Members have a lower limit for two reasons. They cost time, because the coordinator's timers visit each one.
+        // Also, a coordinator has only 64 MiB for the classic groups of all users.
         let limit = if kind == Kind::Members { self.max_bytes / 4 } else { self.max_bytes };
         let account = self.account(user, kind);
         let mut account = account.lock();
         let now = node.clock().monotonic();
-        let is_measured = account.should_measure(account.bytes_with(&item, growth), limit, now);
-        if is_measured {
+        let should_measure = account.should_measure(account.bytes_with(&item, growth), limit, now);
+        if should_measure {
             account.measure(node, now);
         }
         let bytes = account.bytes_with(&item, growth);
+        // A measurement can leave the account above its limit. Even then, accept a request that adds nothing.
         if bytes > limit && bytes > account.bytes {
             drop(account);
             let reason = format!("the {} of user {user:?} would exceed their limit of {limit} bytes", kind.name());
-            if is_measured {
+            // Measurements are rare, so this limits the rate of the warnings.
+            if should_measure {
                 trace::warn!(node.env(), "{reason}; delete some, or raise `max_state_bytes`");
             }
             return Err(codes::with_message(&kind.error(), reason));
@@ -104,6 +112,10 @@ impl Account {
         self.bytes.saturating_add(added).saturating_add(growth)
     }
 
+    /// Returns `true` if the account must be measured before it grows to `wanted_bytes`.
+    ///
+    /// Measuring visits every item. A full account is therefore measured at most once per [`MEASURE_INTERVAL`], unless
+    /// a sixteenth of the limit was reserved in between. Any other account is measured when it has doubled.
     fn should_measure(&self, wanted_bytes: usize, limit: usize, now: MonotonicTime) -> bool {
         let unmeasured_bytes = self.bytes - self.measured_bytes;
         if wanted_bytes > limit {
@@ -113,6 +125,7 @@ impl Account {
         }
     }
 
+    /// Computes the total anew, and forgets the items that still do not exist after [`CREATION_TIME`].
     fn measure(&mut self, node: &Node, now: MonotonicTime) {
         self.bytes = 0;
         for (item, reserved_at) in std::mem::take(&mut self.items) {
@@ -132,7 +145,7 @@ impl Account {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::wire) enum Item {
     Topic(String),
-    /// The growth of a topic that the controller may yet accept.
+    /// The growth of a topic by a command that the controller may yet apply. `id` tells equal commands apart.
     TopicChange {
         id: u64,
         bytes: usize,
@@ -183,11 +196,13 @@ impl Item {
         }
     }
 
-    /// Returns the rest of the size, or `None` if the item is not on this node. `age` is that of its reservation.
+    /// Returns the part of the size that can change, or `None` if this node cannot find the item. `age` is the time
+    /// since the item's latest reservation.
     fn content_bytes(&self, node: &Node, age: Duration) -> Option<usize> {
         let groups = node.groups().local_coordinator().for_clients();
         match self {
             Self::Topic(name) => Some(topic_bytes(&node.metadata().image().topic(name)?.config)),
+            // These cannot be looked up, so they count only for `CREATION_TIME`.
             Self::TopicChange { .. } | Self::RemoteSegments { .. } => None,
             Self::RemoteOffsets { .. } => (age < REMOTE_OFFSETS_TIME).then_some(0),
             Self::Segments(topic, index) => {
@@ -205,9 +220,11 @@ impl Item {
                 let topic = node.local_topics().get_by_id(*topic).ok()?;
                 let has_state = match topic.replica(*index) {
                     Ok(replica) => replica.partition().has_producer(*producer),
+                    // This node has no replica to ask, so assume that the state exists until it would expire.
                     Err(_) => age < topic.config.partition.producer_id_expiration,
                 };
-                // The marker of a transaction without records creates the state only when the transaction ends.
+                // A transaction can add a partition without writing to it. The partition then gets the producer's state
+                // only from the marker that ends the transaction, so count the item for as long as that can take.
                 (has_state || age < MAX_TRANSACTION_TIMEOUT + CREATION_TIME).then_some(0)
             }
         }

@@ -160,7 +160,7 @@ async fn describe_consumer(context: &RequestContext, group: &str) -> Result<Desc
     if snapshot.protocol != GroupProtocol::Consumer || snapshot.epoch == Epoch(0) {
         return Err(codes::GROUP_ID_NOT_FOUND);
     }
-    // A member owns a partition until it has revoked it.
+    // Report the partitions that a member is still revoking as assigned, because it owns them until it has finished.
     for member in &mut snapshot.members {
         member.assigned = member.assigned.union(&member.revoking);
     }

@@ -16,7 +16,8 @@ use crate::wire::codes;
 use crate::wire::context::RequestContext;
 use crate::wire::security::Operation;
 
-/// The coordinator compares each of them with all members of the group.
+/// The number of members that one `LeaveGroup` can remove. Any others are ignored. This bounds the work of the
+/// coordinator, which compares each of them with all members of the group.
 const MAX_LEAVING_MEMBERS: usize = 10_000;
 const UNEXPECTED_REPLY: Error = codes::UNKNOWN_SERVER_ERROR;
 
@@ -43,6 +44,7 @@ pub(in crate::wire) async fn join_group(context: RequestContext, request: JoinGr
         Ok(ClassicReply::Joined(joined)) => joined,
         Ok(ClassicReply::MemberIdRequired(member_id)) => return failed(codes::MEMBER_ID_REQUIRED, member_id),
         Ok(_) => return failed(UNEXPECTED_REPLY, member_id),
+        // The member would exceed a memory limit of the coordinator.
         Err(Error::RecordTooLarge { .. }) => return failed(codes::GROUP_MAX_SIZE_REACHED, member_id),
         Err(error) => return failed(to_code(&error), member_id),
     };

@@ -52,6 +52,7 @@ pub(in crate::wire) async fn consumer_group_heartbeat(
 
 async fn send(context: &RequestContext, request: ConsumerGroupHeartbeatRequest) -> Result<Reply> {
     let mut heartbeat = decode(context, request)?;
+    // The coordinator does not run a Kafka client's regular expression. Match it here, and pass on the topics.
     if let Some(pattern) = pattern_of(context, &heartbeat).await? {
         heartbeat.pattern_scope = PatternScope::Authorized(matching_topics(context, &pattern).await?);
     }
@@ -67,6 +68,7 @@ async fn pattern_of(context: &RequestContext, heartbeat: &ClientHeartbeat) -> Re
     if heartbeat.pattern.is_some() {
         return Ok(heartbeat.pattern.clone().filter(|pattern| !pattern.is_empty()));
     }
+    // A heartbeat omits the fields that have not changed, so ask the coordinator for the current pattern.
     let command = Command::FetchPattern { group: heartbeat.group.clone(), member_id: heartbeat.member_id.clone() };
     let Reply::Pattern(pattern) = execute(context, command).await? else { return Err(codes::UNKNOWN_SERVER_ERROR) };
     Ok(pattern)

@@ -50,7 +50,8 @@ async fn execute_classic(context: &RequestContext, group: &str, request: Classic
     context.executor().timeout_at(deadline, reply).await.unwrap_or(Err(codes::REBALANCE_IN_PROGRESS))
 }
 
-/// Counts the growth of a group's members or offsets against the user's limit.
+/// Counts the growth of a group's members or offsets against the user's limit on stored state (`max_state_bytes`).
+/// `estimate` returns the bytes that the request can add, and `item` is `Item::Members` or `Item::Offsets`.
 fn reserve_growth(
     context: &RequestContext,
     item: fn(String) -> Item,
@@ -69,7 +70,7 @@ fn to_code(error: &Error) -> Error {
     }
 }
 
-/// Drops repeated group ids, which could multiply the size of a response.
+/// Drops repeated group ids, which could multiply the size of a response. Keeps at most [`MAX_ENTRIES`] ids.
 fn distinct(groups: Vec<String>) -> Vec<String> {
     let mut seen = SortedSet::new();
     let mut distinct = Vec::new();

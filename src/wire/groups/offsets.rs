@@ -28,11 +28,14 @@ use crate::wire::context::user_state::Item;
 use crate::wire::outcome::Outcome;
 use crate::wire::security::{Operation, Resource};
 
-/// Only commits up to this size are pipelined, and only while the coordinator's backlog is short. A few connections
-/// could otherwise queue so many writes that the commits of all others time out.
+/// A commit is *pipelined* if its connection may start the next commit before this one is acknowledged. That is allowed
+/// only for commits up to this size, and only while fewer than [`MAX_PIPELINED_BACKLOG`] requests wait for the writes
+/// of the group's shard. A few connections could otherwise queue so many writes that the commits of all others time
+/// out.
 const MAX_PIPELINED_BYTES: usize = 32 << 10;
 const MAX_PIPELINED_BACKLOG: usize = 1000;
-/// A fetch of up to this many offsets does not need a scan permit.
+/// A fetch of more offsets than this can need much memory, so it waits for a *scan permit*, of which the server has
+/// only a few.
 const MAX_PARTITIONS_WITHOUT_PERMIT: usize = 256;
 
 /// The offsets of a commit, after the checks that concern single partitions.
@@ -80,7 +83,8 @@ impl Commit {
         commit
     }
 
-    /// Fails all offsets unless the user has room for them. Only a transactional commit has a `producer`.
+    /// Counts the offsets against the user's limit on stored state. If they do not fit, removes them, and reports the
+    /// error for their partitions. Only a transactional commit has a `producer`.
     fn reserve(&mut self, context: &RequestContext, group: &str, producer: Option<ProducerIdentity>) {
         // Check the size first, because it bounds the work under the coordinator's lock.
         let mut result = check_offsets(group, &self.offsets);
@@ -152,8 +156,10 @@ pub(in crate::wire) async fn offset_commit(context: RequestContext, request: Off
     if is_pipelined { Outcome::Appended(Box::pin(response)) } else { response.await }
 }
 
-/// All offsets have the same retention. If an old client asks for a longer one, they would expire while it relies on
-/// them.
+/// Checks a commit as a whole.
+///
+/// Old versions of the request can ask for a retention, but the coordinator keeps all offsets for the same time.
+/// Rejects a request for a longer time, because the offsets would expire while the client relies on them.
 fn check_commit(context: &RequestContext, group: &str, retention_ms: i64) -> Result<()> {
     check_group(context, Operation::Read, group)?;
     let Some(retention) = context.node().groups().local_coordinator().offsets_retention() else { return Ok(()) };
@@ -195,6 +201,7 @@ pub(in crate::wire) async fn txn_offset_commit(
             };
             fail_remaining(&mut results, &error);
         } else {
+            // From now on, refuse this producer's delayed commits from older connections.
             let session = &context.session;
             session.server.offset_connections.lock().insert(producer, session.connection, context.executor().now());
         }
@@ -211,6 +218,7 @@ fn check_transactional_commit(
     context.authorize(Operation::Write, Resource::TransactionalId(transactional_id))?;
     check_group(context, Operation::Read, group)?;
     let session = &context.session;
+    // If the producer has since committed on a newer connection, this request may be from an earlier transaction.
     if session.server.offset_connections.lock().is_replaced(producer, session.connection) {
         return Err(session.close_as_replaced());
     }
@@ -263,7 +271,8 @@ async fn fetch_groups(
             requested_partitions += topic.partition_indexes.len();
         }
         if group.topics.is_none() || requested_partitions > MAX_PARTITIONS_WITHOUT_PERMIT {
-            // After a timeout, the fetch below fails too, with the error fields of this version.
+            // Waiting for the permit fails only at the deadline. The fetch below then fails too, and reports the
+            // timeout in the fields that this version of the response has.
             let _ = context.acquire_scan_permit().await;
         }
         let fetched = if requested_partitions > MAX_ENTRIES {

@@ -1,4 +1,5 @@
-//! The thread that accepts clients, and runs the dispatcher in between.
+//! The thread that accepts clients. In between, it passes the events of their sockets to the [`Dispatcher`], which
+//! wakes the clients.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -21,7 +22,8 @@ use crate::wire::server::Server;
 
 /// The interval between checks for a stalled disk and for clients that have timed out.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause that lets the workers close the sockets of evicted connections.
+/// The pause at the limit on sockets. On a full server, each new connection evicts one that has not logged in, but the
+/// evicted socket stays open until a worker closes it.
 const EVICTION_BACKOFF: Duration = Duration::from_millis(2);
 /// The pause after a system call has failed.
 const ERROR_BACKOFF: Duration = Duration::from_millis(100);
@@ -64,6 +66,7 @@ impl Acceptor {
                 maintain_at.get_or_insert(now.after(MAINTENANCE_INTERVAL));
             }
             if maintain_at.is_some_and(|time| time <= now) {
+                // Count first, so that `maintain` runs once more after the last client has left, and closes its poller.
                 let has_clients = self.dispatcher.socket_count() > 0;
                 self.dispatcher.maintain(&self.server);
                 maintain_at = has_clients.then(|| now.after(MAINTENANCE_INTERVAL));

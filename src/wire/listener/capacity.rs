@@ -7,17 +7,20 @@ use crate::storage::open_file_limit;
 use crate::wire::server::DEFAULT_CONNECTIONS;
 
 pub(super) struct Capacity {
-    /// The limit on the sockets of clients, including those of evicted connections.
+    /// The limit on the sockets of clients. It exceeds the limit on connections, because a connection that a new one
+    /// has evicted keeps its socket until a worker closes it.
     pub(super) sockets: usize,
     pub(super) login_workers: usize,
     pub(super) request_workers: usize,
-    /// The number of busy clients that may keep their worker. Each needs two more file descriptors.
+    /// The number of workers that may wait on the socket of one busy client, instead of returning that client to the
+    /// dispatcher. Each needs a poller, which takes two file descriptors.
     pub(super) pollers: usize,
 }
 
 impl Capacity {
     pub(super) fn new(connections: usize) -> Self {
-        // The limit on evicted connections, and likewise on pollers.
+        // The sockets of evicted connections and the pollers need descriptors beyond those of the connections. Allow at
+        // most this many of each.
         let spare = (descriptor_limit() / 64).clamp(4, 40);
         let cores = thread::available_parallelism().map_or(1, NonZeroUsize::get);
         // Workers wait for the disk, so there are more of them than cores.
@@ -31,6 +34,8 @@ impl Capacity {
     }
 }
 
+/// Returns the default for `max_connections`.
+///
 /// The log's files may take half of the process's descriptors. With this many connections, the listener takes less than
 /// a quarter, which leaves the rest to the application.
 pub(super) fn default_connections() -> usize {

@@ -21,12 +21,13 @@ use crate::clock::{Clock as _, MonotonicTime, SystemClock};
 use crate::wire::connection::{Connection, Output};
 use crate::wire::disconnect::Disconnect;
 
-/// A client is busy if its last two outputs are at most this old.
+/// A client is *busy* if its last two outputs are at most this old. Its next request is then expected soon, so its
+/// worker waits for it.
 pub(super) const BUSY_INTERVAL: Duration = Duration::from_millis(50);
 /// Limits how long a client without a valid certificate can occupy a connection.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Whose share of the workers a client uses.
+/// The name whose share of the worker threads a client uses. Unauthenticated clients have a separate pool of workers.
 #[derive(Clone)]
 pub(super) enum Identity {
     Unauthenticated { host: Arc<str> },
@@ -139,13 +140,16 @@ impl Client {
         if let Identity::Unauthenticated { .. } = self.identity
             && let Some(user) = self.connection.user()
         {
+            // End the step, so that the client moves from the workers for logins to those that may block on the disk.
             self.identity = Identity::User(user.into());
             return Ok(Step::Continue);
         }
         let received_bytes = self.receive(context)?;
-        // Asking for responses can start an fsync. Let the clients that wait for a worker append first and share it.
-        self.has_deferred_output = load == Load::Backlog && received_bytes > 0 && !self.has_deferred_output;
-        if self.has_deferred_output {
+        // Asking for responses can start an fsync. If other clients wait for a worker, let them append first, so that
+        // they share that fsync. Never defer twice in a row, or a client that keeps sending would get no responses.
+        let should_defer = load == Load::Backlog && received_bytes > 0 && !self.has_deferred_output;
+        self.has_deferred_output = should_defer;
+        if should_defer {
             return Ok(Step::Continue);
         }
         self.respond(context)
@@ -181,6 +185,7 @@ impl Client {
     /// Reads everything that the connection accepts, so that produce requests share an fsync. Returns the size.
     fn receive(&mut self, context: &mut Context<'_>) -> Result<usize, Failure> {
         let mut total = 0;
+        // Poll even after the end of the input, because `poll_input` also starts requests and checks the timeout.
         while let Poll::Ready(buffer) = self.connection.poll_input(context)?
             && !self.is_half_closed
         {

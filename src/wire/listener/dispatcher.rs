@@ -53,7 +53,8 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// Closes a task's socket. The task itself lives for as long as the log has its waker.
+    /// Forgets a task, and closes its socket. Dropping the task would not close the socket reliably, because the task
+    /// is also a waker, which the log may still hold.
     pub(super) fn remove(&self, task: &Task) {
         task.socket.close();
         self.tasks.lock().remove(&task.token);
@@ -71,7 +72,8 @@ impl Dispatcher {
         task.wake();
     }
 
-    /// Wakes the clients that have timed out, and closes the pollers that are not in use.
+    /// Wakes the clients that have timed out, and closes the pollers that are not in use. Disconnects all clients if
+    /// the node's disk has stalled.
     pub(super) fn maintain(&self, server: &Server) {
         self.pollers.close_unused();
         // If this node's disk does not respond, make the clients move to other nodes. That needs no worker, because

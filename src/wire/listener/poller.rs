@@ -1,4 +1,8 @@
 //! Lets a worker wait for one client.
+//!
+//! The dispatcher's thread normally waits for all sockets, and hands each ready client to a worker. For a client that
+//! sends requests in quick succession, the worker instead borrows a [`Poller`], and waits for that client's socket
+//! itself. This saves a switch of threads for each request.
 
 use std::io;
 use std::sync::Arc;

@@ -27,7 +27,8 @@ struct Shared {
     writes: Direction,
 }
 
-/// Skips the reads, or the writes, that are known to block.
+/// The state of either the reads or the writes. Once a call would have blocked, further calls in that direction are
+/// skipped until the socket reports an event for it.
 ///
 /// On Windows, each call that would block repeats the event of the opposite direction. Trying both directions after
 /// every event would therefore be a busy loop.

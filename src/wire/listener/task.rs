@@ -32,15 +32,13 @@ pub(super) struct Task {
 }
 
 enum State {
-    Parked {
-        client: Box<Client>,
-        deadline: MonotonicTime,
-    },
+    /// The client waits for a wake-up or for `deadline`, and occupies no worker.
+    Parked { client: Box<Client>, deadline: MonotonicTime },
     /// The client is in a queue, or a worker has it.
     Running,
     /// Like `Running`, but it must take another step before it is parked.
     Woken,
-    /// A worker waits for the client on the poller that has this waker.
+    /// A worker has the client, and waits for its socket itself. This waker ends the worker's wait.
     Attached(Arc<mio::Waker>),
 }
 
@@ -82,7 +80,8 @@ impl Task {
     }
 
     pub(super) fn detach(&self) {
-        // The poller may have a wake-up that nobody has seen.
+        // A wake-up may have reached the poller after the worker's last wait. `Woken` makes the client take another
+        // step, so that the wake-up is not lost.
         *self.state.lock() = State::Woken;
     }
 
@@ -99,7 +98,7 @@ impl Wake for Task {
     fn wake_by_ref(self: &Arc<Self>) {
         let mut state = self.state.lock();
         if let State::Attached(waker) = &*state {
-            // After a failure, the client still continues when its worker stops waiting.
+            // If this fails, the client is only delayed, because the worker's wait has a timeout.
             let _ = waker.wake();
             return;
         }

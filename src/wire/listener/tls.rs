@@ -226,7 +226,7 @@ impl ClientCertificate {
         let mut valid_until = expiry(&self.own)?;
         for intermediate in &self.intermediates {
             let expires_at = expiry(intermediate)?;
-            // The verification cannot have relied on one that has already expired.
+            // Ignore an intermediate certificate that has already expired. The verification cannot have relied on it.
             if expires_at >= now {
                 valid_until = valid_until.min(expires_at);
             }

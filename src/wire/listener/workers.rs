@@ -1,8 +1,12 @@
 //! The threads that run clients.
 //!
-//! A worker keeps a client until that must wait, or until other clients need the worker. For a busy client, the worker
-//! also does the waiting, on a [`Poller`], so that its requests do not pass from one thread to another. There are at
-//! most half as many pollers as workers.
+//! A worker takes a client from a queue, and runs it in *steps*, each of which does a bounded amount of work. If the
+//! client must wait, the worker *parks* it in its [`Task`], which queues it again when it is woken. If other clients
+//! need the worker, the client goes to the back of the queue.
+//!
+//! A *busy* client is one that has had two outputs within [`BUSY_INTERVAL`]. The worker does not park it, but waits for
+//! it on a [`Poller`], so that its requests do not pass from one thread to another. There are at most half as many
+//! pollers as workers.
 
 use std::io;
 use std::panic::{self, AssertUnwindSafe};
@@ -110,7 +114,8 @@ impl Workers {
         if let Some(failure) = failure {
             self.dispatcher.failures.report(client.peer(), &failure);
         }
-        // Free the connection's slot before the client learns that it should connect again.
+        // Drop the connection before closing the socket. The client may reconnect at once, and its old connection must
+        // then no longer count towards `max_connections`.
         drop(client);
         self.dispatcher.remove(task);
     }

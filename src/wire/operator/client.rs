@@ -38,7 +38,8 @@ use crate::wire::sasl::scram::ScramClient;
 use crate::wire::security::Operation;
 use crate::wire::{codes, configs};
 
-/// The size of the largest response. It is below the sizes that a TLS record or HTTP appear to have.
+/// The size of the largest response. If the peer speaks TLS or HTTP instead, its first four bytes decode to a larger
+/// size, so the client fails at once.
 const MAX_RESPONSE_BYTES: u32 = 256 << 20;
 
 /// The timeout in Kafka's requests. It equals that of the server for taffrail's own requests.
@@ -358,6 +359,7 @@ impl<S: Read + Write> AdminClient<S> {
         loop {
             let response = self.call(&request)?;
             self.throttle_time = response.throttle_time;
+            // Without a position, the client is above its quota. The next call first waits for the throttle time.
             let Some(next) = response.next else { continue };
             let raw = RawFetch {
                 records: response.batches,
@@ -589,7 +591,8 @@ pub enum AdminError {
 impl AdminError {
     fn from_failure(Failure { code, message, details }: Failure) -> Self {
         let cause = decode_error(NodeId(0), &details).ok();
-        // The details of an error that describes the server's own state, such as its shutdown, do not travel.
+        // An error about the server's own state, such as its shutdown, is not encoded in full, and decodes as
+        // `Error::Other`. It would add nothing to the code and the message.
         let cause = cause.filter(|cause| !matches!(cause, Error::Other(_)));
         Self::Rejected { code, message, cause: cause.map(Box::new) }
     }

@@ -162,6 +162,7 @@ impl Handle for ElectUncleanLeader {
         admin::sync_metadata(context).await;
         let index = self.partition.partition;
         let topic = context.node().local_topics().get(&self.partition.topic)?;
+        // Fail if the partition does not exist.
         topic.route(index)?;
         let was_elected = member.elections().elect(PartitionId::new(topic.id, index), context.deadline()).await?;
         if !was_elected {
@@ -270,6 +271,7 @@ fn check_node(context: &RequestContext, node: NodeId) -> Result<()> {
     Err(codes::with_message(&codes::NOT_LEADER_OR_FOLLOWER, message))
 }
 
+/// Returns this node's replica of a partition. If it finds none, catches up with the controller, and looks again.
 async fn local_replica(context: &RequestContext, node: NodeId, name: &TopicPartition) -> Result<Partition> {
     let reject = |message: String| codes::with_message(&codes::NOT_LEADER_OR_FOLLOWER, message);
     check_node(context, node)?;

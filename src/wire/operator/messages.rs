@@ -1,7 +1,7 @@
 //! The layouts and API keys of the requests for remote administration.
 //!
-//! Unlike the messages in `protocol`, these contain the public types of `cluster`. A later field of such a type needs a
-//! tag, so that clients and servers of different versions still understand each other.
+//! Unlike the messages in `protocol`, these contain public types of the crate. A field that is added to such a type
+//! must be a tagged field (`[tag N]`), so that clients and servers of different versions still understand each other.
 
 use std::fmt::Debug;
 use std::ops::Range;

@@ -1,4 +1,7 @@
 //! Looks up the credentials that a login is checked against.
+//!
+//! The application supplies an [`Authenticator`], the *configured* [`Users`], or both. Clients can create further users
+//! with `AlterUserScramCredentials`, and those are *stored* in the metadata.
 
 use super::credential::Credential;
 use super::mechanism::{SaslMechanism, ScramHash};
@@ -101,7 +104,7 @@ pub(crate) struct Login {
 
 /// What a login was checked against.
 enum Source {
-    /// It cannot be asked again without the password, so the login stays valid.
+    /// The application's authenticator. It cannot be asked again without the password, so the login stays valid.
     Authenticator,
     /// The user's entry in [`Users`]. The login is valid while that is unchanged.
     Configured(Vec<Credential>),

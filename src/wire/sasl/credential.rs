@@ -35,8 +35,9 @@ impl Credential {
         Self::new(hash, DEFAULT_ITERATIONS, salt, &salted_password)
     }
 
-    /// Returns a credential for a user who does not exist. Its salt is as stable as a real one. It matches no password,
-    /// because no input is known whose hash is all zeros.
+    /// Returns a credential for a user who does not exist. The same name always gets the same salt, as a real user
+    /// does, so repeated logins do not reveal which users exist. The credential matches no password, because no input
+    /// is known whose hash is all zeros.
     pub(super) fn mock(hash: ScramHash, secret: &[u8], user: &str) -> Self {
         let salt = format_salt(&hash.hmac(secret, user));
         let key = vec![0; hash.output_bytes()];
@@ -93,6 +94,7 @@ pub(super) fn parse_iterations(text: &str) -> Option<u32> {
 /// Formats 130 bits of `random` in base 36. Kafka's tools create such salts, and a mock salt must look like theirs.
 fn format_salt(random: &[u8]) -> Vec<u8> {
     const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
+    // A big-endian number of 17 bytes, with only the low two bits of the first byte.
     let mut number: Vec<usize> = random[..17].iter().copied().map(usize::from).collect();
     number[0] &= 0b11;
     let mut salt = Vec::new();

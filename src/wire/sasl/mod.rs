@@ -21,7 +21,7 @@ pub(crate) enum SaslState {
     ExpectToken {
         step: Step,
         /// After version 0 of the handshake, tokens are sent in frames without headers.
-        is_bare: bool,
+        is_headerless: bool,
     },
     /// The client has authenticated, or does not need to.
     Complete,
@@ -52,7 +52,7 @@ impl SaslState {
         let Some(&mechanism) = enabled.iter().find(|mechanism| mechanism.name() == request.mechanism) else {
             return SaslHandshakeResponse { error: Some(codes::UNSUPPORTED_SASL_MECHANISM), mechanisms };
         };
-        *self = Self::ExpectToken { step: Step::First(mechanism), is_bare: version == 0 };
+        *self = Self::ExpectToken { step: Step::First(mechanism), is_headerless: version == 0 };
         SaslHandshakeResponse { error: None, mechanisms }
     }
 

@@ -1,8 +1,10 @@
 //! Handles `InitProducerId`, `AddPartitionsToTxn`, `AddOffsetsToTxn` and `EndTxn`.
 //!
-//! With KIP-890, a client sends only the first and the last of these, and gets a new epoch after each transaction.
-//! Older clients add their partitions explicitly, and keep their epoch. The coordinator recognizes their delayed
-//! requests by the connection.
+//! With KIP-890, a client sends only `InitProducerId` and `EndTxn`, and gets a new epoch after each transaction.
+//!
+//! Older clients add their partitions explicitly, and keep their epoch. A delayed `EndTxn` of one transaction could
+//! therefore end the next one. A client repeats a request on a new connection, so the coordinator is told each
+//! request's connection, and refuses the requests from a connection that the producer has replaced.
 
 pub(super) mod admin;
 
@@ -222,7 +224,8 @@ async fn call_from(
     match context.call_coordinator(reply).await {
         Ok(Reply::Identity(identity)) => Ok(Some(identity)),
         Ok(Reply::ConnectionReplaced) => Err(context.session.close_as_replaced()),
-        // Clients retry after this error, on the same connection.
+        // The coordinator was loaded after this connection was opened, so it cannot tell whether the producer has
+        // replaced the connection. Clients retry after this error, and a retry shows that the connection is in use.
         Ok(Reply::ConnectionUnknown) => Err(codes::for_coordinator(&Error::ConcurrentTransactions)),
         Ok(_) => Ok(None),
         Err(Error::ProducerFenced { .. }) if context.version < first_version_with_producer_fenced(request) => {
@@ -237,7 +240,7 @@ const fn first_version_with_producer_fenced(request: TxnRequest<'_>) -> i16 {
     if matches!(request, TxnRequest::InitProducerId { .. }) { 4 } else { 2 }
 }
 
-/// Counts the state that `request` creates against the user's limits.
+/// Counts the transactional id or the producer state that `request` creates against the user's limits on stored state.
 fn reserve_state(context: &RequestContext, id: &str, request: TxnRequest<'_>) -> Result<()> {
     match request {
         TxnRequest::InitProducerId { .. } => {

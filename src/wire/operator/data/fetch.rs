@@ -35,6 +35,7 @@ async fn fetch_within_limits(
     let quota = context.quota(QuotaType::Fetch);
     let charge = |bytes| quota.map_or(Duration::ZERO, |quota| context.charge(quota, bytes));
     let max_bytes = response_limit(context, max_bytes, quota);
+    // The client is above its quota. A response without a next position makes it pause, and repeat the request.
     if max_bytes == 0 {
         return Ok(Fetched { throttle_time: charge(0), ..Fetched::default() });
     }

@@ -132,6 +132,7 @@ impl Handle for ResetGroup {
                 (Some(topic), Some(index)) => PartitionSelector::Partition(topic, index),
             };
             let reset = groups::plan_reset(node, &name, selector, target)?;
+            // Only `topics` were authorized. The group can have committed an offset for another topic since then.
             if reset.offsets.iter().any(|(partition, _)| !topics.contains(&partition.topic)) {
                 let message = "the group has just begun to read another topic; try again".to_owned();
                 return Err(codes::with_message(&codes::POLICY_VIOLATION, message));
@@ -150,7 +151,8 @@ async fn committed_topics(context: &RequestContext, group: &str) -> Result<Sorte
     Ok(offsets.into_keys().map(|partition| partition.topic).collect())
 }
 
-/// Counts an offset for each partition of `topics` against the user's limit.
+/// Counts an offset for each partition of `topics` against the user's limit on stored state. In a cluster, the group's
+/// coordinator may be another node, so the offsets count with a fixed estimate instead of being measured later.
 fn reserve_offsets(context: &RequestContext, group: &str, topics: &SortedSet<String>) -> Result<()> {
     let node = context.node();
     let mut offsets: Vec<(TopicPartition, OffsetAndMetadata)> = Vec::new();
@@ -181,7 +183,8 @@ impl Handle for DeleteGroup {
     }
 }
 
-/// Authorizes a topic that the request has not named. The user may not know of it, so neither does the error name it.
+/// Authorizes a topic that the request has not named. The user may not be allowed to know that the topic exists, so the
+/// error does not name it.
 fn authorize_topic_of_group(context: &RequestContext, operation: Operation, topic: &str) -> Result<()> {
     context.authorize(operation, Resource::Topic(topic)).map_err(|error| {
         let user = context.principal();

@@ -1,8 +1,8 @@
-//! Handles the requests for topics, records and groups.
+//! Handles the requests that `AdminClient` sends for topics, records and groups.
 //!
-//! Kafka's requests for these must reach the right leader or coordinator. The handlers here use the node's own clients,
-//! which find them, so any node can respond. Each handler asks for the permissions of its Kafka equivalent, and applies
-//! the same limits.
+//! With Kafka's equivalent requests, the client must find the right leader or coordinator. The handlers here use the
+//! node's own clients to find it, so any node can respond. Each handler asks for the permissions of its Kafka
+//! equivalent, and applies the same limits.
 
 mod fetch;
 mod groups;

@@ -45,7 +45,8 @@ impl Handle for ProduceRecords {
         let quota = context.quota(QuotaType::Produce);
         let throttle_time = quota.map_or(Duration::ZERO, |quota| context.charge(quota, bytes));
         let deadline = context.deadline();
-        let results = context.finish_blocking(move |node| send_all(node, &producer, self, deadline)).await?;
+        let results =
+            context.call_blocking_to_completion(move |node| send_all(node, &producer, self, deadline)).await?;
         Ok(Produced { throttle_time, ..results })
     }
 }
@@ -86,24 +87,26 @@ fn open_producer(node: &Arc<Node>) -> Result<Producer> {
 
 /// Counts the state that the records can add to the partitions of `topic` against the user's limits.
 async fn reserve_state(context: &RequestContext, topic: &Topic, producer: &Producer) -> Result<()> {
-    let mut elsewhere = Vec::new();
+    let mut remote_partitions = Vec::new();
     for index in 0..topic.partition_count() {
         if let Some(id) = producer.id() {
             context.reserve_state(Item::Producer(topic.id, index, id), /* growth */ 0)?;
         }
         match topic.replica(index) {
             Ok(replica) => reserve_segment(context, topic.id, replica.partition())?,
-            Err(_) => elsewhere.push(PartitionQuery::new(topic.id, index, None)),
+            Err(_) => remote_partitions.push(PartitionQuery::new(topic.id, index, None)),
         }
         context.yield_if_due().await;
     }
-    if elsewhere.is_empty() {
+    if remote_partitions.is_empty() {
         return Ok(());
     }
-    let results = leader_stats(context, elsewhere.clone(), RetryPolicy::BestEffort).await?;
-    for (query, result) in elsewhere.iter().zip(results) {
+    let results = leader_stats(context, remote_partitions.clone(), RetryPolicy::BestEffort).await?;
+    for (query, result) in remote_partitions.iter().zip(results) {
         // If the leader is unavailable, the next request counts its segments.
         let Ok(leader) = result else { continue };
+        // Only sealed segments count, and only small ones, because the disk limits the number of large ones. The leader
+        // reports just totals, so use the average size.
         let count = leader.stats.segments.saturating_sub(1);
         let are_small = count > 0 && leader.stats.bytes / count as u64 <= MAX_SMALL_SEGMENT_BYTES;
         if are_small {

@@ -17,7 +17,8 @@ use crate::wire::operator::status::{PartitionInfo, TopicInfo};
 use crate::wire::security::{Operation, Resource};
 use crate::wire::{admin, codes};
 
-/// Asks for the bounds of a log. The offset is beyond its end, so the leader confirms its leadership, and reads nothing.
+/// Asks a leader for its log start offset, high watermark and other bounds. The offset to locate is beyond the end of
+/// every log. The leader therefore reads no records, and confirms that it is still the leader before it responds.
 const LOCATE_END: LocateSpec =
     LocateSpec { offset: Offset::MAX, last_epoch: None, cached_offset: None, lists_segments: false };
 
@@ -63,6 +64,7 @@ impl Handle for GetPartitions {
         } else {
             (0..topic.partition_count(), RetryPolicy::BestEffort)
         };
+        // Each partition needs two queries: one for its statistics, and one for its offsets.
         let mut queries = Vec::new();
         for index in indexes {
             queries.push(PartitionQuery::new(topic.id, index, None));
@@ -110,6 +112,7 @@ impl Handle for GetSegments {
         let queries = vec![PartitionQuery::new(topic.id, name.partition, Some(spec))];
         let results = leader_stats(context, queries, RetryPolicy::Until(context.deadline())).await?;
         let segments = only(results)?.segments;
+        // Every partition has a segment, so the leader has ignored `lists_segments`.
         if segments.is_empty() {
             let message =
                 format!("the leader of {name} runs an earlier release, which cannot list segments; upgrade it");
@@ -150,7 +153,7 @@ pub(super) async fn leader_stats(
 
 async fn look_up(context: &RequestContext, query: PartitionQuery<OffsetSpec>) -> Result<Offset> {
     let deadline = context.deadline();
-    let results = context.finish_blocking(move |node| {
+    let results = context.call_blocking_to_completion(move |node| {
         node.scheduler().block_on(node.partitions().list_offsets(&[query], IsolationLevel::ReadCommitted, deadline))
     });
     only(results.await?)
