@@ -9,7 +9,7 @@ use super::invalid_setting;
 use crate::error::Result;
 use crate::types::ParseError;
 
-/// The size in bytes of one slot in the cleaner's offset map.
+/// The size in bytes of one slot in the cleaner's offset map, which is a hash table with one slot for each key.
 pub(crate) const SLOT_BYTES: usize = 24;
 const DEFAULT_IO_BUFFER_SIZE: usize = 256 << 10;
 
@@ -111,7 +111,8 @@ impl CleanerConfig {
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ratio {
-    /// The bits of an `f64` that is neither negative nor NaN. Such bits are ordered like the numbers.
+    /// The bits of an `f64` that is neither negative nor NaN, so the bits have the same order as the numbers. An
+    /// invalid value is stored as infinity.
     bits: u64,
 }
 

@@ -35,7 +35,7 @@ pub struct ClusterConfig {
     pub(crate) fetch_from_followers: bool,
     pub(crate) io_threads: Option<usize>,
     pub(crate) leader_balance_interval: Option<Duration>,
-    /// Replaces the replica loader's limit. Only tests set this.
+    /// Replaces the limit on the replicas that a node creates in one round. Only tests set this.
     pub(crate) max_new_replicas_per_round: Option<usize>,
 }
 
@@ -285,19 +285,24 @@ impl ClusterConfig {
 
 /// The timeouts that follow from the settings.
 impl ClusterConfig {
-    /// Returns the time between heartbeats. Even a session that is shortened to a third spans two of them.
+    /// Returns the time between heartbeats, which is at most a sixth of the session timeout.
+    ///
+    /// The controller waits only a third of the session timeout for a node that refuses connections. Two heartbeats
+    /// still fit into that time.
     pub(crate) fn effective_heartbeat_interval(&self) -> Duration {
         self.heartbeat_interval.min(self.session_timeout / 6)
     }
 
-    /// Returns the default session timeout of a consumer. It leaves time to replace a failed coordinator, so that the
-    /// other members continue to read.
+    /// Returns the default session timeout of a consumer. It is several times a node's session timeout, so that the
+    /// cluster can replace a failed coordinator while the group's members continue to read.
     pub(crate) fn member_session_timeout(&self) -> Duration {
         self.session_timeout.saturating_mul(3).max(Self::MIN_MEMBER_SESSION_TIMEOUT)
     }
 
-    /// Returns the interval at which a node checks that it is running. A pause counts as at most two intervals, which
-    /// leaves the other nodes most of every timeout.
+    /// Returns the interval at which a node reads its clock to detect pauses of its process.
+    ///
+    /// The timeouts for other nodes count a pause as at most two intervals. With the default settings, the interval is
+    /// 200 ms, so even a pause of a minute uses only 400 ms of the election timeout of 1 s.
     pub(crate) fn pause_check_interval(&self) -> Duration {
         let shortest_timeout = self.election_timeout.min(self.session_timeout).min(self.max_replica_lag);
         (shortest_timeout / 5).max(Duration::from_millis(2))
@@ -308,7 +313,9 @@ impl ClusterConfig {
         self.heartbeat_interval.saturating_mul(4)
     }
 
-    /// Returns how long to wait for a node that may be down, but otherwise needs its disk to respond.
+    /// Returns the timeout of a request whose receiver must use its disk to respond. It allows more than a session
+    /// timeout, because a disk can be slow. It is usually less than `request_timeout`, because the receiver may be
+    /// down.
     pub(crate) fn disk_request_timeout(&self) -> Duration {
         self.session_timeout.saturating_mul(3).min(self.request_timeout)
     }

@@ -215,7 +215,9 @@ pub struct PartitionConfig {
     pub(crate) min_compaction_lag: Duration,
     pub(crate) max_compaction_lag: Option<Duration>,
     pub(crate) delete_retention: Duration,
-    /// Set by the log once the topic has a tier id. The partition takes it out, so that copies of its config lack it.
+    /// Where and how the partition uploads its records. The log sets this for a topic with remote storage. The
+    /// partition removes the value when it receives the configuration, so the configuration that it keeps has `None`
+    /// here.
     pub(crate) tier: Option<PartitionTiering>,
 }
 
@@ -589,10 +591,14 @@ impl PartitionConfig {
         }
     }
 
-    /// Returns how long after its first append the active segment is rolled for the sake of retention or compaction.
+    /// Returns how long after its first append the active segment is rolled, even if no further record arrives.
+    /// Otherwise, the records of a quiet partition would wait indefinitely for retention or compaction. Returns `None`
+    /// if the partition has no age limit and is not compacted.
     pub(crate) fn quiet_roll_age(&self) -> Option<Duration> {
         const MIN_RETENTION_ROLL_AGE: Duration = Duration::from_secs(60);
-        // A record can wait for the rest of its segment twice: on the leader, and again on a follower.
+        // Only whole segments are deleted, so an expired record waits for the later records of its segment. It can wait
+        // twice, because a follower deletes only below the leader's log start offset, and has its own segments. With an
+        // age limit of 8 hours, a segment spans 2 hours, and the two waits add at most 4.
         let for_retention = self.retention.age.map(|age| (age / 4).max(MIN_RETENTION_ROLL_AGE));
         let max_lag = self.effective_max_compaction_lag();
         let for_compaction =
@@ -674,7 +680,8 @@ const UNLIMITED_DELETE_RETENTION: Duration = Duration::from_millis(i64::MAX.cast
 const DEFAULT_SEGMENT_BYTES: u32 = 1 << 30;
 /// The lowest valid `segment_bytes` and `max_message_bytes`, which is enough for a batch with one small record.
 pub(crate) const MIN_SEGMENT_BYTES: u32 = 70;
-/// The decompression limit of the tools if a topic's configuration is not in the directory. Any topic may allow this.
+/// The decompression limit that the tools use if they do not know a topic's configuration. It is this high because the
+/// topic may have allowed batches of any size.
 pub(crate) const UNKNOWN_TOPIC_DECOMPRESSED_BYTES: usize = i32::MAX as usize;
 /// The lowest valid `segment_index_bytes`.
 pub(crate) const MIN_INDEX_BYTES: u32 = 24;

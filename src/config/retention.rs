@@ -33,7 +33,8 @@ pub struct Retention {
     pub(crate) held_groups: Vec<String>,
     /// The maximum number of bytes per partition to retain for those groups.
     pub(crate) max_held_bytes: u64,
-    /// Whether the caller has asked for an empty hold, as opposed to saying nothing about it.
+    /// Whether the caller has asked to remove the topic's hold, as [`Self::without_hold`] does. If this is `false` and
+    /// the two fields above are empty, the topic keeps its existing hold.
     pub(super) removes_hold: bool,
 }
 

@@ -97,12 +97,15 @@ impl TieringConfig {
         self
     }
 
-    /// Returns the size at which a chunk ends, which is 4 MiB unless objects are smaller than by default.
+    /// Returns the size at which a chunk ends. A *chunk* is the part of an object that a reader downloads at once. The
+    /// size is 4 MiB, unless objects are smaller than by default.
     pub(crate) fn chunk_bytes(&self) -> u64 {
         self.object_bytes.min(DEFAULT_OBJECT_BYTES).div_ceil(16)
     }
 
-    /// Returns the number of entries in a page of a manifest: 1,024, unless the page would be larger than an object.
+    /// Returns the number of entries in a page: 1,024, unless the page would be larger than a full object.
+    ///
+    /// A partition's *manifest* lists its uploaded objects, and moves older entries into separately stored *pages*.
     pub(crate) fn page_entries(&self) -> usize {
         const ESTIMATED_ENTRY_BYTES: u64 = 256;
         (self.object_bytes / ESTIMATED_ENTRY_BYTES).clamp(2, 1024) as usize

@@ -51,8 +51,10 @@ pub struct TopicConfig {
     pub(super) defaults: SettingValues,
     /// The values that the application or a Kafka client has set.
     pub(super) overrides: SettingValues,
+    /// The settings whose setter or `reset` the application has called.
     pub(super) named: NamedSettings,
-    /// The keys whose defaults an earlier release has not stored. See `settings::former_defaults`.
+    /// The keys whose built-in default has changed, and for which this topic does not store today's default yet. Only a
+    /// topic that an earlier release has created has any. See `settings::former_defaults`.
     pub(super) unstored_defaults: Vec<&'static str>,
 
     // The remaining fields are derived from `defaults` and `overrides`, and are not stored. Use a setter to change one.
@@ -299,7 +301,8 @@ impl TopicConfig {
         self.check_no_zero_limit()?;
         self.validate_counts().map_err(|(setting, reason)| Error::InvalidConfig { setting, reason })?;
         self.validate_tiering()?;
-        // A limit takes precedence over a durability that is only the server's default.
+        // `flush.ms` and `flush.messages` conflict with `Durability::Os` only if the topic itself sets that durability.
+        // If it is only the server's default, they take precedence over it.
         if let Some(setting) = self.flush_limit_key()
             && self.partition.durability == Durability::Os
             && self.overrides.contains_key("taffrail.durability")
@@ -314,7 +317,8 @@ impl TopicConfig {
         self.validate_representable()
     }
 
-    /// Rejects a [`Retention`] with a limit of zero. Kafka's keys accept zero, as they do in Kafka.
+    /// Rejects a limit of zero that was passed in a [`Retention`]. A zero that was set as text, as in
+    /// `set("retention.ms", "0")`, is accepted, as it is in Kafka.
     pub(crate) fn check_no_zero_limit(&self) -> Result<()> {
         let has_zero_limit = self.named.values().any(|&change| change == Change::ZeroLimit);
         if has_zero_limit { Err(Retention::zero_limit_error()) } else { Ok(()) }
@@ -486,9 +490,9 @@ partition_setters! {
     /// Sets how long the state of an inactive producer is kept (Kafka's broker-wide `producer.id.expiration.ms`). Must
     /// be at least 1 ms. Default: 24 hours.
     ///
-    /// Inactivity is measured from whichever is latest: the producer's newest record timestamp, its last append, or the
-    /// time the partition was opened. A producer with an open transaction never expires. After expiration, a retried
-    /// batch is no longer recognized as a duplicate.
+    /// Inactivity is measured from the producer's last append, or from its newest record timestamp if that is later. It
+    /// continues across restarts, although they can delay the expiration. A producer with an open transaction never
+    /// expires. After expiration, a retried batch is no longer recognized as a duplicate.
     #[doc(alias = "producer.id.expiration.ms")]
     producer_id_expiration: Duration;
     /// Sets the fraction of cleanable bytes that must be dirty to trigger compaction (Kafka:
@@ -525,7 +529,7 @@ pub(crate) const fn default_min_isr(replication_factor: u32) -> u32 {
 pub(super) const PARTITIONS: &str = "num.partitions";
 pub(super) const REPLICATION_FACTOR: &str = "replication.factor";
 
-/// What the application has asked for.
+/// What the application has asked to do with one setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Change {
     /// The value in the configuration, even if that is the default.

@@ -7,8 +7,11 @@ use crate::types::TierId;
 /// A topic's settings for tiered storage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct TopicTiering {
+    /// Kafka's `remote.storage.enable`.
     pub(crate) is_enabled: bool,
+    /// Kafka's `remote.log.copy.disable`.
     pub(crate) is_copy_disabled: bool,
+    /// Kafka's `remote.log.delete.on.disable`.
     pub(crate) deletes_on_disable: bool,
     /// `None` applies only the topic's retention.
     pub(crate) local_age: Option<Duration>,
@@ -28,7 +31,7 @@ impl TopicTiering {
     };
 }
 
-/// The tier of a partition, which the log derives from its metadata.
+/// Where and how a partition keeps its records in the object store. The log derives this from its metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct PartitionTiering {
     pub(crate) id: TierId,
@@ -39,10 +42,11 @@ pub(crate) struct PartitionTiering {
 /// The way in which a log uses its bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum BucketAccess {
-    /// It uploads and deletes.
+    /// The log uploads and deletes objects.
     Owner,
-    /// It reads the records that were uploaded before it was restored, and keeps new ones only on its disk.
+    /// The log was restored as a trial, without taking over the bucket. It reads the records that were uploaded before
+    /// the restore, and keeps new ones only on its disk.
     Rehearsal,
-    /// It follows the owner's uploads, and accepts no records for the owner's topics.
+    /// The log follows the owner's uploads, and accepts no records for the owner's topics.
     ReadReplica,
 }

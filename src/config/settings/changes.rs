@@ -1,4 +1,7 @@
-//! Applies the settings that an application has named to an existing topic.
+//! Changes the configuration of an existing topic.
+//!
+//! An application *names* a setting by calling its setter or `reset`. Only the named settings are applied to the topic,
+//! which keeps its values for all others.
 
 use super::table::{self, MIN_INSYNC_REPLICAS};
 use crate::config::topic::{Change, NamedSettings, PARTITIONS, REPLICATION_FACTOR};
@@ -27,6 +30,7 @@ impl TopicConfig {
         let setting = table::get(key)?;
         self.remove_override(setting)?;
         if setting.key == MIN_INSYNC_REPLICAS {
+            // `remove_override` keeps this field, because it holds the value in effect and is stored separately.
             self.min_insync_replicas = self.requested_min_insync_replicas();
         }
         self.named.insert(setting.key, Change::Reset);
@@ -50,6 +54,8 @@ impl TopicConfig {
 
     /// Returns this topic's configuration with the settings that `changes` names. The result is not validated.
     pub(crate) fn with_changes(&self, changes: &Self) -> Result<Self> {
+        // A configuration that a log has returned names no setting. If its values differ from this topic's, the caller
+        // probably expects a change, so report that there would be none.
         if changes.named.is_empty() && changes.in_effect() != self.in_effect() {
             let reason = "it names no setting, so nothing would change; call the setter of each setting to change, \
                           or `TopicConfig::reset`";
@@ -67,6 +73,8 @@ impl TopicConfig {
                 (_, Change::ZeroLimit) => return Err(Retention::zero_limit_error()),
             };
         }
+        // A reset can leave `min.insync.replicas` unset. A topic that had a value in effect gets the default for its
+        // replication factor instead.
         let has_reset_min_isr = self.min_insync_replicas.is_some() && config.min_insync_replicas.is_none();
         if has_reset_min_isr {
             config.min_insync_replicas = config.replication_factor.map(default_min_isr);

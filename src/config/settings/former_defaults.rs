@@ -1,9 +1,12 @@
-//! The settings whose defaults were different up to `c2674e2a`.
+//! The settings whose defaults were different up to release `c2674e2a`, which this file calls the *earlier release*.
 //!
-//! That release applies its own default if a topic stores no value. After a rollback, or as the leader during a deploy,
-//! it would delete records that the topic keeps. A topic therefore stores these defaults, like those of a server.
+//! The earlier release applies its own default if a topic stores no value. For example, its `retention.ms` is seven
+//! days, whereas today's is unlimited. After a rollback, or as the leader during a deploy, it would delete records that
+//! the topic should keep. A topic therefore stores today's defaults for these settings. They go into the same list as
+//! the defaults of the server that created the topic.
 //!
-//! A topic of an earlier release lacks them at first. It has today's defaults in effect, and the log stores them soon.
+//! A topic that the earlier release has created does not store them yet, and `unstored_defaults` lists the missing
+//! keys. This release applies today's defaults to that topic, and stores them when the log opens.
 
 use super::table;
 use crate::config::{Durability, SettingValues, TopicConfig};
@@ -16,7 +19,8 @@ const FORMER_DEFAULTS: [(&str, &str); 3] =
     [("retention.ms", "604800000"), ("delete.retention.ms", "86400000"), (DURABILITY, "auto")];
 
 impl TopicConfig {
-    /// Returns the defaults to store.
+    /// Returns the defaults to store: the server's, and today's default for each key in [`FORMER_DEFAULTS`]. The keys
+    /// in `unstored_defaults` are not added, so that loading and storing a configuration does not change it.
     pub(super) fn defaults_to_store(&self) -> SettingValues {
         let mut defaults = self.defaults.clone();
         for setting in FORMER_DEFAULTS.iter().filter_map(|(key, _)| table::find(key)) {
@@ -27,7 +31,8 @@ impl TopicConfig {
         defaults
     }
 
-    /// Returns the stored `defaults` without those that [`Self::defaults_to_store`] adds, and the keys that they lack.
+    /// Undoes [`Self::defaults_to_store`]. Returns the server's defaults, and the keys of [`FORMER_DEFAULTS`] that the
+    /// stored `defaults` lack.
     pub(super) fn split_stored_defaults(mut defaults: SettingValues) -> (SettingValues, Vec<&'static str>) {
         let mut unstored = Vec::new();
         for setting in FORMER_DEFAULTS.iter().filter_map(|(key, _)| table::find(key)) {
@@ -40,12 +45,13 @@ impl TopicConfig {
         (defaults, unstored)
     }
 
-    /// Returns whether an earlier release would apply a former default to this topic, or to a reset of a setting.
+    /// Returns whether the topic has yet to store one of the changed defaults. This includes a setting with an
+    /// override, because the earlier release would apply its former default after a reset of that setting.
     pub(crate) fn has_unstored_defaults(&self) -> bool {
         !self.unstored_defaults.is_empty()
     }
 
-    /// Returns the keys for which an earlier release uses its former default, with that default.
+    /// Returns each key for which this topic stores no value, with the default that the earlier release then applies.
     pub(crate) fn former_defaults(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
         FORMER_DEFAULTS
             .into_iter()
@@ -54,8 +60,9 @@ impl TopicConfig {
 
     /// Returns this configuration in the form that stores its defaults.
     ///
-    /// The earlier releases stored no value that equalled their default, even if the application had named it. If
-    /// `requested` names such a value, the topic gets it back.
+    /// The earlier release stored no value that equalled its default, even if the application had set it. A topic whose
+    /// retention was set to seven days therefore looks like one without a setting. If `requested` sets such a former
+    /// default, the result has that value as an override.
     pub(crate) fn with_stored_defaults(&self, requested: &Self) -> Result<Self> {
         let mut config = self.clone();
         for (key, former_default) in self.former_defaults() {
@@ -66,11 +73,12 @@ impl TopicConfig {
         Ok(config.in_effect())
     }
 
-    /// Returns the description of this topic, which does not depend on the release that created it.
+    /// Returns the configuration that this topic would have if this release had created it with the same values in
+    /// effect. The result has no unstored defaults, and names no setting.
     pub(crate) fn in_effect(&self) -> Self {
         let mut config = self.to_description();
         for setting in self.unstored_defaults.iter().filter_map(|key| table::find(key)) {
-            // What was an override in the earlier release may be the default now.
+            // An override for the earlier release, such as `retention.ms=-1`, may equal today's default.
             if config.overrides.get(setting.key) == Some(&config.default_value(setting)) {
                 config.overrides.remove(setting.key);
             }
@@ -82,6 +90,7 @@ impl TopicConfig {
     /// Returns the weakest durability that a node of any release applies to this topic.
     pub(crate) fn weakest_durability(&self) -> Durability {
         let has_former_default = self.former_defaults().any(|(key, _)| key == DURABILITY);
+        // `flush.ms` and `flush.messages` select `Durability::Sync`, whatever the default is.
         if has_former_default && self.flush_limit_key().is_none() {
             Durability::Auto
         } else {

@@ -78,6 +78,7 @@ fn normalize_ratio(value: &str) -> ParseResult<String> {
         Ok(ratio) if (0.0..=1.0).contains(&ratio) => ratio,
         _ => return Err(format!("expected a number between 0 and 1, got {value:?}")),
     };
+    // Java uses scientific notation below 0.001, with at least one digit after the point, as in `1.0E-4`.
     if ratio == 0.0 || ratio >= 0.001 {
         return Ok(format!("{ratio:?}"));
     }

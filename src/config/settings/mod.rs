@@ -139,7 +139,8 @@ pub(crate) struct Lookup<'a> {
     key: &'a str,
     value: &'a str,
     outcome: Option<Result<()>>,
-    /// The keys with a setter in the tables that were searched. Any other suggestion would probably be rejected too.
+    /// The keys to suggest if `key` is unknown: those with a setter in the tables that were searched. Unsupported keys
+    /// are not suggested, because the caller's value would probably be rejected for them.
     valid_keys: Vec<&'static str>,
 }
 

@@ -6,15 +6,19 @@ use super::ConfigDifference;
 use crate::config::{Durability, TopicConfig};
 
 impl TopicConfig {
-    /// Returns the first setting that `requested` names, and by which this topic keeps or protects less.
+    /// Returns the first setting that `requested` asks for, and with which this topic keeps fewer records or protects
+    /// them less than `requested` would.
     pub(crate) fn weaker_setting(&self, requested: &Self) -> Option<ConfigDifference> {
         let mut differences = self.differences(requested).into_iter();
         differences
-            .find(|difference| requested.names(difference.setting) && self.is_weaker(requested, difference.setting))
+            .find(|difference| requested.asks_for(difference.setting) && self.is_weaker(requested, difference.setting))
     }
 
-    /// Returns whether the application has set `key`, or a setting that `key` can defeat.
-    fn names(&self, key: &str) -> bool {
+    /// Returns whether the application has set `key`, or another setting that the value of `key` can make ineffective.
+    ///
+    /// For example, a long `retention.ms` does not keep the records that `cleanup.policy=compact` removes. Setting
+    /// `retention.ms` therefore also asks for this configuration's cleanup policy.
+    fn asks_for(&self, key: &str) -> bool {
         let is_set = |key: &str| self.named.contains_key(key) || self.overrides.contains_key(key);
         let is_implied = match key {
             "replication.factor" => self.replication_factor.is_some(),
@@ -25,12 +29,16 @@ impl TopicConfig {
         is_implied || is_set(key)
     }
 
-    /// Compares what is in effect, so a setting that this topic does not apply is never weaker.
+    /// Returns whether this topic's value for `key` is weaker than that of `requested`. The two values must differ.
+    ///
+    /// This compares what is in effect. For example, a short `delete.retention.ms` is not weaker if this topic is not
+    /// compacted.
     fn is_weaker(&self, requested: &Self, key: &str) -> bool {
         let actual = self.partition_config();
         let wanted = &requested.partition;
         let expires = actual.retention.age.is_some() || actual.retention.bytes.is_some();
         let compacts = actual.cleanup_policy.compacts();
+        // A hold matters only if the topic can remove records or tombstones that a group has not read.
         let removes_unread = expires || (compacts && actual.tombstone_retention().is_some());
         let syncs_less = sync_rank(actual.durability) < sync_rank(requested.effective_durability());
         match key {

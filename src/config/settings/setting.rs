@@ -23,21 +23,24 @@ pub(crate) struct Setting {
     pub(crate) unset: &'static str,
     /// Stores a value in its field. Changes nothing on failure.
     pub(super) parse: fn(&mut TopicConfig, &str) -> ParseResult<()>,
-    /// Replaces a value that only Kafka allows with the valid one that behaves most like it.
+    /// Replaces a value that Kafka allows, but `parse` or validation would reject, with the valid value that behaves
+    /// most like it. For example, a `segment.index.bytes` of 4 becomes 24. Other values are returned unchanged.
     pub(super) closest: fn(&str) -> String,
     pub(crate) support: Support,
     /// The values that a Kafka client may choose, if others could harm the server.
     pub(crate) client_range: Option<RangeInclusive<u64>>,
-    /// Whether a Kafka client may change it for an internal topic. It must be unable to delete the coordinator's
-    /// records, or to make its writes too large.
+    /// Whether a Kafka client may change the setting for an internal topic. This is allowed only if no value can delete
+    /// the coordinator's records, or make the coordinator's batches exceed a size limit.
     pub(crate) safe_for_internal_topics: bool,
 }
 
-/// Says who can choose a value other than the default. The text tells the others what to do instead.
+/// Says who can choose a value other than the default. The string goes into the error for a caller who cannot, and says
+/// what to do instead.
 #[derive(Clone, Copy)]
 pub(crate) enum Support {
     Everyone,
-    /// Kafka's tools expect to be able to set it, and it cannot change an application's result.
+    /// Only Kafka clients can, not [`TopicConfig::set`]. Kafka's tools expect to be able to change the setting, and its
+    /// value does not affect an application's results.
     KafkaClients(&'static str),
     Nobody(&'static str),
 }

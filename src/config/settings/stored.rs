@@ -6,6 +6,9 @@
 //! 2. The default of the server that created the topic, at that time.
 //! 3. The built-in default of [`TopicConfig::new`]. It is not stored, so changing it would change existing topics.
 //!    `former_defaults` handles the ones that have changed.
+//!
+//! The first two are stored as text. Loading a configuration parses that text into the typed fields. A setter works in
+//! the other direction: it sets its field, and then updates the override to match.
 
 use super::setting::Setting;
 use super::table::{self, INTERNAL_SEGMENT_BYTES, MIN_INSYNC_REPLICAS, SETTINGS};
@@ -13,7 +16,8 @@ use crate::config::topic::Change;
 use crate::config::{SettingValues, TopicConfig, TopicTiering, invalid_setting};
 use crate::error::Result;
 
-/// The settings whose fields represent Kafka's empty cleanup policy, as deletion without limits.
+/// Kafka allows an empty `cleanup.policy`, which keeps all records. `CleanupPolicy` has no such variant, so the fields
+/// of these three settings represent it together: as the policy `delete`, with no age limit and no size limit.
 const EMPTY_POLICY_KEYS: [&str; 3] = ["cleanup.policy", "retention.ms", "retention.bytes"];
 
 /// A topic's configuration in the metadata log, in the catalog, and in requests to the controller.
@@ -25,11 +29,13 @@ pub(crate) struct StoredTopicConfig {
     pub(crate) min_insync_replicas: Option<u32>,
     pub(crate) defaults: Vec<(String, String)>,
     pub(crate) overrides: Vec<(String, String)>,
+    /// Whether the controller chose fewer than three replicas for lack of nodes, and nobody has set a factor since.
     pub(crate) has_reduced_default_factor: bool,
 }
 
 impl TopicConfig {
-    /// The configuration must be valid, because an invalid value may have no exact representation as text.
+    /// Returns the stored form. The configuration must be valid, because an invalid value may have no exact
+    /// representation as text.
     pub(crate) fn to_stored(&self) -> StoredTopicConfig {
         StoredTopicConfig {
             partitions: self.partitions,
@@ -78,7 +84,8 @@ impl TopicConfig {
         self.derive(self.defaults.clone(), overrides)
     }
 
-    /// Returns a configuration with the given settings, and with this partition count and replication factor.
+    /// Parses `defaults` and `overrides` into the fields of a new configuration, which has the partition count and the
+    /// replication factor of this one.
     fn derive(&self, defaults: SettingValues, overrides: SettingValues) -> Result<Self> {
         let Self { partitions, replication_factor, has_reduced_default_factor, .. } = *self;
         let mut config =
@@ -114,7 +121,7 @@ impl TopicConfig {
         self.stored_value("cleanup.policy") == Some("")
     }
 
-    /// Updates the overrides after the method `rust_name` has set its fields.
+    /// Updates the overrides after the setter called `rust_name` has set its fields.
     pub(in crate::config) fn changed_by(mut self, rust_name: &str) -> Self {
         for setting in table::set_by(rust_name) {
             self.record_change(setting);

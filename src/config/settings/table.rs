@@ -86,7 +86,7 @@ pub(crate) static SETTINGS: &[Setting] = &[
         .broker_key("log.message.timestamp.after.max.ms")
         .format(|config| Some(format_duration_limit(config.partition.max_timestamp_after)))
         .parse(|config, text| set(&mut config.partition.max_timestamp_after, parse_duration_limit(text))),
-    // No dirty ratio exceeds NaN, and none exceeds 1.
+    // Kafka accepts NaN, which no dirty ratio exceeds. No dirty ratio exceeds 1 either, so 1 replaces NaN.
     Setting::kafka("min.cleanable.dirty.ratio", KafkaType::Ratio)
         .rust_name("min_cleanable_dirty_ratio")
         .broker_key("log.cleaner.min.cleanable.ratio")
@@ -155,7 +155,8 @@ pub(crate) static SETTINGS: &[Setting] = &[
         .rust_name("hold_for_groups")
         .format(|config| Some(config.partition.retention.max_held_bytes.to_string()))
         .parse(|config, text| set(&mut config.partition.retention.max_held_bytes, parse_number(text, "bytes"))),
-    // Short intervals keep the background threads busy, and long ones keep memory and files in use.
+    // The next three rows limit the values of Kafka clients. Short intervals keep the background threads busy, and long
+    // ones keep memory and files in use.
     Setting::own("taffrail.flush.interval.ms")
         .rust_name("flush_interval")
         .format(|config| Some(format_millis(config.partition.flush_interval)))

@@ -6,9 +6,9 @@ use super::ParseResult;
 use crate::config::{TopicConfig, TopicTiering, invalid_setting};
 use crate::error::{Error, Result};
 
-/// Kafka's value for a local limit that equals the topic's.
+/// Kafka's value for a local limit that equals the topic's retention. The fields hold `None` instead.
 const INHERITED: i64 = -2;
-/// Kafka's value for no limit. It is stored as the largest value of its type.
+/// Kafka's value for no limit. The fields of [`TopicTiering`] hold `u64::MAX` or `Duration::MAX` instead.
 const NO_LIMIT: i64 = -1;
 
 impl TopicConfig {

@@ -128,7 +128,7 @@ impl TopicConfig {
             let Some(text) = (setting.format)(self) else { continue };
             let name = setting.rust_name.unwrap_or(setting.key);
             (setting.parse)(&mut parsed, &text).map_err(|reason| invalid_setting(name, reason))?;
-            // Only a duration can change on the way.
+            // Only a duration can differ after it was formatted and parsed again, so the message names that cause.
             if parsed != *self {
                 return Err(invalid_setting(name, "must be a whole number of milliseconds below 2^63 - 1"));
             }
