@@ -26,7 +26,7 @@ pub(crate) const fn is_bulk(api_key: i16) -> bool {
             | messages::ReplicaFetchRequest::API_KEY
             // This request has no records. It is included so that it does not overtake the fetch that it interrupts.
             | messages::InterruptFetchRequest::API_KEY
-            // This request measures the queues in which records wait.
+            // This request has no records either. It measures how long records queue, so it must wait behind them.
             | messages::PathEchoRequest::API_KEY
     )
 }

@@ -25,6 +25,8 @@ record_structs! {
     struct ProcessDescription {
         node_id: NodeId,
         node_epoch: NodeEpoch,
+        /// Identifies the lock on the node's directory. A later process with the same id proves that this one has
+        /// ended.
         lock_id: Option<String>,
     }
 }
@@ -32,7 +34,8 @@ record_structs! {
 stored_layout!(TopicPartition: topic, partition);
 stored_layout!(PartitionState: replicas, isr, eligible_leaders, leader, leader_epoch, partition_epoch);
 
-/// A field that can be read without a value to overwrite. An `Arc` has no constant default.
+/// A key or value of a map. `Field::read` overwrites an [`Initial`] value, but an `Arc` has none, because it cannot be
+/// created in a constant. This trait reads a new value instead.
 trait Element: Field + Sized {
     fn read_new(decoder: &mut Decoder<'_>) -> Result<Self, DecodeError>;
 }

@@ -17,10 +17,11 @@ use crate::record::varint;
 const BUDGET_PER_INPUT_BYTE: usize = 32;
 /// The bytes that decoding may allocate regardless of the input size.
 const BASE_BUDGET: usize = 256 << 10;
-/// The number of elements in all arrays of a client's request. Even one of four bytes causes work, and a far larger
-/// entry in the response.
+/// The maximum number of elements in all arrays of a client's request. The memory budget does not bound the cost of a
+/// request: an element of only four bytes can cause work, and a far larger entry in the response.
 const MAX_CLIENT_ELEMENTS: usize = 1 << 17;
-/// As in Kafka, this limit also applies to the versions that could encode a longer string.
+/// The maximum length of a string from a client. As in Kafka, it also applies to the flexible versions, which could
+/// encode a longer string.
 const MAX_CLIENT_STRING_BYTES: usize = i16::MAX as usize;
 
 /// The reason why a message is malformed.
@@ -59,6 +60,7 @@ pub(crate) struct Decoder<'a> {
     version: i16,
     is_flexible: bool,
     is_from_client: bool,
+    /// Set for stored data, in which skipping an unknown tagged field would silently drop state.
     pub(super) rejects_unknown_tags: bool,
     /// The reason that was passed to [`Self::reject`].
     pub(super) rejection: Option<Unreadable>,
@@ -88,7 +90,8 @@ impl<'a> Decoder<'a> {
         }
     }
 
-    /// Decodes the request of a Kafka client, and allocates at most `max_bytes`, however large the input is.
+    /// Makes this decoder apply the rules for Kafka clients, and allocate at most `max_bytes`, however large the input
+    /// is.
     pub(super) fn for_client(self, max_bytes: usize) -> Self {
         Self { is_from_client: true, budget: self.budget.min(max_bytes), ..self }
     }

@@ -30,7 +30,8 @@ pub(crate) struct Encoder {
     version: i16,
     is_flexible: bool,
     destination: Destination,
-    /// Whether a stored number would be read back as another one.
+    /// Whether a number did not fit its field, so that decoding would return a different number. This is reliable only
+    /// for an encoder from [`Self::for_record`].
     pub(super) is_lossy: bool,
     buffer: Vec<u8>,
     shared: Vec<SharedBytes>,
@@ -54,12 +55,13 @@ struct SharedBytes {
     bytes: Bytes,
 }
 
-/// The place of a varint that is written after the output that follows it.
+/// The place of a size or count that precedes some output, but is known only once that output has been written.
+/// [`Encoder::begin_prefix`] reserves one byte for this varint, and [`Encoder::end_prefix`] fills it in.
 #[derive(Clone, Copy)]
 pub(super) struct Prefix {
-    /// The position in the buffer after its first byte.
+    /// The position in the buffer after the reserved byte.
     end: usize,
-    /// The index of the first shared string after it.
+    /// The index in `Encoder::shared` of the first byte string that follows the prefix.
     first_shared: usize,
 }
 

@@ -175,7 +175,8 @@ macro_rules! error_codes {
                 | Error::Forked
                 | Error::Locked { .. }
                 | Error::MetadataNotLoaded => BROKER_NOT_AVAILABLE,
-                // The receiver has a deadline of its own, so it gets only the cause.
+                // This node has stopped retrying. The receiver retries until its own deadline, so it gets only the
+                // error of the last attempt.
                 Error::TimedOut { reason: TimeoutReason::Retries { cause } } => error_code(cause),
                 // Only a consumer returns this error, so no node sends it.
                 Error::RebalanceListener { .. } => UNKNOWN_SERVER_ERROR,

@@ -70,8 +70,8 @@ pub(crate) enum Null {
 }
 
 impl Null {
-    /// Consumes the encoding of `None` and returns `false`, or returns `true` if a value follows. In the second case,
-    /// it also consumes the value's prefix byte, if the type has one.
+    /// Returns whether a value follows. Consumes the encoding of `None` if none does, and otherwise the value's prefix
+    /// byte, if the type has one.
     pub(super) fn read_presence(self, decoder: &mut Decoder<'_>) -> Result<bool, DecodeError> {
         let is_null = decoder.skip_prefix(self.bytes(decoder.is_flexible()));
         if is_null {

@@ -91,7 +91,8 @@ impl Format {
         Ok(budget - decoder.budget)
     }
 
-    /// Decodes a response to a Kafka client, which repeats any negative partition index of the request.
+    /// Decodes a response as a Kafka client would. Unlike [`Self::decode`], this accepts a negative partition index,
+    /// which a response repeats if the request had one.
     #[cfg(feature = "internals")]
     pub(crate) fn decode_as_client(
         &self,

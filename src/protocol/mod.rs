@@ -75,7 +75,7 @@ pub(crate) fn group_by_topic<K: PartialEq, T>(
 ) -> impl Iterator<Item = (K, Vec<T>)> {
     let mut topics: Vec<(K, Vec<T>)> = Vec::new();
     let entries = entries.into_iter();
-    // Most messages have one topic.
+    // Most messages have one topic, so the first topic gets room for all entries.
     let (mut capacity, _) = entries.size_hint();
     for (topic, entry) in entries {
         match topics.last_mut() {

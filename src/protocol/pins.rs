@@ -11,7 +11,8 @@ const PINS: &str = include_str!("pins.txt");
 const RULE: &str = "released data must stay readable: keep the lines of src/protocol/pins.txt, give a new field a tag \
                     and a new variant an unused kind, and add a line for it";
 
-/// One line of `pins.txt`.
+/// One line of `pins.txt`: a label, an optional version such as `v3`, and the fields as `name=hex` or `name@tag=hex`. A
+/// `+` after the version marks it as flexible, and the default is `v0+`.
 struct Pin {
     /// The name of a struct, or `Enum::Variant=kind`.
     label: &'static str,

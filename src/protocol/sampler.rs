@@ -21,6 +21,7 @@ pub trait FieldValues {
     fn is_null(&mut self, field: &str) -> bool;
 }
 
+/// Supplies the values of one generated message.
 pub(crate) struct Sampler {
     random: Random,
     /// Fields that this version lacks keep their defaults.
@@ -28,7 +29,7 @@ pub(crate) struct Sampler {
     pub(super) is_flexible: bool,
     /// If set, integers are small, arrays have one element, and this function gives the strings for a field's path.
     vocabulary: Option<Vocabulary>,
-    /// If set, it chooses all values, and none are recorded.
+    /// If set, this source chooses all values instead of `random`, and the sampler records none of them.
     pub(crate) source: Option<Box<dyn FieldValues>>,
     path: Vec<String>,
     values: Vec<(String, String)>,

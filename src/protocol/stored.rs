@@ -4,9 +4,9 @@
 //! enum is an `int8` kind, followed by the variant's fields as a struct.
 //!
 //! Released data must stay readable, so a new field needs a `[tag n]`, and a new variant needs an unused kind. A tagged
-//! field is omitted while it is zero, empty or `None`, and until then the previous release can still read the data. A
-//! tagged struct is omitted only if it is an `Option`. Unlike in a request, an unknown tag is an error, because skipping
-//! it would silently drop state.
+//! field is omitted while it is zero, empty or `None`. As long as a new field is omitted, the previous release can
+//! still read the data. A tagged struct is omitted only if it is an `Option`. Unlike in a request, an unknown tag is an
+//! error, because skipping it would silently drop state.
 //!
 //! `pins.txt` spells out the bytes of every such type. A test fails if a type differs from its pins, or has none.
 //!
@@ -16,8 +16,9 @@
 //! | String, bytes or list | The length plus one as an unsigned varint, and then the content |
 //! | Set or map | A list, in ascending order of its keys |
 //! | Struct | Its fields; then a varint count of tagged fields, each with a varint tag, a varint size and its value |
-//! | Enum | A kind (1), and then the fields of that kind as a struct |
-//! | Absent value | −1 for a number, zeros for an id, or 0 for a length. An optional struct starts with −1 or 1 (1). |
+//! | Enum | One byte for the kind, and then the fields of that kind as a struct |
+//! | Absent value | −1 for a number, zeros for an id, or 0 for a length |
+//! | Optional struct | The byte −1 if it is absent, or the byte 1 and then the struct |
 
 use bytes::Bytes;
 
@@ -71,6 +72,8 @@ pub(crate) fn decode_into(value: &mut dyn Field, bytes: Bytes) -> Result<(), Unr
 
 /// Parses the settings of a topic. An unknown key or value is taken to come from a newer release.
 pub(crate) fn topic_config(stored: StoredTopicConfig) -> Result<TopicConfig, Unreadable> {
+    // Check the partition and replica counts on their own first. No release writes invalid counts, so those mean
+    // corruption.
     let only_counts = StoredTopicConfig { defaults: Vec::new(), overrides: Vec::new(), ..stored };
     if let Err(error) = TopicConfig::from_stored(only_counts) {
         return Err(Unreadable::Invalid(error.to_string()));
@@ -96,8 +99,8 @@ pub(crate) fn reject_kind(decoder: &mut Decoder<'_>, kind: i8, name: &str) -> De
 /// }
 /// ```
 ///
-/// After `@root`, the fields need no [`Initial`] value. Such a struct implements `Default`, and can be read only with
-/// [`decode_into`].
+/// A declaration that starts with `@root` is for a struct that is never a field of another one. Its fields need no
+/// [`Initial`] value. The struct must implement `Default` instead, and can be read only with [`decode_into`].
 macro_rules! stored_struct {
     (
         @declare $initial:expr; $(#[$attribute:meta])*

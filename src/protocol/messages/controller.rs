@@ -69,7 +69,7 @@ structs! {
         stored_version: u64 [tag 10000],
         /// The nodes that refuse the sender's connections.
         refusing_nodes: Vec<NodeId> [tag 10001],
-        /// A `DiskSpeed`.
+        /// The recent speed of the sender's disk, as a `DiskSpeed`: 0 is unknown, 1 responsive, 2 stalling and 3 slow.
         disk_speed: i8 [tag 10002],
         /// The sender's wall-clock time.
         time: Option<Timestamp> [tag 10003],
@@ -81,10 +81,12 @@ structs! {
         is_caught_up: bool,
         is_fenced: bool = true,
         should_shut_down: bool,
-        /// A `DiskVerdict`.
+        /// The controller's answer to `disk_speed`, as a `DiskVerdict`: 0 is normal, 1 asks for test writes, and 2
+        /// declares the node's disk slow.
         disk_verdict: i8 [tag 10000],
+        /// The node whose disk the controller has declared slow, if any.
         slow_node: Option<NodeId> [tag 10001],
-        /// The bounds of the time on which the nodes agree.
+        /// The range in which the true wall-clock time lies, which the controller derives from the nodes' clocks.
         earliest_time: Option<Timestamp> [tag 10002],
         latest_time: Option<Timestamp> [tag 10003],
     }
@@ -163,10 +165,12 @@ structs! {
         is_corrupt: bool [tag 10001],
         /// The replica cannot store more records.
         is_unwritable: bool [tag 10020],
-        /// Reports no failure. The replica leads, and confirms that it is safe to remove the replicas or election
-        /// candidates whose removal is pending in this partition epoch.
+        /// Reports no failure. The replica is the leader, and confirms that the partition no longer needs the replicas
+        /// whose removal is pending in this partition epoch: former members of the ISR, or the old replicas of a
+        /// reassignment.
         confirmed_epoch: Option<u32> [tag 10021],
-        /// The replica is usable again after a shortage, and has lost nothing.
+        /// The replica is usable again and has lost nothing. It was offline for a reason such as a lack of file
+        /// descriptors or memory.
         is_intact: bool [tag 10022],
     }
 
@@ -182,8 +186,8 @@ structs! {
         max_wait: Duration,
         /// The version of the newest metadata image that the sender has seen.
         known_version: u64 [tag 0],
-        /// The incarnation id of the latest election in that image. If the controller has a different
-        /// election at that version, the controller's metadata log was rolled back, for example to a backup.
+        /// The incarnation id of the controller that was elected last in that image. If the receiver's metadata names a
+        /// different one at that version, the receiver's metadata log was rolled back, for example to a backup.
         known_incarnation_id: IncarnationId [tag 1],
     }
 

@@ -55,7 +55,9 @@ structs! {
 
     struct InterruptFetchResponse {}
 
-    /// Measures a link. Also asks a leader about its links to `followers`, and makes it measure those again.
+    /// An *echo request*, which measures the link to the receiver. It queues behind the records on that link, but uses
+    /// no disk. It also asks the receiver, as a leader, for the latest measurements of its links to `followers`, and
+    /// makes it measure those links again.
     struct PathEchoRequest {
         followers: Vec<NodeId>,
     }
@@ -67,7 +69,7 @@ structs! {
 
     /// What a leader's own echo requests have shown about its link to a follower.
     struct FollowerEcho {
-        /// The round trip of the empty link, or zero if it is unknown.
+        /// The round-trip time while nothing is queued on the link, or zero if it is unknown.
         round_trip: Duration,
         /// The batches that the leader received at least this long ago have crossed the link.
         lag: Option<Duration>,
@@ -81,8 +83,9 @@ structs! {
         leader_epoch: Option<LeaderEpoch>,
         start_offset: Offset,
         end_offset: Offset,
-        /// Set if the loss of these offsets was acknowledged on the sender, which may not know the outcomes of the
-        /// transactions that ended there. A receiver that has lost the offsets but knows the outcomes discards first.
+        /// Set if the loss of these offsets was acknowledged on the sender, but the sender could only guess the
+        /// outcomes of the transactions that ended there. If the receiver has lost the offsets too, but knows those
+        /// outcomes, it acknowledges the loss itself, and tells the sender to ask again.
         delegates_loss: bool [tag 10000],
     }
 
@@ -139,7 +142,7 @@ structs! {
         stays_out_of_isr: bool [tag 10020],
         /// A follower's log start offset, if `log_start_offset` is only the start of its local segments.
         tiered_log_start_offset: Option<Offset> [tag 10021],
-        /// The part of the bucket that a follower has found damaged.
+        /// The part of the partition's data in the object store that a follower has found damaged.
         tier_fault: Option<Fault> [tag 10022],
         /// Whether a consumer expects this node to be an in-sync follower rather than the leader (KIP-392).
         from_follower: bool [tag 10030],
@@ -195,11 +198,12 @@ structs! {
         tombstone_horizon: Option<Offset> [tag 10014],
         /// This and the next four fields are set for the followers of a tiered partition.
         tier_id: TierId [tag 10015],
+        /// The offset below which the records are uploaded.
         tiered_offset: Option<Offset> [tag 10016],
         local_log_start_offset: Option<Offset> [tag 10017],
-        /// The offset below which the leader permits evictions.
+        /// The offset below which the follower may remove uploaded segments from its disk.
         evictable_offset: Option<Offset> [tag 10018],
-        /// Like the field of the request, for the leader.
+        /// The part of the partition's data in the object store that the leader has found damaged.
         tier_fault: Option<Fault> [tag 10019],
         /// The producer state at the leader's local log start offset, for a follower that must restart there.
         producer_snapshot: Option<Bytes> [tag 10020],

@@ -38,7 +38,7 @@ structs! {
         /// The partition of the offsets topic.
         partition: u32,
         process: ProcessDescription,
-        /// The node epoch in the clean-shutdown file that the process found.
+        /// The node epoch of the node's previous process, if that process stopped cleanly.
         clean_epoch: Option<NodeEpoch>,
     }
 

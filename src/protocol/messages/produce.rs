@@ -48,14 +48,18 @@ structs! {
         retry_age_ms: Option<i64> [tag 10003],
     }
 
+    /// What the partition must end with for an appender's batch to be written. This encodes an `AppendCondition`.
     struct ProduceCondition {
+        /// 0 for a new appender's first batch, which requires nothing. 1 if the log must end at `offset`, and 2 if its
+        /// last batch must also be from the same producer.
         kind: i8,
         offset: Option<Offset>,
         last_epoch: Option<LeaderEpoch>,
     }
 
-    /// An appender's batches. The request has its own API key, so that a node that would skip their conditions as
-    /// unknown tags rejects it.
+    /// An appender's batches, each with a [`ProduceCondition`]. The request has its own API key, so that a node without
+    /// support for conditions rejects it. In a `ProduceRequest`, that node would skip the conditions as unknown tags,
+    /// and write the batches unchecked.
     struct ConditionalProduceRequest {
         produce: ProduceRequest,
     }
@@ -83,11 +87,12 @@ structs! {
         continuation: Option<u64> [tag 10000],
     }
 
+    /// Waits for the batches that were still pending in a [`ProduceResponse`] with this `continuation`.
     struct ProduceResultsRequest {
         continuation: u64,
     }
 
-    /// Replaces the previous response.
+    /// The latest results of the original request, which replace those in the previous response.
     struct ProduceResultsResponse {
         produce: ProduceResponse,
     }

@@ -9,11 +9,15 @@ use crate::types::{LeaderEpoch, NodeId, Offset};
 
 structs! {
     /// Carries an opaque message from one member of the quorum to another.
+    ///
+    /// The recipient first checks that its metadata log has the same history as the sender's. If it has not reached the
+    /// sender's `position`, it may be unable to tell. It then drops the message, and responds with its own position.
+    /// The sender checks that position against its own history, and sends the message again with `checked_position`.
     struct QuorumMessageRequest {
         message: Bytes,
         /// The latest committed metadata that the sender has seen.
         position: QuorumPosition,
-        /// A `position_to_check` of the recipient, with which the sender's history does not conflict.
+        /// The `position_to_check` from the previous response, once the sender has found no conflict with it.
         checked_position: Option<QuorumPosition> [tag 10000],
     }
 
@@ -23,7 +27,7 @@ structs! {
         position_to_check: Option<QuorumPosition> [tag 10000],
     }
 
-    /// A metadata version, and the incarnation id of the latest election up to that version.
+    /// A metadata version, and the incarnation id of the controller that was elected last at that version.
     struct QuorumPosition {
         version: u64,
         incarnation_id: IncarnationId,

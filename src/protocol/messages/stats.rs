@@ -58,6 +58,8 @@ structs! {
         upload_lag_bytes: u64 [tag 5],
         upload_lag_ms: u64 [tag 6],
         upload_error: Option<Error> [tag 7],
+        /// Whether the leader has yet to compare its log with the partition's manifest, which lists the uploaded
+        /// objects.
         awaits_manifest: bool [tag 8],
         segment_list: Vec<SegmentData> [tag 9],
     }
