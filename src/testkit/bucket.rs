@@ -1,4 +1,7 @@
 //! Decodes the objects of a tiered log, so that tests can check them.
+//!
+//! The *catalog* lists the topics in a bucket. Each partition has a *manifest*, which lists the *data objects* that
+//! hold its records. A manifest keeps its older entries in separate *pages*.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,7 +23,8 @@ pub struct BucketListing {
     pub partitions: Vec<ListedPartition>,
     /// The keys that are in use, in ascending order. Any other object is an orphan.
     pub keys: Vec<String>,
-    /// The number of deleted tiers that the controller still sweeps.
+    /// The number of deleted tiers whose leftover objects the controller still looks for. A *tier* holds the objects of
+    /// one topic.
     pub deleted_tiers: usize,
 }
 
@@ -34,13 +38,14 @@ pub struct ListedPartition {
     pub topic_id: TopicId,
     /// The key of the manifest.
     pub key: String,
-    /// The number of claims.
+    /// How often a leader has claimed the manifest, which it does before it starts to upload.
     pub claim: u64,
-    /// The number of changes.
+    /// How often the manifest has changed.
     pub sequence: u64,
     /// From the log start offset to the tiered offset.
     pub offsets: Range<Offset>,
-    /// Whether a restore from this manifest reports that it may skip input.
+    /// Whether the manifest may have a group's committed offsets, although the records that the group produced before
+    /// those commits are not uploaded. A restore then reports that the group may skip input.
     pub may_skip_input: bool,
     /// The data objects, which cover those offsets without gaps or overlaps.
     pub objects: Vec<ListedObject>,

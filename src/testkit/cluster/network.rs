@@ -51,7 +51,8 @@ pub struct Network {
     pub clogged: BTreeMap<(NodeId, NodeId), MonotonicTime>,
     /// The bytes per second of the slow links.
     pub bandwidths: BTreeMap<(NodeId, NodeId), u64>,
-    /// Whether only bulk frames queue on the slow links, as with a connection of their own.
+    /// Whether only the bulk frames, such as those with records, queue on the slow links. The other frames then
+    /// overtake them, as if they had a connection of their own.
     pub has_priorities: bool,
     /// The time at which each slow link has transferred its queued frames.
     busy_until: BTreeMap<(NodeId, NodeId), MonotonicTime>,

@@ -112,8 +112,8 @@ impl World {
         }
     }
 
-    /// Like [`Self::run`], for a `condition` that uses no node. Only a deadline or a frame can then give a node work,
-    /// so each step skips the other nodes.
+    /// Like [`Self::run`], for a `condition` that calls no node. A node then gets work only when its deadline passes or
+    /// a frame arrives, so each step runs only the nodes for which one of those has happened.
     pub(super) fn run_due_nodes(
         &self,
         blocked_node: Option<NodeId>,
@@ -155,7 +155,7 @@ impl World {
         }
     }
 
-    /// Makes each node due no later than its next frame arrives. Returns the time at which the first node is due.
+    /// Sets each node's due time to the arrival of its next frame, if that is earlier. Returns the earliest due time.
     fn schedule_arrivals(&self, nodes: &mut [(RunningNode, MonotonicTime)]) -> MonotonicTime {
         let network = self.network.lock();
         let mut first = NEVER;
@@ -210,6 +210,7 @@ impl RunningNode {
         !self.is_paused && Some(self.process.id) != blocked_node
     }
 
+    /// Returns the time of the node's next work on the shared clock, which lacks the node's skew.
     fn next_tick(&self) -> Option<MonotonicTime> {
         Some(MonotonicTime(self.log.next_tick()?.0.saturating_sub(self.process.skew.monotonic().0)))
     }

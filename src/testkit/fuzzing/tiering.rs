@@ -45,7 +45,7 @@ pub fn tiered_objects(bytes: &[u8]) -> TieringReport {
     let _ = PREFIX.parse_key(&format!("{PREFIX}{}", String::from_utf8_lossy(&bytes[..bytes.len().min(80)])));
 
     for result in [run.read_catalog(), run.read_partition()] {
-        // Under a valid checksum, an unknown setting or flag passes for that of a newer release.
+        // If the checksum is valid, an unknown setting or flag is taken to come from a newer release.
         let is_rejected =
             matches!(result, Err(Error::Tier { problem: TierProblem::Corrupt | TierProblem::OtherFormat, .. }));
         assert!(result.is_ok() || is_rejected, "{result:?}");
@@ -91,7 +91,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// A snapshot's content is opaque, so encoding one frames any bytes.
+    /// Takes the next length-prefixed piece of the input. It is returned as a `ProducerSnapshot`, whatever object it is
+    /// meant for, because encoding that type adds a valid header and checksum to any bytes.
     fn next_piece(&mut self) -> ProducerSnapshot {
         let len = take_up_to(&mut self.input, 2).try_into().map_or(0, u16::from_be_bytes);
         ProducerSnapshot(take_up_to(&mut self.input, len.into()).to_vec())

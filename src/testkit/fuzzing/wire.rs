@@ -29,7 +29,7 @@ const RAW_INPUT: u8 = 255;
 pub struct WireReport {
     /// The number of requests that were rejected as malformed or unsupported.
     pub invalid_requests: usize,
-    /// The API key of each request that got a response, unless that reports the failure of an `AdminClient`'s request.
+    /// The API key of each request that got a response. A request of an `AdminClient` counts only if it has succeeded.
     pub answered_keys: Vec<i16>,
 }
 

@@ -82,7 +82,8 @@ enum State {
     Candidate {
         votes: Vec<NodeId>,
     },
-    /// `first_index` is that of the epoch's first entry. `ends` has the end index that each member has acknowledged.
+    /// `first_index` is the index of the epoch's first entry. `ends` has the end index that each member has
+    /// acknowledged.
     Leader {
         first_index: Offset,
         ends: SortedMap<NodeId, Offset>,
@@ -99,6 +100,7 @@ struct Member {
     snapshot: Bytes,
     high_watermark: Offset,
     state: State,
+    /// A new leader sets this to its own id only once it has committed the first entry of its epoch.
     leader: Option<NodeId>,
     /// The content of the latest [`Output::Leadership`].
     announced: Option<(LeaderEpoch, Option<NodeId>)>,
