@@ -23,7 +23,8 @@ impl PartitionId {
 pub(crate) struct NodeEpoch(pub(crate) u64);
 
 impl NodeEpoch {
-    /// Returns the version of the first metadata image that contains the registration.
+    /// Returns the version of the first metadata image that contains the registration. That version is also the epoch's
+    /// number.
     pub(crate) const fn metadata_version(self) -> u64 {
         self.0
     }
@@ -55,8 +56,8 @@ pub(crate) struct IncarnationId(pub(crate) [u8; 16]);
 pub(crate) struct MetadataLogId(pub(crate) [u8; 16]);
 
 impl MetadataLogId {
-    /// Turns a random UUID into one of version 7, which starts with its time of creation (RFC 9562). Only the
-    /// previous release reads that time.
+    /// Turns a random UUID into one of version 7, which starts with its time of creation (RFC 9562). This release does
+    /// not read that time, but release `c2674e2a` does.
     pub(crate) fn new(now: Timestamp, mut uuid: [u8; 16]) -> Self {
         uuid[..6].copy_from_slice(&now.0.max(0).to_be_bytes()[2..]);
         uuid[6] = (uuid[6] & 0x0f) | 0x70;
@@ -68,6 +69,7 @@ impl MetadataLogId {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QuorumId(pub [u8; 16]);
 
-/// The random id that ties a tiered log to the catalog in its bucket.
+/// The random id that ties a tiered log to its bucket. The bucket's *catalog*, the object that lists the log's topics,
+/// has the same id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TieredLogId(pub(crate) [u8; 16]);

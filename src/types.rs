@@ -546,7 +546,10 @@ impl fmt::Display for TierId {
     }
 }
 
-/// The part of the bucket that is missing, corrupt, outdated or another log's. Objects sort before the manifest.
+/// The part of a partition's data in the object store that is missing, corrupt, outdated or written by another log.
+///
+/// The *manifest* lists the partition's *data objects*, which hold the records. It keeps its older entries in separate
+/// *pages*. The *catalog* lists the log's topics. Faults of objects sort by offset, and before a fault of the manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Fault {
     /// The page or data object that covers this offset.
@@ -576,7 +579,7 @@ pub(crate) struct OffsetLocation {
     pub(crate) segment_max_timestamp: Option<Timestamp>,
     /// The time from which the age of that segment counts. A read-only log takes it from the modification time.
     pub(crate) segment_append_time: Option<Timestamp>,
-    /// Timestamp of the next unread record. `Self::find` reads no records, and leaves this to its caller.
+    /// Timestamp of the next unread record. `OffsetLocation::find` reads no records, so its caller sets this field.
     pub(crate) next_timestamp: Option<Timestamp>,
 }
 
@@ -644,7 +647,7 @@ impl PartitionState {
         Self { leader: replicas.first().copied(), isr: replicas.clone(), replicas, ..Self::default() }
     }
 
-    /// Returns `true` if `node` is in the ISR or the ELR, and so has all committed records.
+    /// Returns `true` if `node` is in the ISR or among the eligible leaders, and so has all committed records.
     pub(crate) fn is_trusted(&self, node: NodeId) -> bool {
         self.isr.contains(&node) || self.eligible_leaders.contains(&node)
     }

@@ -650,7 +650,7 @@ pub enum Error {
         /// The topic name.
         name: String,
     },
-    /// A saved position belongs to another topic than the one that now has this name. Its offset means nothing there.
+    /// A saved position belongs to a different topic than the one that now has this name, so its offset is meaningless.
     #[error(
         "the position belongs to another topic than {name:?}, so the topic or the log may have been created again; \
          discard the position and the state that was saved with it"
@@ -980,16 +980,17 @@ pub enum Error {
         /// A description of the problem.
         reason: String,
     },
-    /// A newer release has written a file, or a build from before the first release. The file is not corrupt, and was
-    /// not changed.
+    /// A file was written by a newer release, or by a build from before the first release. The file is not corrupt, and
+    /// was not changed.
     #[error("{} {reason}", path.display())]
     #[non_exhaustive]
     UnsupportedVersion {
         /// The path of the file.
         path: PathBuf,
-        /// The version of the file, or 0 if its name or its content is what this release does not know.
+        /// The format version of the file. This is 0 if the problem is not the version, but the file's name or a part
+        /// of its content that this release does not know.
         found: i64,
-        /// The version that this release supports, or 0 in the same case.
+        /// The format version that this release supports, or 0 if the problem is not the version.
         supported: i64,
         /// What this release does not know, and what to do.
         reason: String,
@@ -1679,7 +1680,8 @@ impl From<Error> for io::Error {
     }
 }
 
-/// Returns `true` if `cause` tells the user to replace a transactional producer, so that no retry must be advised.
+/// Returns `true` if `cause` means that a transactional producer must be replaced. The message of the outer error then
+/// omits its advice to retry with the same producer.
 fn ends_producer(cause: &Error) -> bool {
     match cause {
         Error::DeliveryUnknown { cause, .. } | Error::TimedOut { reason: TimeoutReason::Delivery { cause, .. } } => {
@@ -1706,9 +1708,10 @@ fn describe_write_failure(cause: &Error) -> String {
 }
 
 impl Error {
-    /// The `operation` of an [`Error::Io`] from a failed sync. Error handling depends on it.
+    /// The `operation` of an [`Error::Io`] from a failed sync. [`Self::is_shortage`] matches on this value and on
+    /// [`Self::WRITE`]. Other operations only appear in messages.
     pub(crate) const SYNC: &'static str = "sync";
-    /// The `operation` of a failed write, on which error handling depends too. The others only appear in messages.
+    /// The `operation` of an [`Error::Io`] from a failed write.
     pub(crate) const WRITE: &'static str = "write";
 
     /// Creates an [`Error::Io`]. `operation` is a verb, such as "read" or "sync".
@@ -1749,7 +1752,8 @@ impl Error {
         }
     }
 
-    /// Undoes `at_deadline`. Other nodes and Kafka clients retry by themselves, and need the cause to decide how.
+    /// Undoes [`Self::at_deadline`], and so returns the error of the last attempt. Other nodes and Kafka clients retry
+    /// by themselves, and need that error to decide how.
     #[cfg(feature = "log")]
     pub(crate) fn last_attempt(&self) -> &Self {
         match self {
@@ -1822,8 +1826,10 @@ impl Error {
         })
     }
 
-    /// Returns `true` if the process lacked descriptors or memory, which says nothing about the disk. A write or sync
-    /// that runs out of memory does not count, because it has begun, and its effect is unknown.
+    /// Returns `true` for a *shortage*: the process lacked file descriptors or memory. Unlike other I/O errors, a
+    /// shortage casts no doubt on the data on the disk.
+    ///
+    /// A write or sync that runs out of memory does not count, because it has already begun, and its effect is unknown.
     pub(crate) fn is_shortage(&self) -> bool {
         match self {
             Self::Io { operation: Self::SYNC | Self::WRITE, source, .. } => is_out_of_descriptors(source),

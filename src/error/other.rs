@@ -27,7 +27,9 @@ pub enum OtherError {
          the topic's `producer_id_expiration` above the producer's delivery timeout"
     )]
     UnknownProducerId { producer_id: ProducerId },
-    /// A producer was flushed on behalf of earlier records, whose failure another flush has already reported.
+    /// A handle of a producer was flushed, but has sent no records since an earlier failure. The caller may mean the
+    /// records that failed, so the flush must not succeed. This happens if the handle repeats a failed flush, or if it
+    /// was cloned from a handle that had not flushed its records.
     #[error(
         "this handle of a producer has sent no records since a failure, so its flush cannot tell whether the caller's \
          records are stored, and repeating it will fail again; send the records again, which may duplicate some; to \

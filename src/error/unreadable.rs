@@ -21,7 +21,8 @@ pub(crate) enum Unreadable {
 }
 
 impl Unreadable {
-    /// Returns the error for a value that was read from `path`. `corrupt` creates the one for an invalid value.
+    /// Returns the error for a value that was read from `path`. For [`Self::Invalid`], `corrupt` creates the error from
+    /// the reason.
     pub(crate) fn into_error(self, path: &Path, corrupt: impl FnOnce(String) -> Error) -> Error {
         match self {
             Self::Invalid(reason) => corrupt(reason),
