@@ -220,7 +220,7 @@ impl Repairer {
             let (advanced, step) = self.executor.run_blocking(advance).await?;
             repair = advanced;
             match step {
-                RepairStep::Copied => {}
+                RepairStep::InProgress => {}
                 RepairStep::Unreadable(wanted) => match self.search(replica, base, &wanted).await {
                     Search::Found(found) => {
                         restored_bytes += found.size_bytes();

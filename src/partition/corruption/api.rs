@@ -240,7 +240,7 @@ impl Repair<'_> {
         let Some(mut repair) = SegmentRepair::start_with_cleaner_paused(self.partition, base)? else { return Ok(()) };
         loop {
             match repair.advance()? {
-                RepairStep::Copied => {}
+                RepairStep::InProgress => {}
                 RepairStep::Unreadable(WantedRange { offsets, .. }) => {
                     trace::warn!(
                         self.partition,

@@ -75,7 +75,7 @@ impl<'a> ReservedTail<'a> {
         let Some(mut repair) = SegmentRepair::start_with_cleaner_paused(partition, base)? else { return Ok(()) };
         loop {
             match repair.advance()? {
-                RepairStep::Copied => {}
+                RepairStep::InProgress => {}
                 RepairStep::Unreadable(wanted) if wanted.offsets.start >= unused_from => {
                     repair.skip_to(wanted.offsets.end);
                 }

@@ -60,7 +60,7 @@ pub(crate) struct SegmentRepair {
 pub(crate) enum RepairStep {
     /// The caller has nothing to do but to call `advance` again. The step need not have copied a batch. It may instead
     /// have skipped deleted offsets, or have found an unreadable range that a later step reports.
-    Copied,
+    InProgress,
     /// The original cannot be read in this range. To continue, the caller must cover at least the start of the range
     /// with `fill` or `discard`.
     Unreadable(WantedRange),
@@ -147,7 +147,7 @@ impl SegmentRepair {
         let obsolete_end = self.unreadable_end.min(view.local_log_start);
         if start < obsolete_end {
             self.skip_to(obsolete_end);
-            return Ok(RepairStep::Copied);
+            return Ok(RepairStep::InProgress);
         }
         if start < self.unreadable_end {
             let offsets = start..self.unreadable_end.min(view.epoch_end(start));
@@ -155,7 +155,7 @@ impl SegmentRepair {
             return Ok(RepairStep::Unreadable(WantedRange { offsets, leader_epoch }));
         }
         self.copy_chunk(&view, index)?;
-        Ok(RepairStep::Copied)
+        Ok(RepairStep::InProgress)
     }
 
     /// Copies the first batches of `remaining`. If they are unreadable, copies nothing and sets `unreadable_end`.
