@@ -59,7 +59,8 @@ impl ConsumerRecords {
         self.partitions.iter().flat_map(PartitionRecords::fetches).map(FetchData::max_record_count).sum()
     }
 
-    /// Makes the iterators report each record that they return.
+    /// Makes the iterators set `progress` for each record that they return. The next heartbeat then restarts the
+    /// consumer's `max_poll_interval`, as a poll would.
     pub(super) fn report_progress_to(&mut self, progress: &Arc<Progress>) {
         for partition in &mut self.partitions {
             partition.progress = Some(Arc::clone(progress));

@@ -1,4 +1,11 @@
 //! Consumer state that is separate from the rebalance listener, so that listener callbacks can borrow it mutably.
+//!
+//! [`ConsumerCore`] also has the operations that involve several components:
+//!
+//! - Initializing positions and committing them.
+//! - Beginning and ending a transaction. Its *input* is the records that polls return while it is open.
+//! - The *handover* of revoked partitions, which waits for the concurrent handlers that still have their records.
+//! - The *graceful stop* of `Consumer::close_gracefully`, which waits for the handlers of all partitions.
 
 use std::sync::Arc;
 use std::task::Poll;
@@ -33,8 +40,8 @@ pub(super) enum InputOutcome {
 /// A call of `Consumer::close_gracefully` that is in progress.
 pub(super) struct GracefulStop {
     pub(super) deadline: MonotonicTime,
-    /// When the partitions whose work has ended stop waiting for the others. `None` once that time has passed.
-    pub(super) separate_at: Option<MonotonicTime>,
+    /// When to ask the group to revoke the partitions. `None` once that has been done.
+    pub(super) revoke_at: Option<MonotonicTime>,
     /// The first error that has occurred during the stop.
     pub(super) result: Result<()>,
 }
@@ -55,7 +62,7 @@ pub(super) struct ConsumerCore {
     pub(super) processing: ProcessingManager,
     pub(super) initializer: PositionInitializer,
     pub(super) poll_size: PollSize,
-    /// The request of [`Self::has_target_assignment`], while it is in flight.
+    /// The request of [`Self::poll_has_target_assignment`], while it is in flight.
     pub(super) group_description: Option<BackgroundCall<Result<GroupSnapshot>>>,
     pub(super) stop: Option<GracefulStop>,
 }
@@ -68,11 +75,11 @@ impl ConsumerCore {
     /// Returns the fetch position, initializing it from the committed offset if necessary.
     pub(super) fn position(&mut self, topic: &str, partition: u32, deadline: MonotonicTime) -> Result<Position> {
         if let Some(position) = self.fetcher.resolve_position(topic, partition, deadline)? {
-            return self.fetcher.partitions.identify(topic, partition, position);
+            return self.fetcher.partitions.with_topic_id_and_epoch(topic, partition, position);
         }
         self.initialize_positions(Wait::Block)?;
         if let Some(position) = self.fetcher.resolve_position(topic, partition, deadline)? {
-            return self.fetcher.partitions.identify(topic, partition, position);
+            return self.fetcher.partitions.with_topic_id_and_epoch(topic, partition, position);
         }
         // The position is still unknown, because an open transaction may replace the committed offset (KIP-447).
         let partition = TopicPartition { topic: topic.to_owned(), partition };
@@ -107,13 +114,14 @@ impl ConsumerCore {
     /// Sets the default limit on the records of the next fetch.
     pub(super) fn choose_poll_size(&mut self, handling: Handling) {
         let limit = self.poll_size.limit(self.fetcher.now());
-        // A transaction has a timeout of its own, and concurrent handlers do not wait for commits.
+        // Larger polls help only a loop that waits for a commit after each poll, and concurrent handlers do not wait.
+        // In a transaction, processing a larger poll could exceed the transaction's timeout.
         let may_grow = handling == Handling::Sequential && !self.commits.is_in_transaction();
         self.fetcher.settings.default_poll_records = if may_grow { limit } else { BASE_RECORDS };
     }
 
     /// Records that a poll is about to return `records`.
-    pub(super) fn begin_turn(&mut self, records: &mut ConsumerRecords) {
+    pub(super) fn record_poll(&mut self, records: &mut ConsumerRecords) {
         self.poll_size.record_poll(records.max_count(), self.fetcher.now());
         self.fetcher.report_progress_of(records);
     }
@@ -158,7 +166,7 @@ impl ConsumerCore {
             }
         }
         // The transaction commits the fetch positions, which must not be past records that wait for a handler.
-        self.processing.take_back(&mut self.fetcher, |_| true);
+        self.processing.rewind_to_unfinished(&mut self.fetcher, |_| true);
         self.processing.confirm_all();
         self.commits.begin_transaction();
         Ok(())
@@ -168,8 +176,8 @@ impl ConsumerCore {
         self.commits.transaction_offsets(&mut self.fetcher, &self.session)
     }
 
-    /// Makes each partition continue with its first record that has not taken effect. Does nothing if no transaction is
-    /// open.
+    /// Makes each partition continue after the transaction's input if it has committed, and at the start of that input
+    /// if it has aborted. Does nothing if no transaction is open.
     pub(super) fn end_transaction(&mut self, outcome: InputOutcome) {
         let Some(offsets) = self.commits.end_transaction() else { return };
         let now = self.now();
@@ -178,7 +186,8 @@ impl ConsumerCore {
             InputOutcome::Committed => assignment.cache_committed(&offsets),
             InputOutcome::Aborted => assignment.rewind_to_unconfirmed(now),
             InputOutcome::InDoubt => {
-                // The group reports these committed offsets only once the transaction has ended (KIP-447).
+                // Ask the group for the committed offsets again. It answers only once the transaction has ended
+                // (KIP-447), so the offsets are right for either outcome.
                 for (partition, _) in &offsets {
                     if let Some(index) = assignment.index_of(&partition.topic, partition.partition) {
                         assignment.seek(index, FetchPosition::Uninitialized);
@@ -190,13 +199,13 @@ impl ConsumerCore {
         self.processing.confirm_all();
     }
 
-    /// Stops reading the revoked partitions, and returns those whose work has ended.
+    /// Stops reading the revoked partitions, and returns those that no longer wait for a handler.
     pub(super) fn poll_handover(&mut self, revocation: Option<&PendingRevocation>) -> PartitionSet {
         let Some(revocation) = revocation else {
             self.processing.end_handover(&mut self.fetcher);
             return PartitionSet::default();
         };
-        // A graceful stop has a timeout of its own.
+        // During a graceful stop, the timeout of `close_gracefully` limits the wait instead.
         let timeout = if self.stop.is_some() { Duration::MAX } else { self.processing.max_poll_interval() };
         let Drained { partitions, first_error } = self.processing.poll_handover(&mut self.fetcher, revocation, timeout);
         if let (Some(stop), Some(error)) = (&mut self.stop, first_error) {
@@ -205,16 +214,20 @@ impl ConsumerCore {
         partitions
     }
 
-    /// Asks the group to revoke all partitions once a graceful stop has lasted for some time, so that each one moves
-    /// when its own work has ended. Returns the time until this must be called again.
-    pub(super) fn separate_stuck_partitions(&mut self) -> Duration {
+    /// Asks the group to revoke all partitions once a graceful stop has lasted until its `revoke_at`. Returns the time
+    /// until this must be called again.
+    ///
+    /// A quick stop releases all partitions together when it leaves the group, which takes only one rebalance. In a
+    /// slow stop, one stuck handler would then hold up all of them. A revocation releases each partition as soon as its
+    /// own records are done.
+    pub(super) fn request_revocation_if_due(&mut self) -> Duration {
         let now = self.now();
         let Some(stop) = &mut self.stop else { return Duration::MAX };
-        let Some(separate_at) = stop.separate_at else { return Duration::MAX };
-        if now < separate_at {
-            return separate_at.since(now);
+        let Some(revoke_at) = stop.revoke_at else { return Duration::MAX };
+        if now < revoke_at {
+            return revoke_at.since(now);
         }
-        stop.separate_at = None;
+        stop.revoke_at = None;
         self.session.give_up_partitions();
         Duration::MAX
     }
@@ -233,7 +246,7 @@ impl ConsumerCore {
 
     /// Returns whether the consumer has all the partitions that its group means to give it. Returns `false`
     /// until the coordinator has answered, which raises the poll's signal.
-    pub(super) fn has_target_assignment(&mut self) -> Result<bool> {
+    pub(super) fn poll_has_target_assignment(&mut self) -> Result<bool> {
         let Some(membership) = self.session.membership() else { return Ok(true) };
         let Some(identity) = membership.identity().filter(|_| !self.session.is_joining()) else { return Ok(false) };
         let description = self.group_description.take().unwrap_or_else(|| self.describe_group());
@@ -254,6 +267,7 @@ impl ConsumerCore {
             return Ok(false);
         };
         let owned_count = self.fetcher.assignment().states_in(&member.target).count();
+        // If the epochs differ, the group has changed, and the coordinator has yet to compute the new target.
         Ok(group.target_epoch == group.epoch && owned_count == member.target.count())
     }
 
@@ -263,9 +277,13 @@ impl ConsumerCore {
         BackgroundCall::new(async move { node.groups().describe_async(&group, node.env().api_deadline()).await })
     }
 
-    /// Fails if `lost` has processed records that an automatic commit has missed, because the application was too slow.
-    /// Without this error, such a consumer would process the same records forever. A graceful stop promises to repeat
-    /// nothing, so it fails whatever the cause of the loss.
+    /// Decides whether the poll must fail because the consumer has lost partitions with uncommitted records.
+    ///
+    /// Suppose that a consumer commits automatically, and needs longer than `max_poll_interval` for each poll's
+    /// records. The group removes it before every commit, and it rejoins and receives the same records again. The
+    /// application sees no commit fail, so only this error keeps it from repeating them forever.
+    ///
+    /// A graceful stop promises that no record is repeated, so it fails whatever the cause of the loss.
     pub(super) fn check_no_progress_is_lost(&self, lost: &PartitionSet) -> Result<()> {
         let mut states = self.fetcher.assignment().states_in(lost);
         if !states.any(TopicPartitionState::has_uncommitted_records) {

@@ -338,12 +338,17 @@ impl Pollable for Consumer {
         self.prepare_fetch(Handling::Sequential)?;
         let mut outcome = self.core.fetcher.fetch(bound)?;
         if let FetchOutcome::Records(records) = &mut outcome {
-            self.core.begin_turn(records);
+            self.core.record_poll(records);
         }
-        if !matches!(outcome, FetchOutcome::BoundReached) {
+        if matches!(outcome, FetchOutcome::BoundReached) {
+            // `poll_to_end` must also read the partitions that other members have yet to release to this consumer.
+            let has_all_partitions = self.core.poll_has_target_assignment()?;
+            if !has_all_partitions {
+                outcome = FetchOutcome::Idle;
+            }
+        } else {
+            // The description could be out of date by the time that the bound is reached.
             self.core.group_description = None;
-        } else if !self.core.has_target_assignment()? {
-            outcome = FetchOutcome::Idle;
         }
         if matches!(outcome, FetchOutcome::Idle) {
             self.core.check_heartbeats()?;
@@ -377,17 +382,19 @@ impl Pollable for Consumer {
     }
 }
 
-/// A poll for concurrent handlers. It returns no records itself, but leaves them in the dispatcher.
+/// A poll for concurrent handlers. It returns no records itself, but leaves them in the *dispatcher*, which queues the
+/// fetched records. A record there is *ready* if it waits neither for an earlier record of its key nor for a retry.
 struct ConcurrentPoll<'a> {
     consumer: &'a mut Consumer,
     goal: Goal,
 }
 
-/// The condition that ends a [`ConcurrentPoll`], apart from a record that is ready.
+/// What a [`ConcurrentPoll`] waits for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Goal {
+    /// The poll fetches, and ends when a record is ready.
     Records,
-    /// All partitions have finished their work. The poll fetches nothing.
+    /// For a graceful stop. The poll fetches nothing, and ends when a record is ready or none is left to wait for.
     Handover,
 }
 
@@ -403,13 +410,15 @@ impl Pollable for ConcurrentPoll<'_> {
     }
 
     fn poll_once(&mut self, _: Option<&FetchBound>) -> Result<FetchOutcome<()>> {
+        // Read this first, because `prepare_fetch` clears it.
         let follows_error = self.consumer.last_error_partition().is_some();
         self.consumer.prepare_fetch(Handling::Concurrent)?;
         let core = &mut *self.consumer.core;
         let outcome = match self.goal {
             Goal::Handover if core.awaited_record().is_none() => return Ok(FetchOutcome::BoundReached),
             Goal::Handover => FetchOutcome::Idle,
-            // A partition that fails in every poll must not keep the ready records of the others from their handlers.
+            // Return the ready records without fetching. If a partition failed in every fetch, each poll would
+            // otherwise return its error, and never the records of the other partitions.
             Goal::Records if follows_error && core.processing.dispatcher().has_ready() => FetchOutcome::Retry,
             Goal::Records => core.processing.fill_queues(&mut core.fetcher)?,
         };
@@ -855,11 +864,10 @@ impl Consumer {
         self.finish_stop()
     }
 
-    /// Makes all partitions leave, including those that the group assigns from now on.
+    /// Begins a graceful stop. No partition is fetched any more, not even one that the group assigns from now on.
     pub(super) fn begin_stop(&mut self, deadline: MonotonicTime) {
         let core = &mut *self.core;
-        core.stop =
-            Some(GracefulStop { deadline, separate_at: Some(core.now().after(JOINT_STOP_TIME)), result: Ok(()) });
+        core.stop = Some(GracefulStop { deadline, revoke_at: Some(core.now().after(JOINT_STOP_TIME)), result: Ok(()) });
         core.commits.begin_stop();
         core.fetcher.assignment_mut().leave_all();
         core.fetcher.settings.handling = Handling::Concurrent;
@@ -872,7 +880,7 @@ impl Consumer {
         if time_left.is_zero() || !is_open || self.core.awaited_record().is_none() {
             return None;
         }
-        let timeout = time_left.min(self.core.separate_stuck_partitions());
+        let timeout = time_left.min(self.core.request_revocation_if_due());
         let result = poll_waiter::poll(&mut ConcurrentPoll { consumer: self, goal: Goal::Handover }, timeout);
         if let Err(error) = result {
             self.core.stop.as_mut()?.record_error(error);
@@ -900,7 +908,8 @@ impl Consumer {
     fn close_with(&mut self, timer: CloseTimer) -> Result<()> {
         let timer = Arc::new(timer);
         self.core.session.close_timer = Some(Arc::clone(&timer));
-        // The consumer outlives a callback that panics in `unsubscribe`, and the timer must not limit later commits.
+        // Remove the timer even if a callback panics. After a panic in `unsubscribe`, the application can still use
+        // the consumer, and the timer would limit its later commits.
         let outcome = catch_unwind(AssertUnwindSafe(|| self.commit_and_leave(&timer)));
         self.core.session.close_timer = None;
         outcome.unwrap_or_else(|panic| resume_unwind(panic))

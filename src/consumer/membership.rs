@@ -56,6 +56,9 @@ pub(crate) struct MembershipManager {
 }
 
 /// Shows that the application is still working through the records of a poll.
+///
+/// The iterators of a poll set this flag if the consumer has made that poll larger than the default. Sending
+/// heartbeats clears the flag, and restarts the `max_poll_interval` if it was set.
 #[derive(Debug, Default)]
 pub(super) struct Progress(AtomicBool);
 
@@ -147,7 +150,7 @@ impl MembershipManager {
         let failure = self.member.lock().take_failure(self.now(), timeout);
         let Some(error) = failure else { return Ok(()) };
         match self.node.controller().cluster() {
-            Some(member) if !member.has_applied_metadata() => Err(member.explain_timeout(error)),
+            Some(cluster) if !cluster.has_applied_metadata() => Err(cluster.explain_timeout(error)),
             _ => Err(error),
         }
     }
@@ -352,6 +355,9 @@ impl Drop for MembershipManager {
 }
 
 /// A member's ownership of its partitions, which lasts until it releases any of them.
+///
+/// If the coordinator rejects a transaction's offsets because their member epoch is stale, the transaction waits here
+/// for the new epoch. It gets none once the ownership has ended.
 #[derive(Debug)]
 struct Ownership {
     membership: Weak<MembershipManager>,

@@ -131,10 +131,12 @@ pub(super) fn pace_error(client: &mut impl Pollable, error: Error) -> Error {
     error
 }
 
-/// Records that the client is about to return an error. First waits if the previous one had the same source.
+/// Records that the client is about to return an error. First waits if the previous error had the same source:
+/// either the same partition, or no partition.
 fn delay_repeated_error(client: &mut impl Pollable, deadline: MonotonicTime) {
     if let Some(previous) = client.fetcher().errors.previous_report_time() {
-        // The client's own timers do not shorten this wait, because the error may keep it from serving them.
+        // Ignore `next_wakeup`. The error may keep the client from doing the work that is due, such as an automatic
+        // commit. That wake-up time could then stay in the past, and the poll would never sleep.
         sleep(client.fetcher(), previous.after(MIN_ERROR_INTERVAL).min(deadline));
     }
     let now = client.fetcher().now();
@@ -176,6 +178,8 @@ fn poll_until<C: Pollable>(
             }
             FetchOutcome::Idle => {
                 if client.fetcher().now() >= deadline {
+                    // Try the partitions that were skipped because they have failed recently. If they still fail, the
+                    // poll returns their error, and not an empty result that looks like the end of the log.
                     let has_skipped_errors = client.fetcher().round_robin.next_retry().is_some();
                     if has_skipped_errors {
                         return poll_without_waiting(client, bound);

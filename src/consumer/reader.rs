@@ -400,7 +400,7 @@ impl Reader {
         let TopicPartition { topic, partition } = partition.into();
         let position = self.fetcher.partitions.position(&topic, partition, self.fetcher.node().env().api_deadline())?;
         // A reader's positions are always initialized, because they do not depend on committed offsets.
-        self.fetcher.partitions.identify(&topic, partition, position.unwrap_or_default())
+        self.fetcher.partitions.with_topic_id_and_epoch(&topic, partition, position.unwrap_or_default())
     }
 
     /// Stops fetching from the selected partitions until [`Reader::resume`] is called.

@@ -186,7 +186,7 @@ impl RebalanceContext<'_> {
         let assignment = self.core.fetcher.assignment();
         let index = assignment.index_of(&topic, partition);
         match index.and_then(|index| assignment.states()[index].processed_position()) {
-            Some(position) => self.core.fetcher.partitions.identify(&topic, partition, position),
+            Some(position) => self.core.fetcher.partitions.with_topic_id_and_epoch(&topic, partition, position),
             None => Ok(fetch_position),
         }
     }
@@ -270,8 +270,8 @@ impl Rebalancer {
         apply_result
     }
 
-    /// Commits the revoked partitions whose work has ended, and notifies the listener. Returns those partitions, which
-    /// are released even if that has failed.
+    /// Commits the revoked partitions that no longer wait for a concurrent handler, and notifies the listener. Returns
+    /// those partitions and the first error. The caller releases the partitions even after an error.
     fn prepare_revocation(
         &mut self,
         core: &mut ConsumerCore,
@@ -295,7 +295,8 @@ impl Rebalancer {
     ) -> Result<()> {
         let lost = core.fetcher.partitions.assigned_among(&changes.lost.difference(revoked));
         let commit_result = core.check_no_progress_is_lost(&changes.lost);
-        // The member may have rejoined, so its lease no longer tells the handlers that their records are lost.
+        // `PendingRecord::is_lost` is true while the member has no lease, but the member may have rejoined and have a
+        // new one. Discard the records before the listener runs, so that their handlers still see them as lost.
         core.fetcher.assignment_mut().discard_unfinished_of(&|state| state.is_in(&changes.lost));
         let lost_result = self.handle_lost_partitions(core, &lost, |this, core| this.update_assignment(core, changes));
         let assigned_result = self.announce_assigned(core);
@@ -400,7 +401,8 @@ impl Rebalancer {
         let Some(listener) = &mut self.listener else { return Ok(()) };
         let mut partitions = partitions.to_vec();
         if event != RebalanceEvent::Assigned {
-            // The listener may not have set the positions of these partitions, so it must not store them.
+            // Leave out the partitions for which `on_partitions_assigned` has panicked. It may not have sought to the
+            // positions that the application has saved, and this callback could overwrite those with wrong ones.
             partitions.retain(|partition| self.unannounced.binary_search(partition).is_err());
         }
         if partitions.is_empty() {

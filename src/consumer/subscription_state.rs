@@ -5,6 +5,14 @@
 //! anything else that they have cached, may be out of date. A *remainder* is the part of a fetch that a poll could not
 //! return because of its limits.
 //!
+//! The partitions are fetched in *turns*: each turn reads one partition once. A consumer keeps track of the records
+//! that it has returned in one of two ways:
+//!
+//! - The records of an ordinary poll are *unconfirmed* until the application polls again or commits, or until their
+//!   transaction commits. The entry's [`ProcessingTracker`] knows where they begin.
+//! - The records for concurrent handlers (`poll_pending`) stay in the entry's *queue*, and are *unfinished* until the
+//!   application marks them as done.
+//!
 //! Invariants:
 //!
 //! - Entries are unique and sorted by topic and partition.
@@ -93,7 +101,8 @@ impl PartitionSelector<'_> {
     }
 }
 
-/// The progress of the request that stores where a group starts in a partition. See `start_commits`.
+/// The progress of a *start commit*, which stores the start offset of a partition that has no committed offset. The
+/// partition returns no records until that request has finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StartCommit {
     NotNeeded,
@@ -131,7 +140,7 @@ pub(super) struct TopicPartitionState {
     /// Whether the partition is being revoked, or its consumer is stopping. It is not fetched meanwhile.
     pub(super) is_leaving: bool,
     pub(super) prefetch: Prefetch,
-    /// Reports changes of the local replica while the partition has nothing to return. See `ready_set`.
+    /// Reports changes of the local replica while the partition has nothing to return, so that polls can skip it.
     pub(super) listener: Option<Listener>,
 }
 
@@ -142,12 +151,12 @@ pub(super) enum Listener {
     /// Reports records as soon as they are appended, and again once they are committed. The first report lets the
     /// consumer request the sync that makes them visible.
     Appends(ListenerGuard),
-    /// Reports records only once they are committed. This saves a wake-up if the commit needs no sync, and depends only
-    /// on other replicas.
+    /// Reports records only once they are below the high watermark. If that depends only on other replicas and needs
+    /// no sync, waking the poll for the append would be useless.
     Commits { listener_id: usize, _guard: NotifyGuard },
 }
 
-/// Counts towards a total of bytes until it is dropped. See `buffer_pool`.
+/// Counts towards the memory that a client's partitions keep between their turns, until it is dropped.
 #[derive(Debug)]
 pub(super) struct Reservation {
     total: Arc<AtomicUsize>,
@@ -176,7 +185,8 @@ pub(super) struct Prefetch {
     pub(super) reservation: Option<Reservation>,
     /// Limits the fetches from another node while memory is short.
     pub(super) max_fetch_bytes: Option<usize>,
-    /// Whether the partition has fetched more than its queue has room for.
+    /// Stops fetches from other nodes until the partition's next turn in which its queue has room. It is set if
+    /// `buffered` waits for that room, or was discarded for lack of memory.
     pub(super) is_throttled: bool,
     /// The least number of turns that it takes to return the remainder, if each offset has a record.
     pub(super) remainder_turns: u64,
@@ -485,6 +495,7 @@ impl TopicPartitionState {
     pub(super) fn has_uncommitted_records(&self) -> bool {
         let Some(position) = self.resolved_position() else { return false };
         let Some(returned_end) = self.returned_end() else { return false };
+        // If the position has moved back, the records after it will be fetched again, and no commit could cover them.
         self.committed.is_none_or(|committed| committed.offset < returned_end.min(position.offset))
     }
 
@@ -570,7 +581,7 @@ pub(super) struct SubscriptionState {
     leaving: Leaving,
 }
 
-/// Which of the assigned partitions may be leaving.
+/// Which of the assigned partitions may have [`TopicPartitionState::is_leaving`] set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Leaving {
     #[default]
@@ -614,7 +625,8 @@ impl SubscriptionState {
         self.set_position(index, position);
         let state = &mut self.states[index];
         if let Some(queue) = &state.queue {
-            // Any other position stands for the committed offset, which no unfinished record precedes.
+            // A consumer seeks to a position without an offset only to start again at the committed offset. No commit
+            // passes an unfinished record, so that seek discards them all.
             let target = if let FetchPosition::At(position) = position { position.offset } else { Offset::ZERO };
             queue.seek(target);
         }
@@ -652,7 +664,7 @@ impl SubscriptionState {
 
     /// Marks exactly `partitions` as leaving.
     pub(super) fn set_leaving(&mut self, partitions: &PartitionSet) {
-        // Ordinary polls must not visit all partitions.
+        // Every poll calls this, so avoid visiting all partitions if none is or was leaving.
         if partitions.is_empty() && self.leaving == Leaving::None {
             return;
         }
@@ -732,8 +744,9 @@ impl SubscriptionState {
     pub(super) fn set_position(&mut self, index: usize, position: FetchPosition) {
         self.bump_revision();
         let state = &mut self.states[index];
-        // A partition keeps its turn if its remainder has no reservation. The remainder is discarded here, so end that
-        // turn. Otherwise, a seek after every poll would starve the other partitions.
+        // If a remainder does not fit in the memory limit, it has no reservation, and its partition also gets the next
+        // turn. That remainder is discarded here, so pass the turn on. Otherwise, a seek after every poll would starve
+        // the other partitions.
         if self.next_fetch_index == index && state.prefetch.has_remainder() && state.prefetch.reservation.is_none() {
             self.next_fetch_index += 1;
         }
@@ -784,6 +797,7 @@ impl SubscriptionState {
         self.mark_maybe_uncommitted(index);
     }
 
+    /// Makes the next fetch try this partition, without advancing the revision.
     pub(super) fn mark_received(&mut self, index: usize) {
         self.received.push(index);
     }

@@ -179,7 +179,8 @@ impl fmt::Debug for ConsumerTransaction<'_> {
     }
 }
 
-/// The consumer of an open transaction. Dropping this moves it back, unless the transaction has ended.
+/// The consumer of an open transaction. Dropping this moves the consumer back to the first records that the transaction
+/// has polled, unless the transaction has already ended.
 struct Input<'a> {
     consumer: &'a mut Consumer,
 }

@@ -58,7 +58,8 @@ pub(super) trait BlockingClient: 'static {
 pub(super) struct AsyncPoller<C> {
     node: Arc<Node>,
     thread: ClientThread<C>,
-    /// What the jobs that outlive this poller can change. Later calls on it wait for them.
+    /// The consumer's group, if jobs that still run after this poller is dropped could disturb a later consumer of that
+    /// group. Opening the later consumer then waits for this poller's thread.
     subject: Option<Subject>,
     /// Makes the thread skip a poll that is still queued. That poll could join the group, and replace a static member.
     is_dropped: Arc<AtomicBool>,
@@ -139,7 +140,7 @@ impl<C: BlockingClient> AsyncPoller<C> {
     /// Returns the records of one poll.
     pub(super) async fn poll(&mut self) -> Result<ConsumerRecords> {
         if self.state.partly_returned().is_some() {
-            // Rewind, and fetch only the other records.
+            // The stored result includes records that `poll_record` has returned. Rewind, and fetch only the others.
             self.start_poll(PollScope::ReadyPartitions);
         }
         let unread = poll_fn(|context| self.poll_unread(context, PollScope::ReadyPartitions)).await?;
@@ -379,7 +380,8 @@ impl AsyncPoller<Consumer> {
         }
     }
 
-    /// Takes a record from the dispatcher, unless it is time to poll again. See `MAX_UNREAD_AGE`.
+    /// Takes a record from the dispatcher, unless it is time to poll again (see `MAX_UNREAD_AGE`). The first record
+    /// after a poll is always taken, so that a slow caller still makes progress.
     fn take_ready_record(&mut self) -> Option<PendingRecord> {
         let State::Dispatching(dispatching) = &mut self.state else { return None };
         let age = self.node.clock().monotonic().since(dispatching.polled_at);
@@ -412,8 +414,9 @@ impl AsyncPoller<Consumer> {
     pub(super) async fn commit(&mut self) -> Result<()> {
         self.interrupt_poll().await;
         let State::Fetched(unread) = &self.state else { return self.thread.call(Consumer::commit).await };
-        // If the future is dropped, the application can receive more of these records before the thread commits. The
-        // thread must therefore not be the one that confirms them.
+        // `Consumer::commit` counts all received records as processed at the time when the thread runs it. If this
+        // future is dropped, the application can receive another record before then. So count the received records as
+        // processed now, and let the thread only commit.
         unread.confirm_received();
         self.thread.call(|consumer| consumer.core.commit()).await
     }
@@ -428,7 +431,8 @@ impl<C> Drop for AsyncPoller<C> {
         self.is_dropped.store(true, Ordering::Release);
         // End any poll in progress, so that the thread drops the client.
         self.waker.wake();
-        // A closed log has no turns, and no later calls either.
+        // Make later opens of the group wait until the thread has dropped the client. `Turn::take` fails only if the
+        // log is closed, and then nothing can be opened.
         if let Some(subject) = self.subject.take()
             && let Ok(turn) = Turn::take(self.node.scheduler(), subject)
         {
@@ -480,7 +484,7 @@ type TrackedRecord = (PositionedRecord, Option<ProcessingTracker>);
 /// How far the records of a poll have been returned one at a time.
 struct Cursor {
     /// The place of the current partition in the poll's result. All records of the partitions before it were returned.
-    slot: usize,
+    place: usize,
     /// The position after the last record that was returned. It is in the current partition.
     position: Position,
     /// The current partition's other records.
@@ -515,7 +519,7 @@ impl Unread {
     /// Records that the application has processed the record that it received last.
     fn confirm_received(&self) {
         if let Some(cursor) = &self.cursor
-            && let Some(tracker) = &self.sources[cursor.slot].tracker
+            && let Some(tracker) = &self.sources[cursor.place].tracker
         {
             tracker.confirm();
         }
@@ -524,7 +528,7 @@ impl Unread {
     fn update_first_unread(&mut self) {
         let Some(cursor) = &mut self.cursor else { return };
         let first_unread = cursor.remaining.peek().map(|next| next.start);
-        self.sources[cursor.slot].set_first_unread(first_unread);
+        self.sources[cursor.place].set_first_unread(first_unread);
     }
 
     fn next_record(&mut self) -> Option<TrackedRecord> {
@@ -532,19 +536,19 @@ impl Unread {
             && let Some(record) = cursor.remaining.next()
         {
             cursor.position = record.end;
-            return Some((record, self.sources[cursor.slot].tracker.clone()));
+            return Some((record, self.sources[cursor.place].tracker.clone()));
         }
-        let slot = self.cursor.as_ref().map_or(0, |cursor| cursor.slot + 1);
-        let partition = self.records.partitions().get(slot)?;
+        let place = self.cursor.as_ref().map_or(0, |cursor| cursor.place + 1);
+        let partition = self.records.partitions().get(place)?;
         let mut remaining = partition.clone().into_positioned().peekable();
         let record = remaining.next()?;
-        self.cursor = Some(Cursor { slot, position: record.end, remaining });
-        Some((record, self.sources[slot].tracker.clone()))
+        self.cursor = Some(Cursor { place, position: record.end, remaining });
+        Some((record, self.sources[place].tracker.clone()))
     }
 
     fn has_next_record(&mut self) -> bool {
         let Some(cursor) = &mut self.cursor else { return true };
-        cursor.remaining.peek().is_some() || cursor.slot + 1 < self.records.partitions().len()
+        cursor.remaining.peek().is_some() || cursor.place + 1 < self.records.partitions().len()
     }
 
     /// Returns `false` if the group could have reassigned the partitions to another member by now.
@@ -557,10 +561,10 @@ impl Unread {
     /// Returns the changes that move the positions back to the unread records.
     fn rewinds(&self) -> Vec<Rewind> {
         let mut rewinds = Vec::new();
-        for (slot, (partition, source)) in self.records.partitions().iter().zip(&self.sources).enumerate() {
+        for (place, (partition, source)) in self.records.partitions().iter().zip(&self.sources).enumerate() {
             let first_unread = match &self.cursor {
-                Some(cursor) if slot < cursor.slot => continue,
-                Some(cursor) if slot == cursor.slot => cursor.position,
+                Some(cursor) if place < cursor.place => continue,
+                Some(cursor) if place == cursor.place => cursor.position,
                 _ => partition.start(),
             };
             rewinds.push(Rewind {

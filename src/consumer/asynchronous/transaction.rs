@@ -40,7 +40,8 @@ impl AsyncConsumer {
                 return Err(paced);
             }
         };
-        // An `Input` discards the poll in progress when it is dropped, so that must not be an earlier poll.
+        // End any earlier poll before the `Input` exists. Dropping an `Input` discards the poll in progress, and moves
+        // back only to records that were fetched in the transaction. It would skip the records of an earlier poll.
         self.poller.interrupt_poll().await;
         let input = Input { poller: &mut self.poller };
         input.poller.call(Consumer::begin_input).await?;
@@ -151,7 +152,8 @@ impl fmt::Debug for AsyncConsumerTransaction<'_> {
     }
 }
 
-/// The consumer of an open transaction. Dropping this moves it back, unless the transaction has ended.
+/// The consumer of an open transaction. Dropping this moves the consumer back to the first records that the transaction
+/// has polled, unless the transaction has already ended.
 struct Input<'a> {
     poller: &'a mut AsyncPoller<Consumer>,
 }

@@ -346,12 +346,17 @@ impl ConsumerBuilder {
         self.open_in(&turn)
     }
 
+    /// Gives this open its place among the calls that change the group. It waits there for earlier calls whose futures
+    /// were dropped, so that none of them takes effect after this one.
     pub(super) fn take_turn(&self) -> Result<Turn> {
         Turn::take(self.node.scheduler(), Subject::Group(self.group.clone()))
     }
 
-    /// Returns what the consumer's unfinished calls could change after a successor has been opened. The group itself
-    /// keeps an ordinary member from doing so, because that member owns its partitions until it has left.
+    /// Returns the group if its next consumer must wait for the calls that still run after this consumer is dropped.
+    ///
+    /// With a manual assignment, a late commit could overwrite the next consumer's offsets. With an instance id, a late
+    /// join could replace the next consumer. An ordinary member needs no such wait, because it owns its partitions
+    /// until it has left the group.
     #[cfg(feature = "async")]
     pub(super) fn subject_of_calls(&self) -> Option<Subject> {
         let is_ordinary_member = self.partitions.is_empty() && self.details.instance_id.is_none();
@@ -415,6 +420,7 @@ impl ConsumerBuilder {
             offset,
         };
         self.node.scheduler().block_on(turn.run(start.store(deadline)))??;
+        // The group now exists. A partition without an offset is new to it, so none of its records may be skipped.
         Ok(StartOffset::Earliest)
     }
 

@@ -5,9 +5,13 @@
 //! asynchronous commit only queues the positions, and is *pending* until a later call on the consumer has reported its
 //! result. `Consumer::poll` must not block on the coordinator, so its automatic commits are asynchronous too.
 //!
+//! A consumer that commits automatically, or that has concurrent handlers, makes a *final commit* before it releases
+//! revoked partitions and when it closes.
+//!
 //! Invariants:
 //!
-//! - A commit covers only processed records (see `processing`), and only a transaction commits its own input.
+//! - A commit covers only records that the application has processed. The records that were polled in a transaction are
+//!   committed only by that transaction.
 //! - A consumer's commits take effect in the order they were made.
 //! - A new commit omits offsets that are in flight, and includes those whose commit failed.
 //! - A member commits only partitions that it owns, and only under the member id that they were assigned to.
@@ -52,7 +56,8 @@ pub(super) struct CommitManager {
     due_callbacks: VecDeque<(CommitCallback, Result<()>)>,
     /// The error of a failed automatic commit that ran in the background. The next poll returns it.
     auto_commit_error: Option<Error>,
-    /// Set during a graceful stop. It promises to repeat nothing, so it must learn of every commit that fails.
+    /// Set during `close_gracefully`, which promises that no record is repeated. Polls then return the error of an
+    /// automatic commit even if an outage has caused it.
     is_stopping: bool,
     /// Set from the final commit of a revocation until that revocation ends.
     final_commit: Option<FinalCommit>,
@@ -128,6 +133,8 @@ impl CommitManager {
         let offsets = resolve_topic_ids(fetcher, offsets, deadline)?;
         fetcher.partitions.refresh_metadata()?;
         check_ownership(fetcher.assignment(), session, &offsets)?;
+        // Reject an offset that is past a record that a concurrent handler has not finished. For ordinary polls, the
+        // commit itself shows that the records before the offset are processed, so record that once it has succeeded.
         let mut confirmed = Vec::new();
         for (partition, offset) in &offsets.offsets {
             let Some(index) = fetcher.assignment().index_of(&partition.topic, partition.partition) else { continue };
@@ -214,7 +221,8 @@ impl CommitManager {
         session: &GroupSession,
         partitions: &[TopicPartition],
     ) -> Poll<Result<()>> {
-        // A seek can give a partition new work after its final commit, which must then be made again.
+        // Forget a final commit that was made for other partitions. For example, a seek can give a partition new
+        // records to finish. It then drops out of `partitions`, and needs another final commit when it returns.
         self.final_commit.take_if(|commit| commit.partitions != partitions);
         if partitions.is_empty() {
             return Poll::Ready(Ok(()));
@@ -226,6 +234,7 @@ impl CommitManager {
             self.final_commit = Some(FinalCommit { partitions: partitions.to_vec(), id });
             ready!(self.poll_commits_of(fetcher, partitions));
         }
+        // `collect_results` clears `final_commit` if a commit has failed because a topic was deleted.
         let must_commit_again = self.final_commit.is_none() && self.needs_final_commit(fetcher);
         if must_commit_again || self.is_final_commit_pending() {
             return Poll::Pending;
@@ -330,6 +339,7 @@ impl CommitManager {
         }
         self.queue.advance();
         while let Some(FinishedCommit { id, result, .. }) = self.take_finished(fetcher) {
+            // Merged commits share one id, so one result can belong to several pending commits.
             let merged_count = self.pending.partition_point(|pending| pending.id <= id);
             for pending in self.pending.drain(..merged_count) {
                 match (pending.recipient, &result) {
@@ -421,7 +431,7 @@ fn check_ownership(
     session: &GroupSession,
     offsets: &OffsetsWithTopicIds,
 ) -> Result<()> {
-    // The coordinator accepts the commits of such a consumer only while no member can own a partition.
+    // The coordinator accepts a commit of manually assigned partitions only while the group has no members.
     if session.is_manual() {
         return Ok(());
     }
@@ -448,6 +458,7 @@ fn resolve_topic_ids(
     let mut resolved = OffsetsWithTopicIds::default();
     for (partition, mut offset) in offsets {
         let topic = fetcher.node().find_topic(&partition.topic, Some(partition.partition), deadline)?;
+        // A plain offset belongs to the topic that the consumer has read, which may have been recreated since.
         offset.topic_id = offset.topic_id.or(polled_topic_id(fetcher.assignment(), &partition));
         offset.position().check_topic(&partition.topic, topic.id)?;
         resolved.push(OffsetEntry { partition, offset: offset.into(), topic_id: topic.id });

@@ -166,6 +166,7 @@ impl CommitQueue {
             }
         }
         let has_finished_commits = state.finished.len() > finished_before;
+        // The queue of a dropped consumer stops keeping itself alive once its last commit has finished.
         let _dropped_after_unlock = if state.unfinished.is_empty() { state.detached.take() } else { None };
         drop(state);
         if has_finished_commits {
@@ -182,6 +183,7 @@ impl CommitQueue {
             let Some(obstacle) = self.state.lock().obstacle(last_id) else { return };
             obstacle.drive();
             self.advance();
+            // `Obstacle::drive` does not wait in a cluster, so the same obstacle may remain. The scheduler continues.
             let is_stuck = self.state.lock().obstacle(last_id).is_some_and(|next| next.is_same(&obstacle));
             if is_stuck {
                 return;
@@ -258,8 +260,8 @@ impl CommitQueue {
         }
     }
 
-    /// Closes the member whose commits are stuck. Its leave request would wait for the same coordinator, which would
-    /// double the time that closing the log takes. Its session expires instead.
+    /// Closes the member whose commits have timed out, and discards its leave request. That request would wait for the
+    /// same coordinator, which would double the time that closing the log takes. The member's session expires instead.
     fn skip_leave(&self) {
         let state = self.state.lock();
         let owner = state.unfinished.iter().find_map(|commit| commit.owner.as_ref());
@@ -308,7 +310,8 @@ impl State {
         self.last_id
     }
 
-    /// Removes and returns the newest commit if it is queued behind another one, and has the same owner.
+    /// Removes and returns the newest commit if a new commit of `owner` can be merged into it. The first commit in the
+    /// queue cannot, because it may have sent a request. Nor can a commit that has already failed.
     fn take_mergeable(&mut self, owner: Option<&Owner>) -> Option<Commit> {
         let newest = self.unfinished.back()?;
         let is_queued = self.unfinished.len() > 1 && newest.outcome.result.is_ok();
@@ -504,8 +507,8 @@ enum RequestState {
         member: Option<MemberIdentity>,
         reply: Arc<PendingReply<()>>,
     },
-    /// The coordinator has rejected this member epoch with `error`. The request waits for a newer epoch, and fails if
-    /// there is none by `expires_at`.
+    /// The coordinator has rejected this member epoch with `error`. The request waits for a newer epoch, and fails with
+    /// `error` once `waited` reaches the member's coordinator timeout.
     StaleEpoch {
         rejected: MemberIdentity,
         error: Error,
@@ -541,7 +544,8 @@ impl CommitRequest {
                     return Poll::Ready(Err(Error::UnknownMemberId { group, member, reason }));
                 }
                 (Err(fenced @ Error::FencedInstanceId { .. }), Some((_, owner))) => {
-                    // A removed member may have rejoined under a new id, which then holds its instance id.
+                    // If this consumer was removed and has rejoined under a new member id, it has fenced its own old
+                    // id. `identity` then fails with the real cause, instead of blaming another consumer.
                     owner.identity(&queue.group)?;
                     return Poll::Ready(Err(fenced));
                 }

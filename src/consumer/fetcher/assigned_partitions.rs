@@ -105,8 +105,9 @@ impl AssignedPartitions {
         Ok(positions.pop())
     }
 
-    /// Adds what ties `position` to this history of the partition, so that the application can save it.
-    pub(in crate::consumer) fn identify(
+    /// Completes `position` for the application to save. The topic id lets a later seek detect a recreated topic, and
+    /// the leader epoch lets it detect truncation. A missing epoch is filled in only if the leader is on this node.
+    pub(in crate::consumer) fn with_topic_id_and_epoch(
         &self,
         topic: &str,
         partition_index: u32,
@@ -253,6 +254,7 @@ impl AssignedPartitions {
         let deadline = self.now().after(START_LOOKUP_TIMEOUT);
         let lookup = self.node.partitions().list_offsets(&queries, self.isolation, deadline);
         let lookup = scheduler.executor().timeout_at(deadline, lookup);
+        // If the wait fails or times out, there are no results, and every lookup counts as failed.
         let mut results = scheduler.block_on(lookup).ok().flatten().unwrap_or_default().into_iter();
         for index in indexes {
             match results.next() {

@@ -55,6 +55,7 @@ impl BoundTracker {
                     match state.end_offset {
                         _ if state.paused => {}
                         EndOffset::Known(end) => remaining.add(index, state, end),
+                        // A deleted partition has no end. It is fetched anyway, so that the poll reports the deletion.
                         _ if state.is_deleted() => remaining.add(index, state, Offset::ZERO),
                         EndOffset::Unknown | EndOffset::Requested => remaining.has_unknown_ends = true,
                     }
@@ -89,7 +90,10 @@ impl BoundTracker {
         self.ends.is_some() && self.end_of(state).is_none()
     }
 
-    /// Moves a partition's end in the current `poll_to_end` loop up to `compacted_end`. See `end_offsets`.
+    /// Moves a partition's end in the current `poll_to_end` loop up to `compacted_end`.
+    ///
+    /// Suppose that the end is 100, and that compaction removes the record at 50 because the one at 120 has the same
+    /// key. The loop must then read past 120, or it would never return that key.
     pub(super) fn extend_end(&mut self, state: &mut TopicPartitionState, compacted_end: Offset) {
         let EndOffset::Known(end) = state.end_offset else { return };
         if compacted_end <= end {

@@ -1,8 +1,9 @@
 //! Limits the memory of the records that partitions keep between their turns.
 //!
-//! A fetch can have many more records than a poll returns. The partition keeps the rest while the other partitions take
-//! their turns, because reading it again would repeat its download, its checksums and its decompression. Once half of
-//! the memory is in use, the fetches become smaller, so that every partition can keep its rest.
+//! A fetch can have many more records than a poll returns. The partition keeps this *remainder* while the other
+//! partitions take their turns, because reading it again would repeat its download, its checksums and its
+//! decompression. Once half of the memory is in use, the fetches become smaller, so that every partition can keep its
+//! remainder.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use crate::consumer::subscription_state::Reservation;
 use crate::partition::FetchSplitter;
 
-/// No single fetch should take more than this fraction of the memory.
+/// Fetches of compressed records are limited, so that at least this many fit in the memory after decompression.
 const MIN_FETCHES: usize = 8;
 
 /// Counts the bytes that the partitions of one consumer or reader keep between their turns.
@@ -43,7 +44,8 @@ impl BufferPool {
         self.compression_ratio = (remainder.memory_bytes() / remainder.size_bytes().max(1)).max(1);
     }
 
-    /// Returns the bytes that each of `partitions` should keep at most, or `None` if memory is plentiful.
+    /// Returns the bytes that each of `partitions` should keep at most, or `None` if less than half of the memory is in
+    /// use. The partitions share the second half equally: with a limit of 16 MiB, each of 8 partitions gets 1 MiB.
     pub(super) fn share(&self, partitions: usize) -> Option<usize> {
         let half = self.limit / 2;
         if self.reserved.load(Ordering::Relaxed) < half {

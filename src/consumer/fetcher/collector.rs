@@ -1,5 +1,7 @@
 //! Collects the fetches of one poll, up to the poll's limits on records and bytes.
 //!
+//! Each fetch is the result of a *turn*, which reads one partition once.
+//!
 //! An `index` is a partition's place in the assignment.
 
 use std::collections::VecDeque;
@@ -21,15 +23,15 @@ pub(super) struct PollLimits {
 pub(super) struct FetchCollector {
     partitions: Vec<PartitionRecords>,
     remaining: PollLimits,
-    /// The room in the queue of the partition whose turn it is.
+    /// How much the current turn may add to its partition's queue for concurrent handlers. Unlimited in other polls.
     turn_room: Amount,
     /// The most bytes that one fetch may return.
     max_fetch_bytes: usize,
     /// The indexes of the partitions that have more records than their last fetch returned, in the order of their next
     /// turns.
-    unfinished: VecDeque<usize>,
-    /// The place in `partitions` of each partition that has been unfinished, by index.
-    slots: SortedMap<usize, usize>,
+    to_fetch_again: VecDeque<usize>,
+    /// For each partition that has been in `to_fetch_again`, its place in `partitions`.
+    places: SortedMap<usize, usize>,
     is_finished: bool,
 }
 
@@ -40,8 +42,8 @@ impl FetchCollector {
             remaining: limits,
             turn_room: Amount::UNLIMITED,
             max_fetch_bytes,
-            unfinished: VecDeque::new(),
-            slots: SortedMap::new(),
+            to_fetch_again: VecDeque::new(),
+            places: SortedMap::new(),
             is_finished: false,
         }
     }
@@ -58,7 +60,7 @@ impl FetchCollector {
     /// Ends the poll before it has reached a limit.
     pub(super) fn finish(&mut self) {
         self.is_finished = true;
-        self.unfinished.clear();
+        self.to_fetch_again.clear();
     }
 
     pub(super) const fn begin_turn(&mut self, room: Amount) {
@@ -82,33 +84,34 @@ impl FetchCollector {
     }
 
     /// Returns the index of the next partition that should be fetched again.
-    pub(super) fn next_unfinished(&mut self) -> Option<usize> {
-        self.unfinished.pop_front()
+    pub(super) fn next_to_fetch_again(&mut self) -> Option<usize> {
+        self.to_fetch_again.pop_front()
     }
 
     /// Returns `true` if the partition's current turn is not its first in this poll.
     pub(super) fn is_fetched_again(&self, index: usize) -> bool {
-        self.slots.contains_key(&index)
+        self.places.contains_key(&index)
     }
 
     /// Adds the result of a turn, and queues the partition for another one if that could add records.
     pub(super) fn add(&mut self, index: usize, records: PartitionRecords) {
         let has_more = records.last_fetch().has_more();
         self.count_fetch(records.last_fetch());
-        let slot = self.slots.get(&index).copied().unwrap_or(self.partitions.len());
-        match self.partitions.get_mut(slot) {
+        let place = self.places.get(&index).copied().unwrap_or(self.partitions.len());
+        match self.partitions.get_mut(place) {
             Some(earlier) => earlier.append(records),
             None => self.partitions.push(records),
         }
         if has_more && !self.is_finished {
-            self.unfinished.push_back(index);
-            self.slots.insert(index, slot);
+            self.to_fetch_again.push_back(index);
+            self.places.insert(index, place);
         }
     }
 
     /// Counts a new fetch towards the limits, and ends the poll if it has reached one of them.
     fn count_fetch(&mut self, fetched: &FetchData) {
         let remaining = &mut self.remaining;
+        // The fetch was allowed all the bytes that the poll had left, and still could not return all records.
         let was_cut_by_byte_limit = fetched.has_more() && remaining.bytes <= self.max_fetch_bytes;
         // Decompressed records count too, or a few small batches could take any amount of memory.
         let bytes = fetched.batches().size_bytes().max(fetched.batches().decompressed_bytes());

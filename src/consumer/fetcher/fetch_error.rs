@@ -10,7 +10,7 @@ use crate::types::Offset;
 
 /// Prepares the partition for another fetch if that can resolve `error`. Otherwise, returns the error for the poll.
 pub(super) fn handle(context: &mut FetchContext<'_>, index: usize, error: Error) -> Result<TurnOutcome> {
-    // The lease may have expired during the read.
+    // If the lease has expired during the read, the partition may belong to another member, so ignore its error.
     if !context.has_valid_lease() {
         return Ok(TurnOutcome::Idle);
     }
@@ -37,8 +37,9 @@ fn apply_reset_policy(
 ) -> Result<TurnOutcome> {
     let position = match context.settings.options.offset_reset_policy {
         OffsetResetPolicy::Error => return Err(error),
-        // The poll can return before it fetches again, and only a resolved position can be compared with the
-        // unprocessed records. If the log start offset moves meanwhile, the position is reset again.
+        // Use an offset instead of `FetchPosition::Earliest`. The poll can return before it fetches again, and a commit
+        // must then compare the position with the offsets of the unprocessed records. If the log start offset moves
+        // meanwhile, the position is reset again.
         OffsetResetPolicy::Earliest => FetchPosition::At(log_start_offset.into()),
         OffsetResetPolicy::Latest => context.partitions.start_position(index, StartOffset::Latest)?,
     };

@@ -173,12 +173,13 @@ impl Fetcher {
         }
     }
 
-    /// Lets the partition that has waited longest read its discarded records again. See `repeated_reads`.
+    /// Lets one of the partitions that have discarded records for lack of memory read them again.
     pub(super) fn permit_repeated_read(&mut self) {
         self.round_robin.permit_repeated_read(&mut self.partitions.assignment);
     }
 
-    /// Makes iterating over `records` count as polling, if the consumer itself has chosen to return that many.
+    /// Makes iterating over `records` count as polling, if the consumer has made this poll larger than the default. The
+    /// application has not asked for so many records, so it must not exceed `max_poll_interval` because of them.
     pub(super) fn report_progress_of(&self, records: &mut ConsumerRecords) {
         let has_grown = self.settings.options.max_poll_records.is_none() && records.max_count() > BASE_RECORDS;
         if has_grown && let Some(membership) = &self.membership {
@@ -199,9 +200,10 @@ impl Fetcher {
             Err(error) => error,
             outcome => return outcome,
         };
+        // Return the error, unless unavailable nodes have caused it. Such an outage becomes a background error.
         outage::wait_out(self.partitions.node.env(), Err(error))?;
         self.errors.clear_partition();
-        // A poll that can wait then repeats the request, and gives the other partitions their turns.
+        // Keep the poll from sleeping, so that it repeats the request, and gives the other partitions their turns.
         self.signal().raise();
         Ok(FetchOutcome::Idle)
     }
@@ -210,19 +212,21 @@ impl Fetcher {
         let Some(bound) = bound else { return self.fetch_once() };
         let RemainingPartitions { to_fetch, to_validate, has_unknown_ends } = self.remaining_partitions(bound)?;
         if to_fetch.is_empty() && !has_unknown_ends {
+            // Every partition is at its end. No fetch would notice a truncation now, so check the positions instead.
             let Some((index, position)) = to_validate else { return Ok(FetchOutcome::BoundReached) };
             return self.validate_position(index, position);
         }
-        let progress = (to_fetch.len(), has_unknown_ends);
+        let remaining_before = (to_fetch.len(), has_unknown_ends);
         self.bound.begin_fetch(to_fetch);
         let outcome = self.fetch_once();
         self.bound.end_fetch();
         if !matches!(outcome, Ok(FetchOutcome::Idle)) {
             return outcome;
         }
-        // Even an idle fetch can move a position to the end.
+        // Even a fetch without records can bring a position to its end, for example by skipping a transaction marker.
+        // The poll must not sleep then, because it may have reached its bound.
         let remaining = self.remaining_partitions(bound)?;
-        let is_unchanged = (remaining.to_fetch.len(), remaining.has_unknown_ends) == progress;
+        let is_unchanged = (remaining.to_fetch.len(), remaining.has_unknown_ends) == remaining_before;
         Ok(if is_unchanged { FetchOutcome::Idle } else { FetchOutcome::Retry })
     }
 

@@ -85,9 +85,11 @@ impl PollSettings {
 /// How much a poll fetches within its limits on records and bytes.
 #[derive(Clone, Copy)]
 pub(in crate::consumer) enum PollScope {
+    /// The poll fetches from all partitions that have records.
     ReadyPartitions,
-    /// For a stream of single records. It puts back the records that it has not returned in time, so the partitions
-    /// after the first would lose their turns.
+    /// The poll ends after the first partition that has records. This is for an async stream of single records, which
+    /// discards and later refetches the records that it has not returned in time. If its polls covered several
+    /// partitions, a slow application might only ever receive the records of the first.
     #[cfg_attr(not(feature = "async"), expect(dead_code, reason = "only that feature has streams"))]
     OneFetch,
 }
@@ -95,8 +97,11 @@ pub(in crate::consumer) enum PollScope {
 /// The way in which the application processes the records of the current poll.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::consumer) enum Handling {
+    /// The poll returns the records, and the application processes them before it polls again.
     Sequential,
-    /// The records go to the partitions' queues. A fetch then ends after one turn with records, because those records
-    /// change how much room the other partitions have.
+    /// The records go to per-partition queues, from which concurrent handlers receive them.
+    ///
+    /// The queues share one limit, so a fetch ends after the first partition that has records. Those records change how
+    /// much room the other partitions have.
     Concurrent,
 }

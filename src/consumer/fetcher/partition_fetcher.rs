@@ -1,6 +1,7 @@
 //! Fetches from one partition, and advances its position past as many records as the poll has room for.
 //!
-//! An `index` is a partition's place in the assignment.
+//! The records that do not fit become the partition's *remainder*, which its next turn returns first. A *bound* is the
+//! offset at which `poll_to` or `poll_to_end` stops. An `index` is a partition's place in the assignment.
 
 use std::sync::Arc;
 
@@ -63,6 +64,7 @@ impl PartitionFetcher {
             }
             Ok(Some(fetched)) => Ok(self.handle_nonempty_fetch(context, index, fetched, collector)),
             Err(error) if collector.is_empty() => fetch_error::handle(context, index, error),
+            // The poll returns the records that it already has, and leaves the error to the next poll.
             Err(error) => Err(error),
         }
     }
@@ -107,6 +109,7 @@ impl PartitionFetcher {
             None => splitter.split(max_records),
         };
         if let Some(remainder) = remainder {
+            // If `part` is smaller than the limits allow, the bound has cut it short.
             let has_reached_end = part.records().count() < max_records;
             if context.state(index).end_offset != EndOffset::Unknown && has_reached_end {
                 // A `poll_to_end` loop never returns these records, and the next poll may be a long time away.
@@ -139,7 +142,8 @@ impl PartitionFetcher {
 
         let state = context.state_mut(index);
         let has_visible_records = fetched.records().next().is_some();
-        // A partition's records end at its position, so they include the invisible offsets that a later turn skips.
+        // If this poll already has records of the partition, add even a fetch that has only skipped aborted records or
+        // transaction markers. `PartitionRecords::next_offset` then still equals the fetch position.
         if has_visible_records || collector.is_fetched_again(index) {
             let records = PartitionRecords::new(Arc::clone(&state.topic), state.partition_index, start, fetched);
             return TurnOutcome::Records(records);

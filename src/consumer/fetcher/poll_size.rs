@@ -22,43 +22,47 @@ const MAX_HANDLER_TIME: Duration = Duration::from_secs(1);
 pub(in crate::consumer) struct PollSize {
     limit: usize,
     /// Set from the end of a poll that has records until the start of the next poll.
-    turn: Option<Turn>,
+    iteration: Option<Iteration>,
 }
 
-/// One turn of the application's loop.
-struct Turn {
+/// One iteration of the application's loop: from a poll that returns records to the next poll.
+struct Iteration {
     records: usize,
     started_at: MonotonicTime,
-    /// The duration of the turn's last commit. A larger poll would not save any of its other commits.
+    /// The duration of the iteration's last commit. Any earlier commits count as handler time, because a larger poll
+    /// would not save them.
     commit_time: Duration,
 }
 
 impl PollSize {
     pub(in crate::consumer) const fn new() -> Self {
-        Self { limit: BASE_RECORDS, turn: None }
+        Self { limit: BASE_RECORDS, iteration: None }
     }
 
     /// Returns the limit for a poll that starts or continues at `now`.
     pub(in crate::consumer) fn limit(&mut self, now: MonotonicTime) -> usize {
-        if let Some(turn) = self.turn.take() {
-            self.limit = turn.next_limit(now);
+        if let Some(iteration) = self.iteration.take() {
+            self.limit = iteration.next_limit(now);
         }
         self.limit
     }
 
     pub(in crate::consumer) const fn record_poll(&mut self, records: usize, now: MonotonicTime) {
-        self.turn = Some(Turn { records, started_at: now, commit_time: Duration::ZERO });
+        self.iteration = Some(Iteration { records, started_at: now, commit_time: Duration::ZERO });
     }
 
     /// Records a commit that the application has waited for.
     pub(in crate::consumer) const fn record_commit(&mut self, duration: Duration) {
-        if let Some(turn) = &mut self.turn {
-            turn.commit_time = duration;
+        if let Some(iteration) = &mut self.iteration {
+            iteration.commit_time = duration;
         }
     }
 }
 
-impl Turn {
+impl Iteration {
+    /// Returns the number of records that the handler could process in the target time, at its speed in this iteration.
+    ///
+    /// If 1,000 records took 50 ms and their commit 20 ms, the target is 80 ms, and the next poll has 1,600 records.
     fn next_limit(&self, ended_at: MonotonicTime) -> usize {
         let handler_time = ended_at.since(self.started_at).saturating_sub(self.commit_time);
         let target_time = MAX_HANDLER_TIME.min(self.commit_time * HANDLER_TIME_PER_COMMIT_TIME);

@@ -1,5 +1,6 @@
 //! Gets the next batches of one partition, from its buffered result or from a replica on this node.
 //!
+//! The *buffered result* is a response or an error that is waiting for a poll, usually one from another node.
 //! Reading does not move the partition's position. An `index` is a partition's place in the assignment.
 
 use super::buffer_pool::BufferPool;
@@ -41,7 +42,8 @@ pub(super) fn next_batches(
     let Target::Local(replica) = route.target() else { return Ok(None) };
     match read_local(replica, state.fetch_position, options) {
         Err(Error::ReplicaUnderRepair { .. }) => Ok(None),
-        // The store's errors do not depend on the leadership. Ignoring one would repeat the download at once.
+        // An error of the object store needs no check of the leadership, unlike those below. Ignoring it would repeat
+        // the download at once.
         Err(error) if is_from_object_store(&error, replica) => Err(error),
         Err(error) if !replica.is_standalone() => {
             // If the replica is no longer the leader, ignore the error, because new metadata will redirect the
@@ -75,7 +77,8 @@ fn take_buffered(
     let state = context.state(index);
     let offset = state.remote_position().unwrap_or_default().offset;
     let fetched = FetchData::from_raw(raw, offset, context.settings.options.isolation, state.max_decompressed_bytes())?;
-    // If decoding has stopped early, the rest is fetched again.
+    // Keep the later batches only if they directly follow the decoded ones. If decoding has stopped early, everything
+    // after that point is fetched again.
     if fetched.next_offset() == split_offset {
         context.state_mut(index).prefetch.set_later_batches(later_batches);
     }

@@ -1,7 +1,14 @@
 //! Keeps the records that a partition has fetched, but that its turn could not return.
 //!
-//! These records are the partition's *remainder*, which is stored in its entry of the assignment. The [`BufferPool`]
-//! covers the memory of all remainders but one. An `index` is a partition's place in the assignment.
+//! These records are the partition's *remainder*, which is stored in its entry of the assignment. After each turn, the
+//! partition reserves the remainder's memory in the [`BufferPool`]. If the pool is too full:
+//!
+//! - In an ordinary poll, the partition also gets the next turns, until the remainder fits or is used up. Only this one
+//!   remainder is outside the pool.
+//! - With concurrent handlers, the partition may have to wait long for room in its queue. It discards the remainder,
+//!   and reads those records again later.
+//!
+//! An `index` is a partition's place in the assignment.
 
 use super::buffer_pool::BufferPool;
 use super::context::FetchContext;
@@ -12,6 +19,14 @@ use crate::partition::FetchSplitter;
 
 /// The memory for remainders if a poll's limit on bytes is lower than this.
 const MIN_BUFFER_BYTES: usize = 16 << 20;
+
+/// Which partition gets the turn after the current one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum NextTurn {
+    NextPartition,
+    /// The current partition has a remainder that does not fit in the [`BufferPool`].
+    SamePartition,
+}
 
 /// Decides which remainders of a client stay in memory.
 pub(super) struct Remainders {
@@ -63,24 +78,24 @@ impl Remainders {
         Some(remainder)
     }
 
-    /// Reserves the memory of what a partition has left after its turn. Returns `false` if that does not fit, and the
-    /// partition must therefore keep its turn.
-    pub(super) fn reserve(&self, state: &mut TopicPartitionState, handling: Handling) -> bool {
+    /// Reserves the memory of what a partition has left after its turn, or discards it. A *throttled* partition is one
+    /// that waits for room in its queue.
+    pub(super) fn reserve(&self, state: &mut TopicPartitionState, handling: Handling) -> NextTurn {
         let prefetch = &mut state.prefetch;
         prefetch.reservation = None;
         if !prefetch.has_remainder() && !prefetch.is_throttled {
-            return true;
+            return NextTurn::NextPartition;
         }
         let bytes = prefetch.buffered_bytes();
         prefetch.reservation = self.buffers.reserve(bytes);
         if prefetch.reservation.is_some() {
-            return true;
+            return NextTurn::NextPartition;
         }
         if handling == Handling::Sequential && !prefetch.is_throttled {
-            return false;
+            return NextTurn::SamePartition;
         }
-        // A partition that waits for its handlers must not stop the others, so it reads the records again later. That
-        // read is smaller, unless this one was a single batch.
+        // A partition that waits for its handlers must not stop the others, so it discards the records, and reads fewer
+        // of them next time. No read is smaller than one batch, so a single batch may exceed an otherwise empty pool.
         if prefetch.remainder().is_some_and(|remainder| remainder.batch_count() == 1) {
             prefetch.reservation = self.buffers.reserve_alone(bytes);
         }
@@ -88,7 +103,7 @@ impl Remainders {
             prefetch.discard_buffered();
             prefetch.is_throttled = true;
         }
-        true
+        NextTurn::NextPartition
     }
 
     /// Frees the memory of the partitions that stay paused while others are read.

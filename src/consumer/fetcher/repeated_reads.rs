@@ -1,7 +1,9 @@
 //! Makes the partitions take turns at reading again what they had to discard for lack of memory.
 //!
-//! Such a read can cost a megabyte for a few records. If every poll made all of them, the partitions that did keep
-//! their records would wait for it.
+//! With concurrent handlers, a partition's queue may have room for only a few records of a large batch. If the rest of
+//! the batch does not fit in memory, the partition discards it, and must read the whole batch again for the next few
+//! records. If every poll made all these reads, they would delay the partitions whose records are still in memory. The
+//! consumer therefore permits only one such read each time that it fills the queues.
 
 use crate::util::collections::SortedSet;
 

@@ -1,5 +1,9 @@
 //! Gives the assigned partitions their turns in a fetch.
 //!
+//! A *turn* reads one partition once. Only the *ready* partitions get one: those that may have changed since they were
+//! last found empty. A partition's *remainder* is the part of a read that exceeded the poll's limits. An *attempt* is one
+//! fetch of a poll that can still wait, or all the remaining fetches of a poll that cannot.
+//!
 //! - Whatever the result of a turn, the next one goes to the next partition, also in the next poll. A busy or failing
 //!   partition cannot starve the others. Only a partition whose remainder does not fit in memory keeps its turn.
 //! - A poll that has records returns them. If it meets an error, it leaves that to the next poll.
@@ -16,12 +20,13 @@ use super::outcome::{FetchOutcome, TurnOutcome};
 use super::partition_fetcher::PartitionFetcher;
 use super::read;
 use super::ready_set::ReadySet;
+use super::remainders::NextTurn;
 use super::repeated_reads::RepeatedReads;
 use crate::clock::MonotonicTime;
 use crate::consumer::consumer_records::ConsumerRecords;
 use crate::consumer::position::FetchPosition;
 use crate::consumer::processing::Amount;
-use crate::consumer::subscription_state::{Buffered, StartCommit, SubscriptionState};
+use crate::consumer::subscription_state::{Buffered, StartCommit, SubscriptionState, TopicPartitionState};
 use crate::directory::local_topics::Target;
 use crate::error::{Error, Result};
 
@@ -42,9 +47,9 @@ pub(in crate::consumer) struct RoundRobin {
 /// How the current attempt of a poll treats the partitions whose errors were returned less than [`ERROR_BACKOFF`] ago.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::consumer) enum FailedPartitions {
-    /// The poll cannot wait, and an empty result would pass for the end of the log.
+    /// The poll cannot wait, so it tries them. If it skipped them, its empty result would look like the end of the log.
     Retry,
-    /// The poll can wait. `next_retry` is when the first of the skipped partitions is due.
+    /// The poll can wait, so it skips them. `next_retry` is when the first of the skipped partitions is due.
     Skip { next_retry: Option<MonotonicTime> },
 }
 
@@ -60,7 +65,7 @@ impl RoundRobin {
         }
     }
 
-    /// Resets the state that lasts until a poll returns or waits.
+    /// Resets the state that lasts for one attempt.
     pub(in crate::consumer) fn begin_attempt(&mut self, failed_partitions: FailedPartitions) {
         self.partition_fetcher.clear_skip_limits();
         self.failed_partitions = failed_partitions;
@@ -74,7 +79,7 @@ impl RoundRobin {
         }
     }
 
-    /// Lets the partition that has waited longest read its discarded records again. See `repeated_reads`.
+    /// Lets one of the partitions that have discarded records for lack of memory read them again.
     pub(super) fn permit_repeated_read(&mut self, assignment: &mut SubscriptionState) {
         if let Some(index) = self.repeated_reads.permit_next(assignment.revision()) {
             assignment.mark_received(index);
@@ -113,7 +118,7 @@ impl RoundRobin {
                 break;
             }
         }
-        while let Some(index) = collector.next_unfinished() {
+        while let Some(index) = collector.next_to_fetch_again() {
             if let TurnOutcome::Records(records) = self.take_turn(context, index, &mut collector)? {
                 collector.add(index, records);
             }
@@ -149,7 +154,7 @@ impl RoundRobin {
         let was_throttled = prefetch.is_throttled;
         let result = self.fetch_partition(context, index, collector);
         let handling = context.settings.handling;
-        let can_end_turn = self.partition_fetcher.remainders().reserve(context.state_mut(index), handling);
+        let next_turn = self.partition_fetcher.remainders().reserve(context.state_mut(index), handling);
         if had_buffered || was_throttled {
             context.update_prefetcher(index);
         }
@@ -160,10 +165,13 @@ impl RoundRobin {
                 state.stop_listening_to_appends();
                 state.prefetch.retry_at = None;
                 let has_no_room = matches!(outcome, TurnOutcome::NoRoom);
+                // Records are left over only if the turn has reached a limit or the poll's bound.
                 if has_no_room || state.prefetch.has_remainder() {
                     collector.finish();
                 }
-                let next_index = if can_end_turn && !has_no_room { index + 1 } else { index };
+                // A partition for which this poll had no room has returned nothing, so it is first in the next poll.
+                let keeps_turn = has_no_room || next_turn == NextTurn::SamePartition;
+                let next_index = if keeps_turn { index } else { index + 1 };
                 context.assignment_mut().set_next_fetch_index(next_index);
                 Ok(outcome)
             }
@@ -172,7 +180,8 @@ impl RoundRobin {
                 Err(error)
             }
             Err(error) => {
-                // The next poll starts here. It finds a local error again, and with current details.
+                // Return the records so far, and start the next poll at this partition. An error of the local log need
+                // not be kept, because the next read meets it again, with current details.
                 if had_buffered || read::is_store_error(context.state(index), &error) {
                     put_back_error(context, index, error);
                 }
@@ -195,20 +204,17 @@ impl RoundRobin {
             self.visit_count += 1;
         }
         let state = context.state(index);
-        // A group member skips deleted partitions, because the group will revoke them.
-        let awaits_revocation = state.is_leaving || (state.is_deleted() && context.membership.is_some());
-        let awaits_start =
-            state.fetch_position == FetchPosition::Uninitialized || state.start_commit == StartCommit::InFlight;
-        if state.paused || awaits_revocation || awaits_start {
+        if must_not_read(context, state) {
             self.ready.remove(index);
             return Ok(TurnOutcome::Idle);
         }
         if state.start_commit == StartCommit::Due && !state.fetch_position.is_awaiting_lookup() {
-            // The next attempt sends the commit.
+            // The partition has no committed offset, and must commit its start first. The consumer sends that commit
+            // before it fetches again.
             return Ok(TurnOutcome::Retry);
         }
         let room = match (context.settings.handling, &state.queue) {
-            // The next attempt creates the queue.
+            // The partition has no queue for its handlers yet. The consumer creates it before it fetches again.
             (Handling::Concurrent, None) => return Ok(TurnOutcome::Retry),
             (Handling::Concurrent, Some(queue)) => queue.room(),
             // An ordinary poll must not overtake the records of concurrent handlers.
@@ -216,11 +222,12 @@ impl RoundRobin {
             (Handling::Sequential, _) => Amount::UNLIMITED,
         };
         if room.is_exhausted() {
-            // The end of a handler brings the partition back.
+            // The partition becomes ready again when one of its handlers ends.
             context.state_mut(index).throttle();
             self.ready.remove(index);
             return Ok(TurnOutcome::Idle);
         }
+        // Reading discarded records again is expensive, so the partitions that need to do it take turns.
         let has_discarded_records = state.prefetch.is_throttled && state.prefetch.buffered.is_none();
         if has_discarded_records && context.settings.handling == Handling::Concurrent {
             let is_permitted = self.repeated_reads.request(index, context.assignment().revision());
@@ -256,6 +263,15 @@ impl RoundRobin {
     }
 }
 
+/// Returns `true` if a partition must not be read until something changes it. That change makes it ready again.
+fn must_not_read(context: &FetchContext<'_>, state: &TopicPartitionState) -> bool {
+    // A group member skips deleted partitions, because the group will revoke them.
+    let awaits_revocation = state.is_leaving || (state.is_deleted() && context.membership.is_some());
+    let awaits_start =
+        state.fetch_position == FetchPosition::Uninitialized || state.start_commit == StartCommit::InFlight;
+    state.paused || awaits_revocation || awaits_start
+}
+
 /// Records that the poll returns the error of a partition.
 fn end_failed_turn(context: &mut FetchContext<'_>, index: usize, error: &Error) {
     let retry_at = context.partitions.now().after(ERROR_BACKOFF);
@@ -270,8 +286,8 @@ fn end_failed_turn(context: &mut FetchContext<'_>, index: usize, error: &Error) 
     }
 }
 
-/// Keeps an error from another node or the object store for the next poll. Such an error takes a request to recur,
-/// so busy polls could otherwise discard it forever.
+/// Keeps an error from another node or the object store for the next poll. If it were discarded, only another
+/// request would bring it back. Other partitions could have records again by then, so no poll might ever return it.
 fn put_back_error(context: &mut FetchContext<'_>, index: usize, error: Error) {
     context.state_mut(index).prefetch.buffered = Some(Buffered::Ready(Err(error)));
     context.update_prefetcher(index);

@@ -1,9 +1,9 @@
 //! Stores where a new group starts.
 //!
-//! The end of a partition moves, and a given offset means nothing in a partition that is added later. A group would
-//! skip records if such a start offset applied whenever a partition has no committed offset. The first consumer
-//! therefore creates the group with an offset for each partition that exists, and all others are read from the
-//! beginning.
+//! This concerns `StartOffset::Latest` and `StartOffset::Offset`. Suppose that a partition is added, and receives 10
+//! records before the group assigns it. If `Latest` applied to every partition without a committed offset, the group
+//! would skip those records. The first consumer therefore creates the group with an offset for each partition that
+//! exists. Any partition that has no offset later is read from the beginning.
 
 use crate::clock::MonotonicTime;
 use crate::config::invalid_setting;
@@ -63,10 +63,12 @@ impl GroupStart<'_> {
             let name = &*topic.name;
             let matches_pattern = !is_internal(name) && pattern.as_ref().is_some_and(|pattern| pattern.is_match(name));
             let is_subscribed = matches_pattern || self.subscription.topics.contains(name);
-            // Other consumers may assign the topic's other partitions. They share its end, but not a given offset.
-            let shares_end = self.offset.is_none() && self.manual_assignment.iter().any(|(other, _)| other == name);
+            // Other consumers may assign the topic's other partitions manually, and will find that the group exists. So
+            // `Latest` is stored for the whole topic. An explicit offset applies only to the assigned partitions.
+            let starts_whole_topic =
+                self.offset.is_none() && self.manual_assignment.iter().any(|(other, _)| other == name);
             for index in 0..topic.partition_count() {
-                if is_subscribed || shares_end || self.manual_assignment.contains(&(name.to_owned(), index)) {
+                if is_subscribed || starts_whole_topic || self.manual_assignment.contains(&(name.to_owned(), index)) {
                     partitions.push((topic.id, TopicPartition::from((name, index))));
                 }
             }

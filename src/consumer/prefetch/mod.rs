@@ -83,7 +83,8 @@ impl AssignedPartition for TopicPartitionState {
                     let bytes = fetched.records.len();
                     Demand::Buffered { bytes, is_read_ahead: bytes > max_bytes }
                 }
-                // The fetcher limits the memory of remainders, so they need not hold up the other partitions' fetches.
+                // A remainder is the part of a fetch that exceeded a poll's limits. It counts as 0 bytes, because the
+                // fetcher limits that memory itself, and it should not hold up the other partitions' fetches.
                 Some(Buffered::Remainder(_, later_batches)) => {
                     let has_more_turns = prefetch.remainder_turns > 1 || later_batches.is_some();
                     Demand::Buffered { bytes: 0, is_read_ahead: has_more_turns }
@@ -116,7 +117,8 @@ impl AssignedPartition for TopicPartitionState {
         self.prefetch.can_long_poll = true;
         match result {
             Ok(mut fetched) => {
-                // The batches may wait long for room in the queue, and would keep the whole response in memory.
+                // With concurrent handlers, the batches may wait long for room in the partition's queue. Copy them, or
+                // they would keep the whole response in memory, with the batches of the other partitions.
                 if self.queue.is_some() {
                     fetched.records = Bytes::copy_from_slice(&fetched.records);
                 }

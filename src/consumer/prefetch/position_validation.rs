@@ -61,7 +61,8 @@ pub(in crate::consumer) fn is_known_valid(state: &TopicPartitionState, position:
     if let Target::Local(replica) = route.target() {
         return replica.partition().has_position(position.offset, position.leader_epoch);
     }
-    // Committed records can disappear only with an election.
+    // Committed records can disappear only with an election. So a position stays valid during a leader epoch in which
+    // the preceding record was written, or in which the leader has confirmed the position.
     let epoch = route.state.leader_epoch;
     position.leader_epoch == Some(epoch) || state.prefetch.validated == Some((position, epoch))
 }

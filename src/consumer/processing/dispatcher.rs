@@ -1,5 +1,10 @@
 //! Decides which of a consumer's unfinished records its polls return, and how many more it may fetch.
 //!
+//! A fetched record is *unfinished* until the application marks it as done. It is *ready* if it waits neither for an
+//! earlier record of its key nor for a retry, and *pending* while a handler has it. If a seek or the end of the
+//! assignment discards a pending record, that record is *lost*. It still counts towards the limits, and blocks its key,
+//! until its handler ends. Each partition's *gate* says which of its ready records polls may return.
+//!
 //! The consumer's thread adds the fetched records, polls take the ready ones, and the handlers' threads mark them as
 //! done or drop them. One lock covers all partitions, because they share the limits. Whenever a handler ends, the
 //! dispatcher wakes the poll, and tells it to try that partition.
@@ -92,7 +97,7 @@ struct Shared {
 
 struct State {
     options: PendingOptions,
-    partitions: SortedMap<PartitionId, Slot>,
+    partitions: SortedMap<PartitionId, PartitionState>,
     limits: SharedLimits,
     /// The ready records, in the order in which polls return them. Some may have been discarded since.
     ready: VecDeque<RecordId>,
@@ -106,7 +111,7 @@ struct State {
     membership: Option<Weak<MembershipManager>>,
 }
 
-struct Slot {
+struct PartitionState {
     queue: PartitionQueue,
     topic: Arc<str>,
     done_timer: Timer,
@@ -137,17 +142,22 @@ impl Dispatcher {
         let done_timer = metrics::PENDING_DONE_SECONDS.timer(&[self.group(), topic]);
         let mut state = self.shared.state.lock();
         let queue = PartitionQueue::new(state.options.order);
-        let slot =
-            Slot { queue, topic: Arc::clone(topic), done_timer, waker: Waker::noop().clone(), stopped: Vec::new() };
-        // The queue of an earlier assignment may still have lost records, which must keep their keys.
-        state.partitions.entry(partition).or_insert(slot).queue.gate = Gate::Paused;
+        let entry = PartitionState {
+            queue,
+            topic: Arc::clone(topic),
+            done_timer,
+            waker: Waker::noop().clone(),
+            stopped: Vec::new(),
+        };
+        // Reuse the queue of an earlier assignment. Its lost records must block their keys until their handlers end.
+        state.partitions.entry(partition).or_insert(entry).queue.gate = Gate::Paused;
         QueueHandle { dispatcher: self.clone(), partition }
     }
 
     /// Divides the limits among the assigned partitions, and sets the membership whose lease permits returning records.
     pub(in crate::consumer) fn configure(&self, partitions: usize, membership: Option<&Arc<MembershipManager>>) {
         let mut state = self.shared.state.lock();
-        let used: Vec<_> = state.partitions.values().map(|slot| slot.queue.used()).collect();
+        let used: Vec<_> = state.partitions.values().map(|entry| entry.queue.used()).collect();
         state.limits.divide(partitions, &used);
         state.membership = membership.map(Arc::downgrade);
     }
@@ -190,10 +200,10 @@ impl Dispatcher {
     pub(super) fn backlogs(&self) -> SortedMap<Arc<str>, Backlog> {
         let now = self.now();
         let mut backlogs = SortedMap::<_, Backlog>::new();
-        for slot in self.shared.state.lock().partitions.values() {
-            let age = slot.queue.earliest_attempt().map_or_default(|time| now.since(time));
-            let backlog = backlogs.entry(Arc::clone(&slot.topic)).or_default();
-            backlog.records += slot.queue.used().records;
+        for entry in self.shared.state.lock().partitions.values() {
+            let age = entry.queue.earliest_attempt().map_or_default(|time| now.since(time));
+            let backlog = backlogs.entry(Arc::clone(&entry.topic)).or_default();
+            backlog.records += entry.queue.used().records;
             backlog.oldest_age = backlog.oldest_age.max(age);
         }
         backlogs
@@ -223,16 +233,17 @@ impl Dispatcher {
     pub(super) fn end_attempt(&self, ticket: Ticket, outcome: Outcome) {
         let mut state = self.shared.state.lock();
         let Some(id) = state.pending.remove(&ticket) else { return };
-        let Some(slot) = state.partitions.get_mut(&id.partition) else { return };
-        let waker = slot.waker.clone();
-        let done_timer = slot.done_timer.clone();
-        let gate = slot.queue.gate;
-        let bytes = slot.queue.record(id.number).map_or(0, |record| record.view().content_bytes());
+        let Some(entry) = state.partitions.get_mut(&id.partition) else { return };
+        let waker = entry.waker.clone();
+        let done_timer = entry.done_timer.clone();
+        let gate = entry.queue.gate;
+        let bytes = entry.queue.record(id.number).map_or(0, |record| record.view().content_bytes());
+        // Only a dropped record that is not lost is retried. Any other record leaves its queue.
         let failed_attempts = match outcome {
             Outcome::Done { .. } => None,
-            Outcome::Dropped => slot.queue.begin_backoff(id.number),
+            Outcome::Dropped => entry.queue.begin_backoff(id.number),
         };
-        let retried_topic = failed_attempts.map(|_| Arc::clone(&slot.topic));
+        let retried_topic = failed_attempts.map(|_| Arc::clone(&entry.topic));
         if let Some(attempts) = failed_attempts {
             let mut delay = state.options.backoff.delay(attempts);
             if gate == Gate::Leaving {
@@ -256,7 +267,7 @@ impl Dispatcher {
     pub(super) fn is_lost(&self, ticket: Ticket) -> bool {
         let state = self.shared.state.lock();
         let Some(id) = state.pending.get(&ticket) else { return true };
-        let is_discarded = state.partitions.get(&id.partition).is_none_or(|slot| slot.queue.is_lost(id.number));
+        let is_discarded = state.partitions.get(&id.partition).is_none_or(|entry| entry.queue.is_lost(id.number));
         drop(state);
         is_discarded || !self.has_valid_lease()
     }
@@ -278,22 +289,22 @@ impl Dispatcher {
     /// Returns the records that hold back the commits of their partitions after at least `attempts` attempts.
     pub(in crate::consumer) fn failing_records(&self, attempts: u32) -> Vec<ConsumerRecord> {
         let state = self.shared.state.lock();
-        state.partitions.values().filter_map(|slot| slot.queue.first_if_attempted(attempts)).cloned().collect()
+        state.partitions.values().filter_map(|entry| entry.queue.first_if_attempted(attempts)).cloned().collect()
     }
 }
 
 impl State {
     /// Applies `change` to a queue, and updates the limits. `change` returns the record that has become ready, if any.
     fn update_queue(&mut self, partition: PartitionId, change: impl FnOnce(&mut PartitionQueue) -> Option<u64>) {
-        let Some(slot) = self.partitions.get_mut(&partition) else { return };
-        let old = slot.queue.used();
-        let ready = change(&mut slot.queue);
-        let new = slot.queue.used();
+        let Some(entry) = self.partitions.get_mut(&partition) else { return };
+        let old = entry.queue.used();
+        let ready = change(&mut entry.queue);
+        let new = entry.queue.used();
         self.limits.update(old, new);
         if let Some(number) = ready {
             self.ready.push_back(RecordId { partition, number });
         }
-        if slot.queue.gate == Gate::Unassigned && new.records == 0 {
+        if entry.queue.gate == Gate::Unassigned && new.records == 0 {
             self.partitions.remove(&partition);
             // The queue of a later assignment numbers its records from zero again.
             self.backoffs.retain(|(_, id)| id.partition != partition);
@@ -309,13 +320,13 @@ impl State {
         }
         loop {
             let id = *self.ready.front()?;
-            if let Some(slot) = self.partitions.get_mut(&id.partition)
-                && slot.queue.is_ready(id.number)
+            if let Some(entry) = self.partitions.get_mut(&id.partition)
+                && entry.queue.is_ready(id.number)
             {
-                if slot.queue.may_return(id.number) {
+                if entry.queue.may_return(id.number) {
                     return Some(id);
                 }
-                slot.stopped.push(id.number);
+                entry.stopped.push(id.number);
             }
             self.ready.pop_front();
         }
@@ -351,11 +362,12 @@ impl QueueHandle {
     /// Sets which records polls may return, and the waker that makes the poll try this partition.
     pub(in crate::consumer) fn configure(&self, gate: Gate, waker: Waker) {
         let mut state = self.dispatcher.shared.state.lock();
-        let Some(slot) = state.partitions.get_mut(&self.partition) else { return };
-        let begins_to_leave = gate == Gate::Leaving && slot.queue.gate != Gate::Leaving;
-        slot.queue.gate = gate;
-        slot.waker = waker;
-        let stopped = std::mem::take(&mut slot.stopped);
+        let Some(entry) = state.partitions.get_mut(&self.partition) else { return };
+        let begins_to_leave = gate == Gate::Leaving && entry.queue.gate != Gate::Leaving;
+        entry.queue.gate = gate;
+        entry.waker = waker;
+        // The gate may let these records pass now. If not, `first_ready` stops them again.
+        let stopped = std::mem::take(&mut entry.stopped);
         state.ready.extend(stopped.into_iter().map(|number| RecordId { partition: self.partition, number }));
         if begins_to_leave {
             state.shorten_backoffs(self.partition, self.dispatcher.now().after(MAX_WHILE_LEAVING));
@@ -365,11 +377,11 @@ impl QueueHandle {
     /// Returns how much the partition may fetch.
     pub(in crate::consumer) fn room(&self) -> Amount {
         let state = self.dispatcher.shared.state.lock();
-        let Some(slot) = state.partitions.get(&self.partition) else { return Amount::default() };
-        if slot.queue.is_too_far_ahead() {
+        let Some(entry) = state.partitions.get(&self.partition) else { return Amount::default() };
+        if entry.queue.is_too_far_ahead() {
             return Amount::default();
         }
-        state.limits.room(slot.queue.used())
+        state.limits.room(entry.queue.used())
     }
 
     /// Adds fetched records. Each one is copied, because it would otherwise keep a whole batch, response or segment in
@@ -431,8 +443,8 @@ impl QueueHandle {
     /// Stops counting the lost records, and frees their keys, although their handlers are still running.
     pub(in crate::consumer) fn forget_handlers(&self) {
         let state = self.dispatcher.shared.state.lock();
-        let Some(slot) = state.partitions.get(&self.partition) else { return };
-        let is_lost = |id: &RecordId| id.partition == self.partition && slot.queue.is_lost(id.number);
+        let Some(entry) = state.partitions.get(&self.partition) else { return };
+        let is_lost = |id: &RecordId| id.partition == self.partition && entry.queue.is_lost(id.number);
         let tickets: Vec<_> = state.pending.iter().filter(|(_, id)| is_lost(id)).map(|(ticket, _)| *ticket).collect();
         drop(state);
         for ticket in tickets {
@@ -442,7 +454,7 @@ impl QueueHandle {
 
     fn read<R: Default>(&self, read: impl FnOnce(&PartitionQueue) -> R) -> R {
         let state = self.dispatcher.shared.state.lock();
-        state.partitions.get(&self.partition).map_or_default(|slot| read(&slot.queue))
+        state.partitions.get(&self.partition).map_or_default(|entry| read(&entry.queue))
     }
 
     fn update(&self, change: impl FnOnce(&mut PartitionQueue)) {

@@ -10,7 +10,8 @@
 //!
 //! When the consumer gains partitions, the shares of the others shrink, but a stuck partition cannot give anything
 //! back. What it has beyond its new share then does not count towards the limit, or the new partitions would never be
-//! read.
+//! read. Suppose that a sole partition has all 1,000 records when a second one arrives. Its share shrinks to 750. The
+//! other 250 are *excess*, so the new partition can still fetch its guaranteed 250.
 
 /// A number of records, and a number of bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -93,14 +94,16 @@ impl SharedLimit {
         self.partitions = partitions;
         self.guaranteed = (self.limit / 2 / partitions).max(1);
         self.borrowed = used.map(|used| self.borrowed_part(used)).sum();
-        self.excess = if has_grown { self.overdraft() } else { self.excess.min(self.overdraft()) };
+        self.excess =
+            if has_grown { self.borrowed_beyond_pool() } else { self.excess.min(self.borrowed_beyond_pool()) };
     }
 
+    /// Returns the part of the limit that partitions can borrow from. It is at least half of the limit.
     fn pool(&self) -> usize {
         self.limit - (self.guaranteed * self.partitions).min(self.limit / 2)
     }
 
-    fn overdraft(&self) -> usize {
+    fn borrowed_beyond_pool(&self) -> usize {
         self.borrowed.saturating_sub(self.pool())
     }
 
@@ -111,7 +114,7 @@ impl SharedLimit {
     fn update(&mut self, old: usize, new: usize) {
         self.used = self.used - old + new;
         self.borrowed = self.borrowed - self.borrowed_part(old) + self.borrowed_part(new);
-        self.excess = self.excess.min(self.overdraft());
+        self.excess = self.excess.min(self.borrowed_beyond_pool());
     }
 
     const fn total_room(&self) -> usize {
@@ -122,8 +125,8 @@ impl SharedLimit {
         let pool = self.pool();
         let borrowed_by_others = self.borrowed - self.borrowed_part(used);
         let available = pool.saturating_sub(borrowed_by_others);
-        let loan = (pool / self.partitions).max(available / 2).min(available);
-        let share = self.guaranteed + loan;
+        let may_borrow = (pool / self.partitions).max(available / 2).min(available);
+        let share = self.guaranteed + may_borrow;
         share.saturating_sub(used).min(self.total_room())
     }
 }

@@ -1,5 +1,7 @@
 //! The unfinished records of one partition, and the order among those with the same key. Performs no I/O.
 //!
+//! A record that was fetched for concurrent handlers is *unfinished* until the application marks it as done.
+//!
 //! ```text
 //!             its key is free           a poll returns it             done
 //!  HeldBack ──────────────────► Ready ────────────────────► Pending ────────► (removed)
@@ -14,10 +16,11 @@
 //! such a record becomes *lost*. It no longer holds back commits, and is never returned again. It does hold its key
 //! until its handler ends, because the same key may be fetched again.
 //!
-//! A commit is one offset, so a partition that leaves must finish a prefix of its records. Suppose that the offsets 0
-//! and 1 have the key A, and that 2 and 3 have the key B. If 0 is pending, 1 is held back, and 2 and 3 are done, then
-//! committing 1 would make the next owner process 2 after 3. The queue therefore still returns the records in its
-//! *gaps*: those before a record that is pending or done.
+//! A commit is one offset, so a partition must finish a prefix of its records before it *leaves* for another member.
+//! Suppose that the offsets 0 and 1 have the key A, and that 2 and 3 have the key B. Record 0 is pending, 1 is held
+//! back, and 2 and 3 are done. If the consumer only waited for 0 and committed offset 1, the next owner would process 2
+//! again, after 3 was done. A leaving partition therefore still returns the records in its *gaps*: those before a
+//! record that is pending or done.
 
 use std::collections::VecDeque;
 
@@ -127,7 +130,9 @@ impl PartitionQueue {
     /// Returns `true` if the first unfinished record keeps too many finished ones from being committed.
     pub(super) fn is_too_far_ahead(&self) -> bool {
         let Some((_, first)) = self.unfinished.first_key_value() else { return false };
-        self.fetched_count - first.fetched_before - self.unfinished.len() as u64 >= MAX_UNCOMMITTABLE_RECORDS
+        let fetched_since_first = self.fetched_count - first.fetched_before;
+        let done_after_first = fetched_since_first - self.unfinished.len() as u64;
+        done_after_first >= MAX_UNCOMMITTABLE_RECORDS
     }
 
     /// Returns the position before the first unfinished record.
@@ -269,15 +274,18 @@ impl PartitionQueue {
             self.discard_last();
         }
         if offset < self.done_end {
-            // It is not known how many of the finished records remain, so count none after the last unfinished one.
+            // Some finished records will be fetched again, and must leave `fetched_count`. The queue no longer knows
+            // their offsets, so it stops counting all that follow the last unfinished record.
             self.fetched_count = self.unfinished.last_key_value().map_or(0, |(_, last)| last.fetched_before + 1);
             self.done_end = offset;
         }
         self.returned_end = self.returned_end.map(|end| end.min(offset));
     }
 
-    /// Like [`Self::truncate`]. If the seek skips offsets, the records before them become gaps, because the next owner
-    /// would otherwise read the skipped ones.
+    /// Like [`Self::truncate`], but also counts the skipped offsets as done.
+    ///
+    /// Suppose that record 5 is unfinished, and the application seeks to 100. Record 5 becomes a gap, which the
+    /// partition finishes before it leaves. Otherwise, the next owner would start at 5, and read the skipped records.
     pub(super) fn seek(&mut self, offset: Offset) {
         mutants::inject!(SEEK_FORGETS_UNFINISHED, self.truncate(Offset::ZERO));
         self.truncate(offset);

@@ -5,7 +5,8 @@ use std::time::Duration;
 use crate::config::invalid_setting;
 use crate::error::Result;
 
-/// The longest backoff in a partition that is leaving, because a handover or a graceful stop waits for it.
+/// The longest backoff in a partition that is being revoked, or whose consumer is closing gracefully. Both wait for the
+/// record.
 pub(super) const MAX_WHILE_LEAVING: Duration = Duration::from_secs(1);
 
 /// A delay that doubles with each attempt, from `initial` up to `max`.

@@ -1,5 +1,7 @@
 //! Tracks the records that ordinary polls have returned from one partition.
 //!
+//! Such a record is *unconfirmed* until the application polls again or commits, or until its transaction commits.
+//!
 //! A seek or a new assignment discards the partition's tracker. The records that an async consumer has fetched earlier
 //! still refer to the old tracker, so they cannot affect later commits.
 

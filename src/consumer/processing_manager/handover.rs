@@ -1,7 +1,11 @@
 //! Decides how long the partitions that are being revoked wait for their unfinished records.
 //!
-//! Each partition drains on its own, and has one deadline. That deadline starts again whenever the partition finishes
-//! its first unfinished record, so a slow partition repeats no work, and a stuck one is given up.
+//! A record for concurrent handlers is *unfinished* until the application marks it as done. A revoked partition
+//! *drains*: it waits for the records that handlers have, and for its *gaps*, which are the unfinished records before a
+//! finished one. A commit cannot pass a gap, so the next owner would repeat the finished records after it.
+//!
+//! Each partition drains on its own. Its timeout starts again whenever it finishes its first unfinished record. A slow
+//! partition therefore repeats no work. A stuck one *gives up*: it discards its records, and is released anyway.
 
 use std::time::Duration;
 
@@ -17,7 +21,8 @@ use crate::runtime::next_deadline::earlier;
 use crate::types::{Offset, TopicPartition};
 use crate::util::collections::SortedMap;
 
-/// How long a partition whose offset was reset waits for its handlers. One of them may be the reason for the reset.
+/// How long a partition waits for its handlers after `reset_running_group` has reset its offset. The wait is short,
+/// because a handler that hangs may be the reason for the reset.
 const RESET_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A record that a leaving partition must finish before the next owner starts.
@@ -57,7 +62,11 @@ pub(super) struct Handover {
 
 #[derive(Clone, Copy)]
 enum Drain {
-    Waiting { first_unfinished: Option<Offset>, since: MonotonicTime },
+    /// The partition's first unfinished record has been `first_unfinished` from the time `since`.
+    Waiting {
+        first_unfinished: Option<Offset>,
+        since: MonotonicTime,
+    },
     GivenUp,
 }
 
@@ -77,6 +86,7 @@ impl Handover {
         time_left: Duration,
     ) -> Drained {
         let now = fetcher.now();
+        // Rebuild the state, so that it omits the partitions that have drained or are no longer revoked.
         let previous = std::mem::take(self).drains;
         let mut waiting = PartitionSet::default();
         let mut expired = PartitionSet::default();

@@ -1,4 +1,12 @@
 //! Connects a consumer's assignment to its [`ProcessingTracker`]s and its [`Dispatcher`].
+//!
+//! - A partition's tracker knows the *unconfirmed* records of ordinary polls: those that were returned since the
+//!   application last polled or committed.
+//! - The dispatcher has a *queue* for each partition, with the *unfinished* records for concurrent handlers: those that
+//!   are not marked as done. Such a record is *pending* while a handler has it.
+//!
+//! The manager also fills the queues, reports records that stay unfinished, and runs the *handover*, in which revoked
+//! partitions wait for their handlers.
 
 mod handover;
 
@@ -119,7 +127,7 @@ impl ProcessingManager {
             return;
         }
         if fetcher.settings.handling == Handling::Sequential {
-            self.take_back(fetcher, |state| !state.paused);
+            self.rewind_to_unfinished(fetcher, |state| !state.paused);
         }
         self.configure_queues(fetcher);
         self.next_backoff_end = self.dispatcher.end_backoffs();
@@ -130,9 +138,9 @@ impl ProcessingManager {
         }
     }
 
-    /// Leaves the unfinished records of the selected partitions to ordinary polls, which fetch them again. A partition
-    /// with pending records keeps its queue, and is not fetched meanwhile.
-    pub(super) fn take_back(&self, fetcher: &mut Fetcher, is_selected: fn(&TopicPartitionState) -> bool) {
+    /// Empties the queues of the selected partitions, and moves their positions back, so that ordinary polls fetch the
+    /// unfinished records again. A partition with pending records keeps its queue, and is not fetched meanwhile.
+    pub(super) fn rewind_to_unfinished(&self, fetcher: &mut Fetcher, is_selected: fn(&TopicPartitionState) -> bool) {
         if self.dispatcher.is_empty() {
             return;
         }
@@ -178,10 +186,11 @@ impl ProcessingManager {
     }
 
     fn report_stuck_records(&mut self, fetcher: &Fetcher, now: MonotonicTime) {
+        // An attempt counts from its start, so attempt 11 is the first that shows 10 failures.
         for record in self.dispatcher.failing_records(FAILURES_TO_REPORT + 1) {
             report_stuck(fetcher, &record, "its handler keeps dropping it, and should give up if it can never succeed");
         }
-        // Any other pending record may just be waiting in the application's queue.
+        // Report only the oldest pending record. The later ones may just be waiting behind it for a free handler.
         let Some((ticket, record)) = self.dispatcher.oldest_pending() else { return };
         match self.oldest_pending {
             Some((oldest, since)) if oldest == ticket => {
@@ -204,7 +213,9 @@ impl ProcessingManager {
         fetcher.assignment_mut().set_leaving(&revocation.partitions);
         fetcher.assignment_mut().discard_unfinished_of(&|state| state.is_in(&revocation.reset));
         self.update(fetcher);
-        // A coordinator of an earlier release does not extend the revocation, and the final commit needs time too.
+        // The group removes the member if it has not released the partitions within `revocation.time_left`. Heartbeats
+        // can extend that time, but not if the coordinator runs an earlier release. Stop waiting a little earlier, to
+        // leave time for the final commit.
         let time_left = revocation.time_left.saturating_sub(self.max_poll_interval / 10);
         self.handover.poll(fetcher, revocation, timeout, time_left)
     }
@@ -227,7 +238,8 @@ fn add_to_queues(fetcher: &Fetcher, records: ConsumerRecords) -> Result<()> {
     Ok(())
 }
 
-/// A paused partition that leaves must still fill its gaps, or the next owner would repeat finished work.
+/// Returns which of a partition's queued records polls may return. Even if it is paused, a partition that is being
+/// revoked returns the unfinished records before its finished ones, or the next owner would repeat finished work.
 fn gate_of(state: &TopicPartitionState) -> Gate {
     if state.is_leaving && !state.is_deleted() {
         Gate::Leaving
