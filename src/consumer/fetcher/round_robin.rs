@@ -1,8 +1,8 @@
 //! Gives the assigned partitions their turns in a fetch.
 //!
 //! A *turn* reads one partition once. Only the *ready* partitions get one: those that may have changed since they were
-//! last found empty. A partition's *remainder* is the part of a read that exceeded the poll's limits. An *attempt* is one
-//! fetch of a poll that can still wait, or all the remaining fetches of a poll that cannot.
+//! last found empty. A partition's *remainder* is the part of a read that exceeded the poll's limits. An *attempt* is
+//! one fetch of a poll that can still wait, or all the remaining fetches of a poll that cannot.
 //!
 //! - Whatever the result of a turn, the next one goes to the next partition, also in the next poll. A busy or failing
 //!   partition cannot starve the others. Only a partition whose remainder does not fit in memory keeps its turn.
