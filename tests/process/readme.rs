@@ -65,7 +65,7 @@ fn mentioned_paths(markdown: &str) -> impl Iterator<Item = &str> {
 #[test]
 fn paths_in_readme_and_guide_exist() {
     let mut checked = 0;
-    let other_names = ["README.md", "examples/README.md", ".github/CONTRIBUTING.md"];
+    let other_names = ["README.md", "benches/README.md", "examples/README.md", ".github/CONTRIBUTING.md"];
     let other_pages = other_names.map(|name| repository().join(name));
     let guide_pages = ["src/guide", "src/guide/design"].into_iter().flat_map(|directory| files_in(directory, "md"));
     for page in guide_pages.chain(other_pages) {

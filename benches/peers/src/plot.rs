@@ -26,7 +26,7 @@ const PEER_COLOR: RGBColor = RGBColor(0xb4, 0xba, 0xc1);
 const LOSS_COLOR: RGBColor = RGBColor(0xd9, 0x6b, 0x1e);
 const TEXT_COLOR: RGBColor = RGBColor(0x24, 0x29, 0x2f);
 
-/// The rows of the README's plot: four kinds of writes and four of reads, which need no change to taffrail's defaults.
+/// The rows of `summary.svg`: four kinds of writes and four of reads, which need no change to taffrail's defaults.
 const SUMMARY_ROWS: [&str; 8] = [
     "durable 1 KiB batch 1",
     "durable 1 KiB batch 100",
@@ -38,7 +38,7 @@ const SUMMARY_ROWS: [&str; 8] = [
     "get 1 KiB",
 ];
 
-/// Writes `summary.svg` for the README, and `peers.svg`, `writes.svg` and `reads.svg` for the guide.
+/// Writes `summary.svg`, `peers.svg`, `writes.svg` and `reads.svg`.
 ///
 /// Skips a plot if none of its rows were run.
 pub fn write_all(directory: &Path, results: &[RowResult]) -> Result<()> {
