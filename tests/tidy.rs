@@ -570,6 +570,15 @@ fn link_target_exists(path: &Path, target: &str) -> bool {
     })
 }
 
+/// Returns whether `cargo package` includes the file at `path`, which must exist.
+fn is_packaged(path: &Path) -> bool {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).canonicalize().unwrap();
+    let path = path.canonicalize().unwrap();
+    let list = include_str!("../Cargo.toml").lines().find(|line| line.starts_with("include = ")).unwrap();
+    let is_listed = delimited(list, "\"/", '"').iter().any(|entry| path.starts_with(root.join(entry)));
+    is_listed && !path.starts_with(root.join("src").join(CLI))
+}
+
 /// Rustdoc itself checks the targets in `rustdoc_links.md`.
 #[test]
 fn links_work_in_a_repository_browser_and_in_rustdoc() {
@@ -580,6 +589,7 @@ fn links_work_in_a_repository_browser_and_in_rustdoc() {
     let mut paths: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
     paths.retain(|path| path.is_file() && !path.ends_with("mod.rs") && !path.ends_with("rustdoc_links.md"));
     paths.extend(["README.md", "CHANGELOG.md", "examples/README.md"].map(|name| root.join(name)));
+    paths.extend(["benches/README.md", "benches/peers/README.md"].map(|name| root.join(name)));
     paths.extend([".github/CONTRIBUTING.md", ".github/SECURITY.md"].map(|name| root.join(name)));
 
     let mut violations = Vec::new();
@@ -591,6 +601,12 @@ fn links_work_in_a_repository_browser_and_in_rustdoc() {
         for target in inline_targets.iter().chain(definitions.values()) {
             if !link_target_exists(&path, target) {
                 violations.push(format!("{name}: {target} does not exist"));
+                continue;
+            }
+            let file = target.split('#').next().unwrap();
+            let is_other_file = !file.is_empty() && !file.starts_with("https://");
+            if is_other_file && is_packaged(&path) && !is_packaged(&path.with_file_name(file)) {
+                violations.push(format!("{name}: {target} is not in the package"));
             }
         }
         if !path.starts_with(&guide) {
