@@ -29,6 +29,8 @@ pub(super) struct BoundTracker {
     /// Set during a fetch within a [`FetchBound`]. It has the only partitions to fetch, and the offset at which each
     /// one ends.
     ends: Option<SortedMap<PartitionId, Offset>>,
+    /// Whether `ends` are those of [`FetchBound::EndOffsets`], which compaction can move.
+    can_extend_ends: bool,
     /// Set during a `poll_to_end` loop.
     end_lookups: Option<EndOffsetLookups>,
 }
@@ -66,7 +68,8 @@ impl BoundTracker {
     }
 
     /// Restricts fetching to the partitions in `ends`, until [`Self::end_fetch`] is called.
-    pub(super) fn begin_fetch(&mut self, ends: SortedMap<PartitionId, Offset>) {
+    pub(super) fn begin_fetch(&mut self, bound: &FetchBound, ends: SortedMap<PartitionId, Offset>) {
+        self.can_extend_ends = *bound == FetchBound::EndOffsets;
         self.ends = Some(ends);
     }
 
@@ -100,9 +103,9 @@ impl BoundTracker {
             return;
         }
         state.end_offset = EndOffset::Known(compacted_end);
-        if let Some(ends) = &mut self.ends
+        if self.can_extend_ends
+            && let Some(ends) = &mut self.ends
             && let Some(bound) = ends.get_mut(&state.partition_id())
-            && *bound == end
         {
             *bound = compacted_end;
         }

@@ -217,7 +217,7 @@ impl Fetcher {
             return self.validate_position(index, position);
         }
         let remaining_before = (to_fetch.len(), has_unknown_ends);
-        self.bound.begin_fetch(to_fetch);
+        self.bound.begin_fetch(bound, to_fetch);
         let outcome = self.fetch_once();
         self.bound.end_fetch();
         if !matches!(outcome, Ok(FetchOutcome::Idle)) {

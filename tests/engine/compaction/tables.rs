@@ -8,7 +8,7 @@ use std::time::Duration;
 use taffrail::clock::ManualClock;
 use taffrail::config::CleanupPolicy;
 use taffrail::storage::MemoryStorage;
-use taffrail::{ConsumerRecords, Error, Log, Record, Result, TopicConfig};
+use taffrail::{ConsumerRecords, Error, Log, Offset, Record, Result, TopicConfig};
 
 const KEYS: u32 = 60;
 
@@ -92,6 +92,20 @@ fn earlier_compaction_does_not_move_the_end() {
     let mut reader = log.reader().topics(["t"]).max_bytes(500).open().unwrap();
     let add_key = |number| write(&log, KEYS + number..KEYS + number + 1);
     assert_eq!(load(|| reader.poll_to_end(Duration::ZERO), add_key), KEYS as usize);
+}
+
+#[test]
+fn poll_to_keeps_its_end_during_an_unfinished_poll_to_end_loop() {
+    for end in [KEYS - 1, KEYS, KEYS + 1].map(|end| Offset(end.into())) {
+        let log = log_with_table();
+        let mut reader = log.reader().topics(["t"]).max_bytes(500).open().unwrap();
+        reader.poll_to_end(Duration::ZERO).unwrap().unwrap();
+        rewrite_and_compact(&log, 1..KEYS);
+        while let Some(records) = reader.poll_to(("t", 0), end, Duration::ZERO).unwrap() {
+            assert!(records.iter().all(|record| record.offset() < end), "read beyond {end}");
+        }
+        assert_eq!(reader.position(("t", 0)).unwrap().offset, end);
+    }
 }
 
 #[test]
