@@ -31,6 +31,11 @@ fn alter(server: &Server, entity: &[Component<'_>], key: &str, rate: Option<f64>
     Client::connect(server).call(&alter_request(entity, key, rate).i8(0)).skip(8).i16()
 }
 
+/// Sets a quota that any produce request exceeds.
+pub(crate) fn throttle_producers(server: &Server) {
+    assert_eq!(alter(server, &[CLIENT], PRODUCE, Some(1.0)), 0);
+}
+
 /// Returns the names and rates of each entity. A filter has an entity type, a match type and a name.
 fn describe(server: &Server, filter: &[(&str, i8, Option<&str>)], is_strict: bool) -> Result<Vec<String>, i16> {
     let mut request = Request::new(48, 0).i32(filter.len().try_into().unwrap());

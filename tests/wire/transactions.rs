@@ -13,6 +13,7 @@ use super::{
     Broker, Cluster, Fetched, NOW, batch, batch_with, create_topic_request, fetch, metadata, produce, produce_request,
     produce_result, topic_error,
 };
+use crate::quotas::throttle_producers;
 use crate::support::wait_until;
 
 /// A producer with the transactional id `id`, which writes to the first partition of `orders`.
@@ -253,6 +254,28 @@ fn an_isolated_coordinator_does_not_verify_a_transaction() {
     let log = &cluster.logs[usize::try_from(node).unwrap()];
     assert_eq!(log.partition(("orders", 0)).unwrap().log_end_offset(), Offset::ZERO);
     cluster.network.reconnect(NodeId(node.cast_unsigned()));
+}
+
+/// An application that read the end of the stream would drop the connection, and with it the batch.
+#[test]
+fn connection_reads_nothing_while_a_batch_waits_for_its_append() {
+    for is_throttled in [false, true] {
+        let cluster = Cluster::start(1);
+        let (coordinator, producer) = cluster.init_producer();
+        let leader = (coordinator + 1) % 3;
+        cluster.create_topic([leader, (leader + 1) % 3, coordinator]);
+        assert_eq!(producer.add_partition(&mut cluster.connect(coordinator)), 0);
+        if is_throttled {
+            throttle_producers(&cluster.servers[usize::try_from(leader).unwrap()]);
+        }
+
+        // The leader cannot verify the transaction, so the batch waits.
+        cluster.network.disconnect(NodeId(coordinator.cast_unsigned()));
+        let mut client = cluster.connect(leader);
+        client.send(&produce_request(Some("id"), -1, "orders", &producer.batch(0, "a")));
+        assert_eq!(client.write(&[0]).unwrap(), 0, "throttled: {is_throttled}");
+        cluster.network.reconnect(NodeId(coordinator.cast_unsigned()));
+    }
 }
 
 fn describe_producers_request() -> Request {

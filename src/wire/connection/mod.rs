@@ -337,7 +337,7 @@ impl Connection {
         // - Reading would copy the buffer, and the one reservation would not cover both copies.
         // - A client with `acks=0` may already have closed its socket. If the application noticed that, it would drop
         //   the connection before the batches are appended.
-        if self.in_flight.back().is_some_and(InFlight::shares_input_buffer) {
+        if self.in_flight.iter().any(InFlight::shares_input_buffer) {
             return false;
         }
         !self.is_closing() && matches!(self.input.peek_frame(self.max_frame_bytes()), Ok(None))
