@@ -163,9 +163,8 @@ fn resized_topics(image: &MetadataImage, events: &[Event]) -> SortedSet<TopicId>
     resized
 }
 
-/// Sets a topic's replication factor to the lowest replica count of its partitions. The default of
-/// `min.insync.replicas` depends on the replication factor. If that default rises, the topic's setting is raised to it
-/// as well, unless it was set explicitly.
+/// Sets a topic's replication factor to the lowest replica count of its partitions, and raises `min.insync.replicas` if
+/// the new factor calls for that. It never lowers `min.insync.replicas`.
 ///
 /// Replicas that a running reassignment has added are not counted, so that a raised `min.insync.replicas` never blocks
 /// writes while those replicas catch up.
@@ -177,27 +176,34 @@ fn update_replica_counts(image: &MetadataImage, topic: &TopicImage) -> Vec<Event
         return Vec::new();
     }
 
-    let wanted = wanted_min_isr(topic, factor);
-    let has_enough_replicas =
-        topic.partitions.iter().all(|partition| partition.target_replicas().len() >= wanted as usize);
-    let raises_min_isr = wanted > topic.min_insync_replicas() && has_enough_replicas;
-    let min_isr = if raises_min_isr { wanted } else { topic.min_insync_replicas() };
+    let raised = raised_min_isr(topic, factor);
+    let min_isr = raised.unwrap_or(topic.min_insync_replicas());
     let config = topic.config.clone().with_replica_counts(factor, min_isr);
     let mut events = vec![Event::ConfigChanged { id: topic.id, config }];
-    if raises_min_isr && let Some(event) = leadership::change_min_isr(image, topic, min_isr) {
+    if let Some(min_isr) = raised
+        && let Some(event) = leadership::change_min_isr(image, topic, min_isr)
+    {
         events.push(event);
     }
     events
 }
 
-/// Returns the minimum ISR size that the topic should have at least, once its replication factor is `factor`.
-fn wanted_min_isr(topic: &TopicImage, factor: u32) -> u32 {
-    if let Some(requested) = topic.config.requested_min_insync_replicas() {
-        return requested.min(factor);
-    }
-    // Follow the default only if it rises, as it does from 1 to 2 when the factor grows from 2 to 3.
-    let default = default_min_isr(factor);
-    if default > default_min_isr(topic.replication_factor()) { default } else { topic.min_insync_replicas() }
+/// Returns the higher `min.insync.replicas` that the topic gets with the replication factor `factor`, or `None` if the
+/// setting stays as it is.
+///
+/// Suppose that the factor grows from 2 to 3. A topic that uses the default goes from 1 to 2, as the default does. A
+/// topic whose application has requested 1 stays at 1.
+fn raised_min_isr(topic: &TopicImage, factor: u32) -> Option<u32> {
+    let default_rises = default_min_isr(factor) > default_min_isr(topic.replication_factor());
+    let wanted = match topic.config.requested_min_insync_replicas() {
+        Some(requested) => requested.min(factor),
+        None if default_rises => default_min_isr(factor),
+        None => return None,
+    };
+    // A running reassignment may be about to leave a partition with fewer than `factor` replicas.
+    let keeps_enough_replicas =
+        topic.partitions.iter().all(|partition| partition.target_replicas().len() >= wanted as usize);
+    (wanted > topic.min_insync_replicas() && keeps_enough_replicas).then_some(wanted)
 }
 
 pub(super) fn cordon(image: &MetadataImage, node: NodeId, is_cordoned: bool) -> ControllerResult {

@@ -33,6 +33,7 @@ pub(super) fn enable_cluster(
             }
             other => other,
         })?;
+        // A topic from a cluster's backup has one replica here. It is flagged to regain the others as nodes join.
         if let Some(config) = image.config_awaiting_replicas(topic) {
             events.push(Event::ConfigChanged { id: topic.id, config });
         }
@@ -60,8 +61,8 @@ pub(super) fn resolve_new_config(image: &MetadataImage, name: &str, config: Topi
     Ok(config)
 }
 
-/// Returns the replication factor of a new topic that names none. Fenced and cordoned nodes count, so that neither an
-/// outage nor maintenance lowers the factor for good.
+/// Returns the replication factor of a new topic that names none. Fenced nodes count, and so do *cordoned* ones, which
+/// receive no new replicas. Otherwise, a topic that is created during an outage or maintenance would keep a low factor.
 pub(crate) fn default_replication_factor(image: &MetadataImage) -> u32 {
     data_node_count(image).min(DEFAULT_REPLICATION_FACTOR)
 }
@@ -179,10 +180,11 @@ pub(crate) fn check_assignments(
 /// restored topic grows in one step, once the cluster can hold all its original replicas. It cannot grow gradually,
 /// because the first change of its factor would end its automatic growth.
 pub(super) fn automatic_factor(image: &MetadataImage, topic: &TopicImage) -> Option<u32> {
-    match image.awaited_replicas(topic) {
-        Some(original) => Some(original.factor).filter(|factor| *factor <= assignable_node_count(image)),
-        None => is_internal(&topic.name).then(|| internal_replication_factor(image)),
+    if let Some(original) = image.awaited_replicas(topic) {
+        let has_enough_nodes = assignable_node_count(image) >= original.factor;
+        return has_enough_nodes.then_some(original.factor);
     }
+    is_internal(&topic.name).then(|| internal_replication_factor(image))
 }
 
 /// Returns the number of replicas that the internal topics should have now.
