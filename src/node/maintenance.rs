@@ -64,6 +64,7 @@ pub(crate) struct Maintenance {
     scrubber: Scrubber,
     timers: Mutex<Timers>,
     opened_at: MonotonicTime,
+    /// When retention must catch up, or `None` if no catch-up is pending.
     catch_up_at: Mutex<Option<MonotonicTime>>,
     next_defaults_attempt: Mutex<MonotonicTime>,
     former_configs: FormerConfigs,
@@ -143,8 +144,9 @@ impl Maintenance {
         *self.catch_up_at.lock() = Some(self.env.clock().monotonic().after(CATCH_UP_DELAY));
     }
 
-    /// Prepares retention to catch up at the close, and returns the offsets for [`Self::finish_short_run`]. Returns
-    /// `None` if the run was not short, or if the log has already closed or failed.
+    /// Prepares retention to catch up at the close. Returns the committed offsets of the groups for which a hold
+    /// retains records, which [`Self::finish_short_run`] needs. Returns `None` if the run was not short, or if the log
+    /// has already closed or failed.
     pub(crate) fn prepare_close(&self) -> Option<HeldGroupOffsets> {
         let is_short = self.env.clock().monotonic() < self.opened_at.after(SHORT_RUN);
         if !is_short || self.env.check_open().is_err() {
@@ -200,6 +202,12 @@ impl Maintenance {
         self.store_time_if_due(now);
         self.start_storing_defaults();
         self.log_manager.report_journal_errors();
+        self.report_topic_settings();
+        self.scrub(now);
+    }
+
+    /// Reports the topics that have too few replicas by accident, or that lack a setting of the cluster.
+    fn report_topic_settings(&self) {
         let image = self.metadata.image();
         for topic in image.topics() {
             if let Err(error) = check_default_factor(&image, topic) {
@@ -212,6 +220,9 @@ impl Maintenance {
                 report_error!(self.env, &error, topic = &topic.name, "failed to apply a setting of the cluster");
             }
         }
+    }
+
+    fn scrub(&self, now: ClockReading) {
         let job = self.retention.threads().begin(DiskJob::Scrub);
         let progress = self.scrubber.run(now.wall);
         drop(job);
@@ -263,14 +274,12 @@ impl Maintenance {
     pub(crate) fn store_before_close(&self) {
         let image = self.metadata.image();
         let deadline = self.env.request_deadline();
-        let stored = match stored_defaults::outdated_topics(&image).next() {
-            Some(_) => {
-                self.scheduler.block_on(stored_defaults::store_all(&self.controller, &image, deadline)).flatten()
+        let has_outdated_topics = stored_defaults::outdated_topics(&image).next().is_some();
+        if has_outdated_topics {
+            let store = stored_defaults::store_all(&self.controller, &image, deadline);
+            if let Err(error) = self.scheduler.block_on(store).flatten() {
+                trace::warn!(self.env, error = &error, "failed to store the default settings of a topic");
             }
-            None => Ok(()),
-        };
-        if let Err(error) = stored {
-            trace::warn!(self.env, error = &error, "failed to store the default settings of a topic");
         }
         if let Err(error) = self.run_if_open(|| self.env.clock_monitor().store(self.env.storage(), self.env.now())) {
             trace::warn!(self.env, error = &error, "failed to store the time");

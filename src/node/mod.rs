@@ -121,7 +121,7 @@ use maintenance::Maintenance;
 use peers::Peers;
 use produce::{BatchSender, SenderOptions, UnseenFailures};
 use retention::RetentionManager;
-use retention_holds::LocalHoldingGroups;
+use retention_holds::{HeldGroupOffsets, LocalHoldingGroups};
 use startup::{NodeOptions, open_standalone};
 use tier::manager::UploadManager;
 use topic_changes::Admin;
@@ -336,18 +336,12 @@ impl Node {
         if let Some(peers) = self.peers() {
             peers.drain();
         }
-        // If the log was open for only a short time, retention and compaction may never have run, so they run during
-        // the close. Retention needs the committed offsets of the groups with holds, which are fetched now, while the
-        // coordinators still answer.
-        //
-        // A background thread skips all this. It may be closing the log from within the work that retention would wait
-        // for.
-        let group_offsets = if self.scheduler.is_background_thread() { None } else { self.maintenance.prepare_close() };
+        let short_run_offsets = self.prepare_short_run_close();
         if !self.scheduler.is_background_thread() && self.env.check_open().is_ok() {
             self.maintenance.store_before_close();
         }
         let apply_retention = || {
-            if let Some(offsets) = &group_offsets {
+            if let Some(offsets) = &short_run_offsets {
                 self.maintenance.finish_short_run(offsets);
             }
         };
@@ -369,7 +363,7 @@ impl Node {
         if let Some(peers) = self.peers() {
             peers.shut_down();
         }
-        let was_short_run = group_offsets.is_some();
+        let was_short_run = short_run_offsets.is_some();
         if was_short_run {
             self.maintenance.compact_after_short_run();
         }
@@ -377,6 +371,25 @@ impl Node {
             ControllerMode::Standalone(controller) => controller.close(),
             ControllerMode::Cluster(member) => member.close(reason),
         }
+        *close_result = self.close_directory(reason);
+        close_result.clone()
+    }
+
+    /// Prepares the close of a log that was open so briefly that retention and compaction may never have run. They then
+    /// run during the close. Retention needs the committed offsets of the groups with holds, so this fetches and
+    /// returns them while the coordinators still answer.
+    ///
+    /// Returns `None` if retention and compaction do not run during this close.
+    fn prepare_short_run_close(&self) -> Option<HeldGroupOffsets> {
+        // A background thread may be closing the log from within the work that retention would wait for.
+        if self.scheduler.is_background_thread() {
+            return None;
+        }
+        self.maintenance.prepare_close()
+    }
+
+    /// Closes the partitions and the log directory. Also fails if the application has not seen a producer's failure.
+    fn close_directory(&self, reason: CloseReason) -> Result<()> {
         // Wait for any running admin operation. Later ones fail because the node is marked as closed.
         let result = self.controller.exclusively(&|| self.log_manager.close(reason));
         if let Err(error) = &result {
@@ -386,8 +399,7 @@ impl Node {
         if let Err(error) = &delivered {
             trace::warn!(self.env, error = &error, "the log was closed with an unreported failure");
         }
-        *close_result = result.and(delivered);
-        close_result.clone()
+        result.and(delivered)
     }
 
     /// Acquires the close lock. Returns `None` if another thread holds it, and waiting for that thread would deadlock.

@@ -19,6 +19,7 @@ use crate::partition::{AgeLimit, DeletedSegment, Partition, SegmentSummary};
 use crate::runtime::background_errors::report_error;
 use crate::runtime::environment::Environment;
 use crate::runtime::thread_group::{DiskJob, ThreadGroup};
+use crate::types::TopicPartition;
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::Mutex;
 use crate::util::trace;
@@ -141,6 +142,12 @@ impl Pass<'_> {
                 self.maintain_partition(topic, partition, age_limit);
             }
         }
+        self.free_space(reclaimer);
+    }
+
+    /// If space is short, first *evicts* (removes segments from the disk that the object store has), then compacts, and
+    /// only then deletes the oldest records, if the quota's policy allows that.
+    fn free_space(&self, reclaimer: &SpaceReclaimer) {
         let Some(_job) = self.manager.threads.begin_unless_blocked(DiskJob::FreeSpace) else { return };
         reclaimer.evict(self.now);
         let _quota_guard = self.manager.quota_lock.lock();
@@ -195,18 +202,8 @@ impl Pass<'_> {
         if bytes == 0 {
             return 0;
         }
-        // A later candidate of a partition replaces the earlier one, because deleting it deletes both.
-        let mut last_by_partition = SortedMap::new();
-        let mut planned_bytes = 0;
-        for candidate in self.quota_candidates(bytes) {
-            if planned_bytes >= bytes {
-                break;
-            }
-            planned_bytes += candidate.segment.bytes;
-            last_by_partition.insert(candidate.partition.name(), candidate);
-        }
         let mut freed_bytes = 0;
-        for QuotaCandidate { topic, partition, segment, .. } in last_by_partition.into_values() {
+        for QuotaCandidate { topic, partition, segment, .. } in self.plan_deletions(bytes).into_values() {
             match partition.retention().delete_for_quota(segment.end_offset) {
                 Ok(deleted) => {
                     let start = partition.log_start_offset();
@@ -226,6 +223,21 @@ impl Pass<'_> {
             }
         }
         freed_bytes
+    }
+
+    /// Chooses the oldest segments of the whole log until they add up to `bytes`. Returns only the last chosen segment
+    /// of each partition, because deleting it also deletes the earlier ones.
+    fn plan_deletions(&self, bytes: u64) -> SortedMap<&TopicPartition, QuotaCandidate<'_>> {
+        let mut last_by_partition = SortedMap::new();
+        let mut planned_bytes = 0;
+        for candidate in self.quota_candidates(bytes) {
+            if planned_bytes >= bytes {
+                break;
+            }
+            planned_bytes += candidate.segment.bytes;
+            last_by_partition.insert(candidate.partition.name(), candidate);
+        }
+        last_by_partition
     }
 
     /// Returns the segments of all partitions that may be deleted to free `bytes`, oldest first.

@@ -82,6 +82,7 @@ impl Drop for Pause<'_> {
 
 struct RunningInspection {
     replica: Arc<Replica>,
+    /// If the inspection is interrupted, it returns the offset from which the next one continues.
     task: Task<Option<Offset>>,
 }
 
@@ -229,6 +230,7 @@ impl UploadManager {
                 && Arc::ptr_eq(&running.replica, &replica)
             {
                 let Some(interrupted_at) = running.task.try_take() else {
+                    // The task has not finished yet.
                     inspections.insert(prefix, running);
                     continue;
                 };
@@ -271,7 +273,8 @@ impl UploadManager {
         let Target::Local(replica) = route.target() else { return None };
         let prefix = owned_prefix(replica.partition())?;
         let epoch = route.state.leader_epoch;
-        // This changes only if a repair has lost the settings, and the operator restores them.
+        // An uploader assumes that its topic is either compacted or not, so a change starts a new one. A change occurs
+        // only if a repair has lost the topic's settings, and the operator restores them.
         let is_compacted = topic.config.partition.cleanup_policy.compacts();
         if let Some(uploader) = running.get(&prefix)
             && uploader.led.epoch == epoch
@@ -312,7 +315,8 @@ impl UploadManager {
         errors.extend(remote.check_no_conflict().err());
         for (prefix, replica) in self.tiered_replicas() {
             let partition = replica.partition();
-            if let Some(error) = partition.tiered_log().check_no_conflict().err().or(partition.tier().upload_error()) {
+            let conflict = partition.tiered_log().check_no_conflict().err();
+            if let Some(error) = conflict.or(partition.tier().upload_error()) {
                 errors.push(error);
             } else if partition.tier().faults().confirmed().is_some() && remote.conflicts.blocking_key().is_none() {
                 let location = remote.bucket.location(&prefix.to_string());
@@ -337,7 +341,8 @@ impl UploadManager {
             let offsets = led.request_upload();
             requests.push((led, offsets));
         }
-        // The committed offsets wait for the other partitions, whose errors name the cause.
+        // Wait for `__consumer_offsets` last. Its uploads wait for those of the other partitions, so if one of those is
+        // stuck, only that partition's error names the cause.
         requests.sort_by_key(|(led, _)| led.stores_group_offsets());
         for (led, offsets) in requests {
             wait_for_commit(&led, &offsets, started, deadline).await?;

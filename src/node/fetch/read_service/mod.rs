@@ -243,11 +243,11 @@ impl ReadService {
             }
         }
         // An offset that seems to be beyond this log may exist on a newer leader, so such a result needs confirmation.
-        let is_beyond_log = |spec: &Option<LocateSpec>, stats: &LeaderStats| {
+        let seems_beyond_log = |spec: &Option<LocateSpec>, stats: &LeaderStats| {
             let Some(spec) = spec else { return false };
             stats.location.truncated_at.is_some() || spec.offset > stats.location.log_end_offset
         };
-        self.confirm(queries, &mut results, is_beyond_log).await;
+        self.confirm(queries, &mut results, seems_beyond_log).await;
         results
     }
 
@@ -307,13 +307,7 @@ impl ReadService {
             }
         }
         let read_at = self.executor.now();
-        let is_confirmed = |leader: &Arc<Replica>| {
-            // A leader that no other replica can replace returns the time that is passed in, so passing the maximum
-            // confirms it at once. Any other confirmation must be strictly later than the read, because two equal clock
-            // readings do not show which event came first.
-            let confirmed_at = leader.leadership_confirmed_at(MonotonicTime(u64::MAX));
-            confirmed_at.is_some_and(|confirmed_at| confirmed_at > read_at)
-        };
+        let is_confirmed = |leader: &Arc<Replica>| is_confirmed_after(leader, read_at);
 
         // Wait until the followers have confirmed every leader, or this node has the controller's latest metadata.
         let deadline = read_at.after(timeout);
@@ -332,6 +326,14 @@ impl ReadService {
             }
         }
     }
+}
+
+/// Returns whether the followers have shown that `leader` still led its partition after `read_at`.
+fn is_confirmed_after(leader: &Replica, read_at: MonotonicTime) -> bool {
+    // A leader that no other replica can replace returns the time that is passed in. The maximum thus confirms it.
+    let Some(confirmed_at) = leader.leadership_confirmed_at(MonotonicTime(u64::MAX)) else { return false };
+    // Two equal clock readings do not show which event came first, so the confirmation must be strictly later.
+    confirmed_at > read_at
 }
 
 /// Returns how long a read waits for the confirmation of this node's leadership.

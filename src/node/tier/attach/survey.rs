@@ -3,6 +3,10 @@
 //! The partition's *manifest* lists its data objects, but may itself be missing, corrupt or outdated. The survey
 //! therefore also looks for unlisted objects that fill the gaps. Each writer of the manifest has a higher *claim*
 //! number than the previous one, and puts that number in the keys of its objects.
+//!
+//! A survey is part of an *attach* (`Log::attach_store`), which writes a new manifest from the result. Suppose that the
+//! offsets 0..400 were uploaded, that only the object 0..100 is intact, and that the disk has 250..400. Then 100..250
+//! is lost, and 250..400 is uploaded again.
 
 use std::cmp::Reverse;
 use std::ops::Range;
@@ -94,9 +98,11 @@ struct Surveyor<'a> {
     manifest: Manifest,
     /// Whether the manifest reaches the tiered offset. If not, unlisted objects may continue beyond its end.
     is_manifest_current: bool,
+    /// The data objects that exist in the bucket, whether or not the manifest lists them.
     stored: SortedSet<ObjectId>,
     /// The retained offsets that are known to have been uploaded.
     uploaded: Range<Offset>,
+    /// The offsets that can be uploaded again from the disk.
     local: Range<Offset>,
     local_state: LocalState,
 }
@@ -124,13 +130,15 @@ impl<'a> Surveyor<'a> {
             return Err(fenced(bucket, led.prefix, writer, manifest.writer));
         }
         let mut local = partition.local_log_start_offset()..partition.log_end_offset();
+        // The log and the manifest have the same leader epochs, and thus the same records, below this offset.
         let matching_end = partition.log_state().matching_end(&manifest);
         if !led.is_leading() && matching_end < manifest.end {
             // An unclean leader may have other records than those that were uploaded.
             local.end = matching_end;
         }
         let stored = bucket.list_data_objects(led.prefix)?.into_iter().collect();
-        let is_incomplete = !led.is_leading() || partition.dir().awaits_download() || local.end == Offset::ZERO;
+        let has_repairable_damage = || partition.dir().awaits_download();
+        let is_incomplete = !led.is_leading() || has_repairable_damage() || local.end == Offset::ZERO;
         let local_state = if is_incomplete { LocalState::Incomplete } else { LocalState::Authoritative };
         let uploaded = partition.log_start_offset().max(manifest.log_start)..manifest.end.max(tiered_offset);
         let is_manifest_current = found.is_some() && manifest.end >= tiered_offset;
@@ -144,6 +152,7 @@ impl<'a> Surveyor<'a> {
         let mut objects = self.intact_listed_objects()?;
         let end = if self.is_manifest_current { self.uploaded.end } else { Offset::MAX };
         let gaps = gaps_between(&objects, self.uploaded.start..end);
+        // An earlier attach has given up records since this manifest was written.
         let precedes_loss = self.manifest.claim < min_claim;
         if gaps.is_empty() && !precedes_loss {
             return Ok(None);
@@ -153,10 +162,11 @@ impl<'a> Surveyor<'a> {
         }
         objects.sort_by_key(|object| object.id);
         let below_start = self.manifest.log_start..self.manifest.end.min(self.uploaded.start);
+        let highest_stored_claim = self.stored.iter().map(|id| id.claim).max().unwrap_or(0);
         Ok(Some(Survey {
             writer,
             previous,
-            last_claim: self.stored.iter().map(|id| id.claim).fold(self.manifest.claim.max(min_claim), u64::max),
+            last_claim: highest_stored_claim.max(self.manifest.claim).max(min_claim),
             log_start: self.uploaded.start,
             abandoned: if precedes_loss && !below_start.is_empty() { Some(below_start) } else { None },
             pieces: self.plan(&objects),
@@ -191,9 +201,10 @@ impl<'a> Surveyor<'a> {
         let mut objects = Vec::new();
         let mut position = gap.start;
         for id in candidates {
-            // Objects must not overlap. Only the first one may start before `position`, which is then the log start
-            // offset.
-            if id.start < position && position > self.uploaded.start {
+            // Objects must not overlap. But retention can move the log start offset into an object, so the first object
+            // of the log may start before it.
+            let is_at_log_start = position <= self.uploaded.start;
+            if id.start < position && !is_at_log_start {
                 continue;
             }
             let Some(scanned) = self.scan(id)? else { continue };
@@ -237,14 +248,17 @@ impl<'a> Surveyor<'a> {
         Ok(())
     }
 
+    /// Fails if the objects of `manifest` contradict the local log. An incomplete log is not compared.
     fn check_history(&self, manifest: &Manifest) -> Result<()> {
         if self.local_state == LocalState::Incomplete {
             return Ok(());
         }
         let partition = self.led.partition();
+        let is_tiered = || partition.tiered_offset().is_some_and(|tiered_offset| manifest.end <= tiered_offset);
         let contradiction = match partition.downloader().contradiction_with(manifest) {
-            // This log has uploaded the batch itself, and can download it once a manifest lists it.
-            Err(Error::Corrupt { .. }) if Some(manifest.end) <= partition.tiered_offset() => None,
+            // The local batch to compare with is corrupt. That is no contradiction if this log has uploaded the batch
+            // itself, because the log can download it once a manifest lists it.
+            Err(Error::Corrupt { .. }) if is_tiered() => None,
             result => result?,
         };
         let Some(contradiction) = contradiction else { return Ok(()) };

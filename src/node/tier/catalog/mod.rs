@@ -112,7 +112,7 @@ impl CatalogClient<'_> {
         // lost. A cluster records it in the metadata too, for the next controller.
         self.gate.add_own_version(catalog.metadata_version);
         let image = self.controller.image();
-        if image.is_cluster() && write_marks::get(&image, CATALOG_KEY) < Some(catalog.metadata_version) {
+        if image.is_cluster() && !is_version_recorded(&image, catalog.metadata_version) {
             self.controller.execute(write_marks::raise(&image, CATALOG_KEY, catalog.metadata_version)).await?;
         }
         catalog.write_id = remote.env().next_seed();
@@ -135,6 +135,11 @@ impl CatalogClient<'_> {
     }
 }
 
+/// Returns whether the metadata records that this log may have written the catalog at `version` or a later one.
+fn is_version_recorded(image: &MetadataImage, version: u64) -> bool {
+    write_marks::get(image, CATALOG_KEY).is_some_and(|recorded| recorded >= version)
+}
+
 /// Any node's connection to the controller.
 #[derive(Clone)]
 pub(crate) struct ControllerLink {
@@ -149,7 +154,7 @@ impl ControllerLink {
         Ok(self.image())
     }
 
-    /// Stores this node's changes to the conflicts in the metadata.
+    /// Stores in the metadata this node's changes to the *conflicts*, the notes that an object contradicts this log.
     pub(super) async fn save_conflicts(&self) -> Result<()> {
         let conflicts = &self.gate.remote.conflicts;
         let changes = conflicts.unsaved_changes();

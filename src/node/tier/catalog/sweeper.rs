@@ -91,21 +91,7 @@ impl Sweeper<'_> {
         let now = remote.env().now();
         let schedule = self.schedules.entry(tier.id).or_insert(Schedule::new(now, tier.empty_since));
         if schedule.next_sweep <= now.monotonic {
-            let mut deleted = Vec::new();
-            loop {
-                let prefix = tier_prefix(tier.id);
-                let keys = remote.call_with(&remote.retrying_bucket, move |bucket| bucket.list(&prefix, None)).await?;
-                if keys.is_empty() {
-                    break;
-                }
-                *schedule = Schedule::new(remote.env().now(), None);
-                if keys == deleted {
-                    let detail = "the store still lists this object after its deletion";
-                    return Err(remote.bucket.raise(&keys[0], TierProblem::Unavailable, detail));
-                }
-                deleted.clone_from(&keys);
-                remote.call_with(&remote.retrying_bucket, move |bucket| bucket.delete(&keys)).await?;
-            }
+            delete_objects(remote, tier.id, schedule).await?;
             if schedule.ends_at <= now.monotonic {
                 return Ok(None);
             }
@@ -137,6 +123,26 @@ impl Sweeper<'_> {
     }
 }
 
+/// Deletes the objects of a tier until a listing finds none. Every listing that finds an object restarts `schedule`,
+/// because the tier must then stay empty for another [`QUIET_PERIOD`].
+async fn delete_objects(remote: &Remote, tier: TierId, schedule: &mut Schedule) -> Result<()> {
+    let mut just_deleted = Vec::new();
+    loop {
+        let prefix = tier_prefix(tier);
+        let keys = remote.call_with(&remote.retrying_bucket, move |bucket| bucket.list(&prefix, None)).await?;
+        if keys.is_empty() {
+            return Ok(());
+        }
+        *schedule = Schedule::new(remote.env().now(), /* empty_since */ None);
+        if keys == just_deleted {
+            let detail = "the store still lists this object after its deletion";
+            return Err(remote.bucket.raise(&keys[0], TierProblem::Unavailable, detail));
+        }
+        just_deleted.clone_from(&keys);
+        remote.call_with(&remote.retrying_bucket, move |bucket| bucket.delete(&keys)).await?;
+    }
+}
+
 /// The remaining sweeps of one tier. They follow the monotonic clock.
 struct Schedule {
     empty_since: Timestamp,
@@ -147,7 +153,8 @@ struct Schedule {
 
 impl Schedule {
     /// `empty_since` is what an earlier controller has recorded. Either wall clock may be wrong, so this controller
-    /// watches the tier for at least [`MIN_WATCH_TIME`] itself.
+    /// watches the tier for at least [`MIN_WATCH_TIME`] itself. A tier that has been empty for 20 hours is watched for
+    /// 4 more hours, and one that has been empty for 30 hours is watched for 10 minutes.
     fn new(now: ClockReading, empty_since: Option<Timestamp>) -> Self {
         let empty_since = empty_since.unwrap_or(now.wall).min(now.wall);
         let elapsed = Duration::from_millis(now.wall.0.abs_diff(empty_since.0));

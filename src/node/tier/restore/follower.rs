@@ -176,13 +176,14 @@ impl BucketFollower {
         self.remote.call(move |bucket| apply_manifest(bucket, prefix, &partition, manifest)).await
     }
 
+    /// Advances the log start offset of a rehearsed restore past the objects that the bucket's owner has deleted.
     async fn follow_log_start(&self, prefix: PartitionPrefix, partition: Partition) -> Result<()> {
         let local_start = partition.local_log_start_offset();
         if partition.log_start_offset() == local_start {
             return Ok(());
         }
         let manifest = self.read_manifest(prefix, &partition).await?;
-        // The local records are the rehearsal's own.
+        // Stop at the records on the disk. They are the rehearsal's own, so the owner's retention does not apply.
         let log_start = manifest.log_start.min(local_start);
         self.remote.call(move |_| partition.retention().adopt_log_start(prefix.tier, log_start)).await
     }
@@ -192,10 +193,15 @@ impl BucketFollower {
         let stored = self.remote.call(move |bucket| bucket.manifest(prefix)).await?;
         match stored {
             Some(stored) => Ok(stored.value),
-            None if partition.tiered_offset() == Some(Offset::ZERO) => Ok(Manifest::default()),
+            None if has_seen_no_uploads(partition) => Ok(Manifest::default()),
             None => Err(self.remote.bucket.raise(&prefix.manifest_key(), TierProblem::Missing, "the manifest is gone")),
         }
     }
+}
+
+/// Returns whether the partition has a tier, but knows of no uploaded record in it.
+fn has_seen_no_uploads(partition: &Partition) -> bool {
+    partition.tiered_offset() == Some(Offset::ZERO)
 }
 
 fn apply_manifest(bucket: &Bucket, prefix: PartitionPrefix, partition: &Partition, manifest: Manifest) -> Result<()> {
@@ -204,7 +210,7 @@ fn apply_manifest(bucket: &Bucket, prefix: PartitionPrefix, partition: &Partitio
         partition.reopen()?;
     }
     if manifest.end < partition.log_end_offset() {
-        if partition.tiered_offset() == Some(Offset::ZERO) {
+        if has_seen_no_uploads(partition) {
             // The topic has a new tier, whose uploads have yet to reach the end of the old one.
             return Ok(());
         }

@@ -90,11 +90,26 @@ struct Restore<'a> {
 #[derive(Default)]
 struct Contents {
     report: RestoreReport,
+    /// For each partition that was restored from a manifest, that manifest and the state at its end.
     points: Vec<RestartPoint>,
     damage: Damage,
 }
 
 impl Contents {
+    /// Adds a partition that is not part of `__consumer_offsets`, and returns its manifest. A partition that has none
+    /// gets a manifest without objects, which gives only its end.
+    fn add_partition(&mut self, name: &TopicPartition, origin: Origin) -> Arc<Manifest> {
+        let manifest = if let Some(point) = &origin.point {
+            let offsets = point.manifest.log_start..point.manifest.end;
+            self.report.partitions.push(RestoredPartition { partition: name.clone(), offsets });
+            Arc::clone(&point.manifest)
+        } else {
+            Arc::new(Manifest { end: origin.end, ..Manifest::default() })
+        };
+        self.add(origin);
+        manifest
+    }
+
     fn add(&mut self, origin: Origin) {
         self.points.extend(origin.point);
         self.damage.needed.extend(origin.damage.needed);
@@ -194,8 +209,9 @@ impl Restore<'_> {
         }
 
         let partitions = image.topics().flat_map(|topic| (0..topic.config.partitions).map(move |index| (topic, index)));
-        let (offsets, others): (Vec<_>, Vec<_>) = partitions.partition(|(topic, _)| topic.name == OFFSETS_TOPIC);
-        let group_partitions = try_in_parallel(scheduler, &offsets, |&(topic, index)| {
+        let (offsets_topic, others): (Vec<_>, Vec<_>) = partitions.partition(|(topic, _)| topic.name == OFFSETS_TOPIC);
+        // Restore `__consumer_offsets` first. Its partitions stay open, because their commits are lowered below.
+        let group_partitions = try_in_parallel(scheduler, &offsets_topic, |&(topic, index)| {
             self.restore_partition(target, catalog, topic, index)
         })?;
         let origins = try_in_parallel(scheduler, &others, |&(topic, index)| {
@@ -207,16 +223,10 @@ impl Restore<'_> {
         let mut restored = RestoredManifests::new();
         for ((topic, index), origin) in others.into_iter().zip(origins) {
             let name = TopicPartition::from((topic.name.as_str(), index));
-            let manifest = if let Some(point) = &origin.point {
-                let offsets = point.manifest.log_start..point.manifest.end;
-                contents.report.partitions.push(RestoredPartition { partition: name.clone(), offsets });
-                Arc::clone(&point.manifest)
-            } else {
-                Arc::new(Manifest { end: origin.end, ..Manifest::default() })
-            };
+            let manifest = contents.add_partition(&name, origin);
             restored.insert(name, (topic.id, manifest));
-            contents.add(origin);
         }
+        // Lower each committed offset that is beyond the restored end of its partition.
         let lowered = try_in_parallel(scheduler, &group_partitions, |(partition, _)| {
             let lowered = groups::prepare_groups(partition, &restored, self.options.clock.wall())?;
             NewLog::close_partition(partition)?;

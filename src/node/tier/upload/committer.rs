@@ -131,7 +131,8 @@ impl Committer {
         partition.log_start_offset().min(partition.tier().permitted_end(Destruction::Expire))
     }
 
-    /// Tells the partition about the committed manifest.
+    /// Tells the partition, and the callers that wait for an upload, about the committed manifest. The callers keep
+    /// waiting while the manifest's group offsets may be ahead of the groups' output.
     fn publish(&self) {
         if !self.led.is_leading() {
             return;
@@ -227,6 +228,7 @@ impl Committer {
         }
     }
 
+    /// Returns whether the draft neither expires nor replaces any object of the committed manifest.
     fn only_adds_records(&self) -> bool {
         let committed = self.objects.lock().in_use().manifest;
         self.draft.manifest.log_start == committed.log_start && !self.draft.garbage.needs_sweep
@@ -246,7 +248,8 @@ impl Committer {
 /// Returns whether compaction has shrunk the partition to less than half of its copy in the store.
 pub(crate) fn is_worth_replacing(led: &LedPartition, manifest: &Manifest) -> bool {
     let partition = led.partition();
-    // The next claim compares the two.
+    // The log may also be small because it has lost records. It may replace the copy only once a comparison of the two
+    // has ruled that out. A comparison that is still due is no obstacle here, because the next claim makes it.
     let may_replace = partition.tier().permits(Destruction::Replace) || partition.downloader().is_comparison_due();
     led.is_compacted && may_replace && manifest.bytes() / 2 > partition.stats().bytes
 }

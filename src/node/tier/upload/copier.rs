@@ -100,6 +100,7 @@ impl Copier {
         // A running request could create its object after the sweeper has deleted it.
         self.wait_for_uploads().await;
         let Some(start) = self.objects.lock().abandon_failed_uploads(self.led.prefix) else { return };
+        // The records of the abandoned objects are uploaded again without waiting for more.
         self.due_end = self.due_end.max(self.next);
         self.next = start;
         self.next_size = ObjectSize::Small;
@@ -132,17 +133,26 @@ impl Copier {
         if !self.may_start_upload() {
             return None;
         }
-        // If earlier objects are still on their way, they may be all that the partition waits for.
-        let is_awaited =
-            self.led.partition().tiered_log().is_waiting_for_upload() && !self.objects.lock().has_uncommitted();
-        if is_awaited || now.since(since) >= settings.upload_interval {
-            self.due_end = self.due_end.max(waiting.end);
-        }
-        self.due_end = self.due_end.max(self.led.requested().end);
-        self.due_end = self.due_end.max(self.led.partition().tier().due_offset().min(waiting.end));
+        let has_interval_passed = now.since(since) >= settings.upload_interval;
+        self.advance_due_end(waiting.end, has_interval_passed);
         let is_due = waiting.start < self.due_end;
         let may_fill_object = waiting != self.too_few;
         if is_due || may_fill_object { Some(waiting) } else { None }
+    }
+
+    /// Makes the waiting records, which end at `waiting_end`, due as far as anything asks for their upload.
+    fn advance_due_end(&mut self, waiting_end: Offset, has_interval_passed: bool) {
+        let partition = self.led.partition();
+        // Retention or compaction may be waiting for an upload. If earlier objects are not in the manifest yet, they
+        // may be all that it waits for.
+        let is_awaited = partition.tiered_log().is_waiting_for_upload() && !self.objects.lock().has_uncommitted();
+        if is_awaited || has_interval_passed {
+            self.due_end = self.due_end.max(waiting_end);
+        }
+        let requested_by_application = self.led.requested().end;
+        // The groups' committed offsets enter the bucket only after the records that were produced before them.
+        let requested_for_group_offsets = partition.tier().due_offset().min(waiting_end);
+        self.due_end = self.due_end.max(requested_by_application).max(requested_for_group_offsets);
     }
 
     fn may_start_upload(&self) -> bool {
@@ -155,7 +165,8 @@ impl Copier {
     async fn upload_if_ready(&mut self, waiting: Range<Offset>) -> Result<()> {
         let start = waiting.start;
         let mut config = self.led.remote.config;
-        if start >= self.due_end {
+        let must_fill_object = start >= self.due_end;
+        if must_fill_object {
             let bytes =
                 self.led.with_partition(move |partition| partition.upload_source().stable_bytes_from(start)).await?;
             if bytes < config.object_bytes {

@@ -268,6 +268,9 @@ impl LedPartition {
 }
 
 /// Measures how long records have been waiting, without relying on their timestamps.
+///
+/// Suppose that the offsets 0..10 are waiting at time 1. The result is time 1 for as long as any of them waits, even if
+/// more records arrive. If only 10..30 is waiting at time 5, the result becomes time 5.
 #[derive(Default)]
 pub(crate) struct Backlog {
     /// The end of the records that were waiting at `since`.

@@ -112,14 +112,17 @@ impl OutputWait {
         let is_first = self.round.is_none();
         let round = self.barrier.request_round();
         self.round = Some(round);
-        if self.awaited_round.is_some_and(|awaited| !self.barrier.has_finished(awaited)) {
+        let has_timed_out_before = self.awaited_round.is_some_and(|awaited| !self.barrier.has_finished(awaited));
+        if has_timed_out_before {
             // An earlier wait has timed out, and its round is still running. Do not wait again, because the manifest
             // already warns that it may be ahead of the output.
             self.barrier.make_urgent(round);
             return;
         }
         self.awaited_round = Some(round);
-        // The output normally has the same interval, so starting its uploads sooner would only add requests.
+        // Make the round urgent after one upload interval, or sooner if something is waiting. The output normally has
+        // the same interval, so always starting its uploads at once would only add requests. This future never
+        // finishes, so that only `caught_up` or the deadline ends the wait.
         let hasten = async {
             let is_urgent =
                 || is_first || led.is_upload_requested() || led.partition().tiered_log().is_waiting_for_upload();
@@ -160,7 +163,8 @@ pub(crate) struct RoundRunner {
 struct Output {
     topic_id: TopicId,
     partition: u32,
-    /// The lowest high watermark that a leader has confirmed during the round. An unclean election can lower it.
+    /// The lowest high watermark that a leader has confirmed during the round, or `Offset::MAX` until one has answered.
+    /// Later answers count too, because an unclean election can lower the high watermark.
     end: Offset,
 }
 
@@ -223,7 +227,10 @@ impl RoundRunner {
         let uploaded = self.look_up(&outputs, upload_spec).await;
         let mut lagging = Vec::new();
         for ((mut output, end), uploaded) in outputs.into_iter().zip(ends).zip(uploaded) {
-            output.end = output.end.min(end.unwrap_or(Offset::MAX));
+            if let Ok(end) = end {
+                output.end = output.end.min(end);
+            }
+            // A leader that has not answered counts as having uploaded nothing.
             if uploaded.unwrap_or(Offset::ZERO) < output.end {
                 lagging.push(output);
             }

@@ -7,6 +7,9 @@
 //!   which the manifest does not list yet. Their only other copy is on the disk, which may be damaged.
 //! - The bucket has a *fault*, such as a missing or corrupt listed object, or a *conflict*, which means that it
 //!   contradicts the log.
+//!
+//! Suppose that a new leader's log ends at offset 200, that the manifest ends at 100, and that the previous leader has
+//! left an unlisted object with the offsets 100..150. That object stays until the manifest has reached 200.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -36,7 +39,8 @@ pub(crate) struct Sweeper {
 /// An object that the manifest does not list.
 struct Unlisted {
     key: String,
-    /// Includes the offsets of all its records. `None` for a page, and for an object that was found to be damaged.
+    /// Includes the offsets of all its records. `None` for an object that was found to be damaged, and for a *page*,
+    /// which holds an older part of the manifest's list.
     offsets: Option<Range<Offset>>,
 }
 
@@ -47,6 +51,7 @@ impl Sweeper {
     pub(crate) async fn run(self) {
         let executor = self.led.remote.executor();
         let mut next_sweep = executor.now().after(SWEEP_INTERVAL);
+        // The unlisted objects that stay until the manifest lists all inherited records.
         let mut kept = Vec::new();
         loop {
             let can_delete_kept = || !kept.is_empty() && self.first_unverified_offset().is_none();
@@ -87,7 +92,12 @@ impl Sweeper {
     /// Returns whether `object` may have inherited records that are not committed yet.
     fn may_have_uncommitted_records(&self, object: &Unlisted) -> bool {
         let Some(unverified) = self.first_unverified_offset() else { return false };
-        self.data_id(&object.key).is_some() && object.offsets.as_ref().is_none_or(|offsets| offsets.end > unverified)
+        let is_data_object = self.data_id(&object.key).is_some();
+        match &object.offsets {
+            Some(offsets) => is_data_object && offsets.end > unverified,
+            // The offsets of a damaged data object are unknown, so it may have any. A page has no records.
+            None => is_data_object,
+        }
     }
 
     /// Returns the [`Unlisted::offsets`] of the object at `key`.
@@ -123,6 +133,7 @@ impl Sweeper {
     /// Downloads the listed records at the offsets of `objects`, and then the manifest. Returns `false` if the bucket
     /// has a fault or a conflict.
     async fn verify_listed_copies(&self, objects: &[Unlisted]) -> bool {
+        // The partition forbids a sweep while it knows of a fault or a conflict.
         let is_permitted = || self.led.partition().tier().permits(Destruction::Sweep);
         for mut offsets in merge_offsets(objects) {
             while !offsets.is_empty() {

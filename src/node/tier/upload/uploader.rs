@@ -43,8 +43,8 @@ pub(crate) struct Uploader {
     /// Whether the log has matched the manifest once. After that, a manifest that is ahead of the log was written by
     /// another copy of the log, and is not a sign that this one has lost records.
     has_matched_manifest: bool,
-    /// The manifest whose copy has been compared with the log for the next claim. A failed claim can be repeated
-    /// without downloading that copy again.
+    /// The manifest whose *copy*, the uploaded records that it lists, has been compared with the log for the next
+    /// claim. A failed claim can be repeated without downloading that copy again.
     compared: Option<Arc<Manifest>>,
 }
 
@@ -138,7 +138,9 @@ impl Uploader {
     async fn plan(&self, claimable: &Claimable) -> Result<Plan> {
         let led = &self.led;
         let manifest = &claimable.manifest;
-        if claimable.version.is_none() && led.partition().tiered_offset() > Some(Offset::ZERO) {
+        let is_manifest_missing = claimable.version.is_none();
+        let has_uploaded = || led.partition().tiered_offset().is_some_and(|offset| offset > Offset::ZERO);
+        if is_manifest_missing && has_uploaded() {
             return Err(manifest_gone(&led.remote.bucket, led.prefix));
         }
         HistoryCheck { led, gate: &self.controller.gate, manifest }.run().await?;
@@ -156,7 +158,11 @@ impl Uploader {
     async fn download_before_claim(&self, manifest: &Manifest) -> Result<()> {
         let partition = self.led.partition();
         let may_have_lost_end = !self.has_matched_manifest && partition.tiered_log().is_behind(manifest);
-        if !self.led.replica.is_standalone() || !(partition.dir().awaits_download() || may_have_lost_end) {
+        if !self.led.replica.is_standalone() {
+            return Ok(());
+        }
+        let has_repairable_damage = partition.dir().awaits_download();
+        if !has_repairable_damage && !may_have_lost_end {
             return Ok(());
         }
         match self.led.remote.read_copy(partition, |local| local.downloader().download_missing()).await {
@@ -190,6 +196,8 @@ impl Uploader {
         has_same_objects && self.led.partition().tier().permits(Destruction::Replace)
     }
 
+    /// Downloads the uploaded records, to find any that the log has lost. Only a log with offset gaps needs this,
+    /// because a lost record looks like a gap there. In any other log, a read reports the loss.
     async fn compare_with_copy(&self, manifest: &Arc<Manifest>) -> Result<()> {
         if !self.led.partition().tiered_log().may_have_gaps() || self.has_compared(manifest) {
             return Ok(());
@@ -228,7 +236,8 @@ impl Uploader {
             return committer.run().await;
         }
 
-        // Compaction could remove a tombstone after the record that it deletes has been uploaded.
+        // Suspend compaction while the log is uploaded again. Otherwise, it could remove a tombstone that has not been
+        // uploaded yet, although the record that it deletes has. The new copy would then revive that record.
         let suspension = led.partition().tier().suspend_compaction();
         let start = led.partition().log_start_offset();
         let log_end = led.partition().log_end_offset();
