@@ -117,7 +117,8 @@ impl CopyPass {
             self.group = self.start_next_group(dir, plan)?;
         }
         let Some(mut group) = self.group.take() else { return Ok(CopyStatus::Complete) };
-        if !group.sources.contains(&group.index) {
+        let has_read_all_sources = !group.sources.contains(&group.index);
+        if has_read_all_sources {
             return group.finish(plan).map(CopyStatus::GroupReady);
         }
         let source = &plan.sources[group.index];
@@ -232,7 +233,8 @@ impl CopyPass {
             }
             let records = data_record_count(batch.header());
             let base_offset = batch.header().base_offset();
-            if decision.retention != BatchRetention::Delete && run.next_offset(&group.output) < base_offset {
+            let follows_gap = run.next_offset(&group.output) < base_offset;
+            if follows_gap && decision.retention != BatchRetention::Delete {
                 run.write(&mut group.output)?;
                 group.close_gap(plan, base_offset);
             }
@@ -351,9 +353,13 @@ impl SegmentGroup {
     /// Returns whether the batch of `source` that ends at `position` must keep its header, given the end offset of the
     /// output so far. The module documentation explains why the group's last batch may have to.
     fn if_empty(&self, source: &SegmentReader, output_end: Offset) -> IfEmpty {
-        let ends_group = self.index == self.last_non_empty && self.position == source.size();
+        let is_last_batch_of_group = self.index == self.last_non_empty && self.position == source.size();
+        if !is_last_batch_of_group {
+            return IfEmpty::MayDelete;
+        }
+        // The output has the base offset of the group's first source, so it always reaches that source.
         let output_reaches_source = self.index == self.sources.start || output_end > source.base_offset();
-        if ends_group && (self.is_final || !output_reaches_source) { IfEmpty::KeepHeader } else { IfEmpty::MayDelete }
+        if self.is_final || !output_reaches_source { IfEmpty::KeepHeader } else { IfEmpty::MayDelete }
     }
 
     /// Adds what remains of a batch that had `original_records` records to the output. Returns the size of `bytes`.

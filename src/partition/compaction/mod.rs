@@ -43,7 +43,7 @@ use super::handles::Handles;
 use super::health::{Health, Status};
 use super::metadata::partition_dir::PartitionDir;
 use super::producers::state::ProducerState;
-use super::published::PublishedState;
+use super::published::{LogSegments, PublishedState};
 use super::replica::high_watermark::HighWatermark;
 use super::retention::append_times::{AppendTimes, RecordAges};
 use super::retention::pins::PinRegistry;
@@ -185,6 +185,31 @@ enum StepResult {
     Finished(CompactionStopReason),
 }
 
+/// What has become of a group's source segments while compaction was rewriting them.
+enum GroupPresence {
+    /// They are all still in the log, next to each other.
+    Unchanged,
+    /// The log start offset has moved past the whole group, so there is nothing to replace.
+    Deleted,
+    /// Some were deleted or replaced, so the output no longer fits the log.
+    Changed,
+}
+
+impl GroupPresence {
+    fn of(group: &CleanedGroup<'_>, view: &LogSegments) -> Self {
+        let Some(first_index) = group.old.first().and_then(|first| view.segments.index_of(first)) else {
+            let log_starts_after_group = view.segments.first().is_some_and(|first| first.base_offset() >= group.end);
+            return if log_starts_after_group { Self::Deleted } else { Self::Changed };
+        };
+        for (position, segment) in group.old.iter().enumerate() {
+            if view.segments.index_of(segment) != Some(first_index + position) {
+                return Self::Changed;
+            }
+        }
+        Self::Unchanged
+    }
+}
+
 impl CleanerState {
     fn new(config: CleanerConfig) -> Self {
         Self {
@@ -205,6 +230,14 @@ impl CleanerState {
         let mut selection = planner.select(ages, self.deferred.as_ref())?;
         selection.needs_compaction |= self.has_unfinished_range && selection.dirty_bytes > 0;
         Some(selection)
+    }
+
+    fn may_start_round(&self, trigger: RoundTrigger, now: ClockReading) -> bool {
+        match trigger {
+            RoundTrigger::IfNeeded => !self.is_backing_off(now),
+            RoundTrigger::ForceAfter(previous_round) => self.last_completed_round <= previous_round,
+            RoundTrigger::Force(_) => true,
+        }
     }
 
     /// Returns whether the backoff after a failure is still running.
@@ -596,20 +629,13 @@ impl Cleaner {
     }
 
     fn begin_round(&self, state: &mut CleanerState, now: ClockReading, trigger: RoundTrigger) -> Result<Option<Round>> {
-        // Return early if the trigger forbids a new round.
-        let is_forced = match trigger {
-            RoundTrigger::ForceAfter(previous_round) if state.last_completed_round > previous_round => {
-                return Ok(None);
-            }
-            RoundTrigger::IfNeeded if state.is_backing_off(now) => {
-                return Ok(None);
-            }
-            RoundTrigger::ForceAfter(_) | RoundTrigger::Force(_) => true,
-            RoundTrigger::IfNeeded => false,
-        };
+        if !state.may_start_round(trigger, now) {
+            return Ok(None);
+        }
         let planner = self.planner();
         let ages = self.ages(now);
         let Some(selection) = state.select(&planner, ages) else { return Ok(None) };
+        let is_forced = !matches!(trigger, RoundTrigger::IfNeeded);
         if !selection.needs_compaction && !is_forced {
             return Ok(None);
         }
@@ -691,17 +717,10 @@ impl Cleaner {
             return Ok(StepResult::Finished(CompactionStopReason::Interrupted));
         }
         let view = self.published.view();
-        let Some(first_index) = old.first().and_then(|first| view.segments.index_of(first)) else {
-            // If the log start offset has moved past the whole group, there is nothing to replace.
-            if view.segments.first().is_some_and(|segment| segment.base_offset() >= end) {
-                return Ok(StepResult::InProgress { bytes: 0 });
-            }
-            return Ok(StepResult::Finished(CompactionStopReason::Interrupted));
-        };
-        for (position, segment) in old.iter().enumerate() {
-            if view.segments.index_of(segment) != Some(first_index + position) {
-                return Ok(StepResult::Finished(CompactionStopReason::Interrupted));
-            }
+        match GroupPresence::of(group, &view) {
+            GroupPresence::Unchanged => {}
+            GroupPresence::Deleted => return Ok(StepResult::InProgress { bytes: 0 }),
+            GroupPresence::Changed => return Ok(StepResult::Finished(CompactionStopReason::Interrupted)),
         }
         if plan.early_removal != EarlyRemoval::Nothing {
             self.early_removal_count.fetch_add(1, Ordering::Relaxed);

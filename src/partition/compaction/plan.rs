@@ -190,6 +190,9 @@ impl Planner {
         for index in 0..count {
             end_offsets.push(self.view.next_base(index).unwrap_or(selection.first_uncleanable));
         }
+        // The round removes nothing beyond its cleanable range, and the tombstone horizon never moves back.
+        let reachable_horizon = self.horizon_limit.min(selection.first_uncleanable);
+        let tombstone_horizon = reachable_horizon.max(self.stored_horizon);
         Ok(Some(CompactionPlan {
             end_offsets,
             sources,
@@ -207,7 +210,7 @@ impl Planner {
             early_removal,
             producer_expiry: producer_expiry(now.latest, self.config.producer_id_expiration),
             fully_replicated_offset: self.fully_replicated_offset,
-            tombstone_horizon: self.horizon_limit.min(selection.first_uncleanable).max(self.stored_horizon),
+            tombstone_horizon,
             is_replicated: self.is_replicated,
             aborted,
             producers: producers.lock().last_records(),
@@ -230,14 +233,28 @@ impl CompactionPlan {
         if writer.cleanable_end() < end {
             return false;
         }
-        let config = writer.config();
         writer.rewind_count() == self.rewind_count
-            && config.cleanup_policy.compacts()
+            && self.is_allowed_by(writer.config())
+            && self.are_removals_still_allowed(writer, end)
+            && !is_pinned_below(pins, end)
+    }
+
+    /// Returns whether `config` still compacts, and retains no more than the configuration of the plan did.
+    fn is_allowed_by(&self, config: &PartitionConfig) -> bool {
+        config.cleanup_policy.compacts()
             && config.min_compaction_lag <= self.min_lag
             && config.delete_retention <= self.delete_retention
-            && writer.settings().fully_replicated_offset() >= self.fully_replicated_offset.min(end)
-            && writer.first_held_offset() >= self.removable_tombstones_end.min(end)
-            && !is_pinned_below(pins, end)
+    }
+
+    /// Returns whether no replica and no group of a hold needs the markers and tombstones that the plan may remove
+    /// below `end`.
+    ///
+    /// Suppose that every replica had synced up to offset 500 at planning time, and that one has since fallen back to
+    /// 300. The plan still applies to an `end` of 300, but not to one of 400.
+    fn are_removals_still_allowed(&self, writer: &Writer, end: Offset) -> bool {
+        let markers_end = self.fully_replicated_offset.min(end);
+        let tombstones_end = self.removable_tombstones_end.min(end);
+        writer.settings().fully_replicated_offset() >= markers_end && writer.first_held_offset() >= tombstones_end
     }
 
     /// Returns the leader epochs whose first batch must keep its header. Only a cluster needs this, because its

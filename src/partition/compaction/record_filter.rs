@@ -17,6 +17,10 @@
 //!   does not wait for an absent replica, which then copies the log again.
 //! - All other records are retained.
 //!
+//! For example, a marker normally takes three passes once its transaction's records are superseded. The first removes
+//! the records. The second sees no data, and sets the delete horizon. The first pass after that horizon removes the
+//! marker.
+//!
 //! A batch with no remaining records is removed, but its header is kept if:
 //!
 //! - it is an active producer's last data batch, which carries the last sequence number;
@@ -323,14 +327,8 @@ impl RecordFilter<'_> {
         }
         // A batch that extends past `map_end` is still partly dirty, so its tombstones must not start to expire yet.
         let has_clean_tombstones = tombstone_count > 0 && header.last_offset() < self.map_end;
-        let mut new_horizon = None;
-        if has_clean_tombstones && let Some(expiry) = self.tombstone_expiry {
-            let existing_horizon = kept_horizon(header, expiry);
-            deferred.add_tombstones(header, tombstone_count, existing_horizon.unwrap_or(expiry));
-            if existing_horizon.is_none() {
-                new_horizon = Some(expiry);
-            }
-        }
+        let new_horizon =
+            if has_clean_tombstones { self.defer_tombstones(header, tombstone_count, deferred) } else { None };
         if retained_count == 0 {
             return BatchRetention::Delete;
         }
@@ -338,6 +336,18 @@ impl RecordFilter<'_> {
             return BatchRetention::Retain;
         }
         BatchRetention::Rewrite { retained, delete_horizon: new_horizon }
+    }
+
+    /// Records when a later round can remove the `count` retained tombstones of a batch. Returns the delete horizon to
+    /// write into the batch, or `None` if the batch keeps its horizon or the topic's tombstones do not expire.
+    fn defer_tombstones(&self, header: &BatchHeader, count: u32, deferred: &mut DeferredBytes) -> Option<Timestamp> {
+        let expiry = self.tombstone_expiry?;
+        if let Some(horizon) = kept_horizon(header, expiry) {
+            deferred.add_tombstones(header, count, horizon);
+            return None;
+        }
+        deferred.add_tombstones(header, count, expiry);
+        Some(expiry)
     }
 
     /// Returns whether no record at a later offset has the same key. Nothing supersedes a record without a key.

@@ -110,12 +110,7 @@ impl CleanedSegmentWriter {
     /// Writes consecutive batches, and rolls whenever the current segment is full.
     fn write(&mut self, mut headers: &[BatchHeader], mut bytes: &[u8]) -> Result<()> {
         while let Some(first) = headers.first() {
-            let mut count =
-                if self.can_append(headers, bytes.len()) { headers.len() } else { self.count_fitting(headers) };
-            if count == 0 {
-                self.roll(first.base_offset())?;
-                count = self.count_fitting(headers).max(1);
-            }
+            let count = self.make_room(first, headers, bytes.len())?;
             let (chunk, rest) = headers.split_at(count);
             let size = chunk.iter().map(BatchHeader::size).sum::<u64>();
             let chunk_len = usize::try_from(size).unwrap_or(usize::MAX).min(bytes.len());
@@ -127,6 +122,20 @@ impl CleanedSegmentWriter {
             bytes = rest_bytes;
         }
         Ok(())
+    }
+
+    /// Rolls if `first`, the first of `headers`, does not fit in the current segment. Returns how many leading batches
+    /// to write next, which is at least one. `size` is the total size of the batches.
+    fn make_room(&mut self, first: &BatchHeader, headers: &[BatchHeader], size: usize) -> Result<usize> {
+        if self.can_append(headers, size) {
+            return Ok(headers.len());
+        }
+        let count = self.count_fitting(headers);
+        if count > 0 {
+            return Ok(count);
+        }
+        self.roll(first.base_offset())?;
+        Ok(self.count_fitting(headers).max(1))
     }
 
     /// Returns how many leading batches fit in the current segment. An empty segment accepts at least one.

@@ -126,8 +126,9 @@ impl Partition {
         if range.reason != Corruption::Unreadable {
             return result;
         }
-        // If the range was the unreadable end of the log, recovery has reserved one offset for each of its bytes,
-        // because it could not count the records. The offsets that have no record must now become a gap.
+        // The range may be a *reserved tail*: an unreadable end of the log, whose records recovery could not count.
+        // Recovery has then reserved one offset for each byte. If 1000 bytes at offset 50 turn out to hold 10 records,
+        // the offsets 60..1050 have no record, and must now become a gap.
         if let Err(error) = result {
             let Some(tail) = ReservedTail::of(self, range) else { return Err(error) };
             tail.resolve_read_error(error)?;
@@ -262,6 +263,7 @@ impl Repair<'_> {
         ranges.iter().any(|range| range.offsets.contains(&offset) && range.offsets.end == end)
     }
 
+    /// Stores whether the replica is deleting its whole log, so that segments that survive a crash are not used.
     fn save_discarding_flag(&self, is_discarding: bool) -> Result<()> {
         let _writer = self.partition.inner.lock_writer()?;
         self.partition.corruption().with_state(|state| state.findings.is_discarding = is_discarding);

@@ -93,7 +93,8 @@ impl LostMarkers {
         }
         // Each marker takes one offset. If there are more markers than lost offsets, some of the originals must have
         // been in a later lost range. A marker has to precede its producer's next batch, so return the markers whose
-        // producers write again first, and leave the others to that later range.
+        // producers write again first, and leave the others to that later range. If only offset 20 is lost, and two
+        // producers write again at 25 and at 90, offset 20 goes to the first producer.
         markers.sort_by_key(|(needed_before, _)| *needed_before);
         let lost_count = lost.end.0.saturating_sub(lost.start.0);
         markers.truncate(usize::try_from(lost_count).unwrap_or(usize::MAX));
@@ -194,8 +195,10 @@ impl<'a> ServedLog<'a> {
         let header = &next.header;
         if header.is_control() {
             // A marker has the epoch of its transaction's records, or that epoch plus one (KIP-890).
-            let is_own = header.producer_epoch() <= Some(ProducerEpoch(transaction.epoch.0.saturating_add(1)));
-            return Ok(is_own && next.control.and_then(ControlRecord::transaction_result) == Some(result));
+            let max_own_epoch = ProducerEpoch(transaction.epoch.0.saturating_add(1));
+            let ends_later_transaction = header.producer_epoch().is_some_and(|epoch| epoch > max_own_epoch);
+            let has_same_result = next.control.and_then(ControlRecord::transaction_result) == Some(result);
+            return Ok(!ends_later_transaction && has_same_result);
         }
         if !header.is_transactional() || header.producer_epoch() != Some(transaction.epoch) {
             return Ok(false);

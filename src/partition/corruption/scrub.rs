@@ -12,6 +12,7 @@ use crate::partition::Partition;
 use crate::partition::recovery::report::CorruptRange;
 use crate::partition::write::writer::Writer;
 use crate::segment::{FileScan, IndexEntry, ReadBounds, Region, SegmentReader};
+use crate::storage::StorageFile;
 use crate::types::Offset;
 
 /// The size of one read. A write to the same disk may have to wait for it.
@@ -143,22 +144,12 @@ impl SegmentScan<'_> {
         let end = self.end_offset();
         // Load the size first, because the file may grow after it is opened.
         let size = self.segment.size();
-        let file = match self.segment.open_uncached() {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let reason = Corruption::Malformed { reason: "the file is missing".to_owned() };
-                return Err(Problem::Corrupt(self.range(0, base..end, reason)));
-            }
-            result => result.map_err(Problem::Io)?,
-        };
-        let len = file.len().map_err(Problem::Io)?;
-        if len < size {
-            let reason = Corruption::Truncated { needed: size, available: len };
-            return Err(Problem::Shortened(self.range(len, base..end, reason)));
-        }
+        let file = self.open_file(size)?;
         let mut scan = FileScan::with_len(&*file, size, base, &self.bounds);
         scan.set_index_source(self.segment.index_source());
         scan.set_chunk_bytes(max_bytes.min(READ_BYTES));
-        if from.position > 0 && from.offset >= base {
+        let resumes_inside_segment = from.position > 0 && from.offset >= base;
+        if resumes_inside_segment {
             let is_unchanged = scan.seek(from).map_err(Problem::Io)?;
             if !is_unchanged {
                 // The batch is no longer at its position, so the segment was rewritten since the last step. Skip the
@@ -170,7 +161,8 @@ impl SegmentScan<'_> {
             let expected = scan.next_offset();
             let Some((positions, region)) = scan.next_region().map_err(Problem::Io)? else {
                 // The file has ended. In a log without gaps, a sealed segment must reach the next one's base offset.
-                if self.bounds.contiguous && self.bounds.next_base_offset.is_some() && expected < end {
+                let is_sealed = self.bounds.next_base_offset.is_some();
+                if self.bounds.contiguous && is_sealed && expected < end {
                     return Err(Problem::Corrupt(self.range(size, expected..end, Corruption::Missing)));
                 }
                 break;
@@ -199,6 +191,24 @@ impl SegmentScan<'_> {
             }
         }
         Ok(Progress::Finished)
+    }
+
+    /// Opens the segment's file, and checks that it still has the `size` bytes that were written to it.
+    fn open_file(&self, size: u64) -> std::result::Result<Arc<dyn StorageFile>, Problem> {
+        let offsets = self.segment.base_offset()..self.end_offset();
+        let file = match self.segment.open_uncached() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let reason = Corruption::Malformed { reason: "the file is missing".to_owned() };
+                return Err(Problem::Corrupt(self.range(0, offsets, reason)));
+            }
+            result => result.map_err(Problem::Io)?,
+        };
+        let len = file.len().map_err(Problem::Io)?;
+        if len < size {
+            let reason = Corruption::Truncated { needed: size, available: len };
+            return Err(Problem::Shortened(self.range(len, offsets, reason)));
+        }
+        Ok(file)
     }
 
     fn end_offset(&self) -> Offset {

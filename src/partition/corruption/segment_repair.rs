@@ -111,6 +111,7 @@ impl SegmentRepair {
         original.mark_corrupt();
         let config = SegmentConfig::from(writer.config());
         let mut output = CleanedSegmentWriter::new(&inner.dir, base, config, &[original.path()])?;
+        // `None` if the transaction index is corrupt or missing. The replay then rebuilds it.
         let aborted = match original.aborted_transactions() {
             Err(Error::CorruptFile { .. }) => None,
             Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => None,
@@ -181,7 +182,7 @@ impl SegmentRepair {
     /// Continues the copy with batches from another replica.
     pub(crate) fn fill(&mut self, patch: &Patch) -> Result<()> {
         if let Some(first) = patch.headers.first()
-            && self.is_partly_deleted(first)
+            && self.must_start_before_segment(first)
         {
             self.output.restart_at(first.base_offset())?;
         }
@@ -207,7 +208,7 @@ impl SegmentRepair {
     ///
     /// Suppose that the log starts at offset 155, inside the batch 153..160, and that the file with this batch is lost.
     /// Recovery puts an empty segment at offset 155 in its place, but the copy must start at 153.
-    fn is_partly_deleted(&self, header: &BatchHeader) -> bool {
+    fn must_start_before_segment(&self, header: &BatchHeader) -> bool {
         let base = self.original.base_offset();
         let is_first_segment = self.partition.inner.published.view().segments.index_of(&self.original) == Some(0);
         is_first_segment && self.output.next_offset() == base && header.base_offset() < base
