@@ -6,6 +6,9 @@
 //! - Beginning and ending a transaction. Its *input* is the records that polls return while it is open.
 //! - The *handover* of revoked partitions, which waits for the concurrent handlers that still have their records.
 //! - The *graceful stop* of `Consumer::close_gracefully`, which waits for the handlers of all partitions.
+//!
+//! An *outage* means that the nodes that a poll needs are unavailable. `outage::wait_out` does not block: it reports
+//! the error of an outage in the background and returns `Ok`, so that the poll continues. It returns any other error.
 
 use std::sync::Arc;
 use std::task::Poll;
@@ -70,6 +73,11 @@ pub(super) struct ConsumerCore {
 impl ConsumerCore {
     pub(super) fn now(&self) -> MonotonicTime {
         self.fetcher.now()
+    }
+
+    /// Returns `true` during a graceful stop.
+    const fn is_stopping(&self) -> bool {
+        self.stop.is_some()
     }
 
     /// Returns the fetch position, initializing it from the committed offset if necessary.
@@ -202,11 +210,12 @@ impl ConsumerCore {
     /// Stops reading the revoked partitions, and returns those that no longer wait for a handler.
     pub(super) fn poll_handover(&mut self, revocation: Option<&PendingRevocation>) -> PartitionSet {
         let Some(revocation) = revocation else {
+            // The group asks for no partitions back.
             self.processing.end_handover(&mut self.fetcher);
             return PartitionSet::default();
         };
         // During a graceful stop, the timeout of `close_gracefully` limits the wait instead.
-        let timeout = if self.stop.is_some() { Duration::MAX } else { self.processing.max_poll_interval() };
+        let timeout = if self.is_stopping() { Duration::MAX } else { self.processing.max_poll_interval() };
         let Drained { partitions, first_error } = self.processing.poll_handover(&mut self.fetcher, revocation, timeout);
         if let (Some(stop), Some(error)) = (&mut self.stop, first_error) {
             stop.record_error(error);
@@ -244,11 +253,17 @@ impl ConsumerCore {
         outage::wait_out(self.fetcher.node().env(), membership.check_heartbeats(membership.failure_report_interval()))
     }
 
-    /// Returns whether the consumer has all the partitions that its group means to give it. Returns `false`
-    /// until the coordinator has answered, which raises the poll's signal.
+    /// Returns whether the consumer has its *target assignment*: all the partitions that its group means to give it.
+    ///
+    /// Only the coordinator knows the target, so this asks it in the background, and returns `false` until the answer
+    /// has arrived. The answer raises the poll's signal, so the poll then calls this again.
     pub(super) fn poll_has_target_assignment(&mut self) -> Result<bool> {
+        // A consumer outside the group expects no further partitions.
         let Some(membership) = self.session.membership() else { return Ok(true) };
-        let Some(identity) = membership.identity().filter(|_| !self.session.is_joining()) else { return Ok(false) };
+        let Some(identity) = membership.identity() else { return Ok(false) };
+        if self.session.is_joining() {
+            return Ok(false);
+        }
         let description = self.group_description.take().unwrap_or_else(|| self.describe_group());
         let Poll::Ready(result) = description.poll(&signal_waker(self.fetcher.signal())) else {
             self.group_description = Some(description);
@@ -289,10 +304,10 @@ impl ConsumerCore {
         if !states.any(TopicPartitionState::has_uncommitted_records) {
             return Ok(());
         }
-        if self.stop.is_some() {
+        if self.is_stopping() {
             return Err(self.session.not_a_member_error());
         }
-        let commits_automatically = self.commits.next_auto_commit().is_some() && !self.commits.is_in_transaction();
+        let commits_automatically = self.commits.is_auto_commit_enabled() && !self.commits.is_in_transaction();
         if !commits_automatically {
             return Ok(());
         }

@@ -1,4 +1,7 @@
 //! A consumer's relationship with its group: subscription, membership and the identity it commits with.
+//!
+//! The [`Mode`] is fixed when the consumer opens: either the application assigns the partitions, or the group does. In
+//! the second case, the [`JoinState`] changes as the consumer polls, unsubscribes and subscribes again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,17 +24,34 @@ use crate::util::trace;
 /// The group that a consumer commits to, and its membership if it subscribes to topics.
 pub(super) struct GroupSession {
     group: String,
-    /// `None` if partitions are assigned manually.
-    subscription: Option<GroupSubscription>,
+    mode: Mode,
     /// Set while the consumer closes or unsubscribes. It then limits all waits for commits, including the listener's.
     pub(super) close_timer: Option<Arc<CloseTimer>>,
     _keep_alive: KeepAlive,
 }
 
-/// A consumer's group settings and, from the first poll on, its membership.
-struct GroupSubscription {
+/// Who assigns a consumer's partitions.
+enum Mode {
+    /// The application does. The consumer commits offsets to the group, but never joins it.
+    Manual,
+    /// The group does, from the topics that the consumer subscribes to.
+    Group(Box<Subscriber>),
+}
+
+enum JoinState {
+    /// The application has unsubscribed, so polls do not join the group.
+    Unsubscribed,
+    /// The consumer has a subscription, and its next poll joins the group.
+    NotJoined,
+    /// The consumer has asked to join. The manager knows whether the group currently counts it as a member, and joins
+    /// again if the group removes it.
+    Joined(Arc<MembershipManager>),
+}
+
+/// The state of a consumer whose partitions the group assigns.
+struct Subscriber {
     settings: MemberConfig,
-    membership: Option<Arc<MembershipManager>>,
+    join_state: JoinState,
     /// The member id at the last assignment, or empty if nothing was assigned yet. Used in error messages.
     member_id: String,
     /// Partitions that the group has assigned, but that are not in this node's topic metadata yet.
@@ -42,10 +62,17 @@ struct GroupSubscription {
     has_checked_topics: bool,
 }
 
-impl GroupSubscription {
+impl Subscriber {
+    const fn membership(&self) -> Option<&Arc<MembershipManager>> {
+        match &self.join_state {
+            JoinState::Joined(membership) => Some(membership),
+            JoinState::Unsubscribed | JoinState::NotJoined => None,
+        }
+    }
+
     /// Returns `None` if the consumer is not currently a member.
     fn identity(&self) -> Option<MemberIdentity> {
-        self.membership.as_ref()?.identity()
+        self.membership()?.identity()
     }
 
     /// Warns once per subscription. An unknown topic is no error, because it may be created later.
@@ -73,15 +100,18 @@ impl GroupSubscription {
 impl GroupSession {
     /// Creates a session without joining the group. `settings` is `None` if partitions are assigned manually.
     pub(super) fn new(group: String, settings: Option<MemberConfig>, keep_alive: KeepAlive) -> Self {
-        let subscription = settings.map(|settings| GroupSubscription {
-            settings,
-            membership: None,
-            member_id: String::new(),
-            unresolved: PartitionSet::default(),
-            metadata_version: 0,
-            has_checked_topics: false,
-        });
-        Self { group, subscription, close_timer: None, _keep_alive: keep_alive }
+        let mode = match settings {
+            None => Mode::Manual,
+            Some(settings) => Mode::Group(Box::new(Subscriber {
+                settings,
+                join_state: JoinState::NotJoined,
+                member_id: String::new(),
+                unresolved: PartitionSet::default(),
+                metadata_version: 0,
+                has_checked_topics: false,
+            })),
+        };
+        Self { group, mode, close_timer: None, _keep_alive: keep_alive }
     }
 
     pub(super) fn group(&self) -> &str {
@@ -90,37 +120,40 @@ impl GroupSession {
 
     /// Returns `None` if partitions are assigned manually.
     pub(super) fn max_poll_interval(&self) -> Option<Duration> {
-        let subscription = self.subscription.as_ref()?;
-        Some(subscription.settings.max_poll_interval)
+        let Mode::Group(subscriber) = &self.mode else { return None };
+        Some(subscriber.settings.max_poll_interval)
     }
 
+    /// Returns `None` unless the consumer has asked to join its group.
     pub(super) fn membership(&self) -> Option<&Arc<MembershipManager>> {
-        self.subscription.as_ref()?.membership.as_ref()
+        let Mode::Group(subscriber) = &self.mode else { return None };
+        subscriber.membership()
     }
 
-    /// Returns the membership, joining the group on first use. Returns `None` if partitions are assigned manually or the
-    /// consumer has unsubscribed.
+    /// Returns the membership, joining the group on first use. Returns `None` if partitions are assigned manually or
+    /// the consumer has unsubscribed.
     pub(super) fn ensure_joined(&mut self, fetcher: &mut Fetcher) -> Result<Option<Arc<MembershipManager>>> {
-        let Some(subscription) = &mut self.subscription else { return Ok(None) };
-        subscription.warn_about_unknown_topics(fetcher.node(), &self.group);
-        if let Some(membership) = &subscription.membership {
-            return Ok(Some(Arc::clone(membership)));
+        let Mode::Group(subscriber) = &mut self.mode else { return Ok(None) };
+        subscriber.warn_about_unknown_topics(fetcher.node(), &self.group);
+        match &subscriber.join_state {
+            JoinState::Unsubscribed => Ok(None),
+            JoinState::Joined(membership) => Ok(Some(Arc::clone(membership))),
+            JoinState::NotJoined => {
+                let membership =
+                    MembershipManager::join(fetcher.node(), subscriber.settings.clone(), fetcher.signal())?;
+                fetcher.set_membership(Some(Arc::clone(&membership)));
+                subscriber.join_state = JoinState::Joined(Arc::clone(&membership));
+                Ok(Some(membership))
+            }
         }
-        if subscription.settings.details.subscription == Subscription::default() {
-            return Ok(None);
-        }
-        let membership = MembershipManager::join(fetcher.node(), subscription.settings.clone(), fetcher.signal())?;
-        fetcher.set_membership(Some(Arc::clone(&membership)));
-        subscription.membership = Some(Arc::clone(&membership));
-        Ok(Some(membership))
     }
 
     /// Returns the identity to commit with, or `None` if partitions are assigned manually.
     ///
     /// Fails if the consumer is not currently a member, or has not yet processed the loss of its partitions.
     pub(super) fn member_identity(&self) -> Result<Option<MemberIdentity>> {
-        let Some(subscription) = &self.subscription else { return Ok(None) };
-        match subscription.identity() {
+        let Mode::Group(subscriber) = &self.mode else { return Ok(None) };
+        match subscriber.identity() {
             Some(identity) => Ok(Some(identity)),
             None => Err(self.not_a_member_error()),
         }
@@ -129,11 +162,11 @@ impl GroupSession {
     /// Returns the identity for a transactional offset commit, or `None` if partitions are assigned manually. Where
     /// `member_identity` would fail, returns an identity with an empty member id, which the coordinator will reject.
     pub(super) fn identity_for_transaction(&self) -> Option<MemberIdentity> {
-        let subscription = self.subscription.as_ref()?;
-        if let Some(identity) = subscription.identity() {
+        let Mode::Group(subscriber) = &self.mode else { return None };
+        if let Some(identity) = subscriber.identity() {
             return Some(identity);
         }
-        let instance_id = subscription.settings.details.instance_id.clone();
+        let instance_id = subscriber.settings.details.instance_id.clone();
         Some(MemberIdentity { member_id: String::new(), instance_id, epoch: Epoch::default() })
     }
 
@@ -144,9 +177,9 @@ impl GroupSession {
         {
             return error;
         }
-        let member_id = match &self.subscription {
-            Some(subscription) => subscription.member_id.clone(),
-            None => String::new(),
+        let member_id = match &self.mode {
+            Mode::Group(subscriber) => subscriber.member_id.clone(),
+            Mode::Manual => String::new(),
         };
         self.unknown_member_error(member_id)
     }
@@ -163,67 +196,69 @@ impl GroupSession {
 
     /// Validates `subscription` and replaces the current one with it.
     pub(super) fn subscribe(&mut self, subscription: Subscription) -> Result<()> {
-        let Some(group_subscription) = &mut self.subscription else {
+        let Mode::Group(subscriber) = &mut self.mode else {
             let reason = "a consumer with manually assigned partitions cannot subscribe to topics".to_owned();
             return Err(Error::InvalidConfig { setting: "subscribe", reason });
         };
-        let details = with_validated_subscription(&group_subscription.settings.details, subscription)?;
-        if let Some(membership) = &group_subscription.membership {
-            membership.subscribe(details.subscription.clone());
+        let details = with_validated_subscription(&subscriber.settings.details, subscription)?;
+        match &subscriber.join_state {
+            JoinState::Joined(membership) => membership.subscribe(details.subscription.clone()),
+            JoinState::Unsubscribed | JoinState::NotJoined => subscriber.join_state = JoinState::NotJoined,
         }
-        group_subscription.settings.details = details;
-        group_subscription.has_checked_topics = false;
+        subscriber.settings.details = details;
+        subscriber.has_checked_topics = false;
         Ok(())
     }
 
-    /// Makes the group revoke all partitions, except from a static member, whose successor takes them over.
+    /// Makes the group revoke all partitions, by telling it that the consumer subscribes to no topics. A static member
+    /// keeps its partitions instead, because the next consumer with its instance id takes them over.
     pub(super) fn give_up_partitions(&self) {
-        if let Some(GroupSubscription { settings, membership: Some(membership), .. }) = &self.subscription
-            && settings.details.instance_id.is_none()
-        {
+        let Mode::Group(subscriber) = &self.mode else { return };
+        let is_static = subscriber.settings.details.instance_id.is_some();
+        if !is_static && let Some(membership) = subscriber.membership() {
             membership.subscribe(Subscription::default());
         }
     }
 
     /// Returns `true` if partitions are assigned manually.
     pub(super) const fn is_manual(&self) -> bool {
-        self.subscription.is_none()
+        matches!(self.mode, Mode::Manual)
     }
 
     /// Clears the subscription and drops the membership, which must have left the group.
     pub(super) fn unsubscribe(&mut self, fetcher: &mut Fetcher) {
-        if let Some(subscription) = &mut self.subscription {
-            subscription.settings.details.subscription = Subscription::default();
-            subscription.membership = None;
-            subscription.member_id.clear();
+        if let Mode::Group(subscriber) = &mut self.mode {
+            subscriber.settings.details.subscription = Subscription::default();
+            subscriber.join_state = JoinState::Unsubscribed;
+            subscriber.member_id.clear();
             fetcher.set_membership(None);
         }
     }
 
     /// Fails if the next poll will find that the consumer has lost its partitions.
     pub(super) fn check_assignment_not_lost(&self) -> Result<()> {
-        match self.membership() {
-            Some(membership) if !membership.pending_changes().lost.is_empty() || membership.identity().is_none() => {
-                Err(self.not_a_member_error())
-            }
-            _ => Ok(()),
+        let Some(membership) = self.membership() else { return Ok(()) };
+        let has_lost_partitions = !membership.pending_changes().lost.is_empty();
+        if has_lost_partitions || membership.identity().is_none() {
+            return Err(self.not_a_member_error());
         }
+        Ok(())
     }
 
     /// Returns whether the consumer has asked to join, and does not know all of its partitions yet.
     pub(super) fn is_joining(&self) -> bool {
-        let Some(subscription) = &self.subscription else { return false };
-        let Some(membership) = &subscription.membership else { return false };
+        let Mode::Group(subscriber) = &self.mode else { return false };
+        let Some(membership) = subscriber.membership() else { return false };
         membership.identity().is_none()
             || !membership.pending_changes().assigned.is_empty()
-            || !subscription.unresolved.is_empty()
+            || !subscriber.unresolved.is_empty()
     }
 
     /// Returns whether there are unresolved partitions and the metadata has changed since they were checked.
     pub(super) fn should_retry_unresolved(&self, fetcher: &Fetcher) -> bool {
         let version = fetcher.node().local_topics().version();
-        let Some(subscription) = &self.subscription else { return false };
-        !subscription.unresolved.is_empty() && subscription.metadata_version != version
+        let Mode::Group(subscriber) = &self.mode else { return false };
+        !subscriber.unresolved.is_empty() && subscriber.metadata_version != version
     }
 
     /// Assigns `partitions` and retries the unresolved partitions. Any partition that is not in this node's topic
@@ -231,28 +266,28 @@ impl GroupSession {
     ///
     /// Returns the newly assigned partitions in sorted order. Their positions are not initialized yet.
     pub(super) fn assign(&mut self, fetcher: &mut Fetcher, partitions: &PartitionSet) -> Vec<TopicPartition> {
-        let Some(subscription) = &mut self.subscription else { return Vec::new() };
-        if let Some(identity) = subscription.identity() {
-            subscription.member_id = identity.member_id;
+        let Mode::Group(subscriber) = &mut self.mode else { return Vec::new() };
+        if let Some(identity) = subscriber.identity() {
+            subscriber.member_id = identity.member_id;
         }
         // Read the version before the topics, so that a concurrent change triggers another check.
-        subscription.metadata_version = fetcher.node().local_topics().version();
+        subscriber.metadata_version = fetcher.node().local_topics().version();
         let topics = fetcher.node().local_topics().snapshot();
         let mut assigned = Vec::new();
-        let to_assign = subscription.unresolved.union(partitions);
-        subscription.unresolved = PartitionSet::default();
+        let to_assign = subscriber.unresolved.union(partitions);
+        subscriber.unresolved = PartitionSet::default();
         for (topic_id, indexes) in to_assign.topics() {
             let topic = topics.values().find(|topic| topic.id == topic_id);
             for &partition in indexes {
                 let Some(topic) = topic else {
-                    subscription.unresolved.insert(topic_id, partition);
+                    subscriber.unresolved.insert(topic_id, partition);
                     continue;
                 };
                 let result = fetcher.assignment_mut().assign_uninitialized(topic, partition);
                 if let Ok(topic_partition) = result {
                     assigned.push(topic_partition);
                 } else {
-                    subscription.unresolved.insert(topic_id, partition);
+                    subscriber.unresolved.insert(topic_id, partition);
                 }
             }
         }
@@ -262,14 +297,14 @@ impl GroupSession {
 
     /// Stops waiting for `partitions` to appear in this node's topic metadata.
     pub(super) fn remove_unresolved(&mut self, partitions: &PartitionSet) {
-        if let Some(subscription) = &mut self.subscription {
-            subscription.unresolved = subscription.unresolved.difference(partitions);
+        if let Mode::Group(subscriber) = &mut self.mode {
+            subscriber.unresolved = subscriber.unresolved.difference(partitions);
         }
     }
 
     pub(super) fn clear_unresolved(&mut self) {
-        if let Some(subscription) = &mut self.subscription {
-            subscription.unresolved = PartitionSet::default();
+        if let Mode::Group(subscriber) = &mut self.mode {
+            subscriber.unresolved = PartitionSet::default();
         }
     }
 }

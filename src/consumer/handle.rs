@@ -135,6 +135,8 @@ pub struct Consumer {
 /// Keeps a short auto-commit interval from waking an idle poll constantly. If the next automatic commit is due within
 /// this time, the poll wakes up for it only if there are offsets to commit. If the commit is due later, the poll always
 /// wakes up, which saves checking every partition for such offsets.
+///
+/// With an interval of 10 ms and nothing to commit, the poll thus keeps sleeping. With 5 s, it wakes up every 5 s.
 const MIN_AUTO_COMMIT_WAIT: Duration = Duration::from_millis(100);
 
 /// The time that a graceful stop gives its final commit, even if the handlers have used up its timeout.
@@ -243,6 +245,8 @@ impl Consumer {
         Ok(Some(records))
     }
 
+    /// Records that the application receives `records`. They are *unconfirmed*, so no commit covers them, until the
+    /// application shows that it has processed them by polling again or committing.
     pub(super) fn add_unconfirmed(&mut self, records: &ConsumerRecords) -> Result<()> {
         let ConsumerCore { fetcher, processing, .. } = &mut *self.core;
         processing.add_unconfirmed(fetcher, records)
@@ -298,7 +302,10 @@ impl Consumer {
             self.join_if_unassigned()?;
             self.rebalancer.rebalance(&mut self.core)?;
             let ConsumerCore { fetcher, session, .. } = &*self.core;
-            let Some(membership) = session.membership().filter(|_| session.is_joining()) else { return Ok(()) };
+            let Some(membership) = session.membership() else { return Ok(()) };
+            if !session.is_joining() {
+                return Ok(());
+            }
             membership.check_heartbeats(membership.coordinator_timeout())?;
             let deadline = started_at.after(membership.coordinator_timeout());
             if fetcher.now() >= deadline {
@@ -347,7 +354,8 @@ impl Pollable for Consumer {
                 outcome = FetchOutcome::Idle;
             }
         } else {
-            // The description could be out of date by the time that the bound is reached.
+            // Cancel any request that `poll_has_target_assignment` has sent to the coordinator. The answer could be out
+            // of date by the time that the bound is reached.
             self.core.group_description = None;
         }
         if matches!(outcome, FetchOutcome::Idle) {
@@ -367,8 +375,8 @@ impl Pollable for Consumer {
         if let Some(due) = commits.next_auto_commit()
             && due < deadline
         {
-            let soonest = now.after(MIN_AUTO_COMMIT_WAIT);
-            if due > soonest || commits.has_offsets_to_commit(fetcher.assignment()) {
+            let is_due_soon = due <= now.after(MIN_AUTO_COMMIT_WAIT);
+            if !is_due_soon || commits.has_offsets_to_commit(fetcher.assignment()) {
                 wake_at = wake_at.min(due);
             }
         }
@@ -410,7 +418,7 @@ impl Pollable for ConcurrentPoll<'_> {
     }
 
     fn poll_once(&mut self, _: Option<&FetchBound>) -> Result<FetchOutcome<()>> {
-        // Read this first, because `prepare_fetch` clears it.
+        // Whether the previous poll has returned a partition's error. `prepare_fetch` clears that information.
         let follows_error = self.consumer.last_error_partition().is_some();
         self.consumer.prepare_fetch(Handling::Concurrent)?;
         let core = &mut *self.consumer.core;
@@ -864,7 +872,9 @@ impl Consumer {
         self.finish_stop()
     }
 
-    /// Begins a graceful stop. No partition is fetched any more, not even one that the group assigns from now on.
+    /// Begins a *graceful stop*, which is the work of [`Self::close_gracefully`].
+    ///
+    /// No partition is fetched any more, not even one that the group assigns from now on.
     pub(super) fn begin_stop(&mut self, deadline: MonotonicTime) {
         let core = &mut *self.core;
         core.stop = Some(GracefulStop { deadline, revoke_at: Some(core.now().after(JOINT_STOP_TIME)), result: Ok(()) });
@@ -880,7 +890,8 @@ impl Consumer {
         if time_left.is_zero() || !is_open || self.core.awaited_record().is_none() {
             return None;
         }
-        let timeout = time_left.min(self.core.request_revocation_if_due());
+        let time_until_revocation = self.core.request_revocation_if_due();
+        let timeout = time_left.min(time_until_revocation);
         let result = poll_waiter::poll(&mut ConcurrentPoll { consumer: self, goal: Goal::Handover }, timeout);
         if let Err(error) = result {
             self.core.stop.as_mut()?.record_error(error);
@@ -888,6 +899,7 @@ impl Consumer {
         Some(self.take_ready_records())
     }
 
+    /// Ends a graceful stop by closing the consumer. Fails if a record that the stop had to wait for is unfinished.
     pub(super) fn finish_stop(&mut self) -> Result<()> {
         let Some(stop) = self.core.stop.take() else { return self.close_in_place() };
         let awaited = self.core.awaited_record();

@@ -325,8 +325,8 @@ impl LocalMember for MembershipManager {
         }
         let current_id = member.identity().map(|identity| identity.member_id);
         drop(member);
-        if current_id != previous_id
-            && let Some(id) = current_id
+        if let Some(id) = current_id
+            && previous_id.as_ref() != Some(&id)
         {
             let group = self.group.as_str();
             trace::info!(self.node.env(), group = group, "a consumer has joined group {group:?} as member {id}");
@@ -358,9 +358,14 @@ impl Drop for MembershipManager {
 ///
 /// If the coordinator rejects a transaction's offsets because their member epoch is stale, the transaction waits here
 /// for the new epoch. It gets none once the ownership has ended.
+///
+/// Suppose that a transaction sends its offsets with epoch 7, and the member has advanced to epoch 8. If the member has
+/// only gained partitions, the transaction sends the offsets again with epoch 8. If it has released one, the new owner
+/// may be processing the same records, so the offsets stay rejected.
 #[derive(Debug)]
 struct Ownership {
     membership: Weak<MembershipManager>,
+    /// The manager's `release_count` when the ownership began.
     release_count: u64,
 }
 

@@ -30,12 +30,12 @@ pub(super) trait Pollable {
 
     fn fetcher(&mut self) -> &mut Fetcher;
 
-    /// Does the work that a waiting poll needs before its first attempt.
+    /// Does the work that a waiting poll needs before its first fetch.
     fn begin_poll(&mut self) -> Result<()> {
         Ok(())
     }
 
-    /// Makes one fetch attempt without waiting for records.
+    /// Fetches once, without waiting for records.
     fn poll_once(&mut self, bound: Option<&FetchBound>) -> Result<FetchOutcome<Self::Records>>;
 
     /// Returns when an idle poll must wake up even if no records arrive. Never later than `deadline`.
@@ -171,21 +171,10 @@ fn poll_until<C: Pollable>(
         match client.poll_once(bound)? {
             FetchOutcome::Records(records) => return Ok(PollOutcome::Records(records)),
             FetchOutcome::BoundReached => return Ok(PollOutcome::BoundReached),
-            FetchOutcome::Retry => {
-                if client.fetcher().now() >= deadline {
-                    return poll_without_waiting(client, bound);
-                }
-            }
+            FetchOutcome::Retry if client.fetcher().now() >= deadline => return poll_without_waiting(client, bound),
+            FetchOutcome::Retry => {}
+            FetchOutcome::Idle if client.fetcher().now() >= deadline => return finish_idle_poll(client, bound),
             FetchOutcome::Idle => {
-                if client.fetcher().now() >= deadline {
-                    // Try the partitions that were skipped because they have failed recently. If they still fail, the
-                    // poll returns their error, and not an empty result that looks like the end of the log.
-                    let has_skipped_errors = client.fetcher().round_robin.next_retry().is_some();
-                    if has_skipped_errors {
-                        return poll_without_waiting(client, bound);
-                    }
-                    return Ok(PollOutcome::NoRecordsYet);
-                }
                 let was_woken = client.fetcher().waker().take_wakeup();
                 if was_woken {
                     return Ok(PollOutcome::NoRecordsYet);
@@ -194,7 +183,8 @@ fn poll_until<C: Pollable>(
                 let fetcher = &*client.fetcher();
                 let scheduler = fetcher.node().scheduler();
                 let revision = fetcher.assignment().revision();
-                if listener.as_ref().is_some_and(|listener| listener.revision == revision) {
+                let has_current_listener = listener.as_ref().is_some_and(|listener| listener.revision == revision);
+                if has_current_listener {
                     scheduler.wait_with(fetcher.signal(), fetcher.next_check(wake_at), &mut driver);
                 } else {
                     // Fetch once more before waiting, because the new listener has missed the changes so far.
@@ -203,6 +193,15 @@ fn poll_until<C: Pollable>(
             }
         }
     }
+}
+
+/// Ends a poll that is idle at its deadline.
+///
+/// The poll may have skipped partitions because they have failed recently, and it tries them now. If they still fail,
+/// it returns their error, and not an empty result that looks like the end of the log.
+fn finish_idle_poll<C: Pollable>(client: &mut C, bound: Option<&FetchBound>) -> Result<PollOutcome<C::Records>> {
+    let has_skipped_partitions = client.fetcher().round_robin.next_retry().is_some();
+    if has_skipped_partitions { poll_without_waiting(client, bound) } else { Ok(PollOutcome::NoRecordsYet) }
 }
 
 /// Fetches until the poll has an outcome or is idle. Partitions that have failed recently get their turns too.

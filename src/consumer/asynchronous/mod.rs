@@ -47,7 +47,8 @@ impl ConsumerBuilder {
         yield_if_due().await;
         let node = Arc::clone(&self.node);
         let max_poll_interval = self.max_poll_interval;
-        let subject = self.subject_of_calls();
+        let subject = self.group_to_wait_for();
+        // The turn is this open's place in the order of the calls that change the group.
         let turn = self.take_turn()?;
         let _cancel = turn.cancel_on_drop();
         let poller = AsyncPoller::open(node, subject, move || self.open_in(&turn)).await?;
@@ -283,7 +284,9 @@ impl BlockingClient for Consumer {
     fn poll_until_woken(&mut self, bound: Option<&FetchBound>) -> Result<Option<ConsumerRecords>> {
         self.core.confirm_previous_poll();
         let Some(records) = poll_without_timeout(self, bound)? else { return Ok(None) };
-        // An abort must move back to these records even if the application never receives them.
+        // The poller normally marks records as unconfirmed when it returns them. If a transaction aborts, the position
+        // moves back to the first unconfirmed record. That must include these records even if the application never
+        // receives them, so mark them now.
         if self.core.commits.is_in_transaction() {
             self.add_unconfirmed(&records)?;
         }

@@ -7,6 +7,10 @@
 //! A consumer's [`ProcessingTracker`]s know where the unread records begin, so no commit can cover them. Before a call
 //! that may poll or seek, the unread records are discarded, and the fetch positions move back to them.
 //!
+//! For example, a poll fetches offsets 10 to 19, so the fetch position is 20. The application receives 10, 11 and 12.
+//! Records 13 to 19 are unread, and record 12 is *unconfirmed*: it counts as processed only once the application asks
+//! for the next record or commits. A commit now stores offset 13, and a *rewind* moves the fetch position back to 13.
+//!
 //! The records for concurrent handlers stay in the consumer's [`Dispatcher`] until a future returns them.
 
 use std::future::poll_fn;
@@ -74,8 +78,11 @@ pub(super) struct AsyncPoller<C> {
 
 #[derive(PartialEq, Eq)]
 enum PollKind {
+    /// For `poll`, `recv` and the stream of records.
     Unbounded,
+    /// For `poll_to` and `poll_to_end`.
     Bounded(FetchBound),
+    /// For concurrent handlers: `recv_pending` and its stream.
     Concurrent,
 }
 
@@ -83,7 +90,7 @@ enum PollKind {
 enum State {
     #[default]
     Idle,
-    /// The reply is the next state.
+    /// The thread runs a poll, or has one queued. Its reply is the next state.
     Polling(Reply<Self>),
     Fetched(Box<Unread>),
     /// A poll for concurrent handlers has left its records in the dispatcher.
@@ -100,6 +107,10 @@ struct Dispatching {
 }
 
 impl State {
+    const fn is_polling(&self) -> bool {
+        matches!(self, Self::Polling(_))
+    }
+
     /// Returns the fetched records if `poll_record` has already returned some of them.
     fn partly_returned(&self) -> Option<&Unread> {
         let Self::Fetched(unread) = self else { return None };
@@ -162,6 +173,7 @@ impl<C: BlockingClient> AsyncPoller<C> {
                 State::BoundReached => return Ok(None),
                 State::Fetched(unread) if unread.has_valid_lease() => return Ok(Some(unread.into_records())),
                 State::Failed(error) => return Err(error),
+                // There is no result to return. If the lease has expired, the next poll first rewinds to the records.
                 state => self.state = state,
             }
             let bound = bound.clone();
@@ -242,9 +254,9 @@ impl<C: BlockingClient> AsyncPoller<C> {
     /// Discards the result of the latest poll, unless it is an error that no later poll would return again.
     fn discard_result(&mut self) {
         self.rewind();
-        match &self.state {
-            State::Failed(error) if !recurs_until_resolved(error) => {}
-            _ => self.state = State::Idle,
+        let has_one_time_error = matches!(&self.state, State::Failed(error) if !recurs_until_resolved(error));
+        if !has_one_time_error {
+            self.state = State::Idle;
         }
     }
 
@@ -265,12 +277,14 @@ impl<C: BlockingClient> AsyncPoller<C> {
 
     /// Ends a poll of another kind that is in progress, because it may not return the records that `kind` waits for.
     fn switch_to(&mut self, kind: PollKind) {
-        if self.kind != kind && matches!(self.state, State::Polling(_)) {
+        if self.kind != kind && self.state.is_polling() {
             self.waker.wake();
         }
         self.kind = kind;
     }
 
+    /// Rewinds to any unread records, and queues an unbounded poll. `scope` says whether that poll ends after the first
+    /// partition that has records, or reads all of them. It applies only to this poll.
     fn start_poll(&mut self, scope: PollScope) {
         self.start_poll_with(move |client| {
             client.fetcher().settings.scope = scope;
@@ -307,12 +321,12 @@ impl<C: BlockingClient> AsyncPoller<C> {
             },
             state => state,
         };
-        if matches!(self.state, State::Polling(_)) { Poll::Pending } else { Poll::Ready(()) }
+        if self.state.is_polling() { Poll::Pending } else { Poll::Ready(()) }
     }
 
     /// Ends the poll in progress, if there is one, and stores its result.
     pub(super) async fn interrupt_poll(&mut self) {
-        if matches!(self.state, State::Polling(_)) {
+        if self.state.is_polling() {
             self.waker.wake();
             poll_fn(|context| self.poll_reply(context)).await;
         }
@@ -325,7 +339,7 @@ impl<C: BlockingClient> AsyncPoller<C> {
         if self.thread.is_inherited() {
             return;
         }
-        if matches!(self.state, State::Polling(_)) {
+        if self.state.is_polling() {
             self.waker.wake();
             self.state = State::Idle;
         }
@@ -366,6 +380,7 @@ impl AsyncPoller<Consumer> {
         loop {
             ready!(self.poll_reply(context));
             if let State::Failed(_) = self.state {
+                // This returns the error, and leaves the state `Idle`.
                 self.state.take_result()?;
             }
             if let Some(record) = self.take_ready_record() {
@@ -525,12 +540,14 @@ impl Unread {
         }
     }
 
+    /// Tells the current partition's tracker where its unread records now begin, or that none are left.
     fn update_first_unread(&mut self) {
         let Some(cursor) = &mut self.cursor else { return };
         let first_unread = cursor.remaining.peek().map(|next| next.start);
         self.sources[cursor.place].set_first_unread(first_unread);
     }
 
+    /// Returns the current partition's next record, or else moves the cursor to the first record of the next partition.
     fn next_record(&mut self) -> Option<TrackedRecord> {
         if let Some(cursor) = &mut self.cursor
             && let Some(record) = cursor.remaining.next()

@@ -57,6 +57,7 @@ pub struct ConsumerBuilder {
     pub(super) group: String,
     pub(super) details: MemberDetails,
     pub(super) max_poll_interval: Duration,
+    /// The manual assignment. It is empty if the group assigns the partitions.
     partitions: SortedSet<(String, u32)>,
     pub(super) auto_commit: bool,
     pub(super) auto_commit_interval: Duration,
@@ -346,8 +347,8 @@ impl ConsumerBuilder {
         self.open_in(&turn)
     }
 
-    /// Gives this open its place among the calls that change the group. It waits there for earlier calls whose futures
-    /// were dropped, so that none of them takes effect after this one.
+    /// Returns this open's *turn*: its place in the order of the calls that change the group. An earlier call can still
+    /// be running if its future was dropped. The open waits for its turn, so that no such call takes effect after it.
     pub(super) fn take_turn(&self) -> Result<Turn> {
         Turn::take(self.node.scheduler(), Subject::Group(self.group.clone()))
     }
@@ -358,7 +359,7 @@ impl ConsumerBuilder {
     /// join could replace the next consumer. An ordinary member needs no such wait, because it owns its partitions
     /// until it has left the group.
     #[cfg(feature = "async")]
-    pub(super) fn subject_of_calls(&self) -> Option<Subject> {
+    pub(super) fn group_to_wait_for(&self) -> Option<Subject> {
         let is_ordinary_member = self.partitions.is_empty() && self.details.instance_id.is_none();
         if is_ordinary_member { None } else { Some(Subject::Group(self.group.clone())) }
     }
@@ -371,17 +372,15 @@ impl ConsumerBuilder {
         let deadline = self.node.env().api_deadline();
         let mut fetcher = Fetcher::new(Arc::clone(&self.node), self.read.options);
         let is_manual = !self.partitions.is_empty();
-        if is_manual {
-            self.check_no_subscription()?;
-            for (topic, partition) in &self.partitions {
-                let topic = self.node.find_topic(topic, Some(*partition), deadline)?;
-                fetcher.assignment_mut().assign_uninitialized(&topic, *partition)?;
-            }
-        }
-        let settings = if is_manual { None } else { Some(self.member_settings()?) };
+        let settings = if is_manual {
+            self.assign_manually(&mut fetcher, deadline)?;
+            None
+        } else {
+            Some(self.member_settings()?)
+        };
         turn.wait()?;
-        let remaining_start = self.start_group(turn, deadline)?;
-        let mut initializer = PositionInitializer::new(remaining_start);
+        let start_without_commit = self.start_group(turn, deadline)?;
+        let mut initializer = PositionInitializer::new(start_without_commit);
         if is_manual {
             initializer.schedule_now();
         }
@@ -401,6 +400,15 @@ impl ConsumerBuilder {
             stop: None,
         };
         Ok(Consumer::new(core, self.listener))
+    }
+
+    fn assign_manually(&self, fetcher: &mut Fetcher, deadline: MonotonicTime) -> Result<()> {
+        self.check_no_subscription()?;
+        for (topic, partition) in &self.partitions {
+            let topic = self.node.find_topic(topic, Some(*partition), deadline)?;
+            fetcher.assignment_mut().assign_uninitialized(&topic, *partition)?;
+        }
+        Ok(())
     }
 
     /// Stores the start of a new group if necessary. Returns the start offset for the partitions that still have no

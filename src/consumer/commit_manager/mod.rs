@@ -31,7 +31,7 @@ use super::fetcher::{Fetcher, outage};
 use super::group_session::GroupSession;
 use super::membership::MembershipManager;
 use super::position::Position;
-use super::processing::QueueHandle;
+use super::processing::{ProcessingTracker, QueueHandle};
 use super::subscription_state::{SubscriptionState, TopicPartitionState};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
@@ -102,8 +102,12 @@ impl CommitManager {
         }
     }
 
+    pub(super) const fn is_auto_commit_enabled(&self) -> bool {
+        self.auto_commit_interval.is_some()
+    }
+
     pub(super) fn next_auto_commit(&self) -> Option<MonotonicTime> {
-        if self.auto_commit_interval.is_some() { Some(self.next_auto_commit) } else { None }
+        if self.is_auto_commit_enabled() { Some(self.next_auto_commit) } else { None }
     }
 
     /// Returns `true` if an automatic commit would store anything now.
@@ -133,23 +137,9 @@ impl CommitManager {
         let offsets = resolve_topic_ids(fetcher, offsets, deadline)?;
         fetcher.partitions.refresh_metadata()?;
         check_ownership(fetcher.assignment(), session, &offsets)?;
-        // Reject an offset that is past a record that a concurrent handler has not finished. For ordinary polls, the
-        // commit itself shows that the records before the offset are processed, so record that once it has succeeded.
-        let mut confirmed = Vec::new();
-        for (partition, offset) in &offsets.offsets {
-            let Some(index) = fetcher.assignment().index_of(&partition.topic, partition.partition) else { continue };
-            let state = &fetcher.assignment().states()[index];
-            let first_unfinished = state.queue.as_ref().and_then(QueueHandle::first_offset);
-            if let Some(unfinished) = first_unfinished.filter(|unfinished| *unfinished < offset.offset) {
-                let reason = "no commit may pass it until it is marked as done";
-                return Err(Error::UnfinishedRecord { partition: partition.clone(), offset: unfinished, reason });
-            }
-            if let Some(tracker) = &state.processing {
-                confirmed.push((tracker.clone(), Position::new(offset.offset, offset.leader_epoch)));
-            }
-        }
+        let to_confirm = positions_to_confirm(fetcher.assignment(), &offsets)?;
         self.send_commit_and_wait(fetcher, session, offsets, deadline)?;
-        for (tracker, position) in confirmed {
+        for (tracker, position) in to_confirm {
             tracker.confirm_up_to(position);
         }
         Ok(())
@@ -229,14 +219,12 @@ impl CommitManager {
         }
         // Wait first, so that the final commit includes the offsets of any earlier commits that fail.
         ready!(self.poll_commits_of(fetcher, partitions));
-        if self.final_commit.is_none() && self.needs_final_commit(fetcher) {
+        if self.is_final_commit_due(fetcher) {
             let id = self.begin_auto_commit(fetcher, session);
             self.final_commit = Some(FinalCommit { partitions: partitions.to_vec(), id });
             ready!(self.poll_commits_of(fetcher, partitions));
         }
-        // `collect_results` clears `final_commit` if a commit has failed because a topic was deleted.
-        let must_commit_again = self.final_commit.is_none() && self.needs_final_commit(fetcher);
-        if must_commit_again || self.is_final_commit_pending() {
+        if self.is_final_commit_due(fetcher) || self.is_final_commit_pending() {
             return Poll::Pending;
         }
         self.end_revocation();
@@ -246,11 +234,19 @@ impl CommitManager {
     /// Returns `true` if the consumer commits by itself before it gives up partitions. Concurrent handlers can finish
     /// at any time, so the application's own last commit cannot cover their work.
     fn needs_final_commit(&self, fetcher: &Fetcher) -> bool {
-        self.auto_commit_interval.is_some() || fetcher.assignment().has_queues()
+        let has_concurrent_handlers = fetcher.assignment().has_queues();
+        self.is_auto_commit_enabled() || has_concurrent_handlers
+    }
+
+    /// Returns `true` if the final commit is still needed, and has not been started. That is also the case after an
+    /// automatic commit has failed because a topic was deleted, because `collect_results` then clears `final_commit`.
+    fn is_final_commit_due(&self, fetcher: &Fetcher) -> bool {
+        self.final_commit.is_none() && self.needs_final_commit(fetcher)
     }
 
     fn is_final_commit_pending(&self) -> bool {
         let Some(FinalCommit { id: Some(id), .. }) = self.final_commit else { return false };
+        // Results are reported in the order of the ids.
         self.pending.front().is_some_and(|oldest| oldest.id <= id)
     }
 
@@ -348,6 +344,7 @@ impl CommitManager {
                     (Recipient::Poll, Err(Error::UnknownTopic { .. })) => self.final_commit = None,
                     (Recipient::Poll, Err(error)) if self.is_stopping => self.auto_commit_error = Some(error.clone()),
                     (Recipient::Poll, Err(error)) => {
+                        // The error of an outage is only reported in the background. Any other is kept for the poll.
                         if let Err(error) = outage::wait_out_commit(fetcher.node().env(), error) {
                             self.auto_commit_error = Some(error);
                         }
@@ -448,6 +445,33 @@ fn check_ownership(
     Ok(())
 }
 
+/// Returns the positions up to which the records count as processed once the explicit `offsets` are committed, each
+/// with the tracker that must be told. If ordinary polls have returned records 10 to 19, committing offset 15 shows
+/// that records 10 to 14 are processed.
+///
+/// A concurrent handler's record counts as processed only when it is marked as done. This therefore fails if an offset
+/// is past such a record that is unfinished.
+fn positions_to_confirm(
+    assignment: &SubscriptionState,
+    offsets: &OffsetsWithTopicIds,
+) -> Result<Vec<(ProcessingTracker, Position)>> {
+    let mut positions = Vec::new();
+    for (partition, offset) in &offsets.offsets {
+        let Some(index) = assignment.index_of(&partition.topic, partition.partition) else { continue };
+        let state = &assignment.states()[index];
+        if let Some(unfinished) = state.queue.as_ref().and_then(QueueHandle::first_offset)
+            && unfinished < offset.offset
+        {
+            let reason = "no commit may pass it until it is marked as done";
+            return Err(Error::UnfinishedRecord { partition: partition.clone(), offset: unfinished, reason });
+        }
+        if let Some(tracker) = &state.processing {
+            positions.push((tracker.clone(), Position::new(offset.offset, offset.leader_epoch)));
+        }
+    }
+    Ok(positions)
+}
+
 /// Adds the topic id to each of `offsets`. Fails if a partition does not exist, or an offset belongs to an earlier
 /// topic with the same name.
 fn resolve_topic_ids(
@@ -469,7 +493,8 @@ fn resolve_topic_ids(
 /// Returns the topic from which polls have returned the records of `partition`, if they have returned any.
 fn polled_topic_id(assignment: &SubscriptionState, partition: &TopicPartition) -> Option<TopicId> {
     let state = &assignment.states()[assignment.index_of(&partition.topic, partition.partition)?];
-    if state.processing.is_some() || state.returned_end().is_some() { Some(state.topic_id()) } else { None }
+    let was_polled = state.processing.is_some() || state.returned_end().is_some();
+    if was_polled { Some(state.topic_id()) } else { None }
 }
 
 /// Returns the offsets to commit for those of the given partitions for which `position_of` returns a position.

@@ -8,6 +8,10 @@
 //!
 //! A request with a stale member epoch waits until the member has learned its new epoch, and is then sent again. It is
 //! never sent under another member id, because the partitions of the old id may have new owners.
+//!
+//! For example, a request carries epoch 7, and a rebalance advances the member to epoch 8 while the request is in
+//! flight. The coordinator rejects it. Once a heartbeat response has brought epoch 8, the queue sends it with that
+//! epoch.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -267,7 +271,7 @@ impl CommitQueue {
         let owner = state.unfinished.iter().find_map(|commit| commit.owner.as_ref());
         let Some(membership) = owner.map(|owner| Arc::clone(&owner.membership)) else { return };
         drop(state);
-        membership.prepare_leave();
+        let _unsent_request = membership.prepare_leave();
     }
 }
 
@@ -314,9 +318,18 @@ impl State {
     /// queue cannot, because it may have sent a request. Nor can a commit that has already failed.
     fn take_mergeable(&mut self, owner: Option<&Owner>) -> Option<Commit> {
         let newest = self.unfinished.back()?;
-        let is_queued = self.unfinished.len() > 1 && newest.outcome.result.is_ok();
-        let has_same_owner = newest.owner.as_ref().map(|owner| &owner.member_id) == owner.map(|owner| &owner.member_id);
-        if is_queued && has_same_owner { self.unfinished.pop_back() } else { None }
+        let is_first = self.unfinished.len() == 1;
+        let has_failed = newest.outcome.result.is_err();
+        let has_same_owner = match (&newest.owner, owner) {
+            (Some(earlier), Some(later)) => earlier.member_id == later.member_id,
+            // Both commits are for manually assigned partitions.
+            (None, None) => true,
+            _ => false,
+        };
+        if is_first || has_failed || !has_same_owner {
+            return None;
+        }
+        self.unfinished.pop_back()
     }
 
     fn finish_oldest(&mut self) {
@@ -395,6 +408,7 @@ struct QueueWaker {
 impl QueueWaker {
     fn on_reply(&self) {
         if !self.has_waiter.load(Ordering::SeqCst) {
+            // The default time is in the past, so the scheduler runs the queue at once.
             self.schedule(MonotonicTime::default());
         }
         self.changed.notify();
@@ -433,6 +447,7 @@ impl Drop for Waiter<'_> {
 
 /// A commit that has not finished.
 struct Commit {
+    /// `None` if partitions are assigned manually, or if the commit has nothing to send.
     owner: Option<Owner>,
     /// The requests that have not finished. Only the first can be in flight.
     requests: VecDeque<CommitRequest>,
@@ -531,25 +546,27 @@ impl CommitRequest {
                 continue;
             };
             let Some(result) = reply.try_take() else { return Poll::Pending };
-            match (result, member.clone().zip(owner)) {
-                (Err(error @ Error::StaleMemberEpoch { .. }), Some((rejected, _))) if self.retries_left > 0 => {
+            // The errors below concern group members. With a manual assignment, every result is final.
+            let (Some(sent_as), Some(owner)) = (member.clone(), owner) else { return Poll::Ready(result) };
+            match result {
+                Err(error @ Error::StaleMemberEpoch { .. }) if self.retries_left > 0 => {
                     self.retries_left -= 1;
                     *deadline = queue.node.env().api_deadline();
                     let waited = SteppedClock::new(queue.node.clock().monotonic());
-                    self.state = RequestState::StaleEpoch { rejected, error, waited };
+                    self.state = RequestState::StaleEpoch { rejected: sent_as, error, waited };
                 }
-                (Err(Error::UnknownMemberId { group, member, .. }), Some((_, owner))) => {
+                Err(Error::UnknownMemberId { group, member, .. }) => {
                     // Only the member knows why it was removed.
                     let reason = owner.membership.diagnose(&member);
                     return Poll::Ready(Err(Error::UnknownMemberId { group, member, reason }));
                 }
-                (Err(fenced @ Error::FencedInstanceId { .. }), Some((_, owner))) => {
+                Err(fenced @ Error::FencedInstanceId { .. }) => {
                     // If this consumer was removed and has rejoined under a new member id, it has fenced its own old
                     // id. `identity` then fails with the real cause, instead of blaming another consumer.
                     owner.identity(&queue.group)?;
                     return Poll::Ready(Err(fenced));
                 }
-                (result, _) => return Poll::Ready(result),
+                result => return Poll::Ready(result),
             }
         }
     }

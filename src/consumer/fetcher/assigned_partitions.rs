@@ -1,6 +1,9 @@
 //! Finds a client's partitions by name, and reads or changes their positions and pauses between fetches.
 //!
 //! An `index` is a partition's place in the assignment, and a `partition_index` is its number in its topic.
+//!
+//! A position is *unresolved* while it names a place, such as the earliest record or a time, but not yet an offset. A
+//! *lookup* asks the partition's leader for that offset.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -187,6 +190,7 @@ impl AssignedPartitions {
         let state = &self.assignment.states()[index];
         let route = state.route()?;
         position.check_topic(topic, state.topic_id())?;
+        // Leave out the topic id, which has now been checked.
         let position = Position::new(position.offset, position.leader_epoch);
         if position.offset > Offset::MAX {
             // Such an offset can be neither read nor committed.

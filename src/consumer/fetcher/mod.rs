@@ -181,7 +181,8 @@ impl Fetcher {
     /// Makes iterating over `records` count as polling, if the consumer has made this poll larger than the default. The
     /// application has not asked for so many records, so it must not exceed `max_poll_interval` because of them.
     pub(super) fn report_progress_of(&self, records: &mut ConsumerRecords) {
-        let has_grown = self.settings.options.max_poll_records.is_none() && records.max_count() > BASE_RECORDS;
+        let has_automatic_size = self.settings.options.max_poll_records.is_none();
+        let has_grown = has_automatic_size && records.max_count() > BASE_RECORDS;
         if has_grown && let Some(membership) = &self.membership {
             records.report_progress_to(membership.progress());
         }
@@ -208,6 +209,7 @@ impl Fetcher {
         Ok(FetchOutcome::Idle)
     }
 
+    /// Fetches once, unless every partition has reached the end of `bound`.
     fn fetch_within(&mut self, bound: Option<&FetchBound>) -> Result<FetchOutcome> {
         let Some(bound) = bound else { return self.fetch_once() };
         let RemainingPartitions { to_fetch, to_validate, has_unknown_ends } = self.remaining_partitions(bound)?;
@@ -216,7 +218,7 @@ impl Fetcher {
             let Some((index, position)) = to_validate else { return Ok(FetchOutcome::BoundReached) };
             return self.validate_position(index, position);
         }
-        let remaining_before = (to_fetch.len(), has_unknown_ends);
+        let count_before = to_fetch.len();
         self.bound.begin_fetch(bound, to_fetch);
         let outcome = self.fetch_once();
         self.bound.end_fetch();
@@ -226,10 +228,11 @@ impl Fetcher {
         // Even a fetch without records can bring a position to its end, for example by skipping a transaction marker.
         // The poll must not sleep then, because it may have reached its bound.
         let remaining = self.remaining_partitions(bound)?;
-        let is_unchanged = (remaining.to_fetch.len(), remaining.has_unknown_ends) == remaining_before;
+        let is_unchanged = remaining.to_fetch.len() == count_before && remaining.has_unknown_ends == has_unknown_ends;
         Ok(if is_unchanged { FetchOutcome::Idle } else { FetchOutcome::Retry })
     }
 
+    /// Takes the results of the background requests, gives the partitions their turns, and sends the next requests.
     fn fetch_once(&mut self) -> Result<FetchOutcome> {
         if !self.context().has_valid_lease() {
             return Ok(FetchOutcome::Idle);
@@ -255,6 +258,8 @@ impl Fetcher {
         Ok(if has_new_results { FetchOutcome::Retry } else { FetchOutcome::Idle })
     }
 
+    /// Checks, without waiting, that the log has not been truncated below `position`. A failed check is handled like
+    /// the error of a fetch.
     fn validate_position(&mut self, index: usize, position: Position) -> Result<FetchOutcome> {
         let waker = signal_waker(self.signal());
         let result =

@@ -1,8 +1,13 @@
 //! Gives the assigned partitions their turns in a fetch.
 //!
 //! A *turn* reads one partition once. Only the *ready* partitions get one: those that may have changed since they were
-//! last found empty. A partition's *remainder* is the part of a read that exceeded the poll's limits. An *attempt* is
-//! one fetch of a poll that can still wait, or all the remaining fetches of a poll that cannot.
+//! last found empty. A partition's *remainder* is the part of a read that exceeded the poll's limits.
+//!
+//! A poll that can still wait begins a new *attempt* with each of its fetches. Once it cannot wait, all of its
+//! remaining fetches are one attempt.
+//!
+//! If handlers run concurrently, each partition has a *queue* of the records that they have yet to finish. A partition
+//! is *throttled* if it waits for room in its queue, or has discarded its remainder for lack of memory.
 //!
 //! - Whatever the result of a turn, the next one goes to the next partition, also in the next poll. A busy or failing
 //!   partition cannot starve the others. Only a partition whose remainder does not fit in memory keeps its turn.
@@ -53,6 +58,16 @@ pub(in crate::consumer) enum FailedPartitions {
     Skip { next_retry: Option<MonotonicTime> },
 }
 
+/// Whether a partition is read in its turn.
+enum Admission {
+    /// It is read, and may return as many records and bytes as fit in `room`.
+    Read { room: Amount },
+    /// The consumer must first prepare the partition, which it does before its next fetch.
+    FetchAgain,
+    /// It gets no more turns until a change makes it ready again.
+    Wait,
+}
+
 impl RoundRobin {
     pub(super) fn new(options: &FetchOptions) -> Self {
         Self {
@@ -96,7 +111,33 @@ impl RoundRobin {
         self.ready.refresh(&mut context.partitions.assignment, context.signal);
         let mut collector =
             FetchCollector::new(context.settings.poll_limits(), context.settings.options.max_fetch_bytes());
-        let mut without_records = FetchOutcome::Idle;
+        let outcome_without_records = self.take_first_turns(context, &mut collector)?;
+        // The partitions that have more records take further turns, as far as the poll's limits allow.
+        while let Some(index) = collector.next_to_fetch_again() {
+            if let TurnOutcome::Records(records) = self.take_turn(context, index, &mut collector)? {
+                collector.add(index, records);
+            }
+        }
+        if collector.is_empty() {
+            return Ok(outcome_without_records);
+        }
+        let records = collector.into_records();
+        // The lease may have expired during the reads.
+        if !context.has_valid_lease() {
+            rewind(context.assignment_mut(), &records);
+            return Ok(FetchOutcome::Idle);
+        }
+        Ok(FetchOutcome::Records(records))
+    }
+
+    /// Gives each ready partition one turn, until the poll is full. Returns the outcome that the fetch has if it finds
+    /// no records: `Retry` if a turn has asked for another fetch, and otherwise `Idle`.
+    fn take_first_turns(
+        &mut self,
+        context: &mut FetchContext<'_>,
+        collector: &mut FetchCollector,
+    ) -> Result<FetchOutcome> {
+        let mut outcome_without_records = FetchOutcome::Idle;
         let mut start = context.assignment().next_fetch_index();
         for _ in 0..self.ready.len() {
             let Some(index) = self.ready.next_from(start) else { break };
@@ -109,30 +150,16 @@ impl RoundRobin {
                 self.failed_partitions = FailedPartitions::Skip { next_retry: Some(next_retry) };
                 continue;
             }
-            match self.take_turn(context, index, &mut collector)? {
+            match self.take_turn(context, index, collector)? {
                 TurnOutcome::Records(records) => collector.add(index, records),
-                TurnOutcome::Retry => without_records = FetchOutcome::Retry,
+                TurnOutcome::Retry => outcome_without_records = FetchOutcome::Retry,
                 TurnOutcome::NoRoom | TurnOutcome::Idle => {}
             }
             if collector.is_finished() {
                 break;
             }
         }
-        while let Some(index) = collector.next_to_fetch_again() {
-            if let TurnOutcome::Records(records) = self.take_turn(context, index, &mut collector)? {
-                collector.add(index, records);
-            }
-        }
-        if collector.is_empty() {
-            return Ok(without_records);
-        }
-        let records = collector.into_records();
-        // The lease may have expired during the reads.
-        if !context.has_valid_lease() {
-            rewind(context.assignment_mut(), &records);
-            return Ok(FetchOutcome::Idle);
-        }
-        Ok(FetchOutcome::Records(records))
+        Ok(outcome_without_records)
     }
 
     /// Returns when a partition that has failed gets its next turn, or `None` if it need not wait.
@@ -154,6 +181,7 @@ impl RoundRobin {
         let was_throttled = prefetch.is_throttled;
         let result = self.fetch_partition(context, index, collector);
         let handling = context.settings.handling;
+        // Reserve memory for the remainder, if the turn has left one. Whether it fits decides whose turn is next.
         let next_turn = self.partition_fetcher.remainders().reserve(context.state_mut(index), handling);
         if had_buffered || was_throttled {
             context.update_prefetcher(index);
@@ -203,45 +231,66 @@ impl RoundRobin {
         {
             self.visit_count += 1;
         }
+        let room = match self.admit(context, index) {
+            Admission::Read { room } => room,
+            Admission::FetchAgain => return Ok(TurnOutcome::Retry),
+            Admission::Wait => {
+                self.ready.remove(index);
+                return Ok(TurnOutcome::Idle);
+            }
+        };
+        context.state_mut(index).prefetch.is_throttled = false;
+        collector.begin_turn(room);
+        match self.partition_fetcher.fetch(context, &mut self.ready, index, collector)? {
+            TurnOutcome::Idle => self.watch_idle_partition(context, index, collector),
+            outcome => Ok(outcome),
+        }
+    }
+
+    /// Decides whether a partition is read in its turn. Throttles the partition if its queue has no room.
+    fn admit(&mut self, context: &mut FetchContext<'_>, index: usize) -> Admission {
         let state = context.state(index);
         if must_not_read(context, state) {
-            self.ready.remove(index);
-            return Ok(TurnOutcome::Idle);
+            return Admission::Wait;
         }
         if state.start_commit == StartCommit::Due && !state.fetch_position.is_awaiting_lookup() {
             // The partition has no committed offset, and must commit its start first. The consumer sends that commit
             // before it fetches again.
-            return Ok(TurnOutcome::Retry);
+            return Admission::FetchAgain;
         }
         let room = match (context.settings.handling, &state.queue) {
             // The partition has no queue for its handlers yet. The consumer creates it before it fetches again.
-            (Handling::Concurrent, None) => return Ok(TurnOutcome::Retry),
+            (Handling::Concurrent, None) => return Admission::FetchAgain,
             (Handling::Concurrent, Some(queue)) => queue.room(),
-            // An ordinary poll must not overtake the records of concurrent handlers.
+            // An ordinary poll must not overtake the records of concurrent handlers, so it has no room.
             (Handling::Sequential, Some(queue)) if !queue.is_empty() => Amount::default(),
             (Handling::Sequential, _) => Amount::UNLIMITED,
         };
         if room.is_exhausted() {
             // The partition becomes ready again when one of its handlers ends.
             context.state_mut(index).throttle();
-            self.ready.remove(index);
-            return Ok(TurnOutcome::Idle);
+            return Admission::Wait;
         }
-        // Reading discarded records again is expensive, so the partitions that need to do it take turns.
+        // Reading discarded records again is expensive, so the partitions that need to do it wait for permission, which
+        // `permit_repeated_read` gives to one at a time.
         let has_discarded_records = state.prefetch.is_throttled && state.prefetch.buffered.is_none();
         if has_discarded_records && context.settings.handling == Handling::Concurrent {
             let is_permitted = self.repeated_reads.request(index, context.assignment().revision());
             if !is_permitted {
-                self.ready.remove(index);
-                return Ok(TurnOutcome::Idle);
+                return Admission::Wait;
             }
         }
-        context.state_mut(index).prefetch.is_throttled = false;
-        collector.begin_turn(room);
-        let outcome = self.partition_fetcher.fetch(context, &mut self.ready, index, collector)?;
-        if !matches!(outcome, TurnOutcome::Idle) {
-            return Ok(outcome);
-        }
+        Admission::Read { room }
+    }
+
+    /// Ends a turn that has found nothing. A local replica gets a listener, which raises the poll's signal when the
+    /// replica changes. For any other partition, the prefetcher raises the signal when a result arrives.
+    fn watch_idle_partition(
+        &mut self,
+        context: &mut FetchContext<'_>,
+        index: usize,
+        collector: &mut FetchCollector,
+    ) -> Result<TurnOutcome> {
         let state = context.partitions.assignment.state_mut(index);
         match state.fetch_target() {
             Target::Local(_) if state.has_listener_with_id(index) => {}

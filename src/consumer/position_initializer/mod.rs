@@ -96,12 +96,7 @@ impl PositionInitializer {
     /// Initializes all missing positions except those with a pending transactional commit. Errors of paused partitions
     /// are suppressed.
     pub(super) fn initialize(&mut self, fetcher: &mut Fetcher, group: &str, wait: Wait) -> Result<()> {
-        let mut uninitialized = Vec::new();
-        for state in fetcher.assignment().states() {
-            if state.fetch_position == FetchPosition::Uninitialized && !state.is_deleted() {
-                uninitialized.push(state.topic_partition());
-            }
-        }
+        let uninitialized = uninitialized_partitions(fetcher);
         let in_flight = match std::mem::replace(&mut self.progress, Progress::Complete) {
             Progress::AwaitingReply(lookup) => Some(lookup),
             Progress::Complete | Progress::NextAttemptAt(_) => None,
@@ -146,22 +141,33 @@ impl PositionInitializer {
             return Ok(());
         };
         let state = &fetcher.assignment().states()[index];
-        let committed_position = match committed {
-            Some(commit) if commit.applies_to(state.topic_id()) => {
-                Some(Position::new(commit.value.offset, commit.value.leader_epoch))
-            }
-            _ => None,
-        };
-        if let Some(position) = committed_position {
+        // An offset does not apply if it was committed for an earlier topic with the same name.
+        if let Some(commit) = committed
+            && commit.applies_to(state.topic_id())
+        {
+            let position = Position::new(commit.value.offset, commit.value.leader_epoch);
             fetcher.assignment_mut().seek(index, FetchPosition::At(position));
-            fetcher.assignment_mut().state_mut(index).committed = committed_position;
+            fetcher.assignment_mut().state_mut(index).committed = Some(position);
             return Ok(());
         }
         let position = fetcher.partitions.start_position(index, self.start_offset)?;
         fetcher.assignment_mut().seek(index, position);
+        // The start is committed before any record is read, so that the group notices if retention deletes records that
+        // it has not processed.
         fetcher.assignment_mut().require_start_commit(index);
         Ok(())
     }
+}
+
+/// Returns the partitions that need a position, in sorted order. Deleted partitions need none.
+fn uninitialized_partitions(fetcher: &Fetcher) -> Vec<TopicPartition> {
+    let mut partitions = Vec::new();
+    for state in fetcher.assignment().states() {
+        if state.fetch_position == FetchPosition::Uninitialized && !state.is_deleted() {
+            partitions.push(state.topic_partition());
+        }
+    }
+    partitions
 }
 
 /// Fetches the committed offsets of the sorted `partitions`. `in_flight` is the lookup that the last call left pending.
@@ -187,6 +193,7 @@ fn fetch_stable_offsets(
                 Some(lookup) => lookup,
                 None => OffsetLookup::begin(fetcher, group, &partitions)?,
             };
+            // A standalone log completes the lookup on this thread. In a cluster, this does not wait.
             lookup.reply.drive();
             let Some(result) = lookup.reply.try_take() else { return Ok(StableOffsets::Pending(lookup)) };
             // The lookup may be from an earlier call. It says nothing about partitions that it did not request.
