@@ -595,15 +595,35 @@ impl PartitionConfig {
     /// Otherwise, the records of a quiet partition would wait indefinitely for retention or compaction. Returns `None`
     /// if the partition has no age limit and is not compacted.
     pub(crate) fn quiet_roll_age(&self) -> Option<Duration> {
-        const MIN_RETENTION_ROLL_AGE: Duration = Duration::from_secs(60);
-        // Only whole segments are deleted, so an expired record waits for the later records of its segment. It can wait
-        // twice, because a follower deletes only below the leader's log start offset, and has its own segments. With an
-        // age limit of 8 hours, a segment spans 2 hours, and the two waits add at most 4.
-        let for_retention = self.retention.age.map(|age| (age / 4).max(MIN_RETENTION_ROLL_AGE));
+        match (self.roll_age_for_retention(), self.roll_age_for_compaction()) {
+            (Some(for_retention), Some(for_compaction)) => Some(for_retention.min(for_compaction)),
+            (Some(age), None) | (None, Some(age)) => Some(age),
+            (None, None) => None,
+        }
+    }
+
+    /// Returns a quarter of the age limit, but at least a minute, or `None` if there is no age limit.
+    ///
+    /// Only whole segments are deleted, so an expired record waits for the later records of its segment. It can wait
+    /// twice, because a follower deletes only below the leader's log start offset, and has its own segments. With an
+    /// age limit of 8 hours, a segment spans 2 hours, and the two waits add at most 4.
+    fn roll_age_for_retention(&self) -> Option<Duration> {
+        const MIN_AGE: Duration = Duration::from_secs(60);
+        let age_limit = self.retention.age?;
+        Some((age_limit / 4).max(MIN_AGE))
+    }
+
+    /// Returns how long records may wait in the active segment, which cannot be compacted. Returns `None` if the
+    /// partition is not compacted.
+    fn roll_age_for_compaction(&self) -> Option<Duration> {
+        if !self.cleanup_policy.compacts() {
+            return None;
+        }
         let max_lag = self.effective_max_compaction_lag();
-        let for_compaction =
-            self.cleanup_policy.compacts().then(|| max_lag.min(self.max_segment_age.unwrap_or(max_lag)));
-        for_retention.into_iter().chain(for_compaction).min()
+        match self.max_segment_age {
+            Some(max_age) => Some(max_age.min(max_lag)),
+            None => Some(max_lag),
+        }
     }
 
     pub(crate) fn effective_max_compaction_lag(&self) -> Duration {
@@ -621,7 +641,8 @@ impl PartitionConfig {
         self.tombstone_retention().unwrap_or(Duration::from_hours(24))
     }
 
-    /// Returns the size at which a segment is rolled.
+    /// Returns the size at which a segment is rolled. Only whole segments are deleted, so a size limit reduces the
+    /// default: with a limit of 800 MiB, segments have 100 MiB. A size that the application has chosen is not adjusted.
     pub(crate) fn effective_segment_bytes(&self) -> u32 {
         match self.retention.bytes {
             Some(bytes) if self.segment_bytes == DEFAULT_SEGMENT_BYTES => self.segment_bytes_for(bytes),

@@ -1,4 +1,7 @@
 //! Topic configuration: topic-wide settings, and the settings applied to each partition.
+//!
+//! A topic stores its settings as text, and the typed fields of [`TopicConfig`] are parsed from that text. A setter
+//! therefore sets its field and then calls `changed_by` with its own name, which updates the text to match.
 
 use std::fmt;
 use std::time::Duration;
@@ -195,6 +198,7 @@ impl TopicConfig {
             self = self.changed_by("hold_for_groups");
         }
         self = self.changed_by("retention");
+        // A setter cannot fail, so mark the limits of zero for `validate` to reject.
         for key in self.partition.retention.zero_limits() {
             self.named.insert(key, Change::ZeroLimit);
         }
@@ -532,11 +536,11 @@ pub(super) const REPLICATION_FACTOR: &str = "replication.factor";
 /// What the application has asked to do with one setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Change {
-    /// The value in the configuration, even if that is the default.
+    /// Apply the value in the configuration, even if that is the default.
     Set,
-    /// The default of the topic to which the configuration is applied.
+    /// Return the setting to the default of the topic to which the configuration is applied.
     Reset,
-    /// A [`Retention`] limit of zero, which is rejected.
+    /// Apply a [`Retention`] limit of zero. Validation rejects this, but accepts a zero that was set as text.
     ZeroLimit,
 }
 

@@ -9,6 +9,13 @@
 //!
 //! The first two are stored as text. Loading a configuration parses that text into the typed fields. A setter works in
 //! the other direction: it sets its field, and then updates the override to match.
+//!
+//! For example, a topic has the stored default `retention.ms=86400000`. Setting an age of one hour adds the override
+//! `3600000`. Setting one day again removes the override, because the value then equals the default.
+//!
+//! A topic also stores today's value of each built-in default that has changed. A topic from an earlier release may
+//! lack some of those values, and `unstored_defaults` lists their keys. Setting or resetting a key removes it from that
+//! list.
 
 use super::setting::Setting;
 use super::table::{self, INTERNAL_SEGMENT_BYTES, MIN_INSYNC_REPLICAS, SETTINGS};
@@ -93,6 +100,7 @@ impl TopicConfig {
         config.unstored_defaults.clone_from(&self.unstored_defaults);
         for setting in SETTINGS {
             let Some(value) = config.stored_value(setting.key) else { continue };
+            // Kafka allows some values that the field cannot have. Use the valid value that behaves most like them.
             let value = (setting.closest)(value);
             (setting.parse)(&mut config, &value).map_err(|reason| invalid_setting(setting.key, reason))?;
         }
@@ -134,6 +142,7 @@ impl TopicConfig {
     pub(super) fn record_change(&mut self, setting: &Setting) {
         self.named.insert(setting.key, Change::Set);
         if setting.key == "segment.bytes" {
+            // `internal.segment.bytes` sets the same field, and would take precedence.
             self.overrides.remove(INTERNAL_SEGMENT_BYTES);
         }
         if self.has_empty_policy() && EMPTY_POLICY_KEYS.contains(&setting.key) {
@@ -161,7 +170,8 @@ impl TopicConfig {
         self.unstored_defaults.retain(|key| *key != setting.key);
         let removed = self.overrides.remove(setting.key);
         if removed.is_some() {
-            // Derive the fields again from the remaining values.
+            // Derive the fields again from the remaining values, by storing the configuration and loading it. That
+            // needs values that text can represent exactly. The stored form lacks `named`, so carry that field over.
             self.validate_representable()?;
             *self = Self { named: self.named.clone(), ..Self::from_stored(self.to_stored())? };
         }

@@ -8,6 +8,20 @@
 //! | unlimited | `-1` for retention, otherwise 9223372036854775807 |
 //! | group list | comma-separated names, with commas and backslashes escaped by a backslash |
 //! | enum | Kafka's value, or a kebab-case name |
+//!
+//! A row starts with `kafka` if Kafka's topics have the setting, followed by Kafka's type and range, and otherwise with
+//! `own`. The other parts are optional:
+//!
+//! | Part | Meaning |
+//! |---|---|
+//! | `rust_name` | The method of `TopicConfig` that sets it |
+//! | `broker_key` | The setting of a Kafka broker that holds its default |
+//! | `format`, `parse` | Convert its field to text and back |
+//! | `unset` | The value that is shown if `format` returns none |
+//! | `closest` | Replaces a value that only Kafka allows with the most similar valid one |
+//! | `support` | Who may choose a value other than the default, and the advice for anyone else |
+//! | `client_range` | The values that a Kafka client may choose |
+//! | `safe_for_internal_topics` | A Kafka client may also change it for an internal topic |
 
 use std::time::Duration;
 
