@@ -2,6 +2,11 @@
 //!
 //! Only the application decides which node ids may be peers. The network supplies nothing but their addresses.
 //! A *foreign* peer belongs to another cluster.
+//!
+//! Each peer has four connections: an outgoing and an incoming one for each of the two priorities. The handshake of an
+//! incoming connection carries a `Request`, in which the other process states its node id, its cluster and its
+//! `Origin`. The origin is the address at which it listens, and an *incarnation*: a random id that changes when it
+//! restarts.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -84,11 +89,10 @@ impl Addresses {
     }
 
     fn claim_of(&self, origin: &Origin) -> Claim {
-        if origin.address.is_none() {
-            Claim::Unsupported
-        } else if origin.address == self.configured {
+        let Some(address) = &origin.address else { return Claim::Unsupported };
+        if self.configured.as_ref() == Some(address) {
             Claim::Configured
-        } else if origin.address == self.learned {
+        } else if self.learned.as_ref() == Some(address) {
             Claim::Registered
         } else {
             Claim::Unsupported
@@ -120,7 +124,7 @@ struct Incoming {
 impl Incoming {
     /// Records that another process claims the node id. For the first [`CLOSE_DELAY`], fails with a transient
     /// rejection: the peer may just have restarted, and this node may not have noticed the end of the old connection
-    /// yet.
+    /// yet. Returns `Ok` if the connection has outlasted that delay, so the other process counts as a duplicate.
     fn contest(&mut self, node: NodeId) -> Result<(), Rejection> {
         let now = SystemClock.monotonic();
         let contested_at = *self.contested_at.get_or_insert(now);
@@ -250,6 +254,7 @@ impl Peers {
         state.peers.iter().filter(|(_, peer)| peer.addresses.configured.is_some()).map(|(node, _)| *node).collect()
     }
 
+    /// Returns `true` if this node must give up, because another process is running with its node id.
     pub(super) fn is_duplicate(&self) -> bool {
         self.duplicates.is_duplicate()
     }
@@ -299,6 +304,7 @@ impl Peers {
             check_cluster(state.cluster.as_ref(), request)?;
             peer.resolve_process_conflict(state.cluster.as_ref(), request)?;
         }
+        // An allowed node becomes a peer here, provided that it announces an address to which this node can connect.
         if origin.address.is_some() && self.is_allowed(state, from) {
             let addresses = Addresses { announced: origin.address.clone(), ..state.addresses(from) };
             self.set_addresses(state, from, addresses)?;
@@ -398,6 +404,7 @@ impl Peer {
             }
             let has_better_claim = self.addresses.claim_of(&request.origin) > self.addresses.claim_of(&current.origin);
             let kind = match Conflict::of(own, current.cluster.as_ref(), request.cluster.as_ref()) {
+                // Both processes count as this node of this cluster. Storing an error closes the current connection.
                 Conflict::Duplicate if has_better_claim => {
                     *incoming = Err("the process was not at the peer's address".to_owned());
                     continue;
@@ -406,6 +413,7 @@ impl Peer {
                     current.contest(request.from)?;
                     RejectionKind::Duplicate
                 }
+                // The processes may belong to different clusters, so the new one must wait, but not give up.
                 Conflict::Undecided => RejectionKind::Other,
                 Conflict::SecondIsMember => {
                     *incoming = Err("the process had not joined the cluster".to_owned());
@@ -431,6 +439,7 @@ impl Peer {
     }
 }
 
+/// Rejects a request from a foreign node. Accepts it if either side does not know its cluster yet.
 fn check_cluster(own: Option<&ClusterIdentity>, request: &Request) -> Result<(), Rejection> {
     let (Some(own), Some(other)) = (own, &request.cluster) else { return Ok(()) };
     if !own.is_foreign(other) {
