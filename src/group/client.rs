@@ -15,6 +15,7 @@
 //! keep-alives, and the local coordinator's writes and timers. Requests that have already arrived are therefore
 //! processed before any session or offset expires.
 
+use std::cmp::Reverse;
 use std::fmt;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -395,7 +396,7 @@ impl GroupClient {
         }
         // A replaced member is one whose instance id a newer member has taken over. Remove those first, so that none of
         // them becomes the owner of the instance id again.
-        members.sort_by_key(|member| !member.is_replaced);
+        members.sort_by_key(|member| Reverse(member.is_replaced));
         for member in members {
             let leave = HeartbeatRequest {
                 group: group.to_owned(),
@@ -434,15 +435,12 @@ impl GroupClient {
     pub(crate) fn send(&self, request: GroupRequest, deadline: MonotonicTime) -> BoxFuture<'_, Result<Reply>> {
         Box::pin(async move {
             let runtime = self.coordinator.runtime();
-            let topic = match request.command {
-                Command::Heartbeat(_)
-                | Command::CommitOffsets { .. }
-                | Command::CreateGroup { .. }
-                | Command::InitializeOffsets { .. }
-                | Command::ResetOffsets { .. }
-                | Command::ResetRunningGroup { .. } => Some(runtime.state_topic(deadline).await?),
-                _ => runtime.existing_state_topic(deadline).await?,
+            let topic = if can_create_group(&request.command) {
+                Some(runtime.state_topic(deadline).await?)
+            } else {
+                runtime.existing_state_topic(deadline).await?
             };
+            // Without the offsets topic, no group exists.
             match topic {
                 None if matches!(request.command, Command::FetchOffsets { .. }) => Ok(Reply::Offsets(Vec::new())),
                 None => Err(Error::UnknownGroup { group: request.group().to_owned() }),
@@ -586,7 +584,8 @@ impl<T> PendingReply<T> {
     /// In a standalone log, syncs the coordinator's writes on this thread until the request has finished. Does nothing
     /// in a cluster.
     pub(crate) fn drive(&self) {
-        if self.task.is_none() {
+        let is_standalone = self.task.is_none();
+        if is_standalone {
             self.client.coordinator.wait_for_reply(&self.group, &self.responder);
         }
     }
@@ -611,9 +610,24 @@ impl<T> PendingReply<T> {
             timeout.await;
             None
         };
-        let reply = self.client.scheduler.block_on(race(replied, timed_out)).transpose()?;
-        Some(reply.flatten().and_then(self.convert))
+        match self.client.scheduler.block_on(race(replied, timed_out)) {
+            Ok(Some(reply)) => Some(reply.and_then(self.convert)),
+            Ok(None) => None,
+            Err(error) => Some(Err(error)),
+        }
     }
+}
+
+const fn can_create_group(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::Heartbeat(_)
+            | Command::CommitOffsets { .. }
+            | Command::CreateGroup { .. }
+            | Command::InitializeOffsets { .. }
+            | Command::ResetOffsets { .. }
+            | Command::ResetRunningGroup { .. }
+    )
 }
 
 fn commit_request(

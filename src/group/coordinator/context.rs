@@ -3,6 +3,8 @@
 //! Shards do not persist the group configuration or the topic metadata. Both are supplied after every load, and the
 //! topics again whenever they change. A shard's *load count* changes with each load, and is `None` while the shard is
 //! not loaded.
+//!
+//! The shard's *driver* loads it, runs its commands and writes its events to the partition.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -78,6 +80,15 @@ struct AppliedMetadata {
     topics: Arc<TopicsSnapshot>,
 }
 
+/// What has happened since a shard was last given its metadata.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ShardChange {
+    Nothing,
+    NewTopics,
+    FirstLoad,
+    Reload,
+}
+
 impl CoordinatorKind for GroupContext {
     type Shard = GroupCoordinatorShard;
     type Reply = Reply;
@@ -150,25 +161,32 @@ impl GroupContext {
         // the coordinator again for as long as the cache is stale.
         let topics = metadata.topics();
         let Some(load_count) = self.inner.driver.load_count() else { return topics };
+        // A restore from the object store needs topic ids to recognize the offsets of a topic that was recreated.
         let is_tiered = metadata.metadata.image().bucket().is_some();
         if is_tiered && let Some(shard) = self.inner.driver.shard_mut() {
             shard.store_topic_ids();
         }
-        match &self.applied_metadata {
-            Some(applied) if applied.load_count == load_count => {
-                if Arc::ptr_eq(&applied.topics, &topics) {
-                    return topics;
-                }
-            }
-            _ => self.configure_loaded_shard(metadata, now),
+        let change = self.change_since_update(load_count, &topics);
+        match change {
+            ShardChange::Nothing => return topics,
+            ShardChange::NewTopics => {}
+            ShardChange::FirstLoad | ShardChange::Reload => self.configure_loaded_shard(metadata, now),
         }
-        let is_first_load = self.applied_metadata.is_none();
         self.applied_metadata = Some(AppliedMetadata { load_count, topics: Arc::clone(&topics) });
         self.inner.submit_detached(now, Command::UpdateTopics(Arc::clone(&topics)));
-        if is_first_load && self.inner.driver.is_standalone() {
+        if change == ShardChange::FirstLoad && self.inner.driver.is_standalone() {
             self.remove_members_of_previous_run(now);
         }
         topics
+    }
+
+    fn change_since_update(&self, load_count: u64, topics: &Arc<TopicsSnapshot>) -> ShardChange {
+        match &self.applied_metadata {
+            None => ShardChange::FirstLoad,
+            Some(applied) if applied.load_count != load_count => ShardChange::Reload,
+            Some(applied) if !Arc::ptr_eq(&applied.topics, topics) => ShardChange::NewTopics,
+            Some(_) => ShardChange::Nothing,
+        }
     }
 
     fn remove_members_of_previous_run(&mut self, now: ClockReading) {

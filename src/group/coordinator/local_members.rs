@@ -84,6 +84,7 @@ impl State {
 
     fn deadline(&self) -> Option<MonotonicTime> {
         if self.has_response {
+            // A response is due immediately.
             return Some(MonotonicTime(0));
         }
         self.by_deadline.first().map(|(deadline, _)| *deadline)
@@ -117,11 +118,11 @@ impl LocalMembers {
 
     /// Ensures that the member's `send_heartbeats` is called no later than `deadline`.
     pub(crate) fn schedule(&self, id: LocalMemberId, deadline: MonotonicTime) {
-        let is_earlier_than = |current: Option<MonotonicTime>| current.is_none_or(|current| deadline < current);
         let mut state = self.state.lock();
-        let is_earliest = is_earlier_than(state.deadline());
+        let must_wake_scheduler = state.deadline().is_none_or(|next_run| deadline < next_run);
         let Some(entry) = state.members.get_mut(&id) else { return };
-        if !is_earlier_than(entry.deadline) {
+        let is_scheduled_in_time = entry.deadline.is_some_and(|scheduled| scheduled <= deadline);
+        if is_scheduled_in_time {
             return;
         }
         let previous = entry.deadline.replace(deadline);
@@ -130,7 +131,7 @@ impl LocalMembers {
         }
         state.by_deadline.insert((deadline, id));
         drop(state);
-        if is_earliest {
+        if must_wake_scheduler {
             self.scheduler.wake();
         }
     }

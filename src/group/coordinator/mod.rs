@@ -131,12 +131,14 @@ impl GroupCoordinator {
         // A fetch of specific partitions comes from a consumer, which must not resume from the offsets of a replaced
         // coordinator, so confirm the leadership first. A fetch of all offsets skips this step, because it is used for
         // monitoring, which tolerates outdated offsets.
-        if self.env.has_failover() && matches!(request.command, Command::FetchOffsets { partitions: Some(_), .. }) {
+        let is_consumer_fetch = matches!(request.command, Command::FetchOffsets { partitions: Some(_), .. });
+        let is_in_cluster = self.env.has_failover();
+        if is_in_cluster && is_consumer_fetch {
             self.runtime.confirm_leadership(context, received_at).await?;
         }
         let (responder, _) = self.submit_to_shard(context, request)?;
         match self.runtime.complete(context, &responder).await? {
-            Reply::Heartbeat(response) if self.env.has_failover() => {
+            Reply::Heartbeat(response) if is_in_cluster => {
                 Self::limit_session_timeout(&context.lock(), &group, received_at, response).map(Reply::Heartbeat)
             }
             reply => Ok(reply),
@@ -191,14 +193,18 @@ impl GroupCoordinator {
             return Err(driver.unavailable_error());
         };
         let session_end = confirmed_at.after(response.session_timeout);
-        let limit = session_end.since(received_at);
-        if limit.is_zero() {
+        let session_left = session_end.since(received_at);
+        if session_left.is_zero() {
             return Err(driver.unavailable_error());
         }
-        let max_interval =
-            if shard.is_stable(group) { FAST_HEARTBEAT_INTERVAL.max(limit / 3) } else { FAST_HEARTBEAT_INTERVAL };
+        let max_interval = if shard.is_stable(group) {
+            // Leave time for three heartbeats, but send them no faster than during a rebalance.
+            (session_left / 3).max(FAST_HEARTBEAT_INTERVAL)
+        } else {
+            FAST_HEARTBEAT_INTERVAL
+        };
         response.heartbeat_interval = response.heartbeat_interval.min(max_interval);
-        response.session_timeout = response.session_timeout.min(limit);
+        response.session_timeout = response.session_timeout.min(session_left);
         Ok(response)
     }
 
@@ -491,6 +497,7 @@ impl GroupRequest {
         if self.coordinator_epoch.is_some_and(|epoch| epoch != driver.coordinator_epoch()) {
             return Err(driver.unavailable_error());
         }
+        // A marker that has arrived since the verification may have ended the producer's transaction.
         if let Some(VerifiedAt { producer, marker_count }) = self.verified_at
             && context.markers.has_since(producer, marker_count)
         {

@@ -229,7 +229,9 @@ fn encode_member_key(key_type: i16, group: &str, member_id: &str) -> Vec<u8> {
 }
 
 fn encode_offset_commit(committed: &OffsetCommit) -> Vec<u8> {
-    let version = if committed.topic_id.is_some() || committed.usage != OffsetUsage::default() {
+    // Only version 4 has tagged fields, and only version 1 has an expire timestamp.
+    let needs_tagged_fields = committed.topic_id.is_some() || committed.usage != OffsetUsage::default();
+    let version = if needs_tagged_fields {
         FLEXIBLE_OFFSET_VERSION
     } else if committed.expire_timestamp.is_some() {
         EXPIRING_OFFSET_VERSION

@@ -1,6 +1,8 @@
 //! Handles commands that commit, fetch, reset and delete offsets, and that create and delete groups.
 //!
 //! Each handler validates its command, and returns the events to write to `__consumer_offsets` and the reply.
+//!
+//! An offset is *pending* while the transaction that commits it is open. A partition without one is *stable*.
 
 use super::heartbeat::{fenced_epoch_error, unfenced_member, unknown_member_error};
 use super::offsets::{OffsetAndMetadata, OffsetCommit, OffsetUsage};
@@ -42,7 +44,9 @@ pub(super) fn commit(
     // reset. Drop the offsets of those partitions, and accept the rest.
     if let Some(reset) = member.and_then(|member| reset_partitions(state, group, member)) {
         let topics = known_topics(state, group)?;
-        offsets.retain(|(name, _)| !topics.id(&name.topic).is_some_and(|id| reset.contains(id, name.partition)));
+        let was_reset =
+            |name: &TopicPartition| topics.id(&name.topic).is_some_and(|id| reset.contains(id, name.partition));
+        offsets.retain(|(name, _)| !was_reset(name));
     }
     Ok((commit_events(state, now, group, offsets), Reply::Done))
 }
@@ -58,6 +62,7 @@ fn reset_partitions<'a>(
     if current.reset.is_empty() { None } else { Some(&current.reset) }
 }
 
+/// Returns the topic metadata. Fails if the coordinator has not received any since it was loaded.
 fn known_topics<'a>(state: &'a GroupCoordinatorShard, group: &str) -> Result<&'a TopicsSnapshot> {
     match &state.transient.resolver {
         Some(resolver) => Ok(resolver.topics()),
@@ -111,7 +116,9 @@ fn has_offset(state: &GroupCoordinatorShard, entry: &GroupEntry, partition: &Top
     }
     let Some(committed) = entry.offsets.get(partition) else { return false };
     let is_of_current_topic = state.current_topic_id(&partition.topic).is_none_or(|id| committed.applies_to(id));
-    is_of_current_topic && committed.value.negative_offset.is_none()
+    // A Kafka client can commit a negative offset, at which no consumer can start.
+    let is_negative = committed.value.negative_offset.is_some();
+    is_of_current_topic && !is_negative
 }
 
 pub(super) fn reset(
@@ -135,7 +142,8 @@ pub(super) fn reset_running(
     offsets: Vec<(TopicPartition, OffsetAndMetadata)>,
 ) -> CommandResult {
     let consumer_group = state.group(group).map(|entry| &entry.consumer_group);
-    // A classic group must be empty, because its coordinator cannot take a partition from a member.
+    // Only a member of the consumer protocol (KIP-848) can be made to revoke a partition. Any other group gets an
+    // ordinary reset, which fails if the group has members of the classic protocol.
     let Some(consumer_group) = consumer_group.filter(|consumer_group| consumer_group.has_members()) else {
         return reset(state, now, group, offsets);
     };
@@ -173,7 +181,9 @@ pub(super) fn fetch(
     for partition in partitions {
         let Some(committed) = offsets.get(&partition) else { continue };
         let topic_id = match state.transient.topic_ids {
+            // In a standalone log, deleting a topic also deletes its offsets, so no check is needed.
             TopicIds::Omitted | TopicIds::Stored => None,
+            // In a cluster, the coordinator may have missed the deletion of the topic.
             TopicIds::Checked => match state.current_topic_id(&partition.topic) {
                 Some(id) if committed.applies_to(id) => Some(id),
                 // The topic has been deleted or recreated.
@@ -250,6 +260,7 @@ fn commit_events(
     group: &str,
     offsets: Vec<(TopicPartition, OffsetAndMetadata)>,
 ) -> Vec<Event> {
+    // If offsets can expire, store the commit as a use of the offset, from which its retention period counts.
     let usage = match state.transient.config.offsets_retention {
         Some(_) => OffsetUsage::renewed_at(now.wall),
         None => OffsetUsage::default(),

@@ -3,6 +3,8 @@
 //! Each member has three records: its metadata (the `details` field), the *target* assignment that the assignor
 //! computed for it, and its *current* assignment, which moves towards the target. The records are applied one by one,
 //! so a member may have only some of them.
+//!
+//! A member *holds* the partitions that are assigned to it, and those that it must revoke but has not released yet.
 
 use std::sync::Arc;
 
@@ -91,7 +93,9 @@ impl ConsumerGroup {
     /// Returns a group epoch that makes the target assignment outdated.
     pub(super) fn next_epoch(&self) -> Epoch {
         // The target epoch is the higher one if corruption has destroyed the latest record of the group epoch.
-        self.epoch.max(self.target_epoch).unwrap_or_default().next()
+        let group_epoch = self.epoch.unwrap_or_default();
+        let target_epoch = self.target_epoch.unwrap_or_default();
+        group_epoch.max(target_epoch).next()
     }
 
     pub(super) const fn epoch_timestamp(&self) -> Option<Timestamp> {
@@ -203,7 +207,7 @@ impl ConsumerGroup {
         let mut events = Vec::new();
         if let Some(member_epoch) = next.epoch()
             && !next.revoking.is_empty()
-            && Some(member_epoch) >= self.epoch
+            && member_epoch >= self.epoch.unwrap_or_default()
         {
             let epoch = member_epoch.plus(next.revoking.count()).max(self.next_epoch());
             events.push(Event::GroupEpoch { group: group.to_owned(), epoch: Some(epoch) });
@@ -296,13 +300,9 @@ impl ConsumerGroup {
 
     /// Gives `instance_id` to the member that took it last, or forgets it if no member has it.
     fn update_instance_owner(&mut self, instance_id: String) {
-        let mut latest = None;
-        for (member_id, member) in &self.members {
-            if member.instance_id() == Some(&instance_id) {
-                latest = latest.max(Some((member.details_offset, member_id)));
-            }
-        }
-        if let Some((_, member_id)) = latest {
+        let members = self.members.iter().filter(|(_, member)| member.instance_id() == Some(&instance_id));
+        let latest = members.max_by_key(|(_, member)| member.details_offset);
+        if let Some((member_id, _)) = latest {
             self.static_members.insert(instance_id, member_id.clone());
         } else {
             self.static_members.remove(&instance_id);

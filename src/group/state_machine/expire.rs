@@ -1,25 +1,29 @@
 //! Expires committed offsets, and deletes groups that have neither members nor offsets.
 //!
-//! Nothing expires unless a retention period is configured. A group that is named in a topic's retention hold never
-//! expires, and nothing expires while a group is rebalancing or has pending transactional offsets. A periodic *check*
-//! (`Command::Expire`) applies the rules below to every offset.
+//! A periodic *check* (`Command::Expire`) deletes an offset once two periods have passed: the retention period, and
+//! then a grace period. Nothing expires unless a retention period is configured. The check skips a group that is
+//! rebalancing, that has pending transactional offsets, or for which a topic holds its records back from retention.
 //!
 //! # The retention period
 //!
-//! An offset's period starts at its last stored use, so a restart does not affect it. That is the latest of its commit,
-//! the time at which its group became empty, and its *renewal*. A renewal writes the offset again with the current
-//! time, and has two causes:
+//! An offset's retention period starts at its last use. Uses are stored, so a restart does not affect the period.
+//! These events count as a use:
 //!
-//! - A member subscribes to the offset's topic. In a classic group that does not consist of consumers, the
-//!   subscriptions are unknown, and no offset expires until the group is empty.
-//! - The group is empty, but has an open consumer, which sends keep-alives. Such a consumer assigns its partitions
-//!   manually, or has stopped polling.
+//! - The offset is committed.
+//! - Its group becomes empty.
+//! - The coordinator *renews* the offset: it writes the offset's record again, with the current time.
 //!
-//! Uses are stored only while a retention period is configured, and a commit then counts as the first renewal. An offset
-//! without any renewal may have been in use until a moment ago: it was committed without a retention period, by Kafka,
-//! or by an earlier release. The first check renews such an offset, so it gets a whole period.
+//! The check renews an offset while a member subscribes to its topic. A consumer that assigns its partitions manually,
+//! or has stopped polling, is not a member. It instead sends periodic *keep-alives*, which renew the offsets of its
+//! group if the group is empty. In a classic group that does not consist of consumers, the subscriptions are unknown,
+//! so no offset expires until the group is empty.
 //!
-//! An explicit expire timestamp, set by an old client, overrides the period until the offset is written again.
+//! While a retention period is configured, a commit also stores a renewal time. An offset that lacks one was committed
+//! without a retention period, by Kafka, or by an earlier release. Nobody has tracked its uses, so it may have been in
+//! use until a moment ago. The first check renews it, which gives it a whole period.
+//!
+//! An old Kafka client can commit an explicit expire timestamp, which overrides the period until the offset is written
+//! again.
 //!
 //! # The grace period
 //!
@@ -93,28 +97,48 @@ impl ExpiryCheck {
             return Verdict::Rewrite(OffsetUsage::renewed_at(self.now));
         }
         let last_use = committed.last_use().max(empty_since.unwrap_or(committed.commit_timestamp));
-        let due_at = committed.expire_timestamp.unwrap_or(last_use + self.retention);
-        if self.now - self.uncertainty < due_at {
+        let retention_end = committed.expire_timestamp.unwrap_or(last_use + self.retention);
+        let earliest_true_time = self.now - self.uncertainty;
+        if earliest_true_time < retention_end {
             return Verdict::Keep;
         }
-        // Ignore a stored grace from before `due_at`, because the offset has been used since. Also ignore one from
-        // after `now`, because the clock was ahead when it was stored.
-        let stored = committed.usage.grace.filter(|grace| (due_at..=self.now).contains(&grace.as_of));
-        let stored = stored.unwrap_or(Grace { as_of: due_at, elapsed: Duration::ZERO });
-        // Of the time since `as_of`, count only the part in which this coordinator was running.
-        let unstored = Duration::from_millis(self.now.0.abs_diff(stored.as_of.0)).min(self.uptime);
-        let elapsed = stored.elapsed.saturating_add(unstored);
-        // The grace period is over once the runs add up to it. A coordinator that has itself run for that long deletes
-        // even an offset that has just become overdue, because the consumers have had time to renew it.
-        if elapsed.max(self.uptime) >= grace_period(self.retention) {
+        self.judge_overdue(committed.usage, retention_end)
+    }
+
+    /// Deletes an overdue offset if its grace period is over, and otherwise stores how much of the period has passed.
+    ///
+    /// Suppose that the retention period ends at 12:00, while the log is down. A coordinator runs from 12:10 to 12:14,
+    /// and stores "4 minutes, as of 12:14". The next coordinator is loaded at 13:00. At 13:02, 48 minutes have passed
+    /// since 12:14, but it has run for only 2 of them. It therefore stores "6 minutes, as of 13:02".
+    fn judge_overdue(&self, usage: OffsetUsage, retention_end: Timestamp) -> Verdict {
+        let grace_period = grace_period(self.retention);
+        // The consumers have had a whole grace period to renew the offset, even if it has only just become overdue.
+        if self.uptime >= grace_period {
             return Verdict::Delete;
         }
-        if unstored < MIN_STORED_GRACE {
+        let stored = self.stored_grace(usage, retention_end);
+        let time_since_stored = Duration::from_millis(self.now.0.abs_diff(stored.as_of.0));
+        let uptime_since_stored = time_since_stored.min(self.uptime);
+        let total = stored.elapsed.saturating_add(uptime_since_stored);
+        if total >= grace_period {
+            return Verdict::Delete;
+        }
+        if uptime_since_stored < MIN_STORED_GRACE {
             return Verdict::Keep;
         }
         // The record stores whole milliseconds.
-        let grace = Grace { as_of: self.now, elapsed: round_down_to_millis(elapsed) };
-        Verdict::Rewrite(OffsetUsage { grace: Some(grace), ..committed.usage })
+        let grace = Grace { as_of: self.now, elapsed: round_down_to_millis(total) };
+        Verdict::Rewrite(OffsetUsage { grace: Some(grace), ..usage })
+    }
+
+    /// Returns how much of the grace period had passed (`elapsed`) when the offset was last written (`as_of`). If no
+    /// valid value is stored, the count starts from zero at `retention_end`.
+    fn stored_grace(&self, usage: OffsetUsage, retention_end: Timestamp) -> Grace {
+        let not_started = Grace { as_of: retention_end, elapsed: Duration::ZERO };
+        let Some(stored) = usage.grace else { return not_started };
+        let was_used_since = stored.as_of < retention_end;
+        let was_clock_ahead = stored.as_of > self.now;
+        if was_used_since || was_clock_ahead { not_started } else { stored }
     }
 }
 
@@ -144,8 +168,9 @@ pub(super) fn keep_alive(state: &mut GroupCoordinatorShard, now: ClockReading, g
     let max_age = renewal_age(retention).min(MAX_KEEP_ALIVE_AGE);
     let mut events = Vec::new();
     for (partition, committed) in entry.offsets.iter() {
-        // A new record would supersede the offset that an open transaction is about to commit.
-        if now.wall < committed.last_use() + max_age || entry.offsets.is_pending(partition) {
+        let was_used_recently = now.wall < committed.last_use() + max_age;
+        // A new record would supersede a pending offset, which an open transaction is about to commit.
+        if was_used_recently || entry.offsets.is_pending(partition) {
             continue;
         }
         events.push(rewrite(group, partition, committed, OffsetUsage::renewed_at(now.wall)));
@@ -246,12 +271,15 @@ fn check_group(
     if offsets.has_pending() {
         return Vec::new();
     }
+    // The coordinator creates the resolver when it first receives the topic metadata.
+    let has_topic_metadata = resolver.is_some();
     let empty_since = match state {
         GroupState::Empty => {
+            // The group may have used either protocol, or both. Take the later of the times that exist.
             let classic_timestamp = group.classic.as_ref().and_then(|record| record.timestamp);
-            consumer_group.epoch_timestamp().max(classic_timestamp)
+            consumer_group.epoch_timestamp().into_iter().chain(classic_timestamp).max()
         }
-        GroupState::Stable if resolver.is_some() => None,
+        GroupState::Stable if has_topic_metadata => None,
         // The group is rebalancing, or its patterns cannot be resolved because there is no topic metadata yet.
         _ => return Vec::new(),
     };

@@ -7,6 +7,9 @@
 //! 3. *Reconcile* the member: move its current assignment one step towards its target.
 //! 4. Renew its session, and build the response.
 //!
+//! A heartbeat carries the member's *details*, such as its subscription and timeouts. It also carries a *report*: a
+//! sequence number, and the partitions that the member owns.
+//!
 //! A handler returns events, and does not apply them. If one step depends on the events of another, they are *staged*:
 //! applied to a copy of the group. Only the session timers, which are not persisted, are changed directly.
 //!
@@ -91,6 +94,7 @@ pub(super) fn add_member(
     }
 
     let mut staged = StagedGroup::new(&group, consumer_group, now.wall);
+    // The group may have used the classic protocol before it became empty. Delete that protocol's record.
     if let Some(tombstone) = state.group(&group).and_then(|entry| entry.classic_tombstone(&group)) {
         staged.push(tombstone);
     }
@@ -198,7 +202,9 @@ fn extend_stored_session(
     session_timeout: Duration,
 ) -> Option<Event> {
     let stored = member.details.as_deref()?;
-    if stored.session_timeout? >= session_timeout {
+    // A record without a timeout stands for the configured one, which is the longest that a member can get.
+    let stored_timeout = stored.session_timeout?;
+    if stored_timeout >= session_timeout {
         return None;
     }
     let details = Some(Arc::new(MemberDetails { session_timeout: Some(session_timeout), ..stored.clone() }));
@@ -264,8 +270,9 @@ fn keep_alive(
     let (Some(old_details), Some(current)) = (&member.details, &member.current) else {
         return Err(fenced_epoch_error(&group, &member_id, epoch));
     };
-    // The resolver maps subscriptions to topics. It is missing until the coordinator has received the topic metadata.
-    if state.transient.resolver.is_none() {
+    // The resolver maps subscriptions to topics. The coordinator creates it when it first receives the topic metadata.
+    let has_topic_metadata = state.transient.resolver.is_some();
+    if !has_topic_metadata {
         return Err(Error::Other(OtherError::CoordinatorLoading { group }));
     }
     // A delayed or duplicated heartbeat gets the current state, and changes nothing.
@@ -286,11 +293,7 @@ fn keep_alive(
     if details_changed {
         check_details(&details)?;
     }
-    // Sequence numbers are lost when the coordinator is reloaded, so a heartbeat from before the reload cannot be
-    // recognized as stale. Therefore trust the reported partitions only if the member has had a response from this
-    // incarnation, that is, since the last load.
-    let is_report_trusted = report.last_incarnation == Some(state.transient.incarnation);
-    let owned = if is_report_trusted { Some(&report.owned) } else { None };
+    let owned = trusted_owned_partitions(&state.transient, &report);
 
     let update = if sent_epoch == SentEpoch::Previous {
         // The member has missed a response, and only its current and previous epochs are accepted. Skip the
@@ -311,15 +314,8 @@ fn keep_alive(
     } else {
         let mut staged = StagedGroup::new(&group, Some(consumer_group), now.wall);
         if details_changed {
-            let needs_rebalance = affects_target(old_details, &details);
-            for (other_id, other) in members_sharing_matches(&group, consumer_group, &member_id, &details) {
-                let subscription = details.subscription.clone();
-                stage_details(&mut staged, other_id, MemberDetails { subscription, ..other.clone() });
-            }
-            stage_details(&mut staged, &member_id, details);
-            if needs_rebalance {
-                staged.bump_group_epoch();
-            }
+            let sharing_members = members_sharing_matches(&group, consumer_group, &member_id, &details);
+            stage_changed_details(&mut staged, &member_id, old_details, details, sharing_members);
         }
         if let Some(resolver) = &mut state.transient.resolver {
             staged.update_target_assignment(resolver);
@@ -333,11 +329,42 @@ fn keep_alive(
     Ok((update.events, reply))
 }
 
-/// Returns the other members whose subscriptions also get the topics that the pattern of `member_id` has just begun to
-/// match. These are the members that had the same subscription as `member_id`.
+/// Returns the partitions that the member reports as its own, or `None` if the report may be outdated. With `None`,
+/// reconciliation releases none of the member's partitions.
 ///
-/// Each Kafka client's pattern is matched at its own heartbeat. If the matches were not shared, the first member to see
-/// a new topic would get all its partitions, only to give most of them up again.
+/// Each load of the coordinator starts a new *incarnation*, which does not know the members' sequence numbers. It
+/// therefore cannot recognize a delayed heartbeat from before the load. A report is trusted only if the member sent it
+/// after it had received a response from this incarnation.
+fn trusted_owned_partitions<'a>(transient: &TransientState, report: &'a MemberReport) -> Option<&'a PartitionSet> {
+    if report.last_incarnation == Some(transient.incarnation) { Some(&report.owned) } else { None }
+}
+
+/// Stages a member's `new` details, and gives its new subscription to `sharing_members` too. Bumps the group epoch if
+/// the change can affect the target assignment.
+fn stage_changed_details(
+    staged: &mut StagedGroup,
+    member_id: &str,
+    old: &MemberDetails,
+    new: MemberDetails,
+    sharing_members: Vec<(&str, &MemberDetails)>,
+) {
+    let needs_rebalance = affects_target(old, &new);
+    for (other_id, other) in sharing_members {
+        let subscription = new.subscription.clone();
+        stage_details(staged, other_id, MemberDetails { subscription, ..other.clone() });
+    }
+    stage_details(staged, member_id, new);
+    if needs_rebalance {
+        staged.bump_group_epoch();
+    }
+}
+
+/// If the pattern of `member_id` has begun to match more topics, returns the other members that get those topics too.
+/// They are the members that had the same subscription as `member_id`.
+///
+/// A Kafka client's subscription lists the topics that match its pattern and that it may describe. The list is updated
+/// at the client's own heartbeat. Suppose that three members subscribe to `orders.*`, and `orders-eu` is created with 6
+/// partitions. If the match were not shared, the first member to send a heartbeat would get all 6, only to give up 4.
 ///
 /// A member that is not authorized to describe the topic drops it at its next heartbeat, before it is assigned any of
 /// its partitions. Only additions are shared, so two members with different permissions cannot keep adding and removing
@@ -571,11 +598,9 @@ fn rejoin_affects_target(old: &ConsumerGroupMember, new: &MemberDetails) -> bool
 /// a requested session timeout is replaced with the one that was granted.
 fn to_persisted(details: MemberDetails, session_timeout: Duration) -> MemberDetails {
     let millis = u64::try_from(details.rebalance_timeout.as_millis()).unwrap_or(u64::MAX);
-    MemberDetails {
-        session_timeout: details.session_timeout.and(Some(session_timeout)),
-        rebalance_timeout: Duration::from_millis(millis),
-        ..details
-    }
+    let has_requested_timeout = details.session_timeout.is_some();
+    let session_timeout = if has_requested_timeout { Some(session_timeout) } else { None };
+    MemberDetails { session_timeout, rebalance_timeout: Duration::from_millis(millis), ..details }
 }
 
 /// Returns the requested session timeout in whole milliseconds, capped at the configured one.

@@ -9,7 +9,8 @@
 //!  Failed           ── subscribe ──────────────────────────────► Joining
 //! ```
 //!
-//! A member that leaves `Joined` loses its partitions, and rejoins with a new member id.
+//! A member that leaves `Joined` loses its partitions, and rejoins with a new member id. Closing the member moves it
+//! from any state to `Closed`.
 //!
 //! Independently of the consumer's polls, the node calls [`MemberStateMachine::poll_heartbeat`] at
 //! [`MemberStateMachine::deadline`], sends the request, and passes the result to
@@ -120,7 +121,8 @@ pub(crate) struct MemberStateMachine {
     in_flight: Option<InFlightHeartbeat>,
     /// Number of consecutive heartbeats resent for lack of a response.
     retries: u32,
-    /// The time on `clock` since which heartbeats have been sent without success.
+    /// The time on `clock` since which heartbeats have been sent without success. Sending a heartbeat sets it if it is
+    /// `None`, and a successful response clears it. It restarts when a poll reports the failure.
     unsuccessful_since: Option<Duration>,
     /// The error of the latest heartbeat, unless a poll has returned it.
     heartbeat_error: Option<Error>,
@@ -131,7 +133,7 @@ pub(crate) struct MemberStateMachine {
     /// The partitions that the latest response has revoked because their offsets were reset.
     reset: PartitionSet,
     /// `Draining` if the last poll has kept a revoked partition because the consumer was not ready to give it up. The
-    /// coordinator then restarts the time allowed for the revocation.
+    /// coordinator then restarts the time allowed for the revocation. Otherwise `OneByOne`, the default.
     revocation: Revocation,
     /// Caches `owned != offered`.
     has_pending_changes: bool,
@@ -473,7 +475,8 @@ impl MemberStateMachine {
         if !matches!(self.state, State::Joining | State::Joined(_)) {
             return;
         }
-        if self.clock.elapsed().saturating_sub(self.last_poll) > self.config.max_poll_interval {
+        let time_since_poll = self.clock.elapsed().saturating_sub(self.last_poll);
+        if time_since_poll > self.config.max_poll_interval {
             self.queue_leave(HeartbeatIntent::LeaveTemporarily);
             self.mark_partitions_lost();
             self.state = State::Stale;
@@ -493,11 +496,20 @@ impl MemberStateMachine {
 
     /// Returns the time of the next regular heartbeat, or of the retry if one is in flight.
     fn heartbeat_deadline(&self) -> MonotonicTime {
-        let Some(in_flight) = &self.in_flight else { return self.next_heartbeat };
+        match &self.in_flight {
+            Some(in_flight) => in_flight.sent_at.after(self.response_timeout()),
+            None => self.next_heartbeat,
+        }
+    }
+
+    /// Returns how long to wait for a response before a retry. With a heartbeat interval of 5 s and a session timeout
+    /// of 45 s, the waits are 5, 10 and 20 s, and from then on 22.5 s.
+    fn response_timeout(&self) -> Duration {
         let exponent = self.retries.min(MAX_BACKOFF_EXPONENT);
         let backoff = self.heartbeat_interval.saturating_mul(1 << exponent);
-        let wait = backoff.min(self.session_timeout / 2).max(self.heartbeat_interval);
-        in_flight.sent_at.after(wait)
+        let half_session = self.session_timeout / 2;
+        let max_backoff = half_session.max(self.heartbeat_interval);
+        backoff.min(max_backoff)
     }
 
     fn build_request(&mut self, intent: HeartbeatIntent) -> HeartbeatRequest {
@@ -532,6 +544,7 @@ impl MemberStateMachine {
         self.clock.step(now);
         self.revocation_deadline = response.revocation_timeout.map(|remaining| self.clock.elapsed() + remaining);
         self.reset = response.reset;
+        // The coordinator omits the assignment if it equals the partitions that the heartbeat reported.
         self.offered = response.assignment.unwrap_or_else(|| reported.clone());
         self.has_pending_changes = self.owned != self.offered;
         self.next_heartbeat = sent_at.after(self.heartbeat_interval);
@@ -540,7 +553,8 @@ impl MemberStateMachine {
         }
         // The heartbeat may have reported partitions that the consumer never acquired and that are no longer assigned.
         // Releasing those needs no poll, so send the next heartbeat immediately.
-        if !reported.is_subset(&self.owned.union(&self.offered)) {
+        let next_report = self.owned.union(&self.offered);
+        if !reported.is_subset(&next_report) {
             self.next_heartbeat = now;
         }
     }

@@ -36,12 +36,14 @@
 //! reading by the time it is removed. A disconnected member resumes reading after a successful heartbeat, which shows
 //! that its partitions were not reassigned.
 //!
-//! A new coordinator does not know when the leases began. It therefore gives each member the session timeout in the
-//! member's record, or the configured one if the record has none. That timeout is never shorter than the rest of the
-//! lease.
+//! A new coordinator does not know when the leases began. It therefore waits for the session timeout in the member's
+//! record, or for the configured one if the record has none.
 //!
-//! In a cluster, the coordinator lowers the stored timeout while the member sends no heartbeats, so that each change of
-//! coordinator does not give a dead member a full session. It raises the timeout again before it answers a heartbeat.
+//! If that were always a full session, repeated changes of coordinator could keep a dead member in its group. In a
+//! cluster, the coordinator therefore lowers the stored timeout while the member sends no heartbeats, but never below
+//! the rest of the lease. For example, after 20 s of silence in a session of 45 s, at most 25 s of the lease are left.
+//! The coordinator raises the stored timeout again before it answers a heartbeat.
+//!
 //! The record also names the [`process`] that the member runs in. If a restarted node proves that this process has
 //! ended, the member leaves at once.
 //!
@@ -65,10 +67,11 @@
 //! commits stay pending until [`StateMachine::end_transaction`]. Offsets never expire for a subscribed topic, during a
 //! rebalance, or while the group has pending transactional offsets.
 //!
-//! [`Command::ResetRunningGroup`] stores new offsets, and revokes their partitions in the same batch. The owner's
-//! commits for such a partition are ignored until it has released it, as if they had come before the reset. The release
-//! advances its epoch, which fences the commits that are still in the network. A transactional offset that is already
-//! pending precedes the new offset in the log, and so cannot replace it.
+//! [`Command::ResetRunningGroup`] stores new offsets, and revokes their partitions in the same batch. Suppose that it
+//! resets a partition to offset 0 while the owner is at offset 500. Until the owner has released the partition, the
+//! coordinator ignores its commits of offset 500. The release advances the owner's epoch, so a commit that arrives even
+//! later is rejected. If a transaction has a pending commit of offset 500, that record precedes the reset in the log,
+//! and so cannot replace offset 0 either.
 //!
 //! In a cluster, a coordinator can miss the deletion of a topic. Each offset therefore stores its topic id, and is
 //! ignored and deleted if the topic now has another id. A coordinator's metadata is never older than that of the

@@ -3,6 +3,9 @@
 //! A rebalance has two phases. In `Preparing`, the group waits for all members to join. In `Completing`, it waits for
 //! the leader's *sync* (its `SyncGroup` request), which contains the assignment.
 //!
+//! A *static* member has an instance id, which stays the same when it restarts. The other members are *dynamic*. A
+//! *protocol* is one that the members offer in their joins. For consumers, it names an assignor.
+//!
 //! No method blocks. A join or sync that must wait returns a [`Ticket`], which the caller later passes to
 //! [`ClassicGroup::resume`] to get the response. No method writes either: the group collects [`Effects`], which its
 //! coordinator carries out.
@@ -273,7 +276,7 @@ impl ClassicGroup {
 
         let name = MemberName { member_id: member_id.clone(), instance_id: member.instance_id.clone() };
         let has_same_protocols = previous.is_some_and(|(_, previous)| previous.protocols == member.protocols);
-        let was_leader = previous_id.is_some() && self.leader.as_ref() == previous_id;
+        let was_leader = previous_id.is_some_and(|id| self.leader.as_ref() == Some(id));
         if was_leader {
             self.leader = Some(member_id.clone());
         }
@@ -294,20 +297,24 @@ impl ClassicGroup {
             }
             Joiner::Restarted(_) => self.effects.renamed = Some(name.clone()),
             Joiner::Current(_) => {
-                // A member that joins again with the same protocols has missed its response, and gets it again.
-                let only_missed_response = match self.phase {
-                    Phase::Completing => has_same_protocols,
-                    // In a stable group, the leader rejoins in order to start a rebalance.
-                    Phase::Stable => has_same_protocols && !was_leader,
-                    Phase::Empty | Phase::Preparing { .. } => false,
-                };
-                if only_missed_response {
+                if has_same_protocols && self.is_retry_of_completed_join(&member_id) {
                     return Ok(ClassicReply::Joined(self.join_response(&member_id)));
                 }
             }
         }
         self.start_rebalance(now);
         Ok(self.await_join(name, now))
+    }
+
+    /// Returns whether a member that joins again with unchanged protocols has only missed its response. It then gets
+    /// the response again, without a rebalance.
+    fn is_retry_of_completed_join(&self, member_id: &str) -> bool {
+        match self.phase {
+            Phase::Completing => true,
+            // In a stable group, the leader rejoins in order to start a rebalance.
+            Phase::Stable => self.leader.as_deref() != Some(member_id),
+            Phase::Empty | Phase::Preparing { .. } => false,
+        }
     }
 
     /// Adds a member, in place of the one with `previous_id` if that is given.
@@ -556,8 +563,10 @@ impl ClassicGroup {
         if member.is_waiting {
             return None;
         }
-        // The member chooses its heartbeat interval, which should be at most a third of its session timeout.
-        if member.session_deadline.saturating_sub(now) < member.session_timeout / 2 {
+        // The member chooses its heartbeat interval, which should be at most a third of its session timeout. A member
+        // that has been silent for more than half of its session has therefore missed a heartbeat.
+        let session_left = member.session_deadline.saturating_sub(now);
+        if session_left < member.session_timeout / 2 {
             return Some((AwaitedAction::Heartbeat, member.session_deadline));
         }
         match self.phase {
@@ -623,13 +632,20 @@ impl ClassicGroup {
         }
     }
 
+    /// Returns whether the group is in `Preparing`, and has no reason to wait for more joins.
+    fn is_join_phase_over(&self, now: Duration) -> bool {
+        let Phase::Preparing { earliest_end, deadline } = self.phase else { return false };
+        if !self.has_members() || now >= deadline {
+            return true;
+        }
+        let have_all_joined = self.pending.is_empty() && self.members.values().all(|member| member.is_waiting);
+        let awaits_new_members = earliest_end.is_some_and(|end| now < end);
+        have_all_joined && !awaits_new_members
+    }
+
     /// Starts the next generation if the join phase is over.
     fn try_complete_join(&mut self, now: Duration) {
-        let Phase::Preparing { earliest_end, deadline } = self.phase else { return };
-        let have_all_joined = self.pending.is_empty() && self.members.values().all(|member| member.is_waiting);
-        let is_delayed = earliest_end.is_some_and(|end| now < end);
-        let is_complete = have_all_joined && !is_delayed;
-        if self.has_members() && !is_complete && now < deadline {
+        if !self.is_join_phase_over(now) {
             return;
         }
         // Remove the members that have not joined. A static member stays until its session expires.

@@ -10,6 +10,10 @@
 //! 5. Pairs of moved partitions are swapped if that gives more of them an owner in the same rack as one of their
 //!    replicas.
 //!
+//! For example, member A has 3 partitions of `orders`, B has 2 of `payments`, and C has 1 of `payments`. Only B
+//! subscribes to both topics, so A cannot pass a partition to C directly. Along the path A → B → C, B passes one
+//! partition of `payments` to C, and A passes one of `orders` to B. Each member then has 2.
+//!
 //! A member's *load* is its partition count. Topics with the same subscribers form a *class*. A path search visits each
 //! member once, so a group with identical subscriptions costs O(members) per moved partition.
 //!
@@ -74,6 +78,13 @@ struct Transfer {
     from: usize,
     class: usize,
     to: usize,
+}
+
+/// The extremes of some members' loads.
+struct LoadRange {
+    /// The first member with the highest load.
+    most_loaded: usize,
+    min_load: usize,
 }
 
 /// The result of a path search.
@@ -180,26 +191,16 @@ impl Plan {
 
     /// Moves partitions away from the most loaded members until no path improves the balance (step 3).
     pub(super) fn balance(&mut self) {
-        // A member is settled once a failed path search has visited it, because no transfer can improve its load. Later
-        // searches skip settled members.
+        // If a search from the most loaded member fails, every member that it has visited has at most one partition
+        // fewer. These members are *settled*: no path can improve their loads, so later searches skip them.
         let mut is_settled = vec![false; self.load.len()];
         while self.visits < MAX_VISITS {
-            let mut most_loaded = None;
-            let mut max_load = 0;
-            let mut min_load = usize::MAX;
-            for (member, &load) in self.load.iter().enumerate() {
-                if is_settled[member] {
-                    continue;
-                }
-                if most_loaded.is_none() || load > max_load {
-                    most_loaded = Some(member);
-                    max_load = load;
-                }
-                min_load = min_load.min(load);
-            }
-            let Some(from) = most_loaded else { return };
+            let Some(LoadRange { most_loaded: from, min_load }) = self.unsettled_load_range(&is_settled) else {
+                return;
+            };
             self.visits += self.load.len();
-            if max_load < min_load + 2 {
+            let is_balanced = self.load[from] < min_load + 2;
+            if is_balanced {
                 return;
             }
             match self.find_transfer_path(from, &is_settled) {
@@ -215,6 +216,21 @@ impl Plan {
                 }
             }
         }
+    }
+
+    /// Returns `None` if all members are settled.
+    fn unsettled_load_range(&self, is_settled: &[bool]) -> Option<LoadRange> {
+        let mut unsettled = self.load.iter().copied().enumerate().filter(|(member, _)| !is_settled[*member]);
+        let (mut most_loaded, mut max_load) = unsettled.next()?;
+        let mut min_load = max_load;
+        for (member, load) in unsettled {
+            if load > max_load {
+                most_loaded = member;
+                max_load = load;
+            }
+            min_load = min_load.min(load);
+        }
+        Some(LoadRange { most_loaded, min_load })
     }
 
     /// Finds the shortest path to a member with at least two partitions fewer, by breadth-first search.
