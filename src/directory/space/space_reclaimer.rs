@@ -149,16 +149,14 @@ impl SpaceReclaimer {
     pub(crate) fn maintain(&self, now: ClockReading) -> u64 {
         let _guard = self.pass_lock.lock();
         let has_failed_append = self.has_failed_append.swap(false, Ordering::Relaxed);
-        let min_dirty_bytes = if !has_failed_append {
-            self.min_dirty_bytes(Trigger::Maintenance)
-        } else if self.quota.is_some() {
-            // Any amount of space is worth a pass.
-            Some(1)
-        } else {
-            self.min_dirty_bytes(Trigger::FailedAppend)
+        let (scope, min_dirty_bytes) = match (has_failed_append, self.quota()) {
+            (false, _) => (Scope::Worthwhile, self.min_dirty_bytes(Trigger::Maintenance)),
+            (true, None) => (Scope::All, self.min_dirty_bytes(Trigger::FailedAppend)),
+            // Under a quota, any amount of space is worth a pass.
+            (true, Some(_)) => (Scope::All, Some(1)),
         };
+        // There is no threshold if the log has enough space.
         let Some(min_dirty_bytes) = min_dirty_bytes else { return 0 };
-        let scope = if has_failed_append { Scope::All } else { Scope::Worthwhile };
         let rolled = self.run_pass(now, scope, min_dirty_bytes);
         self.excess_after_compaction(now, &rolled)
     }
@@ -169,7 +167,8 @@ impl SpaceReclaimer {
     }
 
     /// Returns the number of bytes by which the log will exceed its quota even after the next pass. Retention may
-    /// delete that many bytes of records.
+    /// delete that many bytes of records. For example, if the log is 100 MiB over its quota, and the next pass is
+    /// expected to compact 70 MiB, retention may delete 30 MiB.
     fn excess_after_compaction(&self, now: ClockReading, rolled: &RolledPartitions) -> u64 {
         let Some(usage) = self.quota() else { return 0 };
         let excess_before = usage.excess_bytes();
@@ -190,12 +189,14 @@ impl SpaceReclaimer {
     fn min_dirty_bytes(&self, trigger: Trigger) -> Option<u64> {
         let has_failed_append = trigger == Trigger::FailedAppend;
         let mut limits = Vec::new();
-        if has_failed_append || !self.reserve.is_complete() {
+        let is_reserve_in_use = !self.reserve.is_complete();
+        if has_failed_append || is_reserve_in_use {
             limits.push(MIN_DIRTY_BYTES);
         }
         if let Some(usage) = self.quota() {
             let max_bytes = usage.quota().max_bytes;
-            if has_failed_append || !usage.has_room_for(max_bytes / 4) {
+            let is_three_quarters_full = !usage.has_room_for(max_bytes / 4);
+            if has_failed_append || is_three_quarters_full {
                 limits.push(max_bytes / 16);
             }
             let excess = usage.excess_bytes();
@@ -219,17 +220,17 @@ impl SpaceReclaimer {
             if Scope::Worthwhile.includes(dirty_bytes(&backlog), backlog.clean_bytes) {
                 cleanable_bytes += dirty_bytes(&backlog);
             }
-            if let Some(compacted_bytes) = rolled.get(partition.name()) {
+            if let Some(dirty_bytes_before_pass) = rolled.get(partition.name()) {
+                // These bytes wait for a transaction, a retention pin or `min.compaction.lag.ms`.
                 waiting_bytes += backlog.blocked_bytes;
                 // Tombstones and markers stay until every replica has synced them. Count no more of them than the last
-                // pass has compacted, so that a replica that stays behind cannot postpone deletions for ever.
-                waiting_bytes += backlog.unreplicated_bytes.min(*compacted_bytes);
+                // pass had to compact, so that a replica that stays behind cannot postpone deletions for ever.
+                waiting_bytes += backlog.unreplicated_bytes.min(*dirty_bytes_before_pass);
             }
         }
-        let min_dirty_bytes = self.min_dirty_bytes(Trigger::Maintenance).unwrap_or(u64::MAX);
-        let bytes = cleanable_bytes + waiting_bytes;
-        // Below the threshold, no pass will run for the cleanable bytes.
-        if bytes < min_dirty_bytes { waiting_bytes } else { bytes }
+        let total_bytes = cleanable_bytes + waiting_bytes;
+        let will_pass_run = self.min_dirty_bytes(Trigger::Maintenance).is_some_and(|min| total_bytes >= min);
+        if will_pass_run { total_bytes } else { waiting_bytes }
     }
 
     /// Returns the backlog of each partition that can be compacted.
@@ -291,7 +292,9 @@ impl SpaceReclaimer {
         let early_removal = early_removal(partition);
         while *budget > 0 {
             let Some(backlog) = partition.cleaner().backlog(now, early_removal) else { break };
-            if backlog.sealed_bytes == 0 && !scope.includes(backlog.expired_bytes, backlog.clean_bytes) {
+            let has_dirty_segments = backlog.sealed_bytes > 0;
+            let has_enough_expired = scope.includes(backlog.expired_bytes, backlog.clean_bytes);
+            if !has_dirty_segments && !has_enough_expired {
                 break;
             }
             let bytes = match partition.cleaner().force_step(now, early_removal)? {

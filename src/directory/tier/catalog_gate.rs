@@ -105,7 +105,8 @@ impl CatalogGate {
         }
     }
 
-    /// Makes one attempt to find out whether this node may write under `prefix`.
+    /// Makes one attempt to find out whether this node may write under `prefix`. May reuse a read of the catalog that
+    /// is up to `max_age` old.
     ///
     /// Fails if the log does not own the bucket, the catalog is gone or has another log id or a later owner epoch, or
     /// the store ignores the conditions of writes.
@@ -131,14 +132,17 @@ impl CatalogGate {
 
     /// Waits until the log has been compared with the bucket since this node started. Fails if it may be an old copy.
     pub(crate) async fn wait_until_writable(&self) -> Result<()> {
+        // Wake the task that compares the log with the bucket.
         self.startup.progress.fire();
-        let outcome = || match self.remote.check_no_conflict() {
-            Ok(()) => match self.startup.state() {
+        let outcome = || {
+            if let Err(conflict) = self.remote.check_no_conflict() {
+                return Some(Err(conflict));
+            }
+            match self.startup.state() {
                 BarrierState::Comparing => None,
                 BarrierState::Failed(error) => Some(Err(error)),
                 BarrierState::Open => Some(Ok(())),
-            },
-            Err(error) => Some(Err(error)),
+            }
         };
         self.changed().until(outcome).await?;
         self.probe().await
@@ -176,6 +180,7 @@ impl CatalogGate {
         if !image.is_cluster() {
             return self.own_version.load(Ordering::Acquire);
         }
+        // A cluster records each version in its metadata before it writes that version of the catalog.
         write_marks::get(image, CATALOG_KEY).unwrap_or_else(|| image.catalog_version())
     }
 
@@ -278,6 +283,7 @@ impl CatalogGate {
     pub(crate) async fn catalog(&self, max_age: Duration) -> Result<Option<Arc<Catalog>>> {
         let executor = self.remote.executor();
         let mut read = self.reads.get(executor, max_age, self.read()).await;
+        // A read that began before the latest call to `invalidate` may lack this node's own update.
         while read.invalidations != self.invalidations.load(Ordering::Acquire) {
             read = self.reads.get(executor, Duration::ZERO, self.read()).await;
         }
@@ -296,12 +302,14 @@ impl CatalogGate {
     /// in use, which would look like a contradiction.
     pub(crate) async fn load(&self, image: &MetadataImage) -> Result<Option<Stored<Catalog>>> {
         let result = catalog_check::load(&self.remote, image).await;
+        // A *fault*, such as a missing or corrupt catalog, is an answer too, unlike a failure to reach the store.
         let has_answered = result.is_ok() || result.as_ref().is_err_and(is_fault);
         if has_answered {
             self.first_answer.get_or_init(|| self.remote.executor().now());
         }
         let Some(stored) = result? else { return Ok(None) };
-        // In a cluster, this node's metadata can lag behind the catalog.
+        // Only a standalone log can tell here that a newer catalog is a conflict. In a cluster, this node's metadata
+        // may merely lag behind the catalog.
         if !image.is_cluster() {
             self.check_not_ahead(&stored.value, image)?;
         }

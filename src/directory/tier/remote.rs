@@ -66,6 +66,7 @@ pub(crate) struct Remote {
     pub(crate) sequences: Option<Arc<SequenceFiles>>,
     metadata: Arc<MetadataCache>,
     pub(crate) conflicts: Conflicts,
+    /// Tells the replicas when a request finds that one of their objects is missing, corrupt or outdated.
     pub(crate) faults: Arc<FaultRouter>,
     /// Wakes the task that verifies uploaded records before their segments are removed from the disk. It fires after
     /// each maintenance, which may have requested such removals.
@@ -124,8 +125,8 @@ impl Remote {
 
     /// Makes one attempt at small requests, on another thread.
     ///
-    /// `requests` can outlive the log. It must therefore not decide what to write from what it has just read, because
-    /// a later run of the same node may be using the bucket by then.
+    /// `requests` must not decide what to write from what it has just read. It can still be running after the log has
+    /// closed and been opened again. It could then read an object of the new run, and overwrite it.
     pub(crate) async fn call<T: Send + 'static>(
         &self,
         requests: impl FnOnce(&Bucket) -> Result<T> + Send + 'static,
@@ -153,15 +154,16 @@ impl Remote {
         self.repair_pool.call(move || work(&partition)).await
     }
 
-    /// Fails if an object has shown that this log's directories may be an old or second copy. Call this before every
-    /// change to the bucket.
+    /// Fails if there is a *conflict*: an object in the bucket which shows that this log may be outdated or duplicated,
+    /// for example because its directory was restored from a backup. Call this before every change to the bucket.
     pub(crate) fn check_no_conflict(&self) -> Result<()> {
         let Some(key) = self.conflicts.blocking_key() else { return Ok(()) };
         let detail = "the object contradicts this log, which therefore changes nothing in the bucket";
         Err(self.bucket.unobserved().raise(&key, TierProblem::Diverged, detail))
     }
 
-    /// Replaces a manifest, like [`Bucket::replace`].
+    /// Replaces a manifest if its stored version is `expected`, like [`Bucket::replace`]. A standalone log first
+    /// records the new version in its directory.
     pub(crate) async fn replace_manifest(
         &self,
         bucket: &Bucket,

@@ -82,6 +82,7 @@ impl Downloader {
         output
     }
 
+    /// Returns who runs the jobs of a read that blocks. Without background threads, the reader runs them itself.
     fn blocking_runner(&self) -> Runner {
         if self.scheduler.has_background_threads() { Runner::Background } else { Runner::Reader }
     }
@@ -149,7 +150,11 @@ impl ChunkSource for Downloader {
         mode: RemoteReadMode,
     ) -> Result<Option<Arc<RemoteChunk>>> {
         self.scheduler.env().check_open()?;
-        let runner = if mode == RemoteReadMode::Poll { Runner::Background } else { self.blocking_runner() };
+        let runner = match mode {
+            // A poll does not wait for the download.
+            RemoteReadMode::Poll => Runner::Background,
+            RemoteReadMode::Scan | RemoteReadMode::Lookup => self.blocking_runner(),
+        };
         let read = Read { partition: partition.downgrade(), range, mode, runner };
         self.update(|queue, now| queue.read(read, now))
     }
@@ -200,6 +205,7 @@ impl ScheduledTask for Downloader {
     }
 
     fn run(&self, _now: ClockReading) {
+        // Even without a change, an update starts the jobs that have become due.
         self.update(|_, _| {});
     }
 

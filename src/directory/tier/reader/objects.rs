@@ -29,6 +29,7 @@ pub(super) struct ChunkQuery {
     pub(super) partition: WeakPartition,
     pub(super) range: RemoteRange,
     pub(super) min_timestamp: Timestamp,
+    /// Set after a failure that an outdated manifest in memory could explain.
     pub(super) should_reload_manifest: bool,
 }
 
@@ -94,8 +95,8 @@ impl ObjectReader {
             || manifest.objects.iter().any(|object| query.matches_object(object))
     }
 
-    /// Returns the chunk that `query` asks for. Skips the offsets that the manifest shows to be deleted, after advancing
-    /// the log start offset past them.
+    /// Returns the chunk that `query` asks for. Skips the offsets that the manifest shows to be deleted, after
+    /// advancing the log start offset past them.
     pub(super) fn locate(&self, mut query: ChunkQuery) -> Result<Option<ChunkLocation>> {
         let manifest = match self.known_manifest(&query) {
             Some(manifest) if !query.should_reload_manifest => manifest,
@@ -143,13 +144,16 @@ impl ObjectReader {
         Ok(None)
     }
 
+    /// Advances the partition's log start offset to the manifest's `log_start`, below which the uploaded records have
+    /// been deleted. Fails if this replica cannot do so yet.
     fn adopt_log_start(&self, query: &ChunkQuery, log_start: Offset) -> Result<()> {
         let key = query.range.log.prefix.manifest_key();
         let Some(partition) = query.partition.upgrade() else {
             return Err(Error::closed(self.bucket.location(&key), CloseReason::PartitionClosed));
         };
-        // A read never deletes local records. After a restore with `RestoreMode::Rehearsal`, the manifest still belongs
-        // to the original log, so its log start offset does not apply to records that were appended here.
+        // Stop at the first local record, because a read must never delete local records. A log that was restored with
+        // `RestoreMode::Rehearsal` reads the manifest of the original log, which keeps running. If the restored log has
+        // appended its own records from offset 100, and the original then deletes up to 150, the start becomes 100.
         let log_start = log_start.min(partition.local_log_start_offset());
         partition.retention().adopt_log_start(query.range.log.prefix.tier, log_start)?;
         if partition.log_start_offset() < log_start {
@@ -162,9 +166,9 @@ impl ObjectReader {
     /// Returns the newest manifest in memory, if it reaches the end of the query's range.
     fn known_manifest(&self, query: &ChunkQuery) -> Option<Arc<Manifest>> {
         let prefix = query.range.log.prefix;
-        let own = query.partition.upgrade().and_then(|partition| manifest_of(&partition, prefix));
+        let of_partition = query.partition.upgrade().and_then(|partition| manifest_of(&partition, prefix));
         let cached = self.metadata.lock().get::<Manifest>(&prefix.manifest_key());
-        let newest = own.into_iter().chain(cached).max_by_key(|manifest| manifest.sequence)?;
+        let newest = of_partition.into_iter().chain(cached).max_by_key(|manifest| manifest.sequence)?;
         if newest.end >= query.range.offsets.end { Some(newest) } else { None }
     }
 

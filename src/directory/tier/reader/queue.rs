@@ -8,8 +8,11 @@
 //! know the individual readers. It wakes all readers of a partition, which then ask again. It does so whenever it
 //! removes a request that a reader has asked for.
 //!
+//! In a log without background threads, a blocked reader runs the jobs itself ([`Runner::Reader`]).
+//!
 //! A reader that continues from one chunk into the next starts a *prefetch* of the following chunks. Their number, the
-//! *window*, grows with each chunk. With 4 threads, it is first 4, then 8, and from then on 12.
+//! *window*, grows with each chunk. With 4 threads, it is first 4, then 8, and from then on 12. A reader that is not
+//! expected to continue ([`RemoteReadMode::Lookup`]) prefetches nothing.
 //!
 //! # Stalls
 //!
@@ -165,6 +168,7 @@ impl DownloadQueue {
         Ok(None)
     }
 
+    /// Ends the reservation of the chunk at the start of `range`, because a reader has finished with it.
     pub(super) fn release(&mut self, range: &RemoteRange, mode: RemoteReadMode, now: MonotonicTime) {
         if let Some(entry) = self.cache.get(Position { log: range.log, offset: range.offsets.start }) {
             entry.release();
@@ -274,11 +278,13 @@ impl DownloadQueue {
 
     /// Makes a reader wait for `position`. Returns the error of an earlier attempt, if one is waiting to be delivered.
     fn record_miss(&mut self, position: Position, read: Read<'_>, now: MonotonicTime) -> Result<()> {
-        let known_location = self.cache.get(position).map(|entry| entry.location.clone());
+        // The cache has an entry as soon as it has made room for the chunk, even before the download.
+        let admitted_location = self.cache.get(position).map(|entry| entry.location.clone());
         let request = self.request(position, read.partition, now);
         let is_first_reader = request.needed_by == NeededBy::PrefetchOnly;
         request.needed_by = NeededBy::Reader { last_asked: now };
-        if read.runner == Runner::Reader && request.retry.runner == Runner::Background {
+        let reader_takes_over = read.runner == Runner::Reader && request.retry.runner == Runner::Background;
+        if reader_takes_over {
             // This reader runs the jobs itself and cannot wait for a backoff, so the attempts start over.
             request.retry = Retry::new(now, Runner::Reader);
             request.error = None;
@@ -287,13 +293,14 @@ impl DownloadQueue {
             }
         } else if let Some(error) = request.error.take() {
             // Keep the backoff while the store is unavailable. After any other error, the next read starts over.
-            if !request.retry.waits_after(&error) {
+            let keeps_backoff = request.retry.waits_after(&error);
+            if !keeps_backoff {
                 self.remove_request(position);
             }
             return Err(error);
         }
         let Some(request) = self.requests.get(&position) else { return Ok(()) };
-        match (&request.stage, known_location) {
+        match (&request.stage, admitted_location) {
             // The chunk is queued or downloading already, so no job has to locate it.
             (Stage::Due(_), Some(location)) if is_first_reader => self.await_chunk(position, location, now),
             // The chunk still has no room in the cache.
@@ -350,8 +357,12 @@ impl DownloadQueue {
     fn fail_request(&mut self, position: Position, error: &Error, now: MonotonicTime, random: u64) {
         let Some(request) = self.requests.get_mut(&position) else { return };
         let is_needed = match request.needed_by {
-            // The first error is always delivered, however long its attempt took.
-            NeededBy::Reader { last_asked } => request.error.is_none() || now.since(last_asked) < REQUEST_LIFETIME,
+            // A reader has given up if it has left an earlier error uncollected, and has not asked for a long time.
+            // The first error is thus always delivered, however long its attempt took.
+            NeededBy::Reader { last_asked } => {
+                let has_given_up = request.error.is_some() && now.since(last_asked) >= REQUEST_LIFETIME;
+                !has_given_up
+            }
             NeededBy::PrefetchOnly => false,
         };
         if !is_needed || matches!(error, Error::Closed { .. }) {
@@ -386,6 +397,8 @@ impl DownloadQueue {
         }
     }
 
+    /// Makes room in the cache for the chunks that wait for it, oldest first, and queues their downloads. Stops at the
+    /// first chunk that does not fit.
     fn admit_requests(&mut self, now: MonotonicTime) {
         while let Some(&position) = self.waiting_for_room.front() {
             if let Some(Request { stage: Stage::Located(location), .. }) = self.requests.get(&position)
@@ -481,6 +494,7 @@ impl DownloadQueue {
         while prefetch.remaining > 0 && position.offset < prefetch.end && self.waiting_for_room.is_empty() {
             if self.cache.get(position).is_none() {
                 let Some(location) = &location else {
+                    // A job must locate the chunk first. `finish_locate` then continues this prefetch.
                     let request = self.request(position, prefetch.partition.clone(), now);
                     request.prefetch = Some(prefetch);
                     return;
