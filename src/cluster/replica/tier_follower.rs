@@ -10,6 +10,13 @@
 //! - To *evict* records is to remove them from the disk, because the bucket has them.
 //! - To *restart from the tier* is to empty the log, and continue at the end of the manifest. For that, the follower
 //!   downloads a *restart point*: the manifest, and the producer state at its end.
+//!
+//! Suppose that a partition starts at offset 0, that its tiered offset is 800, and that the leader has evicted the
+//! records below 500. A follower whose log ends at 300 must restart, and continues at 800. A follower whose log ends at
+//! 600 copies from the leader as usual.
+//!
+//! The leader has two start offsets. `LeaderTier::log_start` (0 above) includes the evicted records. The
+//! `log_start_offset` of its response (500 above) is that of the first record on its disk.
 
 use std::sync::Arc;
 
@@ -29,7 +36,8 @@ use crate::types::{Fault, LeaderEpoch, Offset};
 /// A follower's state about the tier within one leader epoch.
 #[derive(Debug, Default)]
 pub(super) struct TierFollower {
-    /// The tier in the latest response, if that showed the log to be a prefix of the leader's.
+    /// The leader's tier state from its latest response. `None` unless that response showed that this log is a prefix
+    /// of the leader's.
     matching_leader: Option<LeaderTier>,
     /// Identifies the missing or invalid object, if any, that the leader reported in its latest response.
     leader_fault: Option<Fault>,
@@ -84,7 +92,8 @@ impl TierFollower {
         self.leader_fault = leader.fault;
     }
 
-    /// Advances the tiered offset. The high watermark and the tier id can both arrive after the leader's response.
+    /// Advances the tiered offset towards the leader's, as far as the local high watermark allows. This is a separate
+    /// step, because the high watermark and the tier id can both arrive after the leader's response.
     pub(super) fn follow_tiered_offset(&self, partition: &Partition, offsets: &LogState) {
         let Some(leader) = self.matching_leader else { return };
         let Some(current) = partition.tiered_offset() else { return };
@@ -94,6 +103,8 @@ impl TierFollower {
         }
     }
 
+    /// Decides how to carry out `action`, which the replication protocol has chosen for the response `summary`. The
+    /// protocol knows nothing of the tier: its `Restart` means to empty the log and continue at `offset`.
     pub(super) fn plan(
         &self,
         log: &DetachedLog,
@@ -103,7 +114,8 @@ impl TierFollower {
     ) -> TierStep {
         match action {
             FollowerAction::Restart { .. } if endangers_last_copy(&log.partition, leader, summary) => TierStep::Wait,
-            // An ordinary restart would move the log start offset, and delete history if this replica were elected.
+            // The partition has records below `offset`. An ordinary restart would move the log start offset past them,
+            // and so delete them if this replica were elected.
             FollowerAction::Restart { offset } if leader.log_start < offset && offset <= summary.log_end_offset => {
                 // The tier only fills a gap between this log and the leader's local one. A divergent log is emptied
                 // first, and the next fetch shows whether that leaves a gap.
@@ -122,14 +134,15 @@ impl TierFollower {
     /// Returns `true` if the follower should restart although the leader can still serve it.
     fn prefers_restart(&self, log: &DetachedLog, leader: LeaderTier) -> bool {
         let offsets = log.partition.log_state();
-        if leader.tiered_offset <= offsets.log_end
-            || log.tier.gate.is_none()
-            || !may_rely_on_bucket(&log.partition, leader)
-        {
+        let is_behind_tier = offsets.log_end < leader.tiered_offset;
+        let has_object_store = log.tier.gate.is_some();
+        if !is_behind_tier || !has_object_store || !may_rely_on_bucket(&log.partition, leader) {
             return false;
         }
         let is_empty = offsets.local_log_start == offsets.log_end;
-        self.download.is_some() || (is_empty && !self.has_downloaded)
+        // A restart that has begun continues, although the follower copies records while it waits for the download.
+        let is_restarting = self.download.is_some();
+        is_restarting || (is_empty && !self.has_downloaded)
     }
 
     pub(super) fn cancel_restart(&mut self) {

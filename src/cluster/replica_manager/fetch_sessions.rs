@@ -52,7 +52,8 @@ const MAX_IN_SYNC_BYTES: usize = 1 << 20;
 const MAX_THROTTLE_WAIT: Duration = Duration::from_secs(1);
 /// The time for which offset updates are collected if consumers read from followers, and so wait for them.
 const SHORT_UPDATE_DELAY: Duration = Duration::from_millis(10);
-/// Otherwise, this time spares all but the quietest partitions a second response for each batch.
+/// The time for which offset updates are collected if consumers read only from leaders. Most partitions get their next
+/// batch within this time, and then need no separate response for the offsets.
 const LONG_UPDATE_DELAY: Duration = Duration::from_millis(40);
 
 type Reads = SessionReads<PartitionId, Draft>;
@@ -109,16 +110,9 @@ impl FetchSessions {
         let sender_state = request.replica_state.as_ref().filter(|state| state.replica_id == from);
         let replica = require(sender_state, "replica id")?;
         let node_epoch = require(replica.replica_epoch, "node epoch")?;
-        let mut fetches = Vec::new();
-        for topic in &request.topics {
-            fetches.reserve(topic.partitions.len());
-            for fetch in &topic.partitions {
-                let id = PartitionId::new(topic.topic_id, fetch.partition);
-                fetches.push((id, decode_fetch(fetch)?));
-            }
-        }
+        let fetches = decode_fetches(&request)?;
         let session = self.find_or_create(from, node_epoch, &request)?;
-        let previous_response = session.begin_fetch(request.session_epoch)?;
+        let previous_response_at = session.begin_fetch(request.session_epoch)?;
         let mut reads = session.reads.lock().resume(request.max_bytes.clamp(1, MAX_RESPONSE_BYTES) as usize);
         let mut responses = Responses::new();
         // The partitions that the previous response postponed go first.
@@ -127,7 +121,7 @@ impl FetchSessions {
         // The follower built this request after it received the previous response, and removed any partition that it
         // had stopped following. It therefore still followed the remaining partitions when that response was sent.
         // Record that time, which the replicas use to confirm that they were still the leaders then.
-        if let Some(time) = previous_response {
+        if let Some(time) = previous_response_at {
             session.link.record_following(time);
             session.catch_up_limit.lock().renew(self.executor.now().since(time));
         }
@@ -138,13 +132,7 @@ impl FetchSessions {
         let records = responses.iter().filter_map(|(_, response)| Some(response.as_ref().ok()?.records.len()));
         session.catch_up_limit.lock().record_response(records.sum());
         session.end_fetch(request.session_epoch, self.executor.now());
-
-        let partitions = responses.into_iter().map(|(id, response)| (id.topic_id, encode_response(id.index, response)));
-        let mut topics = Vec::new();
-        for (topic_id, partitions) in group_by_topic(partitions) {
-            topics.push(FetchableTopicResponse { topic_id, partitions, ..Default::default() });
-        }
-        Ok(FetchResponse { session_id: session.id, responses: topics, ..FetchResponse::default() })
+        Ok(encode_responses(session.id, responses))
     }
 
     /// Returns the time of the latest response that `follower` is known to have received.
@@ -249,7 +237,8 @@ impl FetchSessions {
             session.release_offset_updates(now, self.offset_update_delay);
             self.collect_reads(session, reads, responses)?;
             self.serve_changed(session, reads, responses);
-            // Only the next fetch lets the partitions continue that have reached the limit for catching up.
+            // A partition that has reached the `CatchUpLimit` can continue only in the next fetch, which renews the
+            // limit. Respond now, so that the follower sends that fetch.
             let has_postponed = !session.catching_up.is_empty();
             if !responses.is_empty() || has_postponed || is_interrupted() || now >= deadline {
                 reads.wait_for_fast(&self.executor).await;
@@ -260,8 +249,10 @@ impl FetchSessions {
             let has_work = race(session.link.changed.ready(), reads.wait_for_any());
             let interrupted = session.interrupted.until_true(is_interrupted);
             let woken = race(has_work, interrupted);
-            // Only the first offset update needs to end the wait, in order to start the delay.
-            if updates_due_at.is_some() {
+            // The first offset update must end the wait, so that the next iteration starts the delay. Once the delay
+            // runs, `wake_at` covers it, and further updates need not wake this task.
+            let is_delaying_updates = updates_due_at.is_some();
+            if is_delaying_updates {
                 self.executor.timeout_at(wake_at, woken).await;
             } else {
                 self.executor.timeout_at(wake_at, race(woken, session.link.offset_updates.ready())).await;
@@ -377,6 +368,27 @@ impl FetchSessions {
     }
 }
 
+fn decode_fetches(request: &FetchRequest) -> Result<Vec<(PartitionId, PartitionFetch)>> {
+    let mut fetches = Vec::new();
+    for topic in &request.topics {
+        fetches.reserve(topic.partitions.len());
+        for fetch in &topic.partitions {
+            let id = PartitionId::new(topic.topic_id, fetch.partition);
+            fetches.push((id, decode_fetch(fetch)?));
+        }
+    }
+    Ok(fetches)
+}
+
+fn encode_responses(session_id: i32, responses: Responses) -> FetchResponse {
+    let partitions = responses.into_iter().map(|(id, response)| (id.topic_id, encode_response(id.index, response)));
+    let mut topics = Vec::new();
+    for (topic_id, partitions) in group_by_topic(partitions) {
+        topics.push(FetchableTopicResponse { topic_id, partitions, ..Default::default() });
+    }
+    FetchResponse { session_id, responses: topics, ..FetchResponse::default() }
+}
+
 /// Calls `read` with as much of `max_bytes` as `limit` allows. Returns `None` if other reads have used that up.
 fn read_within(
     limit: &Mutex<CatchUpLimit>,
@@ -394,7 +406,8 @@ fn read_within(
     Some(result)
 }
 
-/// The throttle of one partition.
+/// The rate limit for reading one partition during a reassignment. All partitions count their bytes in the same
+/// `throttle`, whose *allowance* is the number of bytes that may be sent now.
 struct RateLimit {
     executor: Arc<Executor>,
     throttle: Arc<Mutex<Throttle>>,

@@ -62,7 +62,8 @@ pub(crate) use reporter::ControllerChannel;
 use reporter::Reporter;
 pub(crate) use silence::SilenceDetector;
 
-/// New metadata is published without the remaining role changes once none has finished for this long.
+/// New metadata is published after its role changes have finished. If no role change finishes for this long, the
+/// remaining replicas count as stalled, and the metadata is published without waiting for them.
 const MAX_ROLE_CHANGE_WAIT: Duration = Duration::from_millis(250);
 
 /// Creates the replication protocol of one replica.
@@ -137,7 +138,8 @@ impl ReplicaManager {
         &self.sessions
     }
 
-    /// Returns the detector whose changes need another call to [`Self::apply_image`].
+    /// Returns the detector of followers that have stopped responding to this node. Whenever that set changes,
+    /// [`Self::apply_image`] must be called again.
     pub(crate) const fn silence(&self) -> &Arc<SilenceDetector> {
         &self.silence
     }
@@ -163,7 +165,7 @@ impl ReplicaManager {
             queues: Arc::clone(&self.controller_queues),
             request_timeout: self.config.disk_request_timeout(),
             unreachable: SortedSet::new(),
-            downloads: crate::util::collections::SortedMap::new(),
+            downloads: SortedMap::new(),
         };
         let executor = self.scheduler.executor();
         executor.spawn(repairer.run()).detach();
@@ -239,27 +241,15 @@ impl ReplicaManager {
     /// then resign: they stop leading and following.
     pub(crate) fn apply_image(&self, image: &MetadataImage, node_epoch: Option<NodeEpoch>) {
         self.registry.set_node_epoch(node_epoch);
-        let mut node_epochs = SortedMap::new();
-        let mut active_nodes = ActiveNodes::default();
-        let mut rates = SortedMap::new();
-        for node in image.nodes() {
-            node_epochs.insert(node.registration.id, node.epoch);
-            let rate =
-                throttle::configured_rate(image.settings(), self.scheduler.env().node_id(), node.registration.id);
-            if rate < u64::MAX {
-                rates.insert(node.registration.id, rate);
-            }
-            if node.is_active() {
-                active_nodes.epochs.insert(node.registration.id, node.epoch.0);
-            }
-        }
-        self.sessions.set_node_epochs(node_epochs);
-        self.sessions.set_configured_rates(rates);
+        self.update_sessions(image);
+        let active_nodes = active_nodes_in(image);
         let silent = self.silence.silent_followers();
         let reachable_nodes = active_nodes.iter().filter(|(node, _)| !silent.contains(node)).collect();
         let reachable_nodes = share_if_equal(&self.reachable_nodes, reachable_nodes);
         let active_nodes = share_if_equal(&self.active_nodes, active_nodes);
         let disk = self.disk.condition();
+
+        // The nodes that replicate any partition that this node leads.
         let mut followers = SortedSet::<NodeId>::new();
         let mut changing = Vec::new();
         for replica in self.registry.replicas() {
@@ -292,6 +282,24 @@ impl ReplicaManager {
         self.finish_role_changes(changing);
     }
 
+    /// Tells the fetch sessions which nodes may fetch, and at which rates.
+    fn update_sessions(&self, image: &MetadataImage) {
+        let own_id = self.scheduler.env().node_id();
+        let mut node_epochs = SortedMap::new();
+        let mut rates = SortedMap::new();
+        for node in image.nodes() {
+            let id = node.registration.id;
+            node_epochs.insert(id, node.epoch);
+            let rate = throttle::configured_rate(image.settings(), own_id, id);
+            let is_limited = rate < u64::MAX;
+            if is_limited {
+                rates.insert(id, rate);
+            }
+        }
+        self.sessions.set_node_epochs(node_epochs);
+        self.sessions.set_configured_rates(rates);
+    }
+
     /// Decides which leaders are *stranded*: they have heard neither from a controller, nor from a follower that could
     /// replace them, since `no_controller_since`. That time is `None` if there is a controller.
     pub(crate) fn update_stranded_leaders(&self, no_controller_since: Option<MonotonicTime>) {
@@ -300,8 +308,8 @@ impl ReplicaManager {
         }
     }
 
-    /// Has the partition workers change the roles, and waits until all have finished, or none has for
-    /// [`MAX_ROLE_CHANGE_WAIT`]. The remaining changes continue in the background.
+    /// Passes the role changes to the partition workers, and waits until all have finished. Stops waiting if no change
+    /// finishes within [`MAX_ROLE_CHANGE_WAIT`]. The remaining changes then continue in the background.
     fn finish_role_changes(&self, replicas: Vec<Arc<ClusterReplica>>) {
         let has_threads = self.scheduler.has_background_threads();
         let (sender, finished) = mpsc::channel();
@@ -392,7 +400,18 @@ impl ReplicaManager {
     }
 }
 
-/// Keeps the `latest` allocation if it equals `nodes`, so that every replica can compare the two by address.
+fn active_nodes_in(image: &MetadataImage) -> ActiveNodes {
+    let mut active_nodes = ActiveNodes::default();
+    for node in image.nodes() {
+        if node.is_active() {
+            active_nodes.epochs.insert(node.registration.id, node.epoch.0);
+        }
+    }
+    active_nodes
+}
+
+/// Stores `nodes` in `latest`, and returns them. If they are unchanged, the previous `Arc` is reused. Each replica can
+/// then tell that from the address, without comparing the nodes.
 fn share_if_equal(latest: &Mutex<Arc<ActiveNodes>>, nodes: ActiveNodes) -> Arc<ActiveNodes> {
     let mut latest = latest.lock();
     if **latest != nodes {

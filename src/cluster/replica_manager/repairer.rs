@@ -11,7 +11,8 @@
 //! The repairer works in *rounds*, each of which tries every corrupt segment once. It copies the segment to a new file.
 //! At each unreadable range, it asks the other replicas for a [`Patch`], which holds their batches for that range. The
 //! copy finally replaces the segment. If no patch is available, the segment is *stalled* until a later round.
-//! A tiered replica then downloads what the object store has, before it resorts to a compacted patch or reports a loss.
+//! A replica with tiered storage then tries to download the range from the object store. Only after that attempt does
+//! it use a last-resort patch for a compacted log, or report a loss.
 //!
 //! If no replica has a range, the operator acknowledges its loss on one replica. That replica writes new transaction
 //! markers in place of the lost ones, and the other replicas copy the result. For that, it must know how those
@@ -80,6 +81,43 @@ enum Answer {
     LacksUpTo(Offset),
     InvalidPatch,
     Unavailable,
+}
+
+/// What the answers so far say about a range, while none of them has ended the search.
+struct Evidence {
+    /// The first patch for a compacted log that came from a source from which the whole log cannot be fetched again.
+    last_resort: Option<Patch>,
+    /// Whether a replica that has all committed records has failed to respond.
+    awaits_trusted: bool,
+    loss: Loss,
+}
+
+#[derive(Clone, Copy)]
+enum Loss {
+    /// Every source so far lacks the start of the range, up to this offset. If the range is 100..200, one source lacks
+    /// 100..150 and another 100..120, then 100..120 is lost.
+    UpTo(Offset),
+    /// A source has given no usable answer, so it may have the range.
+    Unproven,
+}
+
+impl Evidence {
+    /// Decides the search for the `wanted` range of the segment at `base`, after every source has been asked.
+    fn conclude(self, partition: &Partition, base: Offset, wanted: &WantedRange) -> Search {
+        // The object store may have the range. Try it before a last resort, or the report of a loss.
+        if partition.dir().awaits_download() {
+            return Search::NotFound;
+        }
+        if let Some(patch) = self.last_resort {
+            return if self.awaits_trusted { Search::NotFound } else { Search::Found(patch) };
+        }
+        let Loss::UpTo(lost_end) = self.loss else { return Search::NotFound };
+        // A truncation during the search may have removed the range. The rest of its segment can then be repaired.
+        if !wanted.is_still_wanted(partition) {
+            return Search::NotFound;
+        }
+        report_loss(partition, base, wanted.offsets.start..lost_end)
+    }
 }
 
 /// The result of asking the other replicas for a range.
@@ -158,7 +196,8 @@ impl Repairer {
         stalled
     }
 
-    /// Fetches the sequence numbers of deleted batches from each running replica that has all committed records.
+    /// Fetches the sequence numbers of deleted batches from each active replica that is *trusted*, which means that it
+    /// has all committed records.
     async fn fetch_producers(&mut self, replica: &ClusterReplica) -> Result<()> {
         let Some(Assignment { state, active_nodes, .. }) = replica.roles().assignment() else { return Ok(()) };
         let PartitionId { topic_id, index } = replica.id();
@@ -264,14 +303,15 @@ impl Repairer {
     ///
     /// For a compacted log, the result depends on the source that has the range:
     ///
-    /// - If the source is *intact* (needs no repair itself) and has all committed records, the local replica starts to
-    ///   fetch the whole log again, and the result is `NotFound`.
+    /// - If the source is *intact* (needs no repair itself) and *trusted* (has all committed records), the local
+    ///   replica starts to fetch the whole log again, and the result is `NotFound`.
     /// - Otherwise, if the source is intact and the partition has no leader, the result is `NotFound` for now.
     /// - A patch from any other source is a last resort. It is used only if every replica that has all committed
     ///   records has responded.
     async fn search(&mut self, replica: &ClusterReplica, base: Offset, wanted: &WantedRange) -> Search {
         let Some(assignment) = working_assignment(replica) else { return Search::NotFound };
         let mut sources = assignment.state.replicas;
+        // Ask the members of the ISR first.
         sources.sort_by_key(|node| !assignment.state.isr.contains(node));
         let log = replica.partition().clone();
         let is_compacted = self.executor.run_blocking(move || log.config().cleanup_policy.compacts()).await;
@@ -285,11 +325,7 @@ impl Repairer {
             delegates_loss: corruption.is_loss_acknowledged(base) && corruption.has_suspect_producer_state(),
         };
 
-        // Every source so far lacks the range up to this offset. `None` once a source may have the start of it.
-        let mut lost_end = Some(wanted.offsets.end);
-        let mut last_resort = None;
-        // Whether a replica that has all committed records has failed to respond.
-        let mut awaits_trusted = false;
+        let mut evidence = Evidence { last_resort: None, awaits_trusted: false, loss: Loss::UpTo(wanted.offsets.end) };
         for node in sources {
             if node == self.node_id {
                 continue;
@@ -306,28 +342,20 @@ impl Repairer {
                 }
                 // Wait for a leader election, which may show that this source has all committed records.
                 Answer::Has { is_intact: true, .. } if state.leader.is_none() => return Search::NotFound,
-                Answer::Has { patch, .. } => last_resort = last_resort.or(Some(patch)),
-                Answer::LacksUpTo(end) => lost_end = lost_end.map(|previous| previous.min(end)),
-                Answer::InvalidPatch => lost_end = None,
+                Answer::Has { patch, .. } => evidence.last_resort = evidence.last_resort.or(Some(patch)),
+                Answer::LacksUpTo(end) => {
+                    if let Loss::UpTo(previous) = evidence.loss {
+                        evidence.loss = Loss::UpTo(previous.min(end));
+                    }
+                }
+                Answer::InvalidPatch => evidence.loss = Loss::Unproven,
                 Answer::Unavailable => {
-                    lost_end = None;
-                    awaits_trusted |= state.is_trusted(node);
+                    evidence.loss = Loss::Unproven;
+                    evidence.awaits_trusted |= state.is_trusted(node);
                 }
             }
         }
-        // The object store may have the range. Try it before a last resort, or the report of a loss.
-        if replica.partition().dir().awaits_download() {
-            return Search::NotFound;
-        }
-        if let Some(patch) = last_resort {
-            return if awaits_trusted { Search::NotFound } else { Search::Found(patch) };
-        }
-        let Some(lost_end) = lost_end else { return Search::NotFound };
-        // A truncation during the search may have removed the range. The rest of its segment can then be repaired.
-        if !wanted.is_still_wanted(replica.partition()) {
-            return Search::NotFound;
-        }
-        report_loss(replica.partition(), base, wanted.offsets.start..lost_end)
+        evidence.conclude(replica.partition(), base, wanted)
     }
 
     async fn ask(&mut self, node: NodeId, request: &RepairFetchRequest, wanted: &WantedRange) -> Answer {
@@ -533,6 +561,7 @@ impl SourceScrubber {
                 }
                 Some(step) => cursor = step.cursor,
                 None if partition.health().is_writable() => break true,
+                // The scrub has ended early, because the partition is closed or poisoned.
                 None => return Err(busy()),
             }
         };

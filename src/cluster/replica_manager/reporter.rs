@@ -84,8 +84,9 @@ impl Reporter {
         }
     }
 
-    /// Tells the controller that leaders no longer need the replicas that it is about to remove, either from those that
-    /// it may elect, or at the end of a reassignment.
+    /// Sends each leader's confirmation that its partition no longer needs the replicas whose removal is pending. The
+    /// controller waits for that before it stops treating a former ISR member as electable, and before it removes the
+    /// old replicas of a reassignment.
     async fn confirm_removals(self: Arc<Self>) {
         loop {
             self.queues.confirmations.ready().await;
@@ -180,15 +181,15 @@ impl Reporter {
             if offline.is_empty() {
                 self.queues.failures.ready().await;
             }
-            let mut failed = Vec::new();
+            let mut newly_failed = Vec::new();
             for id in self.queues.failures.drain() {
                 // A replica may have been removed or have recovered since it was queued.
                 if self.registry.get(id).is_some_and(|replica| replica.health().is_offline()) {
-                    failed.push(id);
+                    newly_failed.push(id);
                 }
             }
-            self.report(&failed, ReplicaCondition::Offline).await;
-            offline.extend(&failed);
+            self.report(&newly_failed, ReplicaCondition::Offline).await;
+            offline.extend(&newly_failed);
             let mut recovered = Vec::new();
             for id in std::mem::take(&mut offline) {
                 let Some(replica) = self.registry.get(id) else { continue };
@@ -199,7 +200,7 @@ impl Reporter {
                     }
                     Err(error) => {
                         // Log only the first attempt after each failure.
-                        if failed.contains(&id) {
+                        if newly_failed.contains(&id) {
                             trace::warn!(partition, error = &error, "failed to recover the replica, retrying");
                         }
                         offline.insert(id);

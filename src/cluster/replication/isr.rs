@@ -19,8 +19,10 @@ pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// - A follower is removed from the ISR when it has lacked a record for [`ReplicationContext::max_lag`]. It rejoins
 ///   when it is within that limit again and has every record that may have been committed.
 /// - While a change is pending, the high watermark waits for the members of both the old and the new ISR (KIP-497).
-/// - It does not wait for a follower that is catching up, until that reaches the high watermark of its previous fetch.
-///   It then waits for one more round trip. Under continuous load, the follower could otherwise never join.
+/// - The high watermark waits briefly for a follower that has almost caught up, because under continuous load that
+///   follower could otherwise never join. Suppose that the high watermark is 100 at one fetch, and 120 at the next. If
+///   that next fetch is from offset 100 or later, commits wait for up to two round trips, so that the follower can
+///   reach 120.
 /// - The high watermark does not advance while the ISR is below its minimum size (KIP-966).
 ///
 /// With a single replica, the high watermark is the durable offset.
@@ -78,7 +80,8 @@ impl Replication for IsrReplication {
             };
         }
         if let Role::Leader(leader) = &mut self.role {
-            if is_new_role || previous != Some(epochs) {
+            let has_new_epochs = previous != Some(epochs);
+            if is_new_role || has_new_epochs {
                 leader.apply_state(state, log, now);
             }
             leader.apply_metadata(metadata);
@@ -208,7 +211,8 @@ impl IsrLeader {
     }
 
     /// Returns the offset that a new member of the ISR must have reached. An earlier leader may have committed any
-    /// record below the start of this epoch, even above this leader's high watermark.
+    /// record below the start of this epoch, even above this leader's high watermark. If this leader was elected with a
+    /// high watermark of 90 and a log end offset of 100, a follower therefore needs offset 100 to join.
     fn required_offset(&self) -> Offset {
         self.high_watermark.max(self.epoch_start_offset)
     }
@@ -218,7 +222,15 @@ impl IsrLeader {
         let Some(follower) = self.followers.iter_mut().find(|follower| follower.id == fetch.follower) else { return };
         let previous_offset = follower.progress.durable_offset();
         follower.progress.record_fetch(fetch, decision, log.log_end_offset, now);
-        if follower.progress.durable_offset() > previous_offset {
+        // A follower has no durable offset until it sends a fetch that matches the leader's log.
+        let has_progressed = match (previous_offset, follower.progress.durable_offset()) {
+            (_, None) => false,
+            (None, Some(_)) => true,
+            (Some(previous), Some(current)) => current > previous,
+        };
+        if has_progressed {
+            // A *round* lasts until the follower's next progress. If the follower reaches `required_offset` within the
+            // round, it is about to join the ISR, and commits briefly wait for it.
             follower.progress.start_round(fetch.position.offset, required_offset, now);
         }
     }
