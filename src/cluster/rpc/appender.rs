@@ -122,8 +122,9 @@ impl LeaderAppender {
     ) -> Result<Attempt> {
         let partition = replica.partition();
         let header = check_encoded(replica, &batch, &options)?;
-        // Reject a pipelined batch from an unknown producer. The partition accepts any sequence once the producer's
-        // state has expired, so this batch could otherwise be appended before its predecessor.
+        // Reject a pipelined batch from an unknown producer, because the partition would accept any sequence from it.
+        // Suppose that the producer's state has expired, that it sends sequences 10 and 11, and that 11 arrives first.
+        // The partition would append 11 before its predecessor.
         if is_pipelined
             && let (Some(producer_id), Some(found)) = (header.producer_id(), header.base_sequence())
             && !partition.has_producer(producer_id)
@@ -181,9 +182,9 @@ impl LeaderAppender {
                 .transactions
                 .verify_for_append(id, start.producer, &partitions, version, options.deadline)
                 .await?;
-            let bytes = batch.len();
+            let batch_len = batch.len();
             let batch = UnverifiedBatch { replica: Arc::clone(&replica), batch, start, options };
-            let job = queue_append(&replica, bytes, move || appender.append_verified(&batch, version))?;
+            let job = queue_append(&replica, batch_len, move || appender.append_verified(&batch, version))?;
             let attempt = job.await?;
             drop(guard);
             attempt.await
@@ -212,7 +213,8 @@ impl UnverifiedBatch {
         let Self { replica, start: TransactionStart { producer, sequence }, options, .. } = self;
         replica.check_leader(options.leader_epoch)?;
         check_replicas(replica, options.acks)?;
-        if version != TransactionVersion::V1 && *sequence != Sequence(0) {
+        let has_epoch_per_transaction = version != TransactionVersion::V1;
+        if has_epoch_per_transaction && *sequence != Sequence(0) {
             // With KIP-890, each transaction has a new producer epoch and starts at sequence 0. This is the first batch
             // that the partition sees of the transaction, so any other sequence means that earlier ones were lost.
             return Err(Error::OutOfOrderSequence {

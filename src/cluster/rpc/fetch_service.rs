@@ -64,6 +64,7 @@ impl FetchService {
             return Err(Error::Other(OtherError::InvalidFetchSession));
         };
         let mut reads = session.reads.resume((request.max_bytes as usize).clamp(1, MAX_FETCH_BYTES));
+        // Cancel the reads left by the previous request whose partitions this request has changed or removed.
         reads.cancel_if(|slot, read| requested_read(&mut session, slot, &request) != Some(*read));
         let mut fetch =
             Fetch { service: self, request, session, reads, results: Vec::new(), included: SortedSet::new() };
@@ -119,9 +120,10 @@ impl Fetch<'_> {
                 return Ok(Some(fetched));
             }
             // The leader keeps its most recent records in memory, for consumers that follow the end of the log. Only
-            // incremental requests (with a positive session epoch) use them. A full request reads the stored records.
+            // requests that continue a session use them. A full request reads the stored records.
             let room = self.reads.room_for_cached();
-            if self.request.session_epoch > 0
+            let is_incremental = self.request.session_epoch > 0;
+            if is_incremental
                 && room > 0
                 && let Some(cluster) = replica.cluster()
                 && let Some(cached) =
@@ -145,6 +147,7 @@ impl Fetch<'_> {
         for FinishedRead { key: slot, query: read, result } in self.reads.take_finished() {
             match result {
                 Some(result) => self.on_result(slot, &read.query, result),
+                // The worker skipped the read, because other reads had filled the response.
                 None => self.session.mark_ready(slot),
             }
         }
@@ -154,12 +157,15 @@ impl Fetch<'_> {
         let Some(partition) = self.session.partition(slot) else { return };
         // A suspended partition is not read again until the consumer lists it with a new position.
         partition.is_suspended = needs_consumer_action(query, &result);
-        let should_send = match &result {
-            _ if partition.is_suspended => true,
+        let should_send = if partition.is_suspended {
+            true
+        } else if result.is_ok() {
             // There are no records, but the consumer may have asked for the offsets.
-            Ok(_) => partition.expects_result,
-            // Hold back a routing error if the request can wait, because new metadata may resolve it.
-            Err(_) => partition.expects_result && self.request.max_wait.is_zero(),
+            partition.expects_result
+        } else {
+            // This is a routing error, such as `NotLeader`. Hold it back if the request can wait, because new metadata
+            // may resolve it.
+            partition.expects_result && self.request.max_wait.is_zero()
         };
         if result.is_ok() {
             partition.expects_result = false;
@@ -182,10 +188,11 @@ impl Fetch<'_> {
         self.collect_reads();
         // Without a session, an unfinished read cannot be kept for the next request, so wait for it. A partition whose
         // reads are always slow would otherwise never be served.
-        while self.session.id().is_none() && self.reads.has_room() && self.reads.keys().next().is_some() {
+        while self.session.id().is_none() && self.reads.has_room() && !self.reads.is_empty() {
             self.reads.wait_for_any().await;
             self.collect_reads();
         }
+        // Kept reads expire if the next request is late. Their slots must then be read again.
         for slot in self.reads.keys() {
             self.session.mark_ready(slot);
         }

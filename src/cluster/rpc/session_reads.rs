@@ -6,6 +6,9 @@
 //! The size of a read is unknown until it ends. The reads therefore share a budget, which is the room left in the
 //! response, and those that find it used up are *skipped*. The results that a session holds thus exceed the size of one
 //! response by at most one read for each worker.
+//!
+//! Suppose that the response has room for 250 bytes, and that one worker runs ten reads, each of which returns a batch
+//! of 100 bytes. The first three reads find a budget of 250, 150 and 50 bytes. The other seven are skipped.
 
 use std::future::poll_fn;
 use std::mem;
@@ -79,6 +82,10 @@ impl<K: Copy + Ord + Send + Sync + 'static, Q: Send + Sync + 'static> SessionRea
         self.room > 0
     }
 
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.reads.is_empty()
+    }
+
     pub(crate) fn contains(&self, key: K) -> bool {
         self.keys.contains(&key)
     }
@@ -87,8 +94,8 @@ impl<K: Copy + Ord + Send + Sync + 'static, Q: Send + Sync + 'static> SessionRea
         self.reads.iter().map(|read| read.key)
     }
 
-    /// Returns the room for records that need no worker. The last half of the response is left to the workers, so that
-    /// recent records cannot starve older ones.
+    /// Returns the room for records that are cached in memory, and so need no worker. They may fill only the first half
+    /// of the response, so that they cannot starve the partitions that must be read from the disk.
     pub(crate) const fn room_for_cached(&self) -> usize {
         self.room.saturating_sub(self.max_bytes / 2)
     }
@@ -117,7 +124,8 @@ impl<K: Copy + Ord + Send + Sync + 'static, Q: Send + Sync + 'static> SessionRea
             budget.spend(size(&result));
             Some(result)
         };
-        let job = queue.submit_with(work, Option::is_some);
+        let has_done_io = Option::is_some;
+        let job = queue.submit_with(work, has_done_io);
         self.keys.insert(key);
         self.reads.push(Read { key, query, job });
     }
@@ -132,9 +140,10 @@ impl<K: Copy + Ord + Send + Sync + 'static, Q: Send + Sync + 'static> SessionRea
     /// Takes the finished reads that fit in the response, and lets the others use the room that is left.
     pub(crate) fn take_finished(&mut self) -> Vec<FinishedRead<K, Q>> {
         let mut finished = Vec::new();
-        let mut candidates = self.reads.extract_if(.., |read| read.job.is_finished());
+        // `extract_if` is lazy, so the reads that the loop does not reach stay in `self.reads`.
+        let mut ended_reads = self.reads.extract_if(.., |read| read.job.is_finished());
         while self.room > 0 {
-            let Some(Read { key, query, job }) = candidates.next() else { break };
+            let Some(Read { key, query, job }) = ended_reads.next() else { break };
             let result = job.try_take().flatten();
             self.room = self.room.saturating_sub(result.as_ref().map_or(0, size));
             self.keys.remove(&key);

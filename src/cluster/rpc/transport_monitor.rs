@@ -1,10 +1,12 @@
 //! Reports a transport that blocks in a method that must not block.
 //!
 //! One slow call proves little, because the process may have been paused, or the thread preempted. The monitor
-//! therefore adds up the running time that the calls take, and subtracts an allowance of 10 ms whenever one returns. It
-//! reports the transport when the sum reaches 750 ms. That takes nine calls of 100 ms, or one long call during which
-//! other threads are seen to run. A pause of the process, however long, adds only 250 ms, which the next 25 quick calls
-//! remove.
+//! therefore adds up the time that the calls take, and subtracts an allowance of 10 ms whenever one returns. It reports
+//! the transport when the sum reaches 750 ms. Calls of 100 ms each add 90 ms, so the ninth is reported.
+//!
+//! The monitor reads its clock when a call begins or ends, and whenever the standby thread checks it. The time between
+//! two readings counts as at most 250 ms. One long call is thus reported only if other threads run meanwhile. A pause
+//! of the process, however long, adds only 250 ms, which the next 25 quick calls remove.
 
 use std::fmt;
 use std::sync::Arc;

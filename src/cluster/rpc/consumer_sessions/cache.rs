@@ -83,7 +83,7 @@ struct Entry {
     topic_key: TopicKey,
     next_epoch: i32,
     last_used: MonotonicTime,
-    /// The session's share of [`MAX_PARTITIONS`].
+    /// The number of partitions that the session counts towards [`MAX_PARTITIONS`].
     size: usize,
     /// `None` while a request has the session, and after that request was cancelled.
     session: Option<FetchSession>,
@@ -130,6 +130,7 @@ impl SessionCache {
         let is_owner = state.entries.get(&request.session_id).is_some_and(|entry| entry.owner == owner);
 
         let mut session = match request.session_epoch {
+            // A full request.
             epoch @ (INITIAL_EPOCH | FINAL_EPOCH) => {
                 if is_owner {
                     state.remove(request.session_id);
@@ -137,6 +138,7 @@ impl SessionCache {
                 let id = if epoch == INITIAL_EPOCH { state.open(owner, topic_key, added, now) } else { None };
                 FetchSession::new(id, &self.executor, &self.topics)
             }
+            // An incremental request.
             _ if is_owner => state.resume(request, topic_key, added, now)?,
             _ => return Err(SessionError::NotFound),
         };
@@ -180,8 +182,11 @@ impl State {
         Some(id)
     }
 
-    /// Returns the least recently used session of an owner with more than half of the cache, unless `requester` would
-    /// have that much with a new session of `size`.
+    /// Returns the least recently used session of the owner that has more than half of the cache. Returns `None` if
+    /// there is no such owner, or if a new session of `size` would give `requester` itself more than half.
+    ///
+    /// Suppose that A has 700 of the 1,000 sessions, and B has 300. A new session of B evicts one of A's. A new session
+    /// of A is refused.
     fn find_session_to_evict(&self, requester: &[u8], size: usize) -> Option<i32> {
         let mut shares = SortedMap::from([(requester, Share { sessions: 1, size })]);
         for entry in self.entries.values() {

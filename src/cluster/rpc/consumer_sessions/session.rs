@@ -35,14 +35,15 @@ pub(crate) struct FetchSession {
     isolation: IsolationLevel,
     slots: Vec<Option<SessionPartition>>,
     free_slots: Vec<usize>,
-    /// Empty if the session has no id.
+    /// Finds the slot of a partition that a later request names. Empty if the session has no id, because it then has no
+    /// later request.
     slots_by_partition: SortedMap<(Arc<SessionTopic>, u32), usize>,
     /// The slot at which the round-robin order continues.
     next_slot: usize,
     changes: Arc<Changes>,
     /// Set once the session watches for changes. A session without an id does so only if its request has to wait.
     topics_subscription: Option<NotifyGuard>,
-    /// The version of the topics in which the watched replicas were looked up.
+    /// The version of the topics in which the watched replicas were looked up, or `None` before the first lookup.
     topics_version: Option<u64>,
     /// The slots that become ready at `next_recheck`. See [`Self::recheck_later`].
     slots_to_recheck: SortedSet<usize>,
@@ -139,7 +140,7 @@ impl FetchSession {
                 self.update(&topic, partition, expects_result);
             }
         }
-        // Only an incremental request can remove partitions from the session.
+        // Only a later request can remove partitions from the session.
         if is_first_request {
             return;
         }

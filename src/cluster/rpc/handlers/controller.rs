@@ -22,7 +22,7 @@ use crate::protocol::{
     FetchMetadataResponse, FetchSnapshotPartitionResult, FetchSnapshotRequest, FetchSnapshotResponse,
     FetchSnapshotTopicResult, FindControllerRequest, FindControllerResponse, JoinQuorumRequest, JoinQuorumResponse,
     QuorumMessageRequest, QuorumMessageResponse, ReportDivergenceRequest, ReportDivergenceResponse, ReportLossRequest,
-    ReportLossResponse, ReportReplicasRequest, ReportReplicasResponse, Request,
+    ReportLossResponse, ReportReplicasRequest, ReportReplicasResponse, ReportedReplica, Request,
 };
 use crate::types::{NodeId, ProducerId, TopicId};
 use crate::util::collections::SortedMap;
@@ -78,7 +78,8 @@ impl Handler {
         // Reject a node that follows another metadata log, even though its cluster id matches. Such a node must not
         // receive replicas, or take over the id of a node that is down. The node detects the mismatch itself in its
         // next metadata fetch.
-        if request.log_id.is_some() && request.log_id != self.service.image().log_id() {
+        let follows_other_log = request.log_id.is_some_and(|log_id| Some(log_id) != self.service.image().log_id());
+        if follows_other_log {
             return Err(Error::Other(OtherError::NodeUnavailable { node: id }));
         }
         let client_address = request.listeners.into_iter().next().map(|listener| (listener.host, listener.port));
@@ -114,7 +115,7 @@ impl Handler {
             voters: self.service.voters(),
             quorum_members: self.service.quorum_members(),
         };
-        // A node has caught up once it has applied its own registration.
+        // A node has caught up once it has applied its own registration, whose metadata version is its node epoch.
         let is_caught_up = heartbeat.metadata_version >= heartbeat.node_epoch.metadata_version();
         let should_shut_down = heartbeat.shutting_down;
         let reply = self.service.execute(Command::Heartbeat(heartbeat)).await?;
@@ -174,19 +175,7 @@ impl Handler {
     async fn report_replicas(self, request: ReportReplicasRequest) -> Result<ReportReplicasResponse> {
         let mut reports = Vec::with_capacity(request.replicas.len());
         for replica in &request.replicas {
-            let condition = if let Some(partition_epoch) = replica.confirmed_epoch {
-                ReplicaCondition::ConfirmsRemoval { partition_epoch }
-            } else if replica.is_offline {
-                ReplicaCondition::Offline
-            } else if replica.is_corrupt {
-                ReplicaCondition::Corrupt
-            } else if replica.is_unwritable {
-                ReplicaCondition::Unwritable
-            } else if replica.is_intact {
-                ReplicaCondition::Intact
-            } else {
-                ReplicaCondition::Incomplete
-            };
+            let condition = decode_condition(replica);
             reports.push(ReplicaReport { topic_id: replica.topic_id, partition: replica.partition, condition });
         }
         let command = Command::ReportReplicas { node: self.from, node_epoch: request.broker_epoch, reports };
@@ -301,6 +290,23 @@ impl Handler {
         } else {
             Err(Error::invalid_request(format!("node {} claims to be node {claimed}", self.from)))
         }
+    }
+}
+
+/// Returns the condition that a report's flags describe. A report without any flag means `Incomplete`.
+const fn decode_condition(replica: &ReportedReplica) -> ReplicaCondition {
+    if let Some(partition_epoch) = replica.confirmed_epoch {
+        ReplicaCondition::ConfirmsRemoval { partition_epoch }
+    } else if replica.is_offline {
+        ReplicaCondition::Offline
+    } else if replica.is_corrupt {
+        ReplicaCondition::Corrupt
+    } else if replica.is_unwritable {
+        ReplicaCondition::Unwritable
+    } else if replica.is_intact {
+        ReplicaCondition::Intact
+    } else {
+        ReplicaCondition::Incomplete
     }
 }
 

@@ -4,7 +4,8 @@
 //! the same order.
 //!
 //! A response does not wait for its slowest partition. If batches are pending, it has a *continuation*: an id with
-//! which the producer asks for the remaining results.
+//! which the producer asks for the remaining results. Each response lists all batches of the request, and gives the
+//! pending ones a timeout error.
 
 use std::future::{poll_fn, ready};
 use std::sync::Arc;
@@ -33,9 +34,9 @@ use crate::util::sync::Mutex;
 
 /// A request that has had no new result for this long is *stalled*.
 const STALL_TIME: Duration = Duration::from_millis(250);
-/// The number of one node's stalled requests whose responses wait until there is a new result. The sender can have only
-/// [`MAX_CALLS_PER_API`] calls outstanding, and needs some for its healthy partitions. Any further stalled request
-/// therefore gets a response without a new result, which ends its call.
+/// The limit on one node's stalled requests that keep waiting for a new result. Each occupies one of the sender's
+/// [`MAX_CALLS_PER_API`] outstanding calls, and the sender needs some of those for its healthy partitions. Any further
+/// stalled request therefore gets a response without a new result, which ends its call.
 const MAX_STALLED_CALLS: usize = MAX_CALLS_PER_API / 2;
 /// The limit on the requests that wait for their producers to continue them.
 const MAX_CONTINUATIONS: usize = 4096;
@@ -108,15 +109,8 @@ impl ProduceHandler {
 
     /// Waits for a new result, and then briefly for the others.
     async fn respond(&self, from: NodeId, mut request: PendingRequest) -> ProduceResponse {
-        let PendingRequest { batch_count, result_count, deadline, .. } = request;
-        request.wait(&self.executor, result_count + 1, STALL_TIME).await;
-        // The request is stalled. Keep waiting, unless too many requests of the same node do so.
-        if request.result_count == result_count {
-            let stalled_call = self.stalled_calls.try_add(from);
-            if stalled_call.is_some() {
-                request.wait(&self.executor, result_count + 1, deadline.since(self.executor.now())).await;
-            }
-        }
+        let PendingRequest { batch_count, deadline, .. } = request;
+        self.wait_for_new_result(from, &mut request).await;
         request.wait(&self.executor, batch_count, MAX_STRAGGLER_WAIT).await;
         if self.continuations.is_full() {
             // There is no room to continue the request later, so wait for all results now.
@@ -127,6 +121,19 @@ impl ProduceHandler {
             response.continuation = Some(self.continuations.insert(&self.executor, request));
         }
         response
+    }
+
+    /// Waits until one more batch has a result. Gives up after [`STALL_TIME`] if the node `from` already has
+    /// [`MAX_STALLED_CALLS`] stalled requests, and otherwise at the request's deadline.
+    async fn wait_for_new_result(&self, from: NodeId, request: &mut PendingRequest) {
+        let required = request.result_count + 1;
+        request.wait(&self.executor, required, STALL_TIME).await;
+        if request.result_count >= required {
+            return;
+        }
+        let Some(_stalled_call) = self.stalled_calls.try_add(from) else { return };
+        let remaining = request.deadline.since(self.executor.now());
+        request.wait(&self.executor, required, remaining).await;
     }
 
     fn append(&self, data: PartitionProduceData, mut options: AppendOptions) -> Result<Attempt> {
@@ -184,8 +191,9 @@ pub(crate) struct Continuations {
 
 impl Continuations {
     pub(crate) fn new(router: &Router) -> Arc<Self> {
-        // An id from before a restart must not return the results of another request.
-        // Starting in the lower half of the range keeps the ids from reaching `u64::MAX`, which encodes `None`.
+        // An id from before a restart must not return the results of another request, so the ids start at the
+        // incarnation, a random number for this run of the node. Halving it keeps the ids from reaching `u64::MAX`,
+        // which encodes `None`.
         let first_id = router.incarnation() / 2;
         Arc::new(Self { next_id: AtomicU64::new(first_id), requests: Mutex::default() })
     }

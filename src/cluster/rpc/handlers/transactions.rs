@@ -97,6 +97,7 @@ async fn add_partitions(
     }
     let producer = ProducerIdentity { id: transaction.producer_id, epoch: transaction.producer_epoch };
     let request = if transaction.verify_only && partitions.is_empty() {
+        // A keep-alive has no message of its own. It is sent as the verification of no partitions.
         TxnRequest::KeepAlive
     } else if transaction.verify_only {
         TxnRequest::VerifyPartitions { producer, partitions: &partitions }

@@ -1,4 +1,8 @@
-//! [`Caller`], which makes this node's calls to other nodes. The [`Outbound`] of each peer makes its decisions.
+//! Makes this node's calls to other nodes. For each peer, an [`Outbound`] holds the state of the calls and decides what
+//! to send. The [`Caller`] sends those frames, and does the waiting.
+//!
+//! Frames can be lost. While a call is late, the caller therefore sends *status queries*, which ask the peer whether it
+//! has received the request, and whether it has responded.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -26,9 +30,10 @@ const OVERDUE_MARGIN: Duration = Duration::from_millis(500);
 pub(super) struct Caller {
     endpoint: Arc<Endpoint>,
     outbound: Mutex<SortedMap<NodeId, Outbound>>,
-    /// The first call id for a peer that is added to `outbound`. It changes only under that lock. It is above all ids
-    /// of the peers that were removed, because such a peer may still have this node's session, and would ignore a call
-    /// whose id it has seen before.
+    /// The first call id for a peer that is added to `outbound`. It changes only under that lock.
+    ///
+    /// It is above all ids of the peers that were removed. Suppose that this node makes calls 0 to 99 to a peer,
+    /// removes the peer, and later adds it again. The peer may still remember those ids, and would ignore a new call 0.
     first_call_id: AtomicU64,
     /// Wakes the calls that wait because too many others are outstanding.
     call_ended: Notify,
@@ -62,12 +67,7 @@ impl Caller {
 
     /// Sends a request once the limit on outstanding calls allows it, then queries its status until it has an outcome.
     async fn exchange(&self, to: NodeId, request: &RawRequest, deadline: MonotonicTime) -> Outcome {
-        let mut first =
-            self.with_peer(to, |peer| peer.start_unless_queued(request, self.endpoint.executor.now(), deadline));
-        if first.is_none() {
-            first = self.endpoint.executor.timeout_at(deadline, self.start_in_turn(to, request, deadline)).await;
-        }
-        let Some(first) = first else { return Outcome::Unknown };
+        let Some(first) = self.start(to, request, deadline).await else { return Outcome::Unknown };
         let id = first.call.correlation_id;
         let _guard = CallGuard { caller: self, to, id };
         self.endpoint.send(to, first);
@@ -86,6 +86,16 @@ impl Caller {
             }
             let queries = self.with_peer(to, |peer| peer.status_queries(request, self.endpoint.executor.now()));
             self.endpoint.send_bundled(to, queries);
+        }
+    }
+
+    /// Starts a call, and returns its first envelope. Returns `None` if the limit on outstanding calls does not allow
+    /// that before `deadline`.
+    async fn start(&self, to: NodeId, request: &RawRequest, deadline: MonotonicTime) -> Option<Envelope> {
+        let executor = &self.endpoint.executor;
+        match self.with_peer(to, |peer| peer.start_unless_queued(request, executor.now(), deadline)) {
+            Some(first) => Some(first),
+            None => executor.timeout_at(deadline, self.start_in_turn(to, request, deadline)).await,
         }
     }
 
@@ -126,6 +136,7 @@ impl Caller {
         let Some(foreign) = self.with_peer(node, |peer| peer.foreign_cluster.clone()) else { return Ok(()) };
         let path = self.endpoint.env.directory().to_owned();
         let own_id = &self.endpoint.cluster().cluster_id;
+        // Two clusters with the same cluster id differ in their metadata logs.
         if foreign.cluster_id == *own_id {
             return Err(Error::InvalidLogDir { path, reason: LogDirProblem::MetadataLogReplaced });
         }

@@ -13,8 +13,9 @@
 //! 16   id of the sender's metadata log, if the second highest bit of the kind is set
 //! ```
 //!
-//! A caller starts with its highest version, and a reply has the version of its call. A rejection has the sender's
-//! closest version instead, with which the caller continues if it can.
+//! A caller starts with its highest version, and a reply has the version of its call. A rejection instead has the
+//! closest version that the rejecting node supports. If the caller supports versions 5 and 6, and the callee 4 and 5,
+//! the callee rejects the first call with version 5, and the caller continues with that.
 //!
 //! A rejection ends with the 16-byte ids of any metadata logs whose clusters were recovered into new ones.
 //!
@@ -210,7 +211,7 @@ pub(super) enum Decoded {
     Bundle(Vec<Frame>),
     /// The sender has another protocol version, or belongs to another cluster.
     Incompatible(CallId, ClusterIdentity),
-    /// The answer of another cluster with the same id to this node's call.
+    /// The nodes and voters of another cluster with the same cluster id, which has rejected this node's call.
     Membership(CallId, Membership),
     /// The sender found this node's call incompatible with its own version or cluster.
     Rejection {
@@ -376,6 +377,7 @@ pub(super) fn decode(frame: Frame, own_cluster: &ClusterIdentity) -> Option<Deco
         }
         return Some(Decoded::Rejection { call, cluster, former_log_ids });
     }
+    // A *rival* is another cluster with the same cluster id.
     if kind == ROSTER && own_cluster.is_rival(&cluster) {
         let roster = stored::decode(&reader.bytes(MAX_ROSTER_BYTES)?).ok()?;
         // The frame of release `c2674e2a` ends after the roster.

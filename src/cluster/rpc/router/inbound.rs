@@ -50,6 +50,12 @@ struct Running {
     bytes: usize,
 }
 
+impl Running {
+    const fn has_room_for(&self, permit: Permit) -> bool {
+        self.handlers < MAX_HANDLERS_PER_API && self.bytes + permit.bytes <= MAX_REQUEST_BYTES_PER_API
+    }
+}
+
 /// A request's share of the limits on running handlers.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Permit {
@@ -100,8 +106,7 @@ impl Inbound {
                 }
                 let running = self.running.entry(request.api_key).or_default();
                 let permit = Permit { api_key: request.api_key, bytes: payload_len(&request.payload) };
-                if running.handlers >= MAX_HANDLERS_PER_API || running.bytes + permit.bytes > MAX_REQUEST_BYTES_PER_API
-                {
+                if !running.has_room_for(permit) {
                     return None;
                 }
                 running.handlers += 1;
@@ -170,6 +175,7 @@ impl Inbound {
         {
             self.sessions.remove(&oldest);
         }
+        // Skip `NO_SESSION` if the ids wrap around.
         let id = self.last_session_id.wrapping_add(1).max(NO_SESSION + 1);
         self.last_session_id = id;
         self.sessions.insert(key, Session { id, last_used: now, next_id: 0, calls: SortedMap::new() });
@@ -202,8 +208,15 @@ enum CallState {
 impl Session {
     /// Forgets the calls that the caller no longer waits for, and adds its new calls. Windows can be applied in any
     /// order, because a finished call never becomes outstanding again.
+    ///
+    /// Suppose that the session has calls 3 and 4, and a `next_id` of 5. A window with the outstanding calls 4 and 5
+    /// and a `next_id` of 6 removes call 3, and adds call 5. If an older window arrives afterwards that lists calls 3
+    /// and 4, it changes nothing: call 3 is not new, and call 5 had not started when that window was sent.
     fn apply(&mut self, window: &Window) {
-        self.calls.retain(|id, _| *id >= window.next_id || window.outstanding.binary_search(id).is_ok());
+        self.calls.retain(|id, _| {
+            let started_after_window = *id >= window.next_id;
+            started_after_window || window.outstanding.binary_search(id).is_ok()
+        });
         let new_ids = window.outstanding.iter().filter(|id| **id >= self.next_id);
         self.calls.extend(new_ids.map(|id| (*id, CallState::Expected)));
         self.next_id = self.next_id.max(window.next_id);
@@ -213,6 +226,7 @@ impl Session {
     /// for it.
     fn status(&self, id: u64, attempt: u32) -> Option<Reply> {
         match self.calls.get(&id) {
+            // The call is finished or abandoned.
             None if id < self.next_id => None,
             None | Some(CallState::Expected) => Some(Reply::Missing { attempt }),
             Some(CallState::Running) => None,

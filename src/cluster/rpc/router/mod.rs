@@ -157,7 +157,7 @@ impl Router {
         Call::new(self, self.call_raw(to, RawRequest::new(request), deadline))
     }
 
-    /// Runs a [`LeaderCall`] on this node.
+    /// Calls `attempt` with the leader of a partition, and retries as described at [`LeaderCall::run`].
     pub(crate) fn call_leader<'a, T: Send + 'a, F: Future<Output = Result<T>> + Send + 'a>(
         &'a self,
         topics: &'a LocalTopics,
@@ -262,7 +262,8 @@ impl Router {
         };
         match decoded {
             Some(Decoded::Envelope(Envelope { call, body }, log_id)) => {
-                if log_id.is_some() {
+                let sender_has_joined_cluster = log_id.is_some();
+                if sender_has_joined_cluster {
                     self.endpoint.on_joined_peer(from);
                 }
                 match body {
@@ -281,6 +282,7 @@ impl Router {
                 self.other_clusters.on_rejection(from, &cluster, former_log_ids);
                 self.caller.on_rejection(from, call, cluster);
             }
+            // A frame that was joined from fragments must not be a fragment itself.
             None | Some(Decoded::Fragment(..)) => self.endpoint.count_malformed(),
         }
     }

@@ -51,6 +51,9 @@ struct Call {
     deadline: MonotonicTime,
     /// The number of retransmissions. Each status query carries it, and replies with an older number are ignored, so
     /// one loss causes one retransmission.
+    ///
+    /// Suppose that the request is lost, and that two status queries go out with attempt 0. The peer replies `Missing`
+    /// to both. The first reply starts attempt 1 and resends the request. The second is then outdated.
     attempt: u32,
     is_overdue: bool,
     /// Once this is set, nothing more is sent for the call.
@@ -105,8 +108,8 @@ impl Outbound {
         if has_queue { None } else { self.start(request, now, deadline) }
     }
 
-    /// Returns the queue for calls that cannot start. Only its first call waits for the limit, so that the end of one
-    /// call does not wake thousands.
+    /// Returns the queue for the calls that cannot start because of the limit. It is a semaphore with one permit. Only
+    /// the call that holds the permit watches the limit, so that the end of one call does not wake thousands.
     pub(super) fn queue(&mut self, request: &RawRequest) -> Arc<Slots> {
         let stored = self.queues.entry(request.api_key).or_default();
         let queue = stored.upgrade().unwrap_or_else(|| Slots::new(1));
@@ -147,8 +150,8 @@ impl Outbound {
         self.schedule.first_delay(request.api_key, now)
     }
 
-    /// Returns the status queries for a late call, and for the others whose frames share its queue. Returns none if
-    /// those calls were queried a moment ago.
+    /// Returns the status queries for a late call, and for the other calls of its class. The two classes are the *bulk*
+    /// calls, which transfer records, and all others. Returns none if that class was queried a moment ago.
     pub(super) fn status_queries(&mut self, late: &RawRequest, now: MonotonicTime) -> Vec<Envelope> {
         let is_late_bulk = is_bulk(late.api_key);
         let may_query = self.schedule.try_query(is_late_bulk, now);
@@ -170,8 +173,10 @@ impl Outbound {
         Some(self.envelope(id, Query::Status { attempt: call.attempt }))
     }
 
-    /// Marks a call as overdue once it has taken `limit`. If that should be reported, returns the part of that time for
-    /// which the peer has sent no reply to any call. While a peer is silent, only one call per API key is reported.
+    /// Marks a call as overdue once it has taken `limit`, and returns `Some` if the caller should log that. The value
+    /// is the time since the peer's last reply to any call, or since the start of this call if that is later.
+    ///
+    /// Each call is reported at most once. While a peer is silent, only one call per API key is reported.
     pub(super) fn mark_overdue(&mut self, id: u64, limit: Duration, now: MonotonicTime) -> Option<Duration> {
         let call = self.calls.get_mut(&id)?;
         if call.is_overdue || now.since(call.started_at) < limit {
