@@ -78,8 +78,8 @@ impl ClusterTransactions {
     ) -> SortedMap<PartitionId, Suspects> {
         let state_topic_had_unclean_election = !unclean_coordinator_epochs(image).is_empty();
         let mut suspects = SortedMap::new();
-        // Skip topics that were found on disk and have not been configured since (`imported`). Also skip producer ids
-        // that the controller did not allocate. The application is responsible for ending those transactions.
+        // An `imported` topic was found on disk and has not been configured since. The application is responsible for
+        // ending its transactions.
         for topic in image.topics().filter(|topic| !topic.imported) {
             for (index, metadata) in (0..).zip(&topic.partitions) {
                 let is_affected = state_topic_had_unclean_election
@@ -92,6 +92,7 @@ impl ClusterTransactions {
                 let Ok(partition) = self.local_leader(id) else { continue };
                 let leader_epoch = metadata.state.leader_epoch;
                 let mut transactions = partition.open_transactions();
+                // The same holds for a producer id that the controller did not allocate.
                 transactions.retain(|open| open.producer_id < image.next_producer_id());
                 let listed = previous.remove(&id);
                 if let Some(listed) = listed
@@ -132,19 +133,7 @@ impl ClusterTransactions {
         }
         // The marker has the next producer epoch, which fences any late batches of the transaction.
         let producer = ProducerIdentity { id: producer_id, epoch: ProducerEpoch(epoch.0.saturating_add(1)) };
-        let mut marker =
-            TxnMarkerEntry { producer, result, version: TransactionVersion::V2, coordinator_epoch: LeaderEpoch(0) };
-        match self.write_marker(marker, id.topic_id, &partition).await {
-            Ok(()) => {}
-            // This node is not the coordinator, so it first tried the lowest coordinator epoch. Retry with exactly the
-            // coordinator epoch of the producer's previous marker, because a higher epoch could fence the real
-            // coordinator.
-            Err(Error::CoordinatorFenced { current, .. }) => {
-                marker.coordinator_epoch = LeaderEpoch(current);
-                self.write_marker(marker, id.topic_id, &partition).await?;
-            }
-            Err(error) => return Err(error),
-        }
+        self.write_ending_marker(producer, result, id.topic_id, &partition).await?;
         trace::warn!(partition, "ended the hanging transaction of producer {} with result {result:?}", producer_id.0);
         Ok(())
     }
@@ -189,6 +178,29 @@ impl ClusterTransactions {
             }
         }
         Ok(resolution)
+    }
+
+    /// Writes the marker of a hanging transaction, in place of its coordinator.
+    ///
+    /// A marker has a coordinator epoch. The partition rejects an epoch below that of the producer's previous marker,
+    /// and a higher epoch could fence the real coordinator. This node therefore first tries epoch 0. If the previous
+    /// marker had epoch 7, the rejection says so, and the second attempt uses exactly 7.
+    async fn write_ending_marker(
+        &self,
+        producer: ProducerIdentity,
+        result: TransactionResult,
+        topic_id: TopicId,
+        partition: &Partition,
+    ) -> Result<()> {
+        let mut marker =
+            TxnMarkerEntry { producer, result, version: TransactionVersion::V2, coordinator_epoch: LeaderEpoch(0) };
+        match self.write_marker(marker, topic_id, partition).await {
+            Err(Error::CoordinatorFenced { current, .. }) => {
+                marker.coordinator_epoch = LeaderEpoch(current);
+                self.write_marker(marker, topic_id, partition).await
+            }
+            written => written,
+        }
     }
 
     async fn write_marker(&self, marker: TxnMarkerEntry, topic_id: TopicId, partition: &Partition) -> Result<()> {

@@ -27,7 +27,7 @@ use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::mutants;
 use crate::util::trace::{self, Subject as _};
 
-/// Partitions, by their current leader.
+/// Partitions, by their current leader. The key `None` holds those that have no leader.
 type Destinations = SortedMap<Option<NodeId>, Vec<(TopicId, TopicPartition)>>;
 type MarkerJob = Job<Result<MarkerWrite>>;
 type MarkerResults = Vec<(TopicPartition, Result<()>)>;
@@ -69,7 +69,9 @@ impl MarkerChannel {
                     }
                     Err(error @ Error::CoordinatorFenced { .. }) => return Err(error),
                     Err(error) => {
-                        if !has_warned && !is_routing_error(&error) && !lacks_replicas(&error) {
+                        // A routing error, such as `NotLeader`, is normal while the leader changes.
+                        let is_unexpected = !is_routing_error(&error) && !lacks_replicas(&error);
+                        if is_unexpected && !has_warned {
                             has_warned = true;
                             trace::warn!(
                                 self.router.env(),
@@ -86,7 +88,7 @@ impl MarkerChannel {
             // The delivery is finished if no partition remains, apart from deleted ones. Otherwise, log the retry for
             // the first remaining partition.
             let Some((_, name)) = destinations.values().flatten().next() else { return Ok(()) };
-            // Without a result, the partition had no leader, or one that was replaced or did not respond.
+            // A partition has no error if it had no leader, or if its leader was replaced or did not respond.
             let no_leader = || Error::LeaderNotAvailable { partition: name.clone() };
             let cause = errors.remove(name).unwrap_or_else(no_leader);
             let delay = backoff.after_failure(
@@ -205,7 +207,8 @@ impl MarkerChannel {
         replica.check_leader(Some(epoch))?;
         // A marker that ends an open transaction is appended even if the ISR is too small. A follower with a full disk
         // may be unable to free space until the transaction has ended, and could then never rejoin the ISR.
-        if replica.partition().open_transaction_epoch(marker.producer.id).is_none() {
+        let ends_open_transaction = replica.partition().open_transaction_epoch(marker.producer.id).is_some();
+        if !ends_open_transaction {
             replica.check_min_isr()?;
         }
         let groups = Arc::clone(&self.groups);

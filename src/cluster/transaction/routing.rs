@@ -151,17 +151,20 @@ impl TransactionMode for ClusterTransactions {
             let mut backoff = self.markers.router.backoff();
             let topic = runtime.state_topic(deadline).await?;
             let index = shard_index(id, topic.routes.len());
+            // An attempt returns two nested results. `call_coordinator` may retry after an outer error. It passes the
+            // inner result through, so an inner error is final.
             let mut attempt = |leader: Leader| {
                 *attempts += 1;
                 async move {
-                    // A topic that this node no longer knows has been deleted. `call_coordinator` may retry after an
-                    // outer error, so return this one as the inner result, which is final.
+                    // A topic that this node no longer knows has been deleted, so a retry cannot succeed.
                     if let Err(error) = request.check_partitions(&self.markers.topics.snapshot()) {
                         return Ok(Err(error));
                     }
-                    let reply = match leader.replica {
-                        Some(_) => coordinator.handle(id, request, None, deadline).await?,
-                        None => self.call_remote(&leader, id, request, deadline).await?,
+                    let is_local = leader.replica.is_some();
+                    let reply = if is_local {
+                        coordinator.handle(id, request, None, deadline).await?
+                    } else {
+                        self.call_remote(&leader, id, request, deadline).await?
                     };
                     Ok(Ok(reply))
                 }

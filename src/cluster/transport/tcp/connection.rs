@@ -32,7 +32,8 @@ pub(super) struct Connection {
     tls: Option<super::tls::TlsStream>,
     phase: Phase,
     timeout: Duration,
-    /// The connection fails when this reaches `timeout`. Receiving bytes restarts it, except during the handshake.
+    /// The time since the peer last sent bytes, without the pauses of this process. During the handshake, it is the
+    /// time since the handshake began. The connection fails when this reaches `timeout`.
     silence: SteppedClock,
     keep_alive_interval: Duration,
     next_keep_alive: MonotonicTime,
@@ -94,7 +95,8 @@ impl Connection {
         Ok(FrameReader(BufReader::with_capacity(READ_BUFFER_BYTES, self)))
     }
 
-    /// Writes `frames` as the end of the handshake, within its deadline and without keep-alive messages.
+    /// Writes `frames` after the peer has rejected this node for belonging to another cluster. The write counts as part
+    /// of the handshake, so it has the same time limit and no keep-alive messages.
     pub(super) fn write_last_frames(self, frames: &[Frame]) -> io::Result<()> {
         FrameWriter(self).write(frames)
     }
@@ -127,16 +129,17 @@ impl Connection {
         self.phase = phase;
         let shorter_timeout = self.timeout.min(peer_timeout).max(MIN_CONNECTION_TIMEOUT);
         self.keep_alive_interval = shorter_timeout / KEEP_ALIVES_PER_TIMEOUT;
-        self.extend_deadline();
+        self.reset_silence();
         self.socket.set_read_timeout(Some(self.keep_alive_interval))?;
         self.socket.set_write_timeout(Some(self.keep_alive_interval))
     }
 
-    fn extend_deadline(&mut self) {
+    fn reset_silence(&mut self) {
         self.silence = SteppedClock::new(SystemClock.monotonic()).with_interval(self.keep_alive_interval);
     }
 
-    /// Repeats `operation` until it finishes or the deadline passes.
+    /// Repeats `operation` until it finishes or `silence` reaches the timeout, and exchanges keep-alive messages
+    /// meanwhile.
     fn retry<T>(&mut self, mut operation: impl FnMut(&mut dyn Stream) -> io::Result<T>) -> io::Result<T> {
         loop {
             let now = SystemClock.monotonic();
@@ -172,7 +175,7 @@ impl Connection {
         } else {
             match self.with_stream(|stream| stream.read(&mut [0; 256])) {
                 Ok(0) => return Err(closed_by_peer()),
-                Ok(_) => self.extend_deadline(),
+                Ok(_) => self.reset_silence(),
                 Err(error) if is_temporary(&error) => {}
                 Err(error) => return Err(error),
             }
@@ -194,7 +197,7 @@ impl Read for Connection {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let len = self.retry(|stream| stream.read(buffer))?;
         if self.phase != Phase::Handshake {
-            self.extend_deadline();
+            self.reset_silence();
         }
         if len == 0 { Err(closed_by_peer()) } else { Ok(len) }
     }
@@ -243,7 +246,8 @@ impl FrameReader {
         if len > MAX_FRAME_BYTES {
             return Err(io::Error::other(format!("a frame of {len} bytes exceeds the limit of {MAX_FRAME_BYTES}")));
         }
-        // The buffer grows with the bytes that arrive, not with the length that the peer claims.
+        // The buffer grows with the bytes that arrive, not with the length that the peer claims. For a frame of
+        // 10 MiB, the steps are 2, 2, 4 and 2 MiB.
         let mut bytes = Vec::new();
         while bytes.len() < len {
             let missing = len - bytes.len();

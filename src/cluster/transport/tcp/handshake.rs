@@ -4,7 +4,7 @@
 //! request                                  response
 //! "TFRL"                                   "TFRL"
 //! u8   version, currently 1                u32  connection timeout in milliseconds
-//! u8   priority: 0 control, 1 bulk         u8   length of the reason for a rejection; 0 if accepted
+//! u8   flags and priority (see below)      u8   length of the reason for a rejection; 0 if accepted
 //! u32  id of the connecting node           the reason, in UTF-8
 //! u32  id of the accepting node            u8   only in a rejection: its kind
 //! u32  connection timeout in milliseconds
@@ -16,8 +16,9 @@
 //! 16   id of the metadata log, or zeros
 //! ```
 //!
-//! The transport's id and address are present if the highest bit of the priority is set, and the fields of the cluster
-//! if the next bit is.
+//! The priority is 0 for a control connection, and 1 for a bulk connection. Two flags share its byte. With
+//! [`HAS_ORIGIN`], the request has the transport's id and address. With [`HAS_CLUSTER`], it has the ids of the cluster
+//! and the metadata log.
 //!
 //! A node that is rejected as *foreign*, because it belongs to another cluster, sends its waiting control frames before
 //! it disconnects. The other node acts on none of those requests, but answers them with rejections. That is how a node

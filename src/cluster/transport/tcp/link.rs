@@ -1,4 +1,7 @@
 //! An outgoing connection: its queue, and the thread that connects and writes.
+//!
+//! The thread reconnects after every failure. It stops when the link is dropped, or when this process has given up as a
+//! *duplicate*: a peer has rejected it for long enough, because another process is connected with the same node id.
 
 use std::net::{Shutdown, SocketAddr, TcpStream, ToSocketAddrs};
 use std::sync::Arc;
@@ -52,9 +55,8 @@ struct State {
     socket: Option<Arc<TcpStream>>,
     /// The reason why the link is not connected, or `None` while it is.
     error: Option<String>,
-    /// Set while the peer rejects every attempt in favour of another process with this node's id. Holds the time of the
-    /// first rejection, and a clock that measures the time since then without the pauses of this process.
-    duplicate_since: Option<(MonotonicTime, SteppedClock)>,
+    /// Set while the peer rejects every attempt in favour of another process with this node's id.
+    duplicate_rejections: Option<DuplicateRejections>,
     /// Why the latest attempt to open a socket failed, if it did.
     connect_error: Option<io::ErrorKind>,
     /// How many of the [`CHECK_WRITES`] remain.
@@ -62,6 +64,13 @@ struct State {
     is_writing: bool,
     should_skip_backoff: bool,
     is_closed: bool,
+}
+
+/// An unbroken series of rejections as a duplicate.
+struct DuplicateRejections {
+    first_at: MonotonicTime,
+    /// Measures the time since `first_at`, without the pauses of this process.
+    clock: SteppedClock,
 }
 
 impl State {
@@ -231,9 +240,10 @@ impl Shared {
     /// Tries each address that the peer's host names resolve to. If all fail, the error lists the reason for each.
     fn connect(&self) -> Result<FrameWriter, Rejection> {
         let mut errors = Vec::new();
-        let mut is_duplicate = false;
-        // The name of a pod does not resolve while the pod is replaced, so that failure is transient too.
-        let mut is_transient = true;
+        let mut any_duplicate = false;
+        // A failure is *transient* if a clean restart of the peer explains it, so that it needs no warning. That
+        // includes a name that does not resolve, as happens while a Kubernetes pod is replaced.
+        let mut all_transient = true;
         for name in &self.addresses {
             let resolved = match name.to_socket_addrs() {
                 Ok(resolved) => resolved,
@@ -247,22 +257,23 @@ impl Shared {
                     Ok(writer) => return Ok(writer),
                     Err(rejection) if self.state.lock().is_closed => return Err(rejection),
                     Err(Rejection { kind, reason }) => {
-                        is_duplicate |= kind == RejectionKind::Duplicate;
-                        is_transient &= kind == RejectionKind::Transient;
+                        any_duplicate |= kind == RejectionKind::Duplicate;
+                        all_transient &= kind == RejectionKind::Transient;
                         errors.push(format!("connecting to {address} failed: {reason}"));
                     }
                 }
             }
         }
-        if !is_duplicate {
-            self.state.lock().duplicate_since = None;
+        if !any_duplicate {
+            self.state.lock().duplicate_rejections = None;
         }
         errors.sort();
         let reason = errors.join("; ");
-        Err(if is_transient { Rejection::transient(reason) } else { Rejection::other(reason) })
+        Err(if all_transient { Rejection::transient(reason) } else { Rejection::other(reason) })
     }
 
-    fn connect_to(&self, address: SocketAddr) -> Result<FrameWriter, Rejection> {
+    /// Connects a socket, and stores it in the state, so that dropping the link can shut it down.
+    fn open_socket(&self, address: SocketAddr) -> Result<Arc<TcpStream>, Rejection> {
         self.settings.check_security(address)?;
         let connected = TcpStream::connect_timeout(&address, self.settings.connection_timeout);
         self.state.lock().connect_error = connected.as_ref().err().map(io::Error::kind);
@@ -283,24 +294,23 @@ impl Shared {
         }
         state.socket = Some(Arc::clone(&socket));
         drop(state);
+        Ok(socket)
+    }
+
+    /// Opens a connection to `address`, and performs the handshake.
+    fn connect_to(&self, address: SocketAddr) -> Result<FrameWriter, Rejection> {
+        let socket = self.open_socket(address)?;
         let mut connection = Connection::new(socket, &self.settings, Some(self.to))?;
         let sent_at = SystemClock.monotonic();
         let Response { peer_timeout, rejection } =
             handshake::initiate(&mut connection, &self.settings, self.cluster.as_ref(), self.to, self.priority)?;
         let Some(Rejection { kind, reason }) = rejection else {
-            self.state.lock().duplicate_since = None;
+            self.state.lock().duplicate_rejections = None;
             self.duplicates.record_acceptance(sent_at);
             return Ok(connection.into_writer(peer_timeout)?);
         };
         match (kind, self.priority) {
-            (RejectionKind::Duplicate, _) => {
-                let now = SystemClock.monotonic();
-                let new_clock = SteppedClock::new(now).with_interval(self.settings.max_backoff);
-                let mut state = self.state.lock();
-                let (since, clock) = state.duplicate_since.get_or_insert((now, new_clock));
-                clock.step(sent_at);
-                self.duplicates.record_rejections(*since, since.after(clock.elapsed()), peer_timeout);
-            }
+            (RejectionKind::Duplicate, _) => self.record_duplicate_rejection(sent_at, peer_timeout),
             (RejectionKind::Foreign, Priority::Control) => {
                 // The peer belongs to another cluster. Its answers to these frames tell this node's router so.
                 let frames = self.state.lock().take_next_write();
@@ -310,6 +320,18 @@ impl Shared {
             _ => {}
         }
         Err(Rejection { kind, reason: format!("the peer rejected the connection: {reason}") })
+    }
+
+    /// Records that the peer has rejected the handshake of `sent_at` as a duplicate. The [`DuplicateDetector`] decides
+    /// from the length of the series whether this process gives up.
+    fn record_duplicate_rejection(&self, sent_at: MonotonicTime, peer_timeout: Duration) {
+        let now = SystemClock.monotonic();
+        let clock = SteppedClock::new(now).with_interval(self.settings.max_backoff);
+        let mut state = self.state.lock();
+        let series = state.duplicate_rejections.get_or_insert(DuplicateRejections { first_at: now, clock });
+        series.clock.step(sent_at);
+        let latest_at = series.first_at.after(series.clock.elapsed());
+        self.duplicates.record_rejections(series.first_at, latest_at, peer_timeout);
     }
 
     fn write_until_closed(&self, mut writer: FrameWriter) -> io::Result<()> {

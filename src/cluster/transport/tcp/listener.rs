@@ -55,7 +55,7 @@ struct Rejections {
 struct Handshake<'scope> {
     source: IpAddr,
     socket: Weak<TcpStream>,
-    /// Set by the connection's thread when the handshake ends, or by the listener to abort it.
+    /// Set by the connection's thread when the handshake ends, or by the accepting thread to abort it.
     has_ended: Arc<AtomicBool>,
     thread: ScopedJoinHandle<'scope, ()>,
 }
@@ -166,12 +166,14 @@ impl Shared {
 
     fn serve(&self, connection_id: u64, socket: Arc<TcpStream>, source: SocketAddr, has_handshake_ended: &AtomicBool) {
         let result = self.admit(connection_id, socket);
+        // If the flag is already set, the accepting thread has aborted this handshake.
         let is_aborted = has_handshake_ended.swap(true, Ordering::AcqRel);
         match result {
             Ok((connection, request)) => {
                 let Err(error) = self.read_frames(connection, &request);
                 let Request { from, priority, .. } = request;
                 let Rejection { kind, reason } = error.into();
+                // A connection that this node has closed itself is no longer current, and its end is not logged.
                 let was_current = self.peers.detach(from, priority, connection_id, &reason);
                 if !was_current {
                     return;
