@@ -2,6 +2,9 @@
 //!
 //! A transactional offset takes effect when its transaction commits, unless the partition already has a committed
 //! offset whose record comes later in the log. If the transaction aborts, its offsets are discarded.
+//!
+//! For example, a transaction writes offset 50 for a partition, and a consumer then commits offset 40 for the same
+//! partition outside the transaction. When the transaction commits, the committed offset stays 40.
 
 use std::time::Duration;
 
@@ -108,6 +111,7 @@ struct OffsetEntry {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct OffsetStore {
     committed: SortedMap<TopicPartition, OffsetEntry>,
+    /// The offsets of open transactions, by producer.
     pending: SortedMap<ProducerId, SortedMap<TopicPartition, OffsetEntry>>,
 }
 
@@ -165,6 +169,8 @@ impl OffsetStore {
         self.pending.values().any(|offsets| offsets.contains_key(partition))
     }
 
+    /// Applies one record of the offsets topic. `committed` is `None` for a tombstone, which deletes the partition's
+    /// committed and pending offsets. If the record belongs to a transaction, its offset becomes pending.
     pub(super) fn apply(
         &mut self,
         context: EventContext,

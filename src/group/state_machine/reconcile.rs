@@ -10,6 +10,16 @@
 //! therefore releases each partition separately, and receives new ones meanwhile.
 //!
 //! Each release advances the member's epoch, so that a delayed commit cannot overwrite the next owner's offsets.
+//!
+//! For example, one of this crate's members is at epoch 5 and owns partitions 0, 1 and 2. Its new target has epoch 9,
+//! and partitions 2 and 3. Another member holds partition 3 at first.
+//!
+//! | Event | Phase | Epoch | Assigned | Revoking |
+//! |---|---|---|---|---|
+//! | The member sends a heartbeat | `Unrevoked` | 5 | 2 | 0, 1 |
+//! | It releases partition 0 | `Unrevoked` | 6 | 2 | 1 |
+//! | It releases partition 1 | `Unreleased` | 9 | 2 | none |
+//! | It sends a heartbeat after partition 3 has become free | `Stable` | 9 | 2, 3 | none |
 
 use std::time::Duration;
 
@@ -144,7 +154,8 @@ impl CurrentAssignment {
         if revocation == Revocation::AllAtOnce && !revocation.unreleased(&self.revoking, owned).is_empty() {
             return None;
         }
-        // The member must give up `leaving`. Of those partitions, it has yet to release `revoking`.
+        // The member keeps `retained`, and must give up `leaving`. `revoking` is the part of `leaving` that the member
+        // has not released yet.
         let retained = self.assigned.intersection(target.partitions);
         let leaving = self.held().difference(&retained);
         let revoking = revocation.unreleased(&leaving, owned);
@@ -157,16 +168,24 @@ impl CurrentAssignment {
             // Kafka client is just acquiring the partition, and does not report it yet. That counts as a release. If
             // the same response granted the partition again, the client would never see it go, and would keep the old
             // offset.
-            let candidates = missing.difference(&revoking).difference(&self.reset);
-            granted = filter_free(&candidates);
-            mutants::inject!(ASSIGNED_BEFORE_REVOKED, granted = candidates);
+            let grantable = missing.difference(&revoking).difference(&self.reset);
+            granted = filter_free(&grantable);
+            mutants::inject!(ASSIGNED_BEFORE_REVOKED, granted = grantable);
         }
-        let (phase, next_epoch) = if revoking.is_empty() {
-            let is_complete = granted == missing;
-            (if is_complete { ReconciliationPhase::Stable } else { ReconciliationPhase::Unreleased }, target.epoch)
+
+        let phase = if !revoking.is_empty() {
+            ReconciliationPhase::Unrevoked
+        } else if granted == missing {
+            ReconciliationPhase::Stable
         } else {
-            let releases_some = revoking != leaving;
-            (ReconciliationPhase::Unrevoked, if releases_some { epoch.next() } else { epoch })
+            ReconciliationPhase::Unreleased
+        };
+        let next_epoch = match phase {
+            ReconciliationPhase::Stable | ReconciliationPhase::Unreleased => target.epoch,
+            ReconciliationPhase::Unrevoked => {
+                let has_released_some = revoking != leaving;
+                if has_released_some { epoch.next() } else { epoch }
+            }
         };
         let next = Self {
             presence: Presence::Active(next_epoch),
@@ -176,6 +195,7 @@ impl CurrentAssignment {
             reset: self.reset.intersection(&revoking),
             revoking,
         };
+        // `previous_epoch` is not compared, because a step that changes nothing else must keep the old value.
         let is_unchanged = next.presence == self.presence
             && next.phase == self.phase
             && next.assigned == self.assigned

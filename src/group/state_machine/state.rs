@@ -221,6 +221,11 @@ pub(super) struct MemberTimers {
 }
 
 impl MemberTimers {
+    /// Returns `false` for a member that was loaded from the log, and has not sent this incarnation a heartbeat yet.
+    const fn has_sent_heartbeat(&self) -> bool {
+        self.last_sequence != 0
+    }
+
     /// Returns whether the member has missed its session deadline or its revocation deadline.
     pub(super) fn is_expired(&self, elapsed: Duration) -> bool {
         self.session_deadline <= elapsed || self.revocation_deadline.is_some_and(|deadline| deadline <= elapsed)
@@ -355,13 +360,19 @@ impl GroupCoordinatorShard {
         if member.has_left_temporarily() {
             return Some((AwaitedAction::Return, timers.session_deadline));
         }
-        let heartbeat_interval = self.transient.config.heartbeat_interval.min(timers.session_timeout / 3);
-        let renewed_at = timers.session_deadline.saturating_sub(timers.session_timeout);
-        // A running member sends a heartbeat in every interval, so report one that has been silent for two.
-        if self.transient.clock.elapsed() > renewed_at + 2 * heartbeat_interval {
+        if self.has_missed_heartbeats(timers) {
             return Some((AwaitedAction::Heartbeat, timers.session_deadline));
         }
-        Some((AwaitedAction::Revoke, timers.revocation_deadline?))
+        let revocation_deadline = timers.revocation_deadline?;
+        Some((AwaitedAction::Revoke, revocation_deadline))
+    }
+
+    /// Returns whether a member has sent no heartbeat for more than two heartbeat intervals. A running member sends one
+    /// in every interval. The interval is the configured one, but at most a third of the member's session timeout.
+    fn has_missed_heartbeats(&self, timers: &MemberTimers) -> bool {
+        let heartbeat_interval = self.transient.config.heartbeat_interval.min(timers.session_timeout / 3);
+        let renewed_at = timers.session_deadline.saturating_sub(timers.session_timeout);
+        self.transient.clock.elapsed() > renewed_at + 2 * heartbeat_interval
     }
 
     /// Returns the members that ran in an earlier process of a restarted node, if `restart` proves that this process
@@ -445,6 +456,7 @@ impl GroupCoordinatorShard {
                 group.offsets.end_transaction(producer.id, marker_offset, result);
                 group.last_change = marker_offset;
                 self.changes_end = marker_offset.plus(1);
+                // Offsets that the producer wrote after the marker belong to its next transaction, and stay pending.
                 if group.offsets.has_pending_from(producer.id) {
                     self.open_transactions.entry(producer.id).or_default().insert(group_id.clone());
                 }
@@ -480,24 +492,24 @@ impl GroupCoordinatorShard {
         transient.timers.clear();
         let records = self.groups.iter().filter_map(|(id, group)| Some((id, group.current_classic()?)));
         transient.classic = ClassicGroups::load(records);
-        self.start_unconfirmed_sessions();
+        self.start_loaded_member_sessions();
     }
 
     /// Installs `config`, on which the sessions of the loaded members may depend.
     pub(super) fn configure(&mut self, config: GroupConfig) {
         self.transient.config = config;
-        self.start_unconfirmed_sessions();
+        self.start_loaded_member_sessions();
     }
 
     /// Sets the deadlines of each member that has sent no heartbeat since the coordinator was loaded. Such a member may
     /// still be reading under the previous coordinator's lease, so it gets the session timeout from its record, or else
     /// the configured one.
-    fn start_unconfirmed_sessions(&mut self) {
+    fn start_loaded_member_sessions(&mut self) {
         let transient = &mut self.transient;
         let elapsed = transient.clock.elapsed();
         for (group_id, group) in &self.groups {
             for (member_id, member) in group.consumer_group.members() {
-                if transient.member_timers(group_id, member_id).is_some_and(|timers| timers.last_sequence != 0) {
+                if transient.member_timers(group_id, member_id).is_some_and(MemberTimers::has_sent_heartbeat) {
                     continue;
                 }
                 let details = member.details.as_deref();

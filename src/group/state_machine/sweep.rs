@@ -69,9 +69,10 @@ pub(super) fn update_topics(
 
 /// Returns the names of the topics that `topics` shows to have been deleted or recreated since the last update.
 fn newly_deleted_topics(state: &GroupCoordinatorShard, topics: &TopicsSnapshot) -> SortedSet<String> {
+    let previous_topics = state.transient.resolver.as_ref().map(TopicResolver::topics);
     let mut deleted = SortedSet::new();
-    if let Some(previous) = &state.transient.resolver {
-        for (name, topic) in &previous.topics().0 {
+    if let Some(previous_topics) = previous_topics {
+        for (name, topic) in &previous_topics.0 {
             if topics.id(name) != Some(topic.id) {
                 deleted.insert(name.clone());
             }
@@ -93,8 +94,11 @@ pub(super) fn delete_topic_offsets(state: &mut GroupCoordinatorShard, now: Clock
     sweep(state, now.wall)
 }
 
-/// Removes expired members. If there are none, continues an unfinished sweep. If that writes nothing either, shortens
-/// the stored sessions. In any case, then fires the timers of the classic groups.
+/// Runs the first of these jobs that has events to write, and then fires the timers of the classic groups:
+///
+/// 1. Remove expired members.
+/// 2. Continue an unfinished sweep.
+/// 3. Shorten the stored sessions of silent members.
 pub(super) fn tick(state: &mut GroupCoordinatorShard, now: ClockReading) -> Vec<Event> {
     let mut events = remove_expired_members(state, now.wall);
     // The sweep must see the groups without the removed members. The removals are not applied yet, so if there are any,
@@ -105,8 +109,10 @@ pub(super) fn tick(state: &mut GroupCoordinatorShard, now: ClockReading) -> Vec<
     if events.is_empty() {
         events = shorten_stored_sessions(state);
     }
-    let remaining = MAX_RECORDS_PER_COMMAND.saturating_sub(events.len());
-    events.extend(classic_commands::tick(state, now.wall, remaining));
+    let remaining_records = MAX_RECORDS_PER_COMMAND.saturating_sub(events.len());
+    let classic_events = classic_commands::tick(state, now.wall, remaining_records);
+    events.extend(classic_events);
+    // A tick that has reached the record limit may have left work undone, so the next one follows at once.
     let is_done = events.len() < MAX_RECORDS_PER_COMMAND && !state.transient.needs_sweep;
     state.transient.next_tick = if is_done { next_tick_time(state, now.monotonic) } else { now.monotonic };
     events
@@ -175,10 +181,14 @@ fn shorten_stored_sessions(state: &GroupCoordinatorShard) -> Vec<Event> {
             // Only this crate's own members in a cluster have a `process`.
             let Some(details) = member.details.as_deref().filter(|details| details.process.is_some()) else { continue };
             let remaining = timers.session_deadline.saturating_sub(elapsed);
+            // Each heartbeat restores the full session, so only a silent member falls so far below the stored value.
             let is_outdated = details.session_timeout.is_some_and(|stored| remaining + SILENCE_INTERVAL <= stored);
+            if !is_outdated {
+                continue;
+            }
             // An instance id belongs to the member with the latest metadata record. If another member has taken over
             // this member's instance id, a new record would take the id back.
-            if !is_outdated || entry.consumer_group.is_replaced(member_id) {
+            if entry.consumer_group.is_replaced(member_id) {
                 continue;
             }
             bytes += member_bytes(group, member_id, details);
@@ -216,12 +226,14 @@ fn removal_events(mut staged: StagedGroup, member_ids: &[String]) -> Vec<Event> 
 /// Bumps the epoch of groups with an outdated target assignment and removes the offsets of deleted topics. Offsets are
 /// removed even if no topic metadata has arrived yet. Sets `needs_sweep` to whether work is left.
 fn sweep(state: &mut GroupCoordinatorShard, timestamp: Timestamp) -> Vec<Event> {
-    // Take the resolver out, because it updates its cache while the loop borrows `state`.
+    // The resolver finds the topics that a subscription matches, and is `None` until topic metadata has arrived. Take
+    // it out of `state`, because it updates its cache while the loop borrows `state`.
     let mut resolver = state.transient.resolver.take();
     let mut events = Vec::new();
     for (name, group) in state.groups() {
-        let has_target = group.consumer_group.has_members() && group.consumer_group.is_target_current();
-        if has_target
+        // If the group epoch is ahead of the target's, a new target is already due, and needs no further epoch bump.
+        let has_current_target = group.consumer_group.has_members() && group.consumer_group.is_target_current();
+        if has_current_target
             && let Some(resolver) = &mut resolver
             && !is_target_valid(&group.consumer_group, resolver)
         {
@@ -249,6 +261,9 @@ fn sweep(state: &mut GroupCoordinatorShard, timestamp: Timestamp) -> Vec<Event> 
 }
 
 /// Returns whether the group's offsets for `partition` were committed for a topic that has been deleted.
+///
+/// In a cluster, each offset has its topic's id, which is compared with the topic metadata once that has arrived. In
+/// all other cases, the topic's name is looked up in `deleted_topics`.
 fn is_of_deleted_topic(
     state: &GroupCoordinatorShard,
     resolver: Option<&TopicResolver>,
