@@ -23,7 +23,7 @@ use crate::directory::retention_loss::{RetentionLoss, RetentionLossQueue};
 use crate::metadata::state_machine::is_internal;
 use crate::node::Node;
 use crate::node::fetch::partition_client::RetryPolicy;
-use crate::node::fetch::read_service::{LeaderStats, PartitionQuery};
+use crate::node::fetch::read_service::{LeaderStats, LocateSpec, PartitionQuery};
 use crate::types::{Offset, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::{metrics, sync};
@@ -45,6 +45,7 @@ pub(super) struct MonitorState {
 #[derive(Debug, Default)]
 pub(super) struct CheckCache {
     groups: WatchedGroups,
+    /// The timestamps of the groups' next unread records, so that the leaders need not read the same records again.
     timestamps: TimestampCache,
 }
 
@@ -80,6 +81,21 @@ fn lag_target<'a>(topics: &'a Topics, offset: &'a SelectedOffset) -> Option<LagT
     LagTarget::new(topics, &offset.group, &offset.partition, Some(&offset.committed))
 }
 
+/// Appends a query for each partition of the application's topics. Returns those partitions, in the same order.
+fn push_partition_queries(
+    topics: &Topics,
+    queries: &mut Vec<PartitionQuery<Option<LocateSpec>>>,
+) -> Vec<TopicPartition> {
+    let mut partitions = Vec::new();
+    for topic in user_topics(topics) {
+        for index in 0..topic.partition_count() {
+            queries.push(PartitionQuery::new(topic.id, index, None));
+            partitions.push(TopicPartition::from((&*topic.name, index)));
+        }
+    }
+    partitions
+}
+
 impl LagCheck {
     /// Collects the committed offsets, and the number of records and bytes appended to each partition, skipping groups
     /// and partitions that cannot be read.
@@ -91,6 +107,8 @@ impl LagCheck {
         let CheckCache { mut groups, timestamps } = cache;
         let mut selection = groups.select(&node, &settings).await;
         let topics = node.local_topics().snapshot();
+        // A target is a selected offset together with its topic. Drop the offsets of partitions that no longer exist,
+        // so that `targets[i]` belongs to `selection.offsets[i]`.
         selection.offsets.retain(|offset| lag_target(&topics, offset).is_some());
         let targets: Vec<_> = selection.offsets.iter().filter_map(|offset| lag_target(&topics, offset)).collect();
         // Some topics keep records until certain groups have read them, so the offsets of those groups are needed too.
@@ -101,16 +119,11 @@ impl LagCheck {
         for target in &targets {
             queries.push(target.query(&timestamps));
         }
-        let mut user_partitions = Vec::new();
-        for topic in user_topics(&topics) {
-            for index in 0..topic.partition_count() {
-                queries.push(PartitionQuery::new(topic.id, index, None));
-                user_partitions.push(TopicPartition::from((&*topic.name, index)));
-            }
-        }
+        let user_partitions = push_partition_queries(&topics, &mut queries);
         let now = node.clock().now();
         let mut responses = node.partitions().stats(&queries, RetryPolicy::BestEffort).await.into_iter();
 
+        // Take the responses for the targets. An entry of `all_inputs` is `None` if its query has failed.
         let mut next_timestamps = TimestampCache::new();
         let mut all_inputs = Vec::with_capacity(targets.len());
         for (target, response) in targets.iter().zip(&mut responses) {
@@ -127,6 +140,8 @@ impl LagCheck {
                 None => groups.refresh_again(&offset),
             }
         }
+
+        // The remaining responses are those for the partitions.
         let mut partitions = SortedMap::new();
         for (partition, response) in user_partitions.into_iter().zip(responses) {
             if let Ok(stats) = response {
@@ -185,6 +200,8 @@ impl LagCheck {
             let lag_bytes = inputs.location.lag_bytes;
             samples.watch(group);
             match offset.purpose {
+                // An idle group has become active, and this is its old offset. The offset supplies the samples that
+                // were not taken while the group was idle. No lag is computed from it.
                 Purpose::Baseline { from, until } => {
                     for time in samples.sample_times(from, until) {
                         samples.record_consumed(time, group, partition, committed.offset, lag_bytes, appended);
@@ -194,6 +211,7 @@ impl LagCheck {
                 Purpose::Sample => {
                     samples.record_consumed(now, group, partition, committed.offset, lag_bytes, appended);
                 }
+                // The group is idle, so its consume rate is not sampled.
                 Purpose::Refresh | Purpose::Probe => {}
             }
             let throughput = samples.throughput(group, partition, now);
@@ -264,11 +282,13 @@ impl LagCheck {
         if monitors_all_groups && let Some(count) = self.group_count {
             metrics::GROUPS.set(&[], metrics::to_f64(count as u64));
         }
-        // A recreated topic has the gauges of the deleted one, so the resets come first.
+        // A recreated topic has the same gauges as the deleted one. Reset the gauges of deleted offsets first, so that
+        // a reset does not overwrite a value for the new topic.
         for (group, partition) in &self.deleted_offsets {
             gauges::reset(group, partition);
         }
         for (offset, lag, _) in &self.results {
+            // A probe examines a single offset of an idle group, only to keep its alert current.
             if offset.purpose != Purpose::Probe {
                 gauges::publish(&offset.group, lag);
             }

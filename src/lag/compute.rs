@@ -131,13 +131,11 @@ impl RetentionHeadroom {
     /// Returns the time until the age or size limit is reached, whichever comes first. If a hold covers the record and
     /// reaches its byte limit later than that, returns the time until then instead. Returns `None` if the record is
     /// never deleted at the current produce rate.
+    ///
+    /// For example, if the age limit is reached in 10 minutes and the size limit in 4, the result is 4 minutes. With a
+    /// hold that reaches its byte limit in 30 minutes, the result is 30 minutes.
     pub(super) fn time_to_deletion(&self) -> Option<Duration> {
-        let by_age = self.age.and_then(|headroom| headroom.time_to_limit);
-        let by_size = self.size.and_then(|headroom| headroom.time_to_limit);
-        let retention_time = match (by_age, by_size) {
-            (Some(by_age), Some(by_size)) => by_age.min(by_size),
-            _ => by_age.or(by_size)?,
-        };
+        let retention_time = self.age_and_size().filter_map(|headroom| headroom.time_to_limit).min()?;
         let Some(hold) = self.hold else { return Some(retention_time) };
         let hold_time = hold.time_to_limit?;
         Some(hold_time.max(retention_time))
@@ -266,7 +264,9 @@ fn estimate_catch_up(records: u64, throughput: Throughput) -> Option<Duration> {
     }
     let consume_rate = throughput.consume_rate?;
     let produce_rate = throughput.produce_rate?;
-    if records <= throughput.recent_records && consume_rate.records >= MIN_RATE_RATIO * produce_rate.records {
+    let is_backlog_recent = records <= throughput.recent_records;
+    let matches_produce_rate = consume_rate.records >= MIN_RATE_RATIO * produce_rate.records;
+    if is_backlog_recent && matches_produce_rate {
         return Some(Duration::ZERO);
     }
     time_at_rate(to_f64(records), consume_rate.records - produce_rate.records)
@@ -282,12 +282,12 @@ pub(crate) fn aggregate_group_lag(group: &str, partitions: Vec<PartitionLag>) ->
     let mut total = TotalLag {
         time_to_catch_up: longest_time_to_catch_up(&partitions),
         time_to_deletion: partitions.iter().filter_map(|lag| lag.time_to_deletion).min(),
+        time: partitions.iter().filter_map(|lag| lag.time).max(),
         ..TotalLag::default()
     };
     for lag in &partitions {
         total.records = total.records.saturating_add(lag.records);
         total.bytes = total.bytes.saturating_add(lag.bytes);
-        total.time = total.time.max(lag.time);
         total.produce_rate = add_rates(total.produce_rate, lag.produce_rate);
         total.consume_rate = add_rates(total.consume_rate, lag.consume_rate);
         if let Some(lost) = &lag.lost {
@@ -310,10 +310,9 @@ fn add_rates(left: Option<Rate>, right: Option<Rate>) -> Option<Rate> {
 
 /// Returns `None` if there are no partitions, or if any of them has no estimate.
 fn longest_time_to_catch_up(partitions: &[PartitionLag]) -> Option<Duration> {
-    let mut longest = None;
+    let mut longest = partitions.first()?.time_to_catch_up?;
     for lag in partitions {
-        let time = lag.time_to_catch_up?;
-        longest = longest.max(Some(time));
+        longest = longest.max(lag.time_to_catch_up?);
     }
-    longest
+    Some(longest)
 }

@@ -29,6 +29,8 @@ use crate::util::{metrics, trace};
 
 /// The value of `MonitorTask::next_check` that marks the monitor as stopped.
 const NEVER: u64 = u64::MAX;
+/// A deadline that has always passed.
+const AT_ONCE: MonotonicTime = MonotonicTime(0);
 
 type AlertCallback = Box<dyn FnMut(&LagAlert) + Send>;
 /// A future that collects the inputs of one check.
@@ -245,8 +247,8 @@ impl fmt::Debug for MonitorTask {
 }
 
 impl MonitorTask {
-    /// Starts a check if one is due.
-    fn start_check(&self, now: MonotonicTime) -> Option<PendingCheck> {
+    /// Starts a check and schedules the one after it. Returns `None` if no check is due.
+    fn start_check_if_due(&self, now: MonotonicTime) -> Option<PendingCheck> {
         let deadline = self.next_check.load(Ordering::Acquire);
         if deadline > now.0 {
             return None;
@@ -316,9 +318,9 @@ impl ScheduledTask for MonitorTask {
         if !has_pending_check {
             return Some(MonotonicTime(deadline));
         }
-        // A pending check continues as soon as a response arrives.
+        // A pending check has no deadline while it waits, and is due as soon as a response has arrived.
         let is_woken = self.waker.is_woken.load(Ordering::Acquire);
-        if is_woken { Some(MonotonicTime::default()) } else { None }
+        if is_woken { Some(AT_ONCE) } else { None }
     }
 
     fn run(&self, now: ClockReading) {
@@ -328,9 +330,10 @@ impl ScheduledTask for MonitorTask {
         }
         let unfinished = self.pending_check.lock().take();
         if self.node.check_open().is_ok() {
-            let pending_check = if unfinished.is_some() { unfinished } else { self.start_check(now.monotonic) };
-            if let Some(pending_check) = pending_check {
-                self.poll_check(pending_check, now.monotonic);
+            if let Some(unfinished) = unfinished {
+                self.poll_check(unfinished, now.monotonic);
+            } else if let Some(started) = self.start_check_if_due(now.monotonic) {
+                self.poll_check(started, now.monotonic);
             }
         }
         self.running.store(false, Ordering::Release);

@@ -1,8 +1,8 @@
 //! Keeps a monitor's copy of the committed offsets, and selects those that a check examines.
 //!
-//! A group is *active* while it has members, and for two rate windows after its offsets have changed. Every check
-//! examines all offsets of the active groups. The work for the other groups, which are *idle*, does not grow with their
-//! number:
+//! A group is *active* while it has members, and for some time after its offsets have changed: twice the window over
+//! which the monitor averages rates. Every check examines all offsets of the active groups. The work for the other
+//! groups, which are *idle*, does not grow with their number:
 //!
 //! - Their offsets are fetched again only when the [`GroupDirectory`] reports a change.
 //! - To keep their alerts current, each check *probes* a few of their offsets in each partition: those that retention
@@ -74,8 +74,10 @@ pub(super) struct WatchedGroups {
     groups: SortedMap<Arc<str>, WatchedGroup>,
     /// The groups whose offsets must be fetched.
     outdated: SortedSet<String>,
+    /// The groups' offsets in each partition, ordered so that the ones to probe can be found.
     rankings: SortedMap<PartitionId, OffsetRanking>,
-    previous_check: MonotonicTime,
+    /// The time of the latest finished call to [`Self::select`].
+    last_selection: MonotonicTime,
 }
 
 impl WatchedGroups {
@@ -107,9 +109,9 @@ impl WatchedGroups {
             self.outdated.remove(&name);
             let Some(group) = self.groups.get_mut(name.as_str()) else { continue };
             let offsets = GroupOffsets::new(commits, &topics);
-            let has_moved = group.first_check.is_some() && !offsets.has_same_positions(&group.offsets);
+            let has_moved = !group.is_new() && !offsets.has_same_positions(&group.offsets);
             if has_moved || with_members.contains(&name) {
-                group.activate(now.monotonic, self.previous_check, settings.window, &mut selection);
+                group.activate(now.monotonic, self.last_selection, settings.window, &mut selection);
             }
             group.replace_offsets(offsets, &mut self.rankings, &mut selection);
         }
@@ -119,7 +121,7 @@ impl WatchedGroups {
         if unselected_count > 0 {
             self.select_probes(&mut selection);
         }
-        self.previous_check = now.monotonic;
+        self.last_selection = now.monotonic;
         selection
     }
 
@@ -137,11 +139,12 @@ impl WatchedGroups {
         let mut due = Vec::new();
         let mut unselected_count = 0;
         for (name, group) in &mut self.groups {
-            if !self.directory.is_current(group.offsets_partition) || self.outdated.contains(&**name) {
+            let has_reached_coordinator = self.directory.is_current(group.offsets_partition);
+            if !has_reached_coordinator || self.outdated.contains(&**name) {
                 group.status = CheckStatus::Unavailable;
             } else if group.is_active(now.monotonic) {
                 group.select(Purpose::Sample, now, selection);
-            } else if group.first_check.is_none() {
+            } else if group.is_new() {
                 group.select(Purpose::Refresh, now, selection);
             } else {
                 group.status = CheckStatus::Unselected;
@@ -151,6 +154,8 @@ impl WatchedGroups {
                 }
             }
         }
+
+        // Refresh the groups that have been due the longest, until the budget of offsets is used up.
         due.sort_by_key(|group| group.next_refresh);
         let mut budget = REFRESHED_OFFSETS_PER_SECOND.saturating_mul(settings.interval.as_secs().max(1));
         for group in due {
@@ -181,7 +186,7 @@ impl WatchedGroups {
         if offset.purpose == Purpose::Refresh
             && let Some(group) = self.groups.get_mut(&offset.group)
         {
-            group.next_refresh = self.previous_check;
+            group.next_refresh = self.last_selection;
         }
     }
 
@@ -217,6 +222,7 @@ struct WatchedGroup {
     offsets: GroupOffsets,
     /// The time of the first check that selected the group, or `None` if the group is new.
     first_check: Option<MonotonicTime>,
+    /// `None` if the group has never been active.
     active_until: Option<MonotonicTime>,
     next_refresh: MonotonicTime,
     status: CheckStatus,
@@ -227,7 +233,9 @@ struct WatchedGroup {
 enum CheckStatus {
     /// The offsets may be outdated, so they must raise no alert.
     Unavailable,
+    /// The check examines all offsets of the group.
     Selected,
+    /// The group is idle and is not refreshed in this check, which may probe some of its offsets.
     Unselected,
 }
 
@@ -242,6 +250,11 @@ impl WatchedGroup {
             next_refresh: MonotonicTime::default(),
             status: CheckStatus::Unavailable,
         }
+    }
+
+    /// Returns `true` until a check has selected the group for the first time.
+    const fn is_new(&self) -> bool {
+        self.first_check.is_none()
     }
 
     fn is_active(&self, now: MonotonicTime) -> bool {
