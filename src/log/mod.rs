@@ -535,8 +535,9 @@ impl Log {
         let admin = self.node().admin();
         let ensure = || admin.execute(name, Command::EnsureTopic { name: name.to_owned(), id, config: config.clone() });
         let mut reply = ensure()?;
-        // Restore the values that an earlier release did not store (the exception above). After each update, ask again,
-        // so that the reply describes the updated topic.
+        // Releases up to `c2674e2a` did not store the default values of some settings. If `config` sets such a value
+        // on a topic that has just been upgraded, `next_update` returns a command that stores it. After each update,
+        // repeat `EnsureTopic`, so that the reply describes the updated topic.
         let former_configs = self.node().former_configs();
         while let Some(update) = former_configs.next_update(&self.node().metadata().image(), name, &config)? {
             admin.execute(name, update)?;
@@ -882,7 +883,9 @@ impl Log {
 
     /// Returns the partition behind [`Log::partition`].
     pub(crate) fn raw_partition(&self, topic: &str, partition: u32) -> Result<Partition> {
-        self.node().find_topic(topic, Some(partition), self.node().env().api_deadline())?.partition(partition).cloned()
+        let deadline = self.node().env().api_deadline();
+        let topic = self.node().find_topic(topic, Some(partition), deadline)?;
+        topic.partition(partition).cloned()
     }
 
     /// Recovers a partition that was poisoned by a failed write or sync.

@@ -118,9 +118,14 @@ impl MetadataFeed {
         Ok(())
     }
 
-    /// Returns the prefix of `entries` that would take the image to exactly `position`, without applying it. The prefix
-    /// is empty if the image has reached that version already, or if the entries end too early or belong to another
-    /// history of the log. The entries must start at [`Self::end`].
+    /// Returns the prefix of `entries` that would take the image to exactly `position`, without applying it. The
+    /// entries must start at [`Self::end`].
+    ///
+    /// A position consists of a *version*, which is the number of events applied, and the id of the latest election.
+    /// The id tells apart two copies of the log that have reached the same version through different events.
+    ///
+    /// The prefix is empty if the image has reached that version already, if the entries end before it, or if they lead
+    /// to that version through different events.
     pub(crate) fn entries_leading_to<'a>(&self, entries: &'a [Entry], position: MetadataPosition) -> &'a [Entry] {
         let mut image = MetadataImage::clone(&self.image());
         for (index, entry) in entries.iter().enumerate() {
@@ -148,10 +153,10 @@ impl MetadataFeed {
     /// Returns the entries from `start` whose payloads fit in `max_bytes`, or none if `start` is no longer available.
     pub(crate) fn read(&self, start: Offset, max_bytes: usize) -> Vec<Entry> {
         let state = self.state.lock();
-        let Ok(position) = state.recent.binary_search_by_key(&start, |entry| entry.index) else { return Vec::new() };
+        let Ok(first) = state.recent.binary_search_by_key(&start, |entry| entry.index) else { return Vec::new() };
         let mut entries = Vec::new();
         let mut bytes = 0;
-        for entry in state.recent.range(position..) {
+        for entry in state.recent.range(first..) {
             bytes += entry.payload.len();
             if bytes > max_bytes {
                 break;

@@ -141,8 +141,7 @@ impl MetadataLog {
     fn load_snapshot(&self, raft_log: &RaftLog) -> Result<Option<Snapshot>> {
         let mut snapshot = self.read_snapshot_file(SNAPSHOT_FILE, raft_log)?;
         let stored_id = snapshot.as_ref().map(|(last_included, _)| *last_included);
-        // A missing snapshot is `None`, which is less than any id.
-        if stored_id < raft_log.snapshot()
+        if missing_snapshot(raft_log, stored_id).is_some()
             && let Some((last_included, bytes)) = self.read_snapshot_file(RECEIVED_SNAPSHOT_FILE, raft_log)?
         {
             // The log has the marker of a newer snapshot, so `install_snapshot` was interrupted. Finish its work.
@@ -185,12 +184,9 @@ impl MetadataLog {
                 format!("the log starts at offset {} but has no snapshot marker", self.partition.log_start_offset());
             return Err(self.corruption_error(self.partition.log_start_offset(), reason));
         }
-        if let Some(recorded_id) = raft_log.snapshot() {
-            let is_covered = snapshot_id.is_some_and(|snapshot_id| snapshot_id >= recorded_id);
-            if !is_covered {
-                let reason = format!("the snapshot up to entry {recorded_id} is missing");
-                return Err(self.corruption_error(raft_log.start_index(), reason));
-            }
+        if let Some(missing_id) = missing_snapshot(raft_log, snapshot_id) {
+            let reason = format!("the snapshot up to entry {missing_id} is missing");
+            return Err(self.corruption_error(raft_log.start_index(), reason));
         }
         Ok(())
     }
@@ -279,8 +275,8 @@ impl MetadataLog {
         write_framed(&*self.storage, &path, SNAPSHOT_VERSION, &content)
     }
 
-    /// Makes the directory private if `bytes` have credentials, and returns whether that changed it. Until then, other
-    /// users can open the log read-only.
+    /// Makes the directory private if `bytes` have credentials, and returns `true` if it was not private before. A
+    /// directory without credentials keeps its permissions, so that other users can open the log read-only.
     fn protect_credentials(&self, bytes: &[u8]) -> bool {
         if !has_credentials(bytes) {
             return false;
@@ -297,6 +293,16 @@ impl MetadataLog {
 
     pub(crate) fn corruption_error(&self, offset: Offset, reason: impl Into<Unreadable>) -> Error {
         unreadable_log_error(&self.path, offset, reason.into())
+    }
+}
+
+/// Returns the entry that the log's snapshot marker names, if the snapshot file is absent or ends before that entry.
+/// `stored_id` is the last entry that the file includes.
+fn missing_snapshot(raft_log: &RaftLog, stored_id: Option<EntryId>) -> Option<EntryId> {
+    let marked_id = raft_log.snapshot()?;
+    match stored_id {
+        Some(stored_id) if stored_id >= marked_id => None,
+        _ => Some(marked_id),
     }
 }
 

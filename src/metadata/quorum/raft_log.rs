@@ -253,6 +253,15 @@ impl RaftLog {
     }
 
     /// Removes the entries that a snapshot covers. Later entries are kept unless the log conflicts with the snapshot.
+    ///
+    /// Suppose that the log has entries 5 to 9, all of epoch 2:
+    ///
+    /// | Last entry in the snapshot | Entries afterwards |
+    /// |---|---|
+    /// | 7 of epoch 2, which the log has | 8 and 9 |
+    /// | 7 of epoch 3, which conflicts with the log | none; the next is 8 |
+    /// | 12, which is after the log | none; the next is 13 |
+    /// | 4, which is before the log | 5 to 9 |
     fn apply_snapshot_marker(&mut self, last_included: EntryId) -> Result<(), String> {
         if last_included.index >= Offset::MAX {
             return Err(format!("snapshot {last_included} exceeds the maximum index"));
@@ -263,12 +272,13 @@ impl RaftLog {
             return Err(format!("snapshot moves backwards from {current} to {last_included}"));
         }
         let next = last_included.index.plus(1);
-        // If neither branch applies, the entries already start after the snapshot, and all of them are kept.
-        if self.entry(last_included.index).is_some_and(|entry| entry.epoch == last_included.epoch) {
+        let has_last_included = self.entry(last_included.index).is_some_and(|entry| entry.epoch == last_included.epoch);
+        let starts_after_snapshot = self.start_index > last_included.index;
+        if has_last_included {
             let covered = usize::try_from(next.0 - self.start_index.0).unwrap_or(usize::MAX);
             self.entries.drain(..covered.min(self.entries.len()));
             self.start_index = next;
-        } else if last_included.index >= self.start_index {
+        } else if !starts_after_snapshot {
             // The log ends before the snapshot or conflicts with it, so none of its entries can be kept.
             self.entries.clear();
             self.start_index = next;

@@ -180,9 +180,10 @@ impl QuorumController {
     /// Publishes the entries that the node had applied before it restarted, up to the position `applied`, and counts
     /// them as committed.
     ///
-    /// The quorum does not store which entries are committed. Suppose that copies of the other voters' directories have
-    /// continued the log on their own. The quorum would let their leader replace these entries. Once the entries are
-    /// below `committed_end`, [`Self::persist`] rejects that write.
+    /// The quorum does not store which entries are committed, so after a restart it would let a leader replace them. A
+    /// leader normally has them all. But suppose that the other voters were started from old copies of
+    /// their directories, and have written different entries at the same indexes. Their leader would overwrite metadata
+    /// that this node has already acted on. [`Self::persist`] rejects that write, because it is below `committed_end`.
     pub(crate) fn publish_applied_entries(&mut self, applied: MetadataPosition) -> Result<()> {
         let entries = self.feed.entries_leading_to(self.raft_log.entries(), applied);
         self.publish(entries)?;
@@ -462,26 +463,26 @@ impl QuorumController {
         match output {
             Output::Persist(persist) => self.persist(&persist)?,
             Output::Committed { range } => self.commit(range)?,
-            Output::Leadership { epoch, leader } => {
-                self.step_down();
-                match leader {
-                    Some(leader) if leader == self.node_id => self.become_leader(now, epoch),
-                    Some(node) => {
-                        self.previous_leader = Some(PreviousLeader {
-                            node,
-                            last_contact: now.monotonic,
-                            second_to_last_contact: now.monotonic,
-                        });
-                    }
-                    None => {}
-                }
-            }
+            Output::Leadership { epoch, leader } => self.change_leader(now, epoch, leader),
             Output::Send { to, message } => self.outbound.push(Outbound { to, message }),
             Output::Restore { last_included, voter_set, snapshot } => {
                 self.install_snapshot(last_included, voter_set, &snapshot)?;
             }
         }
         Ok(())
+    }
+
+    /// Handles the quorum's announcement of an epoch and its `leader`, which is `None` if no leader is known.
+    fn change_leader(&mut self, now: ClockReading, epoch: LeaderEpoch, leader: Option<NodeId>) {
+        // Any leadership that this node had before has ended, even if the node also leads the new epoch.
+        self.step_down();
+        let Some(node) = leader else { return };
+        if node == self.node_id {
+            self.become_leader(now, epoch);
+        } else {
+            self.previous_leader =
+                Some(PreviousLeader { node, last_contact: now.monotonic, second_to_last_contact: now.monotonic });
+        }
     }
 
     fn persist(&mut self, persist: &Persist) -> Result<()> {
@@ -513,8 +514,9 @@ impl QuorumController {
     fn commit(&mut self, range: Range<Offset>) -> Result<()> {
         // After a restart or a reload, the quorum reports entries again that are published already. Skip those.
         let entries = self.entries(range.start.max(self.committed_end)..range.end)?;
-        // An entry from a later epoch comes from a successor, and may have replaced one of this node's proposals.
-        // Resign first, so that no such proposal is reported as committed.
+        // Suppose that this node has proposed entry 7 in epoch 3, and that the leader of epoch 4 has committed another
+        // entry 7. The deferred replies are matched only by index, so the lost proposal would be reported as committed.
+        // Step down first, which fails those replies.
         if let Some(leader) = &self.leadership
             && let Some(last) = entries.last()
             && last.epoch > leader.epoch

@@ -93,15 +93,14 @@ pub(crate) enum Command {
     UnregisterNode { node: NodeId },
     /// Changes the ISRs of partitions that `node` leads. Each change succeeds or fails on its own.
     AlterPartition { node: NodeId, node_epoch: NodeEpoch, changes: Vec<IsrChange> },
-    /// Reports replicas on `node` that may have lost data. Unknown replicas are ignored.
+    /// Reports changes in the [condition](ReplicaCondition) of replicas on `node`. Unknown replicas are ignored.
     ReportReplicas { node: NodeId, node_epoch: NodeEpoch, reports: Vec<ReplicaReport> },
     /// Elects leaders for offline partitions by comparing their replicas' logs. An outdated comparison is ignored. If
     /// `accepts_loss` is set, the best log is elected even if it may lack committed records.
     ElectByLogs { comparisons: Vec<LogComparison>, accepts_loss: bool },
     /// Reports that the leader of `leader_epoch` lacks committed `offsets` that `follower` has.
     ReportDivergence { partition: PartitionId, follower: NodeId, leader_epoch: LeaderEpoch, offsets: Range<Offset> },
-    /// Records offsets that were lost in the unclean election that started the leader epoch `epoch`. `partition` is the
-    /// topic id and the partition index.
+    /// Records offsets that were lost in the unclean election that started the leader epoch `epoch`.
     ReportLoss { partition: PartitionId, epoch: LeaderEpoch, first_offset: Offset, end_offset: Option<Offset> },
     /// Clears a partition's loss report, provided that its latest loss started the leader epoch `epoch`.
     AcknowledgeLoss { partition: PartitionId, epoch: LeaderEpoch },

@@ -137,8 +137,10 @@ fn change_settings(image: &MetadataImage, changes: &[SettingChange]) -> Controll
     settings.check_size()?;
     let mut events = Vec::new();
     for change in changes {
-        // Skip a change that a later one overrides, because its size was not checked.
-        if settings.reflects(change) && !image.settings().reflects(change) {
+        // If a later change sets the same key to another value, the size check has seen only that later value. The
+        // earlier value may be too large, and must not be written.
+        let is_final = settings.reflects(change);
+        if is_final && !image.settings().reflects(change) {
             events.push(Event::SettingChanged(change.clone()));
         }
     }
@@ -188,6 +190,7 @@ fn restore_topic(image: &MetadataImage, topic: crate::tiering::format::CatalogTo
 fn delete_topic(image: &MetadataImage, topic: &TopicImage) -> ControllerResult {
     reject_internal(&topic.name)?;
     let mut events = vec![Event::TopicDeleted { id: topic.id }];
+    // Remove the note that `add_partitions` has stored for the topic, if any.
     events.extend(image.forget_growth(topic));
     Ok((events, Reply::Done))
 }
@@ -274,9 +277,11 @@ fn add_partitions(image: &MetadataImage, name: &str, total: u32, assignments: Ve
     if total <= topic.config.partitions {
         return Err(invalid_partitions(topic, total));
     }
-    let growth = MetadataImage::record_growth(topic, total)?;
+    // More partitions move keys between partitions, which breaks compaction. This call rejects a compacted topic. For
+    // any other topic, it returns an event that notes the growth, so that compaction cannot be turned on later.
+    let growth_event = MetadataImage::record_growth(topic, total)?;
     let (mut events, reply) = extend_topic(image, topic, total, assignments)?;
-    events.push(growth);
+    events.push(growth_event);
     Ok((events, reply))
 }
 

@@ -81,7 +81,8 @@ fn alter_isr(changes: &mut Changes<'_>, sender: NodeId, request: &IsrChange) -> 
         // A replica that leaves the ISR stays a candidate for elections until the leader confirms that it is no longer
         // needed. This request shows that the leader is running, so it counts as that confirmation. However, a leader
         // that is left alone in the ISR may have to sync the committed records first, so it confirms separately.
-        if request.isr.len() > 1 {
+        let has_follower = request.isr.len() > 1;
+        if has_follower {
             change.remove_candidates_outside_isr();
         }
         // Bump the partition epoch even if the ISR is unchanged, so that delayed requests with the old partition epoch
@@ -172,23 +173,30 @@ fn apply_condition(change: &mut PartitionChange<'_>, node: NodeId, condition: Re
         ReplicaCondition::ConfirmsRemoval { partition_epoch } => change.confirm_removal(node, partition_epoch),
         ReplicaCondition::Corrupt => change.hand_over_leadership(node),
         ReplicaCondition::Unwritable => change.remove_unwritable(node),
-        ReplicaCondition::Offline | ReplicaCondition::Incomplete | ReplicaCondition::Intact => {
-            if condition == ReplicaCondition::Intact {
-                change.mark_intact(node);
-            } else {
-                change.mark_suspect(node);
-            }
-            if condition == ReplicaCondition::Offline {
-                change.mark_offline(node);
-            } else {
-                change.mark_online(node);
-            }
-            // A fetch from before the failure must not bring the replica back into the ISR. After a restart, the new
-            // node epoch invalidates such a fetch. A report leaves the node epoch unchanged, so start a new leader
-            // epoch instead.
-            change.bump_leader_epoch();
+        ReplicaCondition::Offline => {
+            change.mark_suspect(node);
+            change.mark_offline(node);
+            invalidate_earlier_fetches(change);
+        }
+        ReplicaCondition::Incomplete => {
+            change.mark_suspect(node);
+            change.mark_online(node);
+            invalidate_earlier_fetches(change);
+        }
+        ReplicaCondition::Intact => {
+            change.mark_intact(node);
+            change.mark_online(node);
+            invalidate_earlier_fetches(change);
         }
     }
+}
+
+/// Prevents a fetch from before a replica's failure from bringing that replica back into the ISR.
+///
+/// After a restart, the new node epoch invalidates such a fetch. A report leaves the node epoch unchanged, so this
+/// starts a new leader epoch instead.
+fn invalidate_earlier_fetches(change: &mut PartitionChange<'_>) {
+    change.bump_leader_epoch();
 }
 
 pub(super) fn elect_preferred_leaders(

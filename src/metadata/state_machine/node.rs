@@ -98,10 +98,14 @@ impl Sessions {
     }
 
     /// Shortens a session that has just started, because the node has already been unresponsive for `silence`.
+    ///
+    /// With a timeout of 9 s, a new session lasts 9 s, and its early deadline is in 3 s. A silence of 2 s changes these
+    /// to 7 s and 1 s. A silence of 8 s changes them to 3 s, which is the minimum, and 0 s.
     pub(super) fn shorten(&mut self, node: NodeId, silence: Duration, now: MonotonicTime) {
         let Some(session) = self.0.get_mut(&node) else { return };
         // A running node needs time to find the new controller.
-        let remaining = session.timeout.saturating_sub(silence).max(session.timeout / 3);
+        let min_remaining = session.timeout / 3;
+        let remaining = session.timeout.saturating_sub(silence).max(min_remaining);
         session.deadline = now.after(remaining);
         let until_early_deadline = session.early_deadline.since(now).saturating_sub(silence);
         session.early_deadline = now.after(until_early_deadline);
@@ -164,6 +168,8 @@ impl Sessions {
         if now < session.deadline { Some(session.origin) } else { None }
     }
 
+    /// Returns `true` if the node has no session, if its session has expired, or if it refuses connections and its
+    /// early deadline has passed.
     pub(super) fn must_fence(&self, node: NodeId, now: MonotonicTime) -> bool {
         self.0.get(&node).is_none_or(|session| session.next_deadline() <= now)
     }

@@ -192,9 +192,12 @@ impl PartitionImage {
         if !new_replicas.all(|node| self.state.isr.contains(node)) {
             return false;
         }
-        // As in Kafka, a lower replication factor must not remove an in-sync replica and keep one that lags.
-        let originally_in_sync = self.count_in_sync(self.assigned_replicas());
-        if self.count_in_sync(target) < originally_in_sync.min(target.len()) {
+        // As in Kafka, a lower replication factor must not remove an in-sync replica and keep one that lags. Suppose
+        // that the replicas are 1, 2 and 3, the ISR is 1 and 3, and the target is 1 and 2. Two replicas are in sync,
+        // but only one of the target, so the reassignment waits for replica 2.
+        let originals_in_sync = self.count_in_sync(self.assigned_replicas());
+        let required_in_sync = originals_in_sync.min(target.len());
+        if self.count_in_sync(target) < required_in_sync {
             return false;
         }
         self.can_keep_only(target, min_isr)
@@ -428,8 +431,8 @@ impl<'a> PartitionChange<'a> {
         if state.leader != Some(node) {
             return;
         }
-        let mut candidates = state.isr.iter().chain(&state.eligible_leaders).copied();
-        let successor = candidates.find(|other| *other != node && self.is_available(*other));
+        let mut trusted = state.isr.iter().chain(&state.eligible_leaders).copied();
+        let successor = trusted.find(|other| *other != node && self.is_available(*other));
         let Some(successor) = successor else { return };
         if !state.isr.contains(&successor) {
             self.set_isr(&|replica| *replica == successor);
@@ -494,9 +497,10 @@ impl<'a> PartitionChange<'a> {
     pub(super) fn finish(mut self) -> PartitionImage {
         self.update_leader();
         self.try_complete_reassignment();
-        // The leader must confirm the deletion of replicas in a new epoch (see `PendingRemoval::Replicas`).
-        let starts_deletion =
-            self.next.pending_removal(self.min_isr) == Some(PendingRemoval::Replicas) && self.next != *self.current;
+        // Before a reassignment deletes replicas, the target replicas must sync their logs, which they do in a new
+        // leader epoch. Any change that leaves the reassignment ready for the deletion therefore starts such an epoch.
+        let is_ready_to_delete = self.next.pending_removal(self.min_isr) == Some(PendingRemoval::Replicas);
+        let starts_deletion = is_ready_to_delete && self.next != *self.current;
         if starts_deletion || self.next.state.leader != self.current.state.leader {
             self.bump_leader_epoch();
         }
@@ -554,9 +558,9 @@ impl<'a> PartitionChange<'a> {
     /// Chooses a leader from the ISR, or else from the ELR.
     fn elect(&mut self) -> Option<NodeId> {
         let state = &self.next.state;
-        let mut candidates = if state.isr.is_empty() { &state.eligible_leaders } else { &state.isr };
-        mutants::inject!(CLUSTER_INELIGIBLE_LEADER, candidates = &state.replicas);
-        let leader = candidates.iter().copied().find(|node| self.is_available(*node))?;
+        let mut choices = if state.isr.is_empty() { &state.eligible_leaders } else { &state.isr };
+        mutants::inject!(CLUSTER_INELIGIBLE_LEADER, choices = &state.replicas);
+        let leader = choices.iter().copied().find(|node| self.is_available(*node))?;
         if !state.isr.contains(&leader) {
             self.set_isr(&|node| *node == leader);
         }
@@ -564,6 +568,7 @@ impl<'a> PartitionChange<'a> {
         Some(leader)
     }
 
+    /// Returns `true` if the node is active, and its replica is not offline.
     fn is_available(&self, node: NodeId) -> bool {
         self.active_nodes.binary_search(&node).is_ok() && !self.next.offline_replicas.contains(&node)
     }

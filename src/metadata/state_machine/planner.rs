@@ -216,7 +216,7 @@ impl<'a> Planner<'a> {
             let removed = replicas.iter().copied().max_by_key(|&node| {
                 let is_cordoned = self.image.is_cordoned(node);
                 let is_out_of_sync = !current.state.isr.contains(&node);
-                let others_in_rack = self.replicas_in_rack(partition, node, Some(node));
+                let others_in_rack = self.others_in_rack(partition, node);
                 (is_cordoned, is_out_of_sync, others_in_rack, self.load(Role::Replica, node))
             });
             self.edit(partition, &|replicas| replicas.retain(|node| Some(*node) != removed));
@@ -228,7 +228,7 @@ impl<'a> Planner<'a> {
         let mut replicas = self.partitions[partition].replicas.clone();
         replicas.sort_by_key(|node| Reverse(self.load(Role::Replica, *node)));
         for from in replicas {
-            let others_in_rack = self.replicas_in_rack(partition, from, Some(from));
+            let others_in_rack = self.others_in_rack(partition, from);
             if others_in_rack == 0 {
                 continue;
             }
@@ -279,9 +279,7 @@ impl<'a> Planner<'a> {
     ) -> Option<(NodeId, NodeId)> {
         for &from in nodes.iter().rev() {
             for &to in nodes {
-                let is_uneven = self.load(role, from) > self.load(role, to) + 1;
-                // With a difference of only one, a move would merely reverse the imbalance.
-                if is_uneven && !exhausted.contains(&(from, to)) {
+                if self.is_uneven(role, from, to) && !exhausted.contains(&(from, to)) {
                     return Some((from, to));
                 }
             }
@@ -289,14 +287,20 @@ impl<'a> Planner<'a> {
         None
     }
 
+    /// Returns `true` if `from` has `role` in at least two partitions more than `to`. With a difference of only one, a
+    /// move would merely reverse the imbalance: loads of 4 and 3 would become 3 and 4.
+    fn is_uneven(&self, role: Role, from: NodeId, to: NodeId) -> bool {
+        self.load(role, from) > self.load(role, to) + 1
+    }
+
     /// Returns `true` if moving a replica of one of the application's topics would even out the two nodes.
     fn would_move_user_replica(&self, from: NodeId, to: NodeId) -> bool {
-        if self.load(Role::Replica, from) <= self.load(Role::Replica, to) + 1 {
+        if !self.is_uneven(Role::Replica, from, to) {
             return false;
         }
         (0..).zip(&self.partitions).any(|(partition, planned)| {
-            let is_candidate = planned.replicas.contains(&from) && !is_internal(&planned.topic.name);
-            is_candidate && self.is_allowed(Role::Replica, &Move { partition, from, to }, Scope::AllPartitions)
+            let is_movable = planned.replicas.contains(&from) && !is_internal(&planned.topic.name);
+            is_movable && self.is_allowed(Role::Replica, &Move { partition, from, to }, Scope::AllPartitions)
         })
     }
 
@@ -354,7 +358,7 @@ impl<'a> Planner<'a> {
                 if planned.replicas.contains(&to) {
                     return false;
                 }
-                let others_in_rack = self.replicas_in_rack(partition, from, Some(from));
+                let others_in_rack = self.others_in_rack(partition, from);
                 let others_in_new_rack = self.replicas_in_rack(partition, to, Some(from));
                 others_in_new_rack <= others_in_rack
             }
@@ -374,6 +378,11 @@ impl<'a> Planner<'a> {
         })
     }
 
+    /// Counts the partition's other replicas that share a rack with the replica on `node`.
+    fn others_in_rack(&self, partition: usize, node: NodeId) -> usize {
+        self.replicas_in_rack(partition, node, Some(node))
+    }
+
     /// Counts the partition's replicas in the rack of `node`, except for `ignored`. Returns 0 if `node` has no rack.
     fn replicas_in_rack(&self, partition: usize, node: NodeId, ignored: Option<NodeId>) -> usize {
         let Some(rack) = self.rack_of(node) else { return 0 };
@@ -389,6 +398,7 @@ impl<'a> Planner<'a> {
         self.image.active_node_epoch(node).is_some()
     }
 
+    /// Returns the number of partitions in which `node` has `role`.
     fn load(&self, role: Role, node: NodeId) -> usize {
         self.loads.get(&(role, node)).map_or(0, |load| load.total)
     }
@@ -399,6 +409,9 @@ impl<'a> Planner<'a> {
     }
 
     /// Puts `to` in the position of `from`. If `to` is already a replica, the two swap positions.
+    ///
+    /// This moves either role, because the first replica is the preferred leader. In `[1, 2, 3]`, exchanging 3 for 4
+    /// moves a replica and gives `[1, 2, 4]`. Exchanging 1 for 2 moves the leadership and gives `[2, 1, 3]`.
     fn exchange(&mut self, partition: usize, from: NodeId, to: NodeId) {
         self.edit(partition, &|replicas| {
             for node in replicas {

@@ -166,7 +166,7 @@ impl TopicImage {
     pub(crate) fn unacknowledged_loss(&self, index: u32) -> Option<(LeaderEpoch, LossReport)> {
         let report = self.loss_report(index);
         let partition = self.partitions.get(index as usize)?;
-        let latest_epoch = partition.unclean_leader_epoch.max(report.detected_epoch)?;
+        let latest_epoch = later_epoch(partition.unclean_leader_epoch, report.detected_epoch)?;
         let is_acknowledged = report.acknowledged_epoch.is_some_and(|acknowledged| latest_epoch <= acknowledged);
         if is_acknowledged {
             return None;
@@ -178,7 +178,7 @@ impl TopicImage {
     /// records that were committed before that epoch.
     pub(crate) fn accepted_loss_epoch(&self, index: u32) -> Option<LeaderEpoch> {
         let unclean_epoch = self.partitions.get(index as usize)?.unclean_leader_epoch;
-        unclean_epoch.max(self.loss_report(index).acknowledged_epoch)
+        later_epoch(unclean_epoch, self.loss_report(index).acknowledged_epoch)
     }
 
     /// Returns `true` if `partition`, which belongs to this topic, has too few in-sync replicas to commit records.
@@ -186,7 +186,8 @@ impl TopicImage {
         partition.state.isr.len() < self.min_insync_replicas() as usize
     }
 
-    fn configured_syncs(&self) -> SyncHistory {
+    /// Returns the [`SyncHistory`] that the topic would have if it had always had its current configuration.
+    fn sync_history_of_config(&self) -> SyncHistory {
         SyncHistory::of(self.config.weakest_durability(), self.replication_factor() as usize)
     }
 
@@ -202,6 +203,11 @@ impl TopicImage {
             self.partitions.push(partition);
         }
     }
+}
+
+/// Returns the later of the epochs that are set, or `None` if neither is.
+fn later_epoch(left: Option<LeaderEpoch>, right: Option<LeaderEpoch>) -> Option<LeaderEpoch> {
+    [left, right].into_iter().flatten().max()
 }
 
 stored_struct! {
@@ -229,9 +235,11 @@ impl MetadataImage {
         self.history.position_at(self.version)
     }
 
-    /// Returns the latest position that every other node with the same events accepts. This is [`Self::position`],
-    /// unless the log was upgraded from [format 1](format_1), and it is still unknown which of two ids the other nodes
-    /// use. It is then an earlier position.
+    /// Returns the latest position that every other node with the same events accepts. This is normally
+    /// [`Self::position`].
+    ///
+    /// After an upgrade from [format 1](format_1), nodes with the same events can have different ids in their latest
+    /// positions. As long as that is possible, this returns an earlier position, on whose id all nodes agree.
     pub(crate) fn portable_position(&self) -> MetadataPosition {
         let version = format_1::last_unambiguous_version(&self.history).unwrap_or(self.version);
         self.history.position_at(version)
@@ -499,7 +507,7 @@ impl MetadataImage {
             Event::TopicCreated { name, id, config, imported } => {
                 let mut topic = TopicImage::new(name.clone(), *id, config, *imported);
                 if self.is_cluster() {
-                    topic.sync_history = topic.configured_syncs();
+                    topic.sync_history = topic.sync_history_of_config();
                 }
                 self.insert(topic);
             }
@@ -507,7 +515,7 @@ impl MetadataImage {
             Event::ConfigChanged { id, config } => self.update(*id, |topic| {
                 topic.set_config(config);
                 topic.imported = false;
-                topic.sync_history = topic.sync_history.min(topic.configured_syncs());
+                topic.sync_history = topic.sync_history.min(topic.sync_history_of_config());
             }),
             Event::TopicDeleted { id } => self.delete(*id),
             Event::DeletionCompleted { id } => {
@@ -557,7 +565,7 @@ impl MetadataImage {
         self.recently_deleted.clear();
         for topic in self.topics.values_mut().map(Arc::make_mut) {
             topic.set_config(&topic.config.clone().with_replica_counts(1, 1));
-            topic.sync_history = topic.configured_syncs();
+            topic.sync_history = topic.sync_history_of_config();
         }
     }
 

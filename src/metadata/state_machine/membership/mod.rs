@@ -124,8 +124,8 @@ impl StartKind {
 fn check_previous_process_stopped(image: &MetadataImage, node: NodeId, now: MonotonicTime) -> Result<()> {
     match image.sessions.live_session_origin(node, now) {
         None => Ok(()),
-        // This does not prove that the previous process is alive, so return an error that the new process retries. A
-        // persistent `DuplicateNodeId` would stop that process.
+        // A new controller presumes that every active node is running, but has not heard from the previous process.
+        // Return an error that the new process retries. A persistent `DuplicateNodeId` would stop the new process.
         Some(SessionOrigin::Presumed) => Err(Error::Other(OtherError::NodeUnavailable { node })),
         Some(SessionOrigin::Contact) => Err(Error::DuplicateNodeId { node }),
     }
@@ -145,9 +145,12 @@ fn check_new_address_may_join(image: &MetadataImage, registration: &Registration
         client_address.is_some() && previous.is_some_and(|old| old.client_address == *client_address);
     for other in image.nodes().filter(|other| other.is_active() && other.registration.id != *id) {
         let other = &other.registration;
-        let may_be_elsewhere = (other.peer_address.is_some() && !keeps_peer_address)
+        // Peer addresses and client addresses are checked separately. `other` matters only if it has an address of a
+        // kind for which the registering node does not keep its previous address.
+        let needs_contact = (other.peer_address.is_some() && !keeps_peer_address)
             || (other.client_address.is_some() && !keeps_client_address);
-        if may_be_elsewhere && image.sessions.live_session_origin(other.id, now) != Some(SessionOrigin::Contact) {
+        let has_made_contact = image.sessions.live_session_origin(other.id, now) == Some(SessionOrigin::Contact);
+        if needs_contact && !has_made_contact {
             return Err(Error::Other(OtherError::NodeUnavailable { node: other.id }));
         }
     }
@@ -200,19 +203,11 @@ pub(super) fn heartbeat(image: &mut MetadataImage, now: MonotonicTime, heartbeat
         image.sessions.renew(&node.registration, now);
     }
     image.sessions.record_refusals(heartbeat);
-    let disk =
-        if node.registration.client_only { DiskVerdict::Normal } else { slow_disks::judge(image, id, heartbeat.disk) };
-    let speed = match (disk, heartbeat.disk) {
-        (DiskVerdict::Slow, _) => DiskSpeed::Slow,
-        // The node repeats an earlier verdict that this controller has not upheld. Storing `Slow` would make it count
-        // as the cluster's slow node.
-        (_, DiskSpeed::Slow) => DiskSpeed::Unknown,
-        (_, reported) => reported,
-    };
-    image.sessions.set_disk_speed(id, speed);
+    let disk = judge_and_record_disk(image, &node, heartbeat.disk);
     let mut events = if status != node.status {
         set_status(image, &[id], status)
     } else if disk == DiskVerdict::Slow && node.is_active() {
+        // Remove the node from each ISR that is large enough without it.
         slow_disks::route_around(image, id, heartbeat.disk)
     } else {
         // Some topics need more replicas once more nodes have joined. Heartbeats serve as the periodic trigger for
@@ -229,6 +224,22 @@ pub(super) fn heartbeat(image: &mut MetadataImage, now: MonotonicTime, heartbeat
     let metadata_version = image.version_after(&events);
     let slow_node = image.sessions.slow_node();
     Ok((events, Reply::Heartbeat { is_fenced: status != NodeStatus::Active, metadata_version, disk, slow_node }))
+}
+
+/// Decides whether the node's disk is slow compared with those of the other nodes, and stores its speed in the node's
+/// session for later comparisons. At most one node of a cluster counts as slow.
+fn judge_and_record_disk(image: &mut MetadataImage, node: &NodeImage, reported: DiskSpeed) -> DiskVerdict {
+    let Registration { id, client_only, .. } = node.registration;
+    let verdict = if client_only { DiskVerdict::Normal } else { slow_disks::judge(image, id, reported) };
+    let speed = match (verdict, reported) {
+        (DiskVerdict::Slow, _) => DiskSpeed::Slow,
+        // A node reports `Slow` once any controller has declared its disk slow. This controller disagrees, so the node
+        // must not count as the cluster's slow node.
+        (_, DiskSpeed::Slow) => DiskSpeed::Unknown,
+        _ => reported,
+    };
+    image.sessions.set_disk_speed(id, speed);
+    verdict
 }
 
 /// Returns the events that forget the client-only nodes that have shut down or fallen silent.
