@@ -250,6 +250,7 @@ impl Rebalancer {
             // Commits are still in flight, so leave the revocation to a later poll.
             Poll::Pending => (PartitionSet::default(), Ok(())),
         };
+        // Only the partitions in `revoked` are released now. The others are still waiting for handlers or commits.
         let changes = match membership.on_poll(&revoked) {
             Ok(changes) => changes,
             Err(error) => {
@@ -260,8 +261,10 @@ impl Rebalancer {
         };
         // An unresolved partition is assigned by the group, but is not in this node's metadata yet. A metadata change
         // may make it usable even though the assignment is unchanged.
-        if is_unchanged(&changes) && self.unannounced.is_empty() && !core.session.should_retry_unresolved(&core.fetcher)
-        {
+        let has_work = !is_unchanged(&changes)
+            || !self.unannounced.is_empty()
+            || core.session.should_retry_unresolved(&core.fetcher);
+        if !has_work {
             return revoke_result;
         }
         // The changes are applied even if the commit or the listener has failed.
@@ -277,13 +280,13 @@ impl Rebalancer {
         core: &mut ConsumerCore,
         revocation: Option<&PendingRevocation>,
     ) -> Poll<(PartitionSet, Result<()>)> {
-        let drained = core.poll_handover(revocation);
-        let partitions = core.fetcher.partitions.assigned_among(&drained);
+        let ready_to_release = core.poll_handover(revocation);
+        let partitions = core.fetcher.partitions.assigned_among(&ready_to_release);
         // Finish their commits first, because a commit that is retried after the release could overwrite the next
         // owner's offsets.
         let commit_result = ready!(core.commits.commit_for_revocation(&mut core.fetcher, &core.session, &partitions));
         let listener_result = self.notify_listener(core, RebalanceEvent::Revoked, &partitions);
-        Poll::Ready((drained, commit_result.and(listener_result)))
+        Poll::Ready((ready_to_release, commit_result.and(listener_result)))
     }
 
     /// Applies `changes`. The listener already knows about `revoked`, so those partitions are not reported as lost.
@@ -294,14 +297,15 @@ impl Rebalancer {
         revoked: &PartitionSet,
     ) -> Result<()> {
         let lost = core.fetcher.partitions.assigned_among(&changes.lost.difference(revoked));
-        let commit_result = core.check_no_progress_is_lost(&changes.lost);
+        // This can fail if the lost partitions have returned records that were not committed, and will be repeated.
+        let progress_result = core.check_no_progress_is_lost(&changes.lost);
         // `PendingRecord::is_lost` is true while the member has no lease, but the member may have rejoined and have a
         // new one. Discard the records before the listener runs, so that their handlers still see them as lost.
         core.fetcher.assignment_mut().discard_unfinished_of(&|state| state.is_in(&changes.lost));
         let lost_result = self.handle_lost_partitions(core, &lost, |this, core| this.update_assignment(core, changes));
         let assigned_result = self.announce_assigned(core);
         // Every step runs even if an earlier one has failed. The first error is returned.
-        commit_result?;
+        progress_result?;
         lost_result?;
         assigned_result
     }

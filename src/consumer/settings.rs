@@ -48,6 +48,8 @@ const CONSUMER_SETTERS: &[Setter<ConsumerBuilder>] = &[
     ("auto.commit.interval.ms", |builder, text| set(&mut builder.auto_commit_interval, parse_duration(text))),
 ];
 
+/// Kafka's properties that have no equivalent. `Some` gives the only value that a key accepts, and `None` rejects every
+/// value. A key that ends in a dot stands for all keys with that prefix.
 const UNSUPPORTED: &[Unsupported] = &[
     Unsupported {
         keys: &[("fetch.min.bytes", Some("1")), ("fetch.max.wait.ms", Some("500"))],

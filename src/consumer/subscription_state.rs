@@ -192,7 +192,7 @@ pub(super) struct Prefetch {
     pub(super) remainder_turns: u64,
     /// The log start offset that the leader last reported. [`FetchPosition::Earliest`] fetches from here.
     pub(super) log_start_offset: Offset,
-    /// Whether the leader had nothing more to return, so that the next fetch can be a long poll.
+    /// Whether the leader had nothing more to return, so that the next fetch can wait there for new records.
     pub(super) can_long_poll: bool,
     /// The number of fetches that have returned records since the last seek or pause. The read-ahead doubles with each.
     pub(super) sequential_fetches: u32,
@@ -464,6 +464,9 @@ impl TopicPartitionState {
     }
 
     /// Returns the position before the first fetched record that the application has not processed yet.
+    ///
+    /// If the offsets below 100 were fetched and record 70 is the first unprocessed one, the result is 70. It is the
+    /// fetch position if all records are processed, or if that position has since moved back to before record 70.
     pub(super) fn processed_position(&self) -> Option<Position> {
         let position = self.resolved_position()?;
         let first_unfinished = self.queue.as_ref().and_then(QueueHandle::first_position);
@@ -478,7 +481,10 @@ impl TopicPartitionState {
     pub(super) fn returned_end(&self) -> Option<Offset> {
         let of_ordinary_polls = self.processing.as_ref().and_then(ProcessingTracker::returned_end);
         let of_pending_records = self.queue.as_ref().and_then(QueueHandle::returned_end);
-        of_ordinary_polls.max(of_pending_records)
+        match (of_ordinary_polls, of_pending_records) {
+            (Some(first), Some(second)) => Some(first.max(second)),
+            (end, None) | (None, end) => end,
+        }
     }
 
     /// Returns the processed position if it differs from the committed offset.
@@ -496,7 +502,8 @@ impl TopicPartitionState {
         let Some(position) = self.resolved_position() else { return false };
         let Some(returned_end) = self.returned_end() else { return false };
         // If the position has moved back, the records after it will be fetched again, and no commit could cover them.
-        self.committed.is_none_or(|committed| committed.offset < returned_end.min(position.offset))
+        let committable_end = returned_end.min(position.offset);
+        self.committed.is_none_or(|committed| committed.offset < committable_end)
     }
 
     pub(super) fn is_in(&self, partitions: &PartitionSet) -> bool {
@@ -575,10 +582,18 @@ pub(super) struct SubscriptionState {
     revision: u64,
     /// The indexes of the partitions that have received a result from another node since the last fetch.
     received: Vec<usize>,
-    /// The indexes of the only partitions whose positions can differ from their committed offsets. `None` means all.
-    maybe_uncommitted: Option<SortedSet<usize>>,
+    maybe_uncommitted: MaybeUncommitted,
     has_due_start_commits: bool,
     leaving: Leaving,
+}
+
+/// The partitions whose positions may differ from their committed offsets. A commit need not examine the others.
+#[derive(Debug, Default)]
+enum MaybeUncommitted {
+    #[default]
+    All,
+    /// Only the entries at these indexes.
+    Only(SortedSet<usize>),
 }
 
 /// Which of the assigned partitions may have [`TopicPartitionState::is_leaving`] set.
@@ -668,10 +683,12 @@ impl SubscriptionState {
         if partitions.is_empty() && self.leaving == Leaving::None {
             return;
         }
-        if self.leaving != Leaving::All {
-            self.leaving = if partitions.is_empty() { Leaving::None } else { Leaving::Some };
-            self.mark_leaving(&|state| state.is_in(partitions));
+        // The partitions of a consumer that is stopping stay leaving.
+        if self.leaving == Leaving::All {
+            return;
         }
+        self.leaving = if partitions.is_empty() { Leaving::None } else { Leaving::Some };
+        self.mark_leaving(&|state| state.is_in(partitions));
     }
 
     /// Marks all partitions as leaving for good, including those that are assigned later.
@@ -744,10 +761,11 @@ impl SubscriptionState {
     pub(super) fn set_position(&mut self, index: usize, position: FetchPosition) {
         self.bump_revision();
         let state = &mut self.states[index];
-        // If a remainder does not fit in the memory limit, it has no reservation, and its partition also gets the next
-        // turn. That remainder is discarded here, so pass the turn on. Otherwise, a seek after every poll would starve
-        // the other partitions.
-        if self.next_fetch_index == index && state.prefetch.has_remainder() && state.prefetch.reservation.is_none() {
+        // A remainder that does not fit in the memory limit has no reservation, and its partition also gets the next
+        // turn. This call discards the remainder, so pass the turn on. Otherwise, a seek after every
+        // poll would starve the other partitions.
+        let has_unreserved_remainder = state.prefetch.has_remainder() && state.prefetch.reservation.is_none();
+        if self.next_fetch_index == index && has_unreserved_remainder {
             self.next_fetch_index += 1;
         }
         state.fetch_position = position;
@@ -770,23 +788,29 @@ impl SubscriptionState {
     /// Returns `true` if `predicate` holds for a partition whose position may differ from its committed offset.
     pub(super) fn any_uncommitted(&self, predicate: impl Fn(&TopicPartitionState) -> bool) -> bool {
         match &self.maybe_uncommitted {
-            Some(indexes) => indexes.iter().any(|&index| predicate(&self.states[index])),
-            None => self.states.iter().any(predicate),
+            MaybeUncommitted::Only(indexes) => indexes.iter().any(|&index| predicate(&self.states[index])),
+            MaybeUncommitted::All => self.states.iter().any(predicate),
         }
     }
 
-    /// Returns the indexes of the partitions whose positions differ from their committed offsets, or are unresolved.
+    /// Returns the indexes of the partitions whose positions differ from their committed offsets, or must still be
+    /// resolved to offsets.
     pub(super) fn uncommitted_indexes(&mut self) -> SortedSet<usize> {
-        let indexes = self.maybe_uncommitted.get_or_insert_with(|| (0..self.states.len()).collect());
+        let mut indexes = match std::mem::take(&mut self.maybe_uncommitted) {
+            MaybeUncommitted::All => (0..self.states.len()).collect(),
+            MaybeUncommitted::Only(indexes) => indexes,
+        };
         indexes.retain(|&index| {
             let state = &self.states[index];
             state.uncommitted_fetch_position().is_some() || state.fetch_position.unresolved().is_some()
         });
-        indexes.clone()
+        let uncommitted = indexes.clone();
+        self.maybe_uncommitted = MaybeUncommitted::Only(indexes);
+        uncommitted
     }
 
     fn mark_maybe_uncommitted(&mut self, index: usize) {
-        if let Some(indexes) = &mut self.maybe_uncommitted {
+        if let MaybeUncommitted::Only(indexes) = &mut self.maybe_uncommitted {
             indexes.insert(index);
         }
     }
@@ -868,7 +892,7 @@ impl SubscriptionState {
     /// Makes the next fetch try every partition and renew its background requests.
     pub(super) fn bump_revision(&mut self) {
         self.revision += 1;
-        self.maybe_uncommitted = None;
+        self.maybe_uncommitted = MaybeUncommitted::All;
     }
 
     /// Updates the entries to reflect changed routes, deleted topics and added partitions. Added partitions

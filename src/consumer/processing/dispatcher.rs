@@ -5,6 +5,9 @@
 //! assignment discards a pending record, that record is *lost*. It still counts towards the limits, and blocks its key,
 //! until its handler ends. Each partition's *gate* says which of its ready records polls may return.
 //!
+//! A partition is *leaving* while it is being revoked, or its consumer is stopping. Its gate then passes only the
+//! records that precede a pending or finished one, so that one committed offset can cover all finished work.
+//!
 //! The consumer's thread adds the fetched records, polls take the ready ones, and the handlers' threads mark them as
 //! done or drop them. One lock covers all partitions, because they share the limits. Whenever a handler ends, the
 //! dispatcher wakes the poll, and tells it to try that partition.
@@ -65,6 +68,7 @@ pub(in crate::consumer) struct Ticket(u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct RecordId {
     partition: PartitionId,
+    /// The number that the partition's queue has given to the record. Unlike an offset, it is not reused after a seek.
     number: u64,
 }
 
@@ -73,6 +77,14 @@ struct RecordId {
 pub(super) enum Outcome {
     Done { first_attempt_at: MonotonicTime },
     Dropped,
+}
+
+/// What happens to a record after an attempt.
+enum NextStep {
+    /// The record backs off after `attempts` failures, and then becomes ready again.
+    Retry { attempts: u32, topic: Arc<str> },
+    /// The record leaves its queue.
+    Remove,
 }
 
 /// The unfinished and lost records of one topic.
@@ -230,6 +242,7 @@ impl Dispatcher {
         attempts
     }
 
+    /// Removes a pending record, or schedules its retry, and wakes the poll. Does nothing if the attempt has ended.
     pub(super) fn end_attempt(&self, ticket: Ticket, outcome: Outcome) {
         let mut state = self.shared.state.lock();
         let Some(id) = state.pending.remove(&ticket) else { return };
@@ -238,20 +251,24 @@ impl Dispatcher {
         let done_timer = entry.done_timer.clone();
         let gate = entry.queue.gate;
         let bytes = entry.queue.record(id.number).map_or(0, |record| record.view().content_bytes());
-        // Only a dropped record that is not lost is retried. Any other record leaves its queue.
-        let failed_attempts = match outcome {
-            Outcome::Done { .. } => None,
-            Outcome::Dropped => entry.queue.begin_backoff(id.number),
+        let next_step = match outcome {
+            Outcome::Done { .. } => NextStep::Remove,
+            Outcome::Dropped => match entry.queue.begin_backoff(id.number) {
+                Some(attempts) => NextStep::Retry { attempts, topic: Arc::clone(&entry.topic) },
+                // The record is lost, so no poll may return it again.
+                None => NextStep::Remove,
+            },
         };
-        let retried_topic = failed_attempts.map(|_| Arc::clone(&entry.topic));
-        if let Some(attempts) = failed_attempts {
-            let mut delay = state.options.backoff.delay(attempts);
-            if gate == Gate::Leaving {
-                delay = delay.min(MAX_WHILE_LEAVING);
+        match next_step {
+            NextStep::Retry { attempts, .. } => {
+                let mut delay = state.options.backoff.delay(attempts);
+                if gate == Gate::Leaving {
+                    // The revocation or the stop is waiting for this record.
+                    delay = delay.min(MAX_WHILE_LEAVING);
+                }
+                state.backoffs.insert((self.now().after(delay), id));
             }
-            state.backoffs.insert((self.now().after(delay), id));
-        } else {
-            state.update_queue(id.partition, |queue| queue.remove(id.number));
+            NextStep::Remove => state.update_queue(id.partition, |queue| queue.remove(id.number)),
         }
         state.pending_bytes -= bytes;
         drop(state);
@@ -259,11 +276,12 @@ impl Dispatcher {
         if let Outcome::Done { first_attempt_at } = outcome {
             done_timer.record(|| self.now().since(first_attempt_at));
         }
-        if let Some(topic) = retried_topic {
+        if let NextStep::Retry { topic, .. } = next_step {
             metrics::PENDING_RETRIES.increment(&[self.group(), &topic], 1);
         }
     }
 
+    /// Returns `true` if a handler's record was discarded, or if another member may own its partition by now.
     pub(super) fn is_lost(&self, ticket: Ticket) -> bool {
         let state = self.shared.state.lock();
         let Some(id) = state.pending.get(&ticket) else { return true };
@@ -311,7 +329,11 @@ impl State {
         }
     }
 
-    /// Removes the records that no poll may return from the front of `ready`, and returns the first one that is left.
+    /// Returns the next record for a poll, and leaves it at the front of `ready`. Returns `None` if there is none, or
+    /// if the handlers already have as much as the limits allow.
+    ///
+    /// Removes the entries before that record from `ready`. Those of discarded records are dropped, and those that a
+    /// gate stops move to [`PartitionState::stopped`].
     fn first_ready(&mut self) -> Option<RecordId> {
         // The queues can exceed the limits after the consumer has gained partitions, but the pending records never do.
         let limit = self.options.limit;
@@ -378,6 +400,7 @@ impl QueueHandle {
     pub(in crate::consumer) fn room(&self) -> Amount {
         let state = self.dispatcher.shared.state.lock();
         let Some(entry) = state.partitions.get(&self.partition) else { return Amount::default() };
+        // Too many finished records cannot be committed, because an earlier record is still unfinished.
         if entry.queue.is_too_far_ahead() {
             return Amount::default();
         }

@@ -108,7 +108,8 @@ pub(super) struct PartitionQueue {
     /// The keys that a record holds, each with the numbers of the records that are held back behind it.
     keys: SortedMap<Bytes, VecDeque<u64>>,
     next_number: u64,
-    /// The number of records that were added, without those that must be fetched again.
+    /// The number of records that were added, without those that must be fetched again. The queue forgets a record that
+    /// is done, so [`Self::is_too_far_ahead`] needs this count to tell how many there are.
     fetched_count: u64,
     /// The size of the unfinished and the lost records.
     bytes: usize,
@@ -128,6 +129,9 @@ impl PartitionQueue {
     }
 
     /// Returns `true` if the first unfinished record keeps too many finished ones from being committed.
+    ///
+    /// Suppose that 100 records were fetched before the first unfinished one, 400 in all, and that 20 are unfinished.
+    /// Of the 300 records from the first unfinished one onwards, 280 are then done, but cannot be committed.
     pub(super) fn is_too_far_ahead(&self) -> bool {
         let Some((_, first)) = self.unfinished.first_key_value() else { return false };
         let fetched_since_first = self.fetched_count - first.fetched_before;
@@ -205,8 +209,8 @@ impl PartitionQueue {
 
     /// Adds a record after all others. Returns its number if it is ready.
     pub(super) fn push(&mut self, record: ConsumerRecord, start: Position) -> Option<u64> {
-        let last = self.unfinished.last_key_value().map(|(_, entry)| entry.record.offset());
-        debug_invariant!(last < Some(record.offset()), "numbers increase with offsets");
+        let last_offset = self.unfinished.last_key_value().map(|(_, entry)| entry.record.offset());
+        debug_invariant!(last_offset.is_none_or(|last| last < record.offset()), "numbers increase with offsets");
         let number = self.next_number;
         self.next_number += 1;
         let mut phase = Phase::Ready;
@@ -234,7 +238,8 @@ impl PartitionQueue {
         entry.attempts = entry.attempts.saturating_add(1);
         let first_attempt_at = *entry.first_attempt_at.get_or_insert(now);
         self.pending.insert(number);
-        self.returned_end = self.returned_end.max(Some(entry.record.offset().plus(1)));
+        let record_end = entry.record.offset().plus(1);
+        self.returned_end = Some(self.returned_end.map_or(record_end, |end| end.max(record_end)));
         Some(Attempt { record: entry.record.clone(), number: entry.attempts, first_attempt_at })
     }
 
@@ -252,7 +257,8 @@ impl PartitionQueue {
         self.release_key(&entry.record)
     }
 
-    /// Starts the backoff of a pending record that was dropped. Returns the number of its attempts.
+    /// Starts the backoff of a pending record that was dropped. Returns the number of its attempts, or `None` if the
+    /// record is lost.
     pub(super) fn begin_backoff(&mut self, number: u64) -> Option<u32> {
         let entry = self.unfinished.get_mut(&number)?;
         debug_invariant!(entry.phase == Phase::Pending, "only a pending record can be dropped");
@@ -274,8 +280,9 @@ impl PartitionQueue {
             self.discard_last();
         }
         if offset < self.done_end {
-            // Some finished records will be fetched again, and must leave `fetched_count`. The queue no longer knows
-            // their offsets, so it stops counting all that follow the last unfinished record.
+            // Some finished records will be fetched again, and must not be counted twice. The queue no longer knows
+            // their offsets, so it stops counting all that follow the last unfinished record. If record 5 is
+            // unfinished, 6 to 9 are done and `offset` is 8, the count drops by four, although only two are repeated.
             self.fetched_count = self.unfinished.last_key_value().map_or(0, |(_, last)| last.fetched_before + 1);
             self.done_end = offset;
         }
@@ -295,6 +302,7 @@ impl PartitionQueue {
         }
     }
 
+    /// Removes the unfinished record with the highest offset. If it is pending, it becomes lost.
     fn discard_last(&mut self) {
         let Some((number, entry)) = self.unfinished.pop_last() else { return };
         self.fetched_count = entry.fetched_before;
@@ -306,11 +314,14 @@ impl PartitionQueue {
         }
         self.bytes -= entry.record.view().content_bytes();
         let Some(key) = self.ordering_key(&entry.record) else { return };
-        // This record was the last one, so no other record is held back behind it.
-        if entry.phase != Phase::HeldBack {
+        if entry.phase == Phase::HeldBack {
+            // An earlier record holds the key, and this record is the last of those that wait for it.
+            if let Some(held_back) = self.keys.get_mut(key) {
+                held_back.pop_back();
+            }
+        } else {
+            // This record holds the key. It was the queue's last record, so no other record waits for the key.
             self.keys.remove(key);
-        } else if let Some(held_back) = self.keys.get_mut(key) {
-            held_back.pop_back();
         }
     }
 

@@ -44,8 +44,8 @@ pub(super) struct ProcessingManager {
     /// `None` until there are queues.
     gauges: Option<Arc<PendingGauges>>,
     max_poll_interval: Duration,
-    /// The revision of the assignment that the queues are configured for. `None` until the first poll for pending
-    /// records, before which there are no queues.
+    /// The value of the assignment's change counter when the queues were last configured. `None` until the first poll
+    /// for pending records, before which there are no queues.
     configured_revision: Option<u64>,
     next_backoff_end: Option<MonotonicTime>,
     next_report: MonotonicTime,
@@ -123,10 +123,13 @@ impl ProcessingManager {
 
     /// Applies the changes of the assignment, ends the backoffs that are due, and reports the records that are stuck.
     pub(super) fn update(&mut self, fetcher: &mut Fetcher) {
-        if !self.has_queues() && fetcher.settings.handling == Handling::Sequential {
-            return;
-        }
-        if fetcher.settings.handling == Handling::Sequential {
+        let is_ordinary_poll = fetcher.settings.handling == Handling::Sequential;
+        if is_ordinary_poll {
+            if !self.has_queues() {
+                return;
+            }
+            // The application has used concurrent handlers before. An ordinary poll does not read the queues, so it
+            // must fetch their records again.
             self.rewind_to_unfinished(fetcher, |state| !state.paused);
         }
         self.configure_queues(fetcher);
@@ -148,6 +151,7 @@ impl ProcessingManager {
         fetcher.assignment_mut().discard_unfinished_of(&|state| is_selected(state) && !has_pending(state));
     }
 
+    /// If the assignment has changed, gives each partition a queue, and updates its gate and its waker.
     fn configure_queues(&mut self, fetcher: &mut Fetcher) {
         let revision = fetcher.assignment().revision();
         if self.configured_revision == Some(revision) {
@@ -178,6 +182,7 @@ impl ProcessingManager {
         while self.dispatcher.has_room() {
             match fetcher.fetch(None)? {
                 FetchOutcome::Records(records) => add_to_queues(fetcher, records)?,
+                // Another partition waits to read its records again, which only the next call permits.
                 FetchOutcome::Idle if fetcher.round_robin.has_deferred_reads() => return Ok(FetchOutcome::Retry),
                 outcome => return Ok(outcome),
             }
@@ -211,6 +216,7 @@ impl ProcessingManager {
         timeout: Duration,
     ) -> Drained {
         fetcher.assignment_mut().set_leaving(&revocation.partitions);
+        // The group's offsets for these partitions were reset, so their unfinished records no longer matter.
         fetcher.assignment_mut().discard_unfinished_of(&|state| state.is_in(&revocation.reset));
         self.update(fetcher);
         // The group removes the member if it has not released the partitions within `revocation.time_left`. Heartbeats
