@@ -89,7 +89,8 @@ impl StandaloneController {
             self.import_topic(import)?;
         }
         self.configure_internal_topics()?;
-        if self.metadata.image().version() != before_imports {
+        let has_changed_metadata = self.metadata.image().version() != before_imports;
+        if has_changed_metadata {
             self.reconcile_at_startup()?;
         }
         Ok(())
@@ -163,7 +164,8 @@ impl StandaloneController {
             if self.log_manager.topics().check_available(&topic).is_err() {
                 continue;
             }
-            if !(error.is_disk_full() && self.can_open_later(&topic)?) {
+            let can_start_without_topic = error.is_disk_full() && self.can_open_later(&topic)?;
+            if !can_start_without_topic {
                 return Err(error);
             }
             trace::warn!(self.env, topic = &topic, error = &error, "failed to create topic {topic}, will retry");
@@ -348,16 +350,20 @@ impl AdminGuard<'_> {
     /// not be updated. The next call retries those topics.
     pub(crate) fn reconcile(&mut self) -> TopicErrors {
         let StandaloneController { metadata, log_manager, .. } = self.controller;
-        if self.reconciled.is_finished && metadata.is_latest(&self.reconciled.image) {
+        let is_up_to_date = self.reconciled.is_finished && metadata.is_latest(&self.reconciled.image);
+        if is_up_to_date {
             return TopicErrors::new();
         }
         let mut failures = self.controller.remove_deleted_topics();
         let image = metadata.image();
+        // Leave the empty image in place until every topic has succeeded. After a failure, the next call therefore
+        // examines all topics, and not only those that have changed.
         let previous = std::mem::take(&mut *self.reconciled);
         log_manager.apply_image(&image, &previous.image, &mut failures);
         if let Some(error) = failures.values().find(|error| error.is_disk_full()) {
             let has_freed_space = self.controller.free_space(error);
             if has_freed_space {
+                // Start over, because the failed topics may fit now.
                 return self.reconcile();
             }
         }

@@ -170,7 +170,9 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
                 result => return result,
             };
             let delay = backoff.after_failure(self.env.event_fields(), "a request to a coordinator", &error);
-            // If an earlier attempt appended its records, keep that error, because they may still be committed.
+            // Suppose that the first attempt appends its records and then loses a replica, and that the second is
+            // rejected before it appends. The second error says that nothing was written, but the first attempt's
+            // records may still be committed. The caller must therefore get the first error.
             if let Some(earlier @ Error::NotEnoughReplicasAfterAppend { .. }) = previous_error {
                 error = earlier;
             }
@@ -235,10 +237,11 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
     pub(crate) async fn confirm_leadership(&self, context: &Mutex<K>, time: MonotonicTime) -> Result<()> {
         let executor = self.scheduler.executor();
         let load_count = context.lock().inner_mut().driver.load_count();
-        // Stop waiting once the leadership is confirmed as of `time`, or the shard has been unloaded.
         let is_decided = || match self.last_confirmation(context, load_count) {
             Ok(Some(confirmed_at)) => confirmed_at >= time,
+            // The leadership has not been confirmed at any time yet.
             Ok(None) => false,
+            // The shard has been unloaded, so there is nothing left to confirm.
             Err(_) => true,
         };
         // No deadline is passed here, because the caller applies its own.
@@ -249,14 +252,17 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
     }
 
     /// Returns the latest time at which this node is known to have led the shard's partition. Fails unless the shard
-    /// has stayed loaded since its driver returned `load_count`.
+    /// has stayed loaded since its driver returned `load_count`, which is `None` if the shard was not loaded then.
     fn last_confirmation(&self, context: &Mutex<K>, load_count: Option<u64>) -> Result<Option<MonotonicTime>> {
         let mut context = context.lock();
         let driver = &mut context.inner_mut().driver;
         let confirmed_at =
             driver.replica().and_then(|replica| replica.leadership_confirmed_at(self.scheduler.executor().now()));
         driver.unload_if_unavailable();
-        let is_still_loaded = load_count.is_some() && driver.load_count() == load_count;
+        let is_still_loaded = match (load_count, driver.load_count()) {
+            (Some(before), Some(current)) => before == current,
+            (None, _) | (_, None) => false,
+        };
         if is_still_loaded { Ok(confirmed_at) } else { Err(driver.unavailable_error()) }
     }
 

@@ -17,10 +17,14 @@
 //! the partition, the partition is reopened first. In a cluster, the `CoordinatorRuntime` loads the shard for one
 //! leader epoch, and appends fail in any other epoch. The [`ShardSource`] says which of the two applies.
 //!
-//! Each load chooses a [`ShardWriter`]. In a standalone log, appends run within [`ShardDriver::step`]. The commands
-//! that arrive during a caller's sync need the next sync anyway, so they share one append before it, or with a marker.
-//! In a cluster, a partition worker runs one append at a time, which writes all batches and markers that were ready
-//! when it began.
+//! Each load chooses a [`ShardWriter`], which decides where the appends run:
+//!
+//! - In a standalone log, appends run within [`ShardDriver::step`], and a caller that waits for a reply syncs the
+//!   partition on its own thread. If three commands arrive during that sync, only the next sync can commit them. The
+//!   driver therefore holds their events back, and writes them in one append before the next sync. A transaction marker
+//!   does not wait for the sync, and its append also writes those events.
+//! - In a cluster, a worker thread runs one append at a time. Each append writes all batches and markers that were
+//!   ready when it began.
 //!
 //! # Invariants
 //!
@@ -39,12 +43,15 @@
 //!
 //! # Transaction markers
 //!
-//! A marker ([`Input::Marker`]) takes up to two offsets, and can fence its producer. Only the append shows which, so
-//! commands wait in a queue until then, but not until the marker is committed. The sender of the marker gets a ticket,
-//! and waits for the commit itself. A marker that cannot be appended changes nothing, so the shard stays loaded.
+//! A marker ([`Input::Marker`]) takes up to two offsets, and can fence its producer. Until the marker is appended, the
+//! driver knows neither the offset of the next event nor whether that producer may still write. Commands therefore wait
+//! in a queue until the marker is appended, but not until it is committed. The sender of the marker gets a ticket, and
+//! waits for the commit itself. A marker that cannot be appended changes nothing, so the shard stays loaded.
 //!
 //! To share one append, the queued commands go before the queued markers. A command never passes another command, or a
-//! marker of its own producer, which would then end the wrong transaction.
+//! marker of its own producer, which would then end the wrong transaction. Suppose that the queue has a marker of
+//! producer 1, a command of producer 2, and a command of producer 1. The next append writes the events of producer 2,
+//! and then the marker. The command of producer 1 waits for the append after that.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -225,7 +232,8 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         self.active.as_ref().is_some_and(|active| !active.pending_writes.is_empty())
     }
 
-    /// Returns the turns in which callers sync the writes. Returns `None` in a cluster, or if the shard is not loaded.
+    /// Returns the state with which waiting callers take turns at syncing the writes. Returns `None` in a cluster,
+    /// or if the shard is not loaded.
     pub(crate) fn sync_turns(&mut self) -> Option<SyncTurns<'_>> {
         self.active.as_mut()?.sync_turns()
     }
@@ -437,7 +445,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         }
     }
 
-    /// Unloads the shard after the sync of `write` has failed, unless that write has been committed or has failed since.
+    /// Unloads the shard after the sync of `write` has failed, unless that write is no longer pending.
     fn fail_sync(&mut self, write: PendingWrite, error: &Error) {
         // An earlier sync may have covered some of the writes before it.
         self.complete_writes();
@@ -472,6 +480,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
 }
 
 impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
+    /// Returns `true` if a marker is queued or being appended, or if commands are still queued behind a marker.
     fn has_waiting_marker(&self) -> bool {
         !self.queue.is_empty() || !self.marker_responders.is_empty()
     }
@@ -481,7 +490,8 @@ impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
         self.writer.sync_turns(WriteProgress { newest_pending, committed_end: self.runner.committed_end() })
     }
 
-    /// Starts the next append unless one is running. Returns the outcome of an append that has finished.
+    /// Starts the next append unless one is running. Returns the outcome of an append that has finished, or `None` if
+    /// the append is still running or there is nothing to append.
     fn next_outcome(&mut self, now: ClockReading) -> Option<AppendOutcome> {
         if self.writer.is_appending() {
             return self.writer.take_outcome();
@@ -524,7 +534,9 @@ impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
                     self.marker_responders.push(responder);
                 }
                 QueuedRequest::Command(command, responder) => {
-                    if M::transactional_producer(&command).is_some_and(|id| marker_producers.contains(&id)) {
+                    let follows_own_marker =
+                        M::transactional_producer(&command).is_some_and(|id| marker_producers.contains(&id));
+                    if follows_own_marker {
                         self.queue.push_front(QueuedRequest::Command(command, responder));
                         break;
                     }

@@ -1,7 +1,8 @@
 //! Loads a coordinator shard, the state machine for one partition of an internal topic, by replaying that partition.
 //!
 //! The load fails if the disk cannot read a batch, because the disk may recover. It also fails at a corrupt batch,
-//! unless both the shard and the [`CorruptionPolicy`] allow skipping it. The caller tries again later.
+//! unless both the shard and the [`CorruptionPolicy`] allow skipping it. The caller tries again later. With tiered
+//! storage, `check_downloaded` also fails the load while the object store may be able to repair the damage.
 //!
 //! A shard that skips corrupt records can miss a transaction marker. The transaction is then treated as aborted, so it
 //! neither stays pending nor commits with the producer's next transaction.
@@ -68,7 +69,8 @@ fn recheck_known_damage<M: CoordinatorShard>(partition: &Partition, policy: Corr
             skip_damage::<M>(partition, policy, &error)?;
         }
     }
-    // No read reports some losses, such as that of a log which ended below its start offset.
+    // Some losses make no read fail, such as that of a log which ended below its start offset. Only the findings, the
+    // partition's stored list of damage, show them.
     let findings = partition.corruption().findings();
     if policy != CorruptionPolicy::Tolerate
         && let Some(reason) = findings.describe_loss()
@@ -103,6 +105,12 @@ fn skip_damage<M: CoordinatorShard>(partition: &Partition, policy: CorruptionPol
     Err(Error::PartitionOffline { partition: partition.name().clone(), cause: Arc::new(error.clone()) })
 }
 
+/// Returns whether a marker can end the transaction whose records have `record_epoch`. A transaction's own marker has
+/// the epoch of its records, or the next one.
+fn is_own_marker(record_epoch: ProducerEpoch, marker_epoch: ProducerEpoch) -> bool {
+    marker_epoch == record_epoch || marker_epoch.0 == record_epoch.0.wrapping_add(1)
+}
+
 fn replay_partition<M: CoordinatorShard + Default>(
     partition: &Partition,
     policy: CorruptionPolicy,
@@ -114,6 +122,7 @@ fn replay_partition<M: CoordinatorShard + Default>(
     let mut offset = partition.log_state().local_log_start;
     while offset < loaded.end_offset {
         match partition.try_read(offset, options) {
+            // A read that does not advance would repeat forever.
             Ok(fetched) if fetched.next_offset() <= offset => break,
             Ok(fetched) => {
                 for batch in fetched.non_aborted_batches() {
@@ -131,6 +140,7 @@ fn replay_partition<M: CoordinatorShard + Default>(
             }
         }
     }
+    // The skipped records may have included transaction markers.
     if !loaded.load_errors.is_empty() {
         loaded.abort_unmarked_transactions(partition);
     }
@@ -194,13 +204,11 @@ impl<M: CoordinatorShard + Default> LoadedShard<M> {
 
     /// Ends the producer's open transaction with `result`. If the marker belongs to a later transaction, the open
     /// transaction's own marker was missed, so it is aborted instead.
+    ///
+    /// For example, records of epoch 5 end with a marker of epoch 5 or 6. A commit marker of epoch 7 aborts them.
     fn replay_marker(&mut self, offset: Offset, producer: ProducerIdentity, result: TransactionResult) {
         let open_epoch = self.open_transactions.remove(&producer.id);
-        // A transaction's own marker has the epoch of its records, or the next one.
-        let is_later_transaction = match open_epoch {
-            Some(open_epoch) => producer.epoch != open_epoch && producer.epoch.0 != open_epoch.0.wrapping_add(1),
-            None => false,
-        };
+        let is_later_transaction = open_epoch.is_some_and(|epoch| !is_own_marker(epoch, producer.epoch));
         let result = if is_later_transaction { TransactionResult::Aborted } else { result };
         self.shard.end_transaction(offset, producer, result);
     }

@@ -141,10 +141,12 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
         let producer = self.pending_events.front()?.producer;
         let mut records = Vec::new();
         let mut bytes = 0;
-        // Leave room for the last command, and for the headers.
+        // A command's events are never split, and `bytes` does not count the headers, so the batch ends well below the
+        // limit. With a limit of 1 MiB, it takes no further command once its keys and values exceed 256 KiB.
         let full_bytes = FULL_BATCH_BYTES.min(max_bytes / 4);
         for pending in &self.pending_events {
-            if pending.producer != producer || (pending.starts_command && bytes as u64 > full_bytes) {
+            let is_full = bytes as u64 > full_bytes;
+            if pending.producer != producer || (is_full && pending.starts_command) {
                 break;
             }
             let record = M::encode(&pending.event);
