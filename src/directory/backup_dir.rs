@@ -80,6 +80,9 @@ pub struct BackupInfo {
 }
 
 /// Describes how a file of the new backup is assembled from the previous backup and a staged file.
+///
+/// If a segment has grown from 700 to 1000 bytes since the previous backup, `reused` is 700, `len` is 1000, and the
+/// staged file holds the last 300 bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct FileCopy {
     /// The number of leading bytes that the previous backup already has.
@@ -362,6 +365,7 @@ impl BackupDir {
             self.install(&pending, current.as_ref())?;
             current = Some(pending);
         } else if contains(&list(&*self.storage, &self.root)?, UNFINISHED_FILE) {
+            // An update has not finished. If it stopped before its commit point, it may have extended segments.
             self.sync()?;
             if let Some(current) = &current {
                 for file in &current.files {
@@ -450,28 +454,15 @@ impl BackupDir {
     ) -> Result<()> {
         let directories = new.partition_directories();
         let wanted: SortedSet<_> = new.files.iter().map(|file| self.path(&file.directory, &file.name)).collect();
-        if let Some(old) = old {
-            for file in &old.files {
-                if !wanted.contains(&self.path(&file.directory, &file.name)) {
-                    changed_directories.insert(file.directory.as_str());
-                }
-            }
-        }
-        // A file that neither backup lists would become part of the restored log.
-        for &name in &directories {
-            let entries = list(&*self.storage, &self.root.join(name))?;
-            if entries.iter().any(|entry| is_own_file(entry) && !wanted.contains(&self.path(name, &entry.name))) {
-                changed_directories.insert(name);
-            }
-        }
+        changed_directories.extend(self.directories_to_clean(&directories, old, &wanted)?);
         let mut names = DirectoryNames::read(&*self.storage, &self.root)?;
         for name in changed_directories {
             if name.is_empty() {
                 // This is the root, which the caller syncs.
                 continue;
             }
-            let inserted = names.insert(name);
-            if inserted.is_err() {
+            let has_case_conflict = names.insert(name).is_err();
+            if has_case_conflict {
                 // The file system ignores case, and a directory such as `Orders-0` has replaced `orders-0`. The old
                 // path now leads to the new directory, whose files must stay.
                 continue;
@@ -483,6 +474,31 @@ impl BackupDir {
             }
         }
         Ok(())
+    }
+
+    /// Returns the directories that may have a file outside `wanted`. `directories` are those of the new backup.
+    fn directories_to_clean<'a>(
+        &self,
+        directories: &SortedSet<&'a str>,
+        old: Option<&'a FileList>,
+        wanted: &SortedSet<PathBuf>,
+    ) -> Result<Vec<&'a str>> {
+        let mut names = Vec::new();
+        if let Some(old) = old {
+            for file in &old.files {
+                if !wanted.contains(&self.path(&file.directory, &file.name)) {
+                    names.push(file.directory.as_str());
+                }
+            }
+        }
+        // Also look for files that neither backup lists, because they would become part of the restored log.
+        for &name in directories {
+            let entries = list(&*self.storage, &self.root.join(name))?;
+            if entries.iter().any(|entry| is_own_file(entry) && !wanted.contains(&self.path(name, &entry.name))) {
+                names.push(name);
+            }
+        }
+        Ok(names)
     }
 
     /// Durably removes the partition files in `directory` that are not in `wanted`.

@@ -155,7 +155,8 @@ impl LogCleaner {
             // A pin protects records until the application drops it. An application that exits drops all its pins, even
             // if its next run needs the records, so put the dropped pins back for this compaction.
             let _pin = partition.retention().pins.renew_released();
-            if partition.cleaner().dirty_ratio(now).is_none() {
+            let needs_compaction = partition.cleaner().dirty_ratio(now).is_some();
+            if !needs_compaction {
                 continue;
             }
             let early_removal =
@@ -164,19 +165,40 @@ impl LogCleaner {
         }
     }
 
+    /// Returns the `unfinished` partition of the previous step, if this node still has it. Otherwise rolls the internal
+    /// topics that need it, and returns the dirtiest partition.
+    fn select_partition<'t>(
+        &self,
+        topics: &'t Topics,
+        unfinished: Option<PartitionId>,
+        now: ClockReading,
+    ) -> Option<SelectedPartition<'t>> {
+        if let Some(id) = unfinished
+            && let Some(selected) = find_partition(topics, id)
+        {
+            return Some(selected);
+        }
+        self.internal_bytes.store(0, Ordering::Relaxed);
+        self.roll_internal_partitions(topics, now);
+        dirtiest_partition(topics, now)
+    }
+
     /// Returns how long to wait after finding no work.
     ///
     /// A node of a cluster opens its partitions after the cleaner has started, so the first searches find nothing. Its
-    /// backoff therefore equals its uptime, until that reaches the configured backoff.
+    /// backoff therefore equals its uptime, until that reaches the configured backoff. A node that finds no work two
+    /// seconds after its start thus looks again at four seconds, and then at eight.
     fn backoff(&self, now: MonotonicTime) -> Duration {
         let recheck_at = *self.recheck_at.lock();
         if now < recheck_at {
             return recheck_at.since(now).min(self.config.backoff);
         }
-        if !self.env.has_failover() {
+        let is_in_cluster = self.env.has_failover();
+        if !is_in_cluster {
             return self.config.backoff;
         }
-        now.since(self.started_at).max(INITIAL_BACKOFF).min(self.config.backoff)
+        let uptime = now.since(self.started_at);
+        uptime.max(INITIAL_BACKOFF).min(self.config.backoff)
     }
 
     fn step_bytes(&self) -> u64 {
@@ -220,15 +242,8 @@ impl Worker for LogCleaner {
             return;
         }
         let topics = self.topics.snapshot();
-        let previous = in_progress.take();
-        let resumed = previous.and_then(|id| find_partition(&topics, id));
-        let selected = if resumed.is_some() {
-            resumed
-        } else {
-            self.internal_bytes.store(0, Ordering::Relaxed);
-            self.roll_internal_partitions(&topics, now);
-            dirtiest_partition(&topics, now)
-        };
+        let unfinished = in_progress.take();
+        let selected = self.select_partition(&topics, unfinished, now);
         let Some(SelectedPartition { topic, index, partition }) = selected else {
             let end = now.monotonic.after(self.backoff(now.monotonic));
             *self.next_run.lock() = NextRun::AfterBackoff { end, max_internal_bytes: internal_roll_bytes(&topics) };
@@ -236,7 +251,8 @@ impl Worker for LogCleaner {
         };
         *self.next_run.lock() = NextRun::At(now.monotonic);
         let status = if is_internal(&topic.name) {
-            // Each transactional offset commit would otherwise leave a marker for `delete.retention.ms`.
+            // Remove a transaction's marker as soon as its records are gone. Each transactional offset commit would
+            // otherwise leave a marker for `delete.retention.ms`.
             partition.cleaner().force_step(now, EarlyRemoval::Markers)
         } else {
             partition.maintenance().compact_at(now, self.step_bytes())

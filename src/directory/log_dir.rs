@@ -20,7 +20,8 @@
 //! broker has renamed to `*-delete`, `*-future` or `*-stray`.
 //!
 //! A partition's directory can be a symbolic link or a mount point, and can hold the files of other programs. Deleting
-//! the partition removes only its own files. If the directory has to stay, a later partition of that name uses it.
+//! the partition removes only its *own* files, those that Kafka or taffrail creates. If the directory has to stay, a
+//! later partition of that name uses it.
 
 use std::io;
 use std::ops::Range;
@@ -121,7 +122,8 @@ impl LogDir {
         }
         // Check before locking, to avoid creating a lock file in another cluster's directory. The caller checks again,
         // because the current lock holder can still change the file.
-        let meta = read_meta_properties(&*storage, directory, is_in_cluster || has_metadata_log)?;
+        let can_rebuild_properties = is_in_cluster || has_metadata_log;
+        let meta = read_meta_properties(&*storage, directory, can_rebuild_properties)?;
         check_meta_properties(directory, meta.as_ref(), cluster_id)?;
         let path = directory.join(LOCK_FILE_NAME);
         let is_new = !contains(&entries, LOCK_FILE_NAME);
@@ -354,7 +356,10 @@ impl LogDir {
         }
     }
 
-    /// Checks that the name of each of `partitions` is free, or is that of a directory without a partition's files.
+    /// Checks that the directories of `partitions` can be created or reused.
+    ///
+    /// The name `orders-0` is available if nothing has it, or if it is a directory that no partition uses. A file of
+    /// that name, or a directory with a segment, is an error.
     pub(crate) fn check_paths_available(&self, topic: &str, partitions: Range<u32>) -> Result<()> {
         let is_free = |index| self.is_free(&TopicPartition::from((topic, index)).to_string());
         if partitions.len() <= MAX_LOOKUPS && partitions.clone().all(is_free) {
@@ -367,15 +372,17 @@ impl LogDir {
             }
             let path = self.path(&entry.name);
             let is_in_use = entry.is_directory && self.is_in_use(&name)?;
-            if name.topic != topic {
-                // The two topic names differ only in case. If the directory belongs to an existing topic, the
-                // controller rejects the new name. Otherwise, `insert` fails if the file system ignores case.
-                if !is_in_use {
-                    let wanted = TopicPartition { topic: topic.to_owned(), partition: name.partition };
-                    DirectoryNames::read(&*self.storage, &self.directory)?.insert(&wanted.to_string())?;
+            if name.topic == topic {
+                if is_in_use || !entry.is_directory {
+                    return Err(Error::InvalidLogDir { path, reason: LogDirProblem::PathExists });
                 }
-            } else if is_in_use || !entry.is_directory {
-                return Err(Error::InvalidLogDir { path, reason: LogDirProblem::PathExists });
+                continue;
+            }
+            // The names differ only in case, like `Orders-0` and `orders-0`. If the directory belongs to an existing
+            // topic, the controller rejects the new name. Otherwise, `insert` fails if the file system ignores case.
+            if !is_in_use {
+                let wanted = TopicPartition { topic: topic.to_owned(), partition: name.partition };
+                DirectoryNames::read(&*self.storage, &self.directory)?.insert(&wanted.to_string())?;
             }
         }
         Ok(())
@@ -400,8 +407,8 @@ impl LogDir {
         self.has_only_files(name, &[".tmp", ".index", ".timeindex"])
     }
 
-    /// Returns `true` if a partition directory has only what an interrupted creation can leave. After a power loss, that
-    /// is any subset of the first files, in any state.
+    /// Returns `true` if a partition directory has only what an interrupted creation can leave. After a power loss,
+    /// that is any subset of the first files, in any state.
     pub(crate) fn is_unfinished_partition(&self, name: &TopicPartition) -> Result<bool> {
         self.has_only_files(name, &[".tmp", ".index", ".timeindex", FLAGS_FILE, partition_metadata::NAME])
     }
@@ -492,11 +499,8 @@ impl LogDir {
     pub(crate) fn renamed_among(&self, entries: &[DirEntry]) -> Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in entries {
-            let Some((_, id)) = entry.name.strip_suffix(DELETE_SUFFIX).and_then(|rest| rest.rsplit_once('.')) else {
-                continue;
-            };
             if entry.is_directory
-                && id.len() == 32
+                && is_renamed_for_removal(&entry.name)
                 && let Some(files) = list_if_exists(&*self.storage, &self.path(&entry.name))?
                 && (files.is_empty() || files.iter().any(is_own_file))
             {
@@ -682,6 +686,12 @@ fn read_meta_properties(storage: &dyn Storage, directory: &Path, can_rebuild: bo
     if can_rebuild { properties::read_if_intact(storage, &path) } else { properties::read(storage, &path) }
 }
 
+/// Returns whether `name` has the form `<anything>.<id>-delete`, with an id of 32 characters.
+fn is_renamed_for_removal(name: &str) -> bool {
+    let Some(rest) = name.strip_suffix(DELETE_SUFFIX) else { return false };
+    rest.rsplit_once('.').is_some_and(|(_, id)| id.len() == 32)
+}
+
 fn contains(entries: &[DirEntry], name: &str) -> bool {
     entries.iter().any(|entry| entry.name == name)
 }
@@ -785,6 +795,7 @@ fn check_subdirectory_names(directory: &Path, entries: &[DirEntry]) -> Result<()
 /// the error is the rule that it violates.
 pub(crate) fn parse_partition_dir(entry: &DirEntry) -> std::result::Result<Option<TopicPartition>, &'static str> {
     let name = entry.name.as_str();
+    // A renamed partition has a dot before its id, as in `orders-0.<id>-delete`.
     let has_ignored_suffix = name.contains('.') && IGNORED_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
     if !entry.is_directory || has_ignored_suffix || IGNORED_DIRS.contains(&name) {
         return Ok(None);

@@ -4,7 +4,10 @@
 //! adds it to [`LocalTopics`], where clients find it. A standalone log does so only when all its partitions are open.
 //! In a cluster, the `ReplicaLoader` decides what to publish.
 //!
-//! To *set aside* a directory is to move its files to a `*-stray` directory instead of deleting them.
+//! A *stray* is a partition directory that this node should no longer have, and is normally deleted. To *set aside* a
+//! directory is to keep its files instead, by moving them to a directory with Kafka's suffix `-stray`.
+//!
+//! An *image* is the cluster's metadata at one version.
 //!
 //! The *checkpoints* are the files that store offsets, such as the recovery point, for every partition. An entry in
 //! them also shows that this node has had the partition.
@@ -93,6 +96,16 @@ enum DirectoryOutcome {
     Delete(TopicId),
     /// It stays in place, or has been set aside.
     Done,
+}
+
+/// Who works through the queue of directories to remove.
+enum RemovalRunner {
+    /// The calling thread, if the node is closed, or is a standalone log without background threads.
+    Caller,
+    /// A new background thread.
+    Thread,
+    /// A task of the executor, on a cluster's node without background threads.
+    Task,
 }
 
 impl LogManager {
@@ -374,23 +387,36 @@ impl LogManager {
 
     /// Queues directories for removal, and starts to work through the queue unless that is already happening.
     fn start_removals(self: &Arc<Self>, removals: Vec<(String, Removal)>) {
-        let needs_thread = self.removals.add(removals);
-        if !needs_thread {
+        let needs_runner = self.removals.add(removals);
+        if !needs_runner {
             return;
         }
         let manager = Arc::clone(self);
-        let has_threads = self.scheduler.has_background_threads();
-        if self.env.check_open().is_err() || (!has_threads && self.env.cluster().is_none()) {
-            self.run_removals();
-        } else if has_threads {
-            let spawned = self.scheduler.spawn("taffrail-remove", move |_| manager.run_removals());
-            if spawned.is_err() {
-                // Nothing would drain the queue. The metadata still shows that the directories are obsolete, so a later
-                // attempt finds them again.
-                self.removals.clear();
+        match self.removal_runner() {
+            RemovalRunner::Caller => self.run_removals(),
+            RemovalRunner::Thread => {
+                let spawned = self.scheduler.spawn("taffrail-remove", move |_| manager.run_removals());
+                if spawned.is_err() {
+                    // Nothing would drain the queue. The metadata still shows that the directories are obsolete, so a
+                    // later attempt finds them again.
+                    self.removals.clear();
+                }
             }
+            RemovalRunner::Task => self.scheduler.executor().spawn(manager.run_removals_as_task()).detach(),
+        }
+    }
+
+    fn removal_runner(&self) -> RemovalRunner {
+        let has_threads = self.scheduler.has_background_threads();
+        let is_closed = self.env.check_open().is_err();
+        if is_closed {
+            RemovalRunner::Caller
+        } else if has_threads {
+            RemovalRunner::Thread
+        } else if self.env.cluster().is_some() {
+            RemovalRunner::Task
         } else {
-            self.scheduler.executor().spawn(manager.run_removals_as_task()).detach();
+            RemovalRunner::Caller
         }
     }
 
@@ -478,32 +504,14 @@ impl LogManager {
             if is_open(&name) || busy.contains(&name.to_string()) {
                 continue;
             }
-            let stored_id = match self.read_corrected_topic_id(image, &name) {
-                Ok(id) => id,
-                Err(error @ Error::Io { .. }) => {
-                    keep_first_error(&mut result, Err(error));
-                    continue;
-                }
-                // The file that stores the topic id has an unsupported version, so leave the directory alone.
-                Err(_) => continue,
-            };
-            let outcome = match stored_id {
-                Some(id) => self.handle_directory_with_id(image, &name, id, is_stray),
-                None => self.handle_directory_without_id(image, &name, is_stray).map(|()| DirectoryOutcome::Done),
-            };
-            match outcome {
+            match self.handle_directory(image, &name, is_stray) {
                 Ok(DirectoryOutcome::Delete(id)) => strays.push((name.to_string(), Removal::Partition(id, name))),
                 Ok(DirectoryOutcome::Done) => {}
                 Err(error) => keep_first_error(&mut result, Err(error)),
             }
         }
         for name in self.log_dir.dangling_links_among(entries) {
-            // Remove a link only if it belonged to a replica. Any other link may be another program's.
-            let is_obsolete = match image.topic(&name.topic) {
-                Some(topic) => is_stray(topic.id, &name),
-                None => self.checkpoints.contains(&name) && name.to_string() != METADATA_DIR,
-            };
-            if is_obsolete && !busy.contains(&name.to_string()) {
+            if self.is_obsolete_link(image, &name, is_stray) && !busy.contains(&name.to_string()) {
                 self.checkpoints.remove(&name);
                 let removed = self.log_dir.remove_dangling_link(&name);
                 keep_first_error(&mut result, removed);
@@ -547,6 +555,39 @@ impl LogManager {
             self.set_aside(name, *id, "the recovered cluster does not assign this replica to this node")?;
         }
         self.log_dir.sync()
+    }
+
+    /// Returns whether a link to a missing target belonged to a replica that this node should no longer have. A link
+    /// that never belonged to a replica may be another program's.
+    fn is_obsolete_link(
+        &self,
+        image: &MetadataImage,
+        name: &TopicPartition,
+        is_stray: &dyn Fn(TopicId, &TopicPartition) -> bool,
+    ) -> bool {
+        match image.topic(&name.topic) {
+            Some(topic) => is_stray(topic.id, name),
+            None => self.checkpoints.contains(name) && name.to_string() != METADATA_DIR,
+        }
+    }
+
+    /// Reads the topic id of a partition directory that is not open, and handles the directory accordingly.
+    fn handle_directory(
+        &self,
+        image: &MetadataImage,
+        name: &TopicPartition,
+        is_stray: &dyn Fn(TopicId, &TopicPartition) -> bool,
+    ) -> Result<DirectoryOutcome> {
+        match self.read_corrected_topic_id(image, name) {
+            Ok(Some(id)) => self.handle_directory_with_id(image, name, id, is_stray),
+            Ok(None) => {
+                self.handle_directory_without_id(image, name, is_stray)?;
+                Ok(DirectoryOutcome::Done)
+            }
+            Err(error @ Error::Io { .. }) => Err(error),
+            // The file that stores the topic id has an unsupported version, so leave the directory alone.
+            Err(_) => Ok(DirectoryOutcome::Done),
+        }
     }
 
     /// Sets a directory aside if it comes from another log, or prepares its deletion if it is a stray.
@@ -653,7 +694,8 @@ impl LogManager {
         // The metadata keeps only the ids of recently deleted topics. Once it has forgotten some, a directory with an
         // unknown id counts as this log's own if it has a checkpoint entry.
         let was_deleted_long_ago = !image.remembers_all_deletions() && self.checkpoints.contains(name);
-        image.topic_by_id(id).is_none() && !image.recently_deleted().contains(&id) && !was_deleted_long_ago
+        let is_known_id = image.topic_by_id(id).is_some() || image.recently_deleted().contains(&id);
+        !is_known_id && !was_deleted_long_ago
     }
 
     /// Returns `true` if a replica that is about to be opened may have lost data. This applies only to a replica that

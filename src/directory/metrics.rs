@@ -150,7 +150,8 @@ impl LogMetrics {
                     continue;
                 }
                 // A topic's counters are sums over its local replicas, so removing a replica lowers them. Report the
-                // increase up to now, and measure the next one from the lower values.
+                // increase up to now, and measure the next one from the lower values. If 100 records were last
+                // reported, and the sum is 130 with the replica and 50 without it, this reports 30 and stores 50.
                 let previous = reported.insert(new.id, Counters::for_topic(new));
                 report_counter_deltas(&old.name, previous.unwrap_or_default(), Counters::for_topic(old));
             }
@@ -178,7 +179,8 @@ impl LogMetrics {
         for topic in deleted {
             let previous = reported.remove(&topic.id);
             report_counter_deltas(&topic.name, previous.unwrap_or_default(), topic.counters);
-            if previous.is_some() {
+            let was_reported_before = previous.is_some();
+            if was_reported_before {
                 reset_topic_gauges(&topic);
             }
         }

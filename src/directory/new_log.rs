@@ -156,14 +156,15 @@ impl<'a> TargetListing<'a> {
             return Ok(());
         }
         let lock = acquire_lock(storage, &directory.join(LOCK_FILE_NAME), LockMode::Exclusive)?;
+        // Check again, because another restore may have completed before the lock was acquired.
         if !file_exists(storage, &marker)? {
             return Ok(());
         }
         let mut added = list(storage, directory)?;
         added.retain(is_log_entry);
         added.retain(|entry| self.entries().iter().all(|earlier| earlier.name != entry.name));
-        let is_guard = |entry: &DirEntry| entry.name == marker_file || entry.name == LOCK_FILE_NAME;
-        let (guards, contents): (Vec<_>, Vec<_>) = added.into_iter().partition(is_guard);
+        let is_marker_or_lock = |entry: &DirEntry| entry.name == marker_file || entry.name == LOCK_FILE_NAME;
+        let (marker_and_lock, contents): (Vec<_>, Vec<_>) = added.into_iter().partition(is_marker_or_lock);
         for entry in contents {
             let path = directory.join(entry.name);
             if entry.is_directory {
@@ -174,11 +175,12 @@ impl<'a> TargetListing<'a> {
         }
         // The marker must outlast the contents, even across a power loss.
         sync_directory(storage, directory)?;
-        for entry in guards {
+        for entry in marker_and_lock {
             remove(storage, &directory.join(entry.name))?;
         }
         drop(lock);
-        if self.entries.is_none() {
+        let has_created_directory = self.entries.is_none();
+        if has_created_directory {
             remove_if_unused(storage, directory)?;
         }
         Ok(())

@@ -138,8 +138,17 @@ impl Replica {
             return Ok(());
         }
         self.partition.flusher().request_flush();
-        let check = || if is_pending() { self.check_min_isr().err().map(Err) } else { Some(Ok(())) };
-        self.changed.until(check).await
+        let outcome = || {
+            if !is_pending() {
+                return Some(Ok(()));
+            }
+            match self.check_min_isr() {
+                // The records can still be committed, so keep waiting.
+                Ok(()) => None,
+                Err(error) => Some(Err(error)),
+            }
+        };
+        self.changed.until(outcome).await
     }
 
     /// Returns a notification that fires when the log start offset, the high watermark, the last stable offset, the

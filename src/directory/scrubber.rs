@@ -16,7 +16,7 @@ use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use std::{mem, ptr};
+use std::{cmp, mem, ptr};
 
 use super::local_topics::{LocalTopics, Topics};
 use crate::clock::MonotonicTime;
@@ -77,6 +77,7 @@ struct State {
     /// The bytes that count against the current run. Each run subtracts one second's worth. At 4 MiB per second, a
     /// batch of 12 MiB thus uses up its own run and the next two.
     spent_bytes: u64,
+    /// The number of consecutive runs that have ended with a failed step.
     failed_attempts: u32,
     /// Each error stays listed until its segment is removed or scrubbed again.
     errors: Vec<(Weak<SegmentReader>, TopicPartition, Error)>,
@@ -149,6 +150,7 @@ impl Scrubber {
         } else {
             trace::debug!(self.env, "started to scrub the local partitions");
             state.must_repeat = false;
+            // The empty name sorts before every topic.
             Pass { topic: String::new(), partition: 0, cursor: ScrubCursor::START }
         };
         let deadline = self.env.clock().monotonic().after(MAX_RUN_TIME);
@@ -158,10 +160,14 @@ impl Scrubber {
             }
             for partition in topic.local_partitions() {
                 let index = partition.name().partition;
-                if *topic.name != *pass.topic || index > pass.partition {
-                    pass = Pass { topic: topic.name.to_string(), partition: index, cursor: ScrubCursor::START };
-                } else if index < pass.partition {
-                    continue;
+                match (&*topic.name, index).cmp(&(pass.topic.as_str(), pass.partition)) {
+                    // The pass is already beyond this partition.
+                    cmp::Ordering::Less => continue,
+                    // The previous run stopped in this partition, so continue at its cursor.
+                    cmp::Ordering::Equal => {}
+                    cmp::Ordering::Greater => {
+                        pass = Pass { topic: topic.name.to_string(), partition: index, cursor: ScrubCursor::START };
+                    }
                 }
                 let flow = self.scrub_partition(state, partition, &mut pass.cursor, deadline);
                 if flow.is_break() {
@@ -193,6 +199,7 @@ impl Scrubber {
             if error.is_some() {
                 state.failed_attempts += 1;
                 if state.failed_attempts < MAX_ATTEMPTS {
+                    // Leave the cursor unchanged, so that the next run repeats this step.
                     return ControlFlow::Break(());
                 }
             }
@@ -200,8 +207,9 @@ impl Scrubber {
             *cursor = next;
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
             metrics::SCRUBBED_BYTES.increment(&[], bytes);
-            // Position 0 means that the step has finished its segment. This result replaces any earlier error.
-            if cursor.next.position == 0 {
+            let has_finished_segment = cursor.next.position == 0;
+            if has_finished_segment {
+                // This result replaces the error that an earlier pass may have found in the segment.
                 state.errors.retain(|(listed, ..)| !ptr::eq(listed.as_ptr(), Arc::as_ptr(&segment)));
             }
             if let Some(error) = error {

@@ -7,6 +7,9 @@
 //! Each priority must leave a certain part of the reserve untouched. While the reserve is smaller than that part, files
 //! of that priority cannot grow. Space that becomes free therefore goes to the reserve before it goes to new records.
 //!
+//! For example, the default reserve has 4 MiB. On a full disk, offset commits can shrink it to 256 KiB, and the
+//! metadata log can use the rest. Appends to ordinary topics fail until the reserve is back at 4 MiB.
+//!
 //! `src/guide/design/full_disk.md` explains the design.
 
 use std::ffi::OsStr;
@@ -70,6 +73,7 @@ impl Priority {
         }
     }
 
+    /// Returns the priority of the records in a partition's directory, whose name has the form `<topic>-<index>`.
     fn of_partition(directory: &Path) -> Self {
         match directory.to_str() {
             Some(METADATA_DIR) => Self::High,
@@ -259,7 +263,8 @@ impl DiskReserve {
     fn release(&self, bytes: u64, priority: Priority) -> io::Result<bool> {
         let file = self.storage.open(&self.path(), 0)?;
         let len = file.len()?;
-        let new_len = len.saturating_sub(bytes).max(self.min_bytes(priority)).min(len);
+        let available_bytes = len.saturating_sub(self.min_bytes(priority));
+        let new_len = len - bytes.min(available_bytes);
         self.set_bytes(new_len);
         match file.truncate(new_len) {
             // A file system that has no room for metadata can still remove files.
@@ -406,6 +411,7 @@ impl StorageFile for ReservingFile {
     }
 
     fn write_reserved(&self, position: u64, slices: &[IoSlice<'_>]) -> io::Result<()> {
+        // A partition writes transaction markers this way, whatever the priority of its other records.
         self.write_with_reserve(Priority::Transaction, position, slices)
     }
 

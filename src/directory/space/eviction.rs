@@ -91,17 +91,16 @@ impl Evictor {
     pub(super) fn maintain(&self, now: ClockReading) {
         self.run_pass(|| {
             let is_over_quota = self.quota.as_ref().is_some_and(|usage| usage.shortfall(0) > 0);
-            match self.quota_shortfall(0) {
-                0 => {
-                    self.request_stalled_eviction(now);
-                    false
-                }
-                bytes if is_over_quota => self.evict_now(bytes, now),
-                bytes => {
-                    self.evict_later(bytes, now);
-                    false
-                }
+            let bytes_to_free = self.quota_shortfall(0);
+            if bytes_to_free == 0 {
+                self.request_stalled_eviction(now);
+                return false;
             }
+            if is_over_quota {
+                return self.evict_now(bytes_to_free, now);
+            }
+            self.evict_later(bytes_to_free, now);
+            false
         });
     }
 
@@ -129,6 +128,8 @@ impl Evictor {
 
     /// Returns how many bytes must be freed to leave room in the quota for `write_bytes`, or for a quarter of the quota
     /// if that is more. Returns 0 if the log has no quota.
+    ///
+    /// With 90 MiB of a 100 MiB quota in use, the result is 15 MiB for a small write, and 30 MiB for one of 40 MiB.
     fn quota_shortfall(&self, write_bytes: u64) -> u64 {
         let Some(usage) = &self.quota else { return 0 };
         usage.shortfall(write_bytes.max(usage.quota().max_bytes / 4))
@@ -158,7 +159,9 @@ impl Evictor {
         let plan = self.plan(&topics, bytes, now);
         let first_segment = plan.first_segment();
         // An earlier pass found an outage, and the background task has not evicted this segment since.
-        if first_segment.is_some() && *self.stalled_segment.lock() == first_segment {
+        let is_still_stalled =
+            first_segment.as_ref().is_some_and(|first| self.stalled_segment.lock().as_ref() == Some(first));
+        if is_still_stalled {
             plan.request_all();
             return false;
         }
